@@ -28,9 +28,8 @@ CROWD_SHARE: Final = 0.02  # of inserts that are many at once, all due at the sa
 CROWD: Final = 25
 DOCS: Final = "registers"  # the namespace
 NUMBERED: Final = ("/numbered/a", "/numbered/b")
-RECORDED_CLIENTS: Final = tuple(
-    range(24)
-)  # the numbers of all clients but those that send generated requests
+# The numbers of all clients but those that send generated requests.
+RECORDED_CLIENTS: Final = tuple(range(24))
 
 
 class CrowdProducer(Producer):

@@ -31,9 +31,8 @@ print(simulate(Options({seed}, 3, {seconds})).trace_hash)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "nodes", bounded([5], [3, 5])
-)  # test_simulated_mutants.py has clean runs of 3
+# test_simulated_mutants.py has clean runs of 3.
+@pytest.mark.parametrize("nodes", bounded([5], [3, 5]))
 @pytest.mark.parametrize("seed", SEEDS)
 def test_simulate_finds_no_violation(seed: int, nodes: int) -> None:
     result = simulate(Options(seed, nodes, SECONDS))

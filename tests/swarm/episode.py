@@ -69,9 +69,8 @@ LIMITS: Final = {
         _Limit(export, "MAX_PART_RECORDS", 2),
     )
 }
-_SLOTS: Final = _Limit(
-    first_versions, "SLOTS", 8
-)  # always lowered: ids collide, and snapshots are quick
+# Always lowered: ids collide, and snapshots are quick.
+_SLOTS: Final = _Limit(first_versions, "SLOTS", 8)
 _CHECK_EVERY: Final = 9  # entries between recounts and comparisons of the whole state
 _MAX_CATCH_UP_ENTRIES: Final = 100
 

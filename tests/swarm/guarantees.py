@@ -83,9 +83,8 @@ class GuaranteeChecker:
         self._rows: Rows = {}  # as of the last observation
         self._handler_calls = 0
         self._grace = (0, 0)  # leases from before the first time last until the second
-        self._announced: set[str] = (
-            set()
-        )  # queues whose waiting claims know that they have claimable tasks
+        # Queues whose waiting claims know that they have claimable tasks.
+        self._announced: set[str] = set()
         self._forget_history()
 
     def _forget_history(self) -> None:

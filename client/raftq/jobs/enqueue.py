@@ -92,9 +92,8 @@ async def _read_old_job(client: AsyncClient, job: Job[Any]) -> Task | None:
     except NotFound:
         return None
     queue = job.function.queue
-    own_queues = queues_for_state(
-        queue, None
-    )  # the queue, its dead-letter queue and its done queue
+    # The queue, its dead-letter queue and its done queue.
+    own_queues = queues_for_state(queue, None)
     has_own_id = task.id.startswith(f"{queue}:")  # QUEUE:KEY; a long key gets a hashed id instead
     has_failed_here = task.origin == queue  # and may be in another dead-letter queue
     if not (task.queue in own_queues or has_own_id or has_failed_here):

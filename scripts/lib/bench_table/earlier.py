@@ -42,9 +42,8 @@ def built(commit: str | None, *, is_compiled: bool) -> Iterator[dict[str, str]]:
             archive = ["git", "-C", str(ROOT), "archive", commit]
             packed = subprocess.run(archive, check=True, stdout=subprocess.PIPE).stdout
             subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
-            (source / ".venv").symlink_to(
-                ROOT / ".venv"
-            )  # it has the installations of other systems
+            # It has the installations of other systems.
+            (source / ".venv").symlink_to(ROOT / ".venv")
         paths = [f"{source}/client", f"{source}/cluster"]
         if is_compiled:
             print(f"compiling {commit or 'this version'} …", file=sys.stderr, flush=True)

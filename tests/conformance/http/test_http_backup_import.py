@@ -205,9 +205,8 @@ async def test_backup_disconnects_stalled_reader() -> None:
                 answer = await peer.ask("POST", "/v1/modify", document={"inserts": values})
                 assert answer.status == 200
         async with node.peer() as peer:
-            await peer.ask(
-                "GET", "/livez"
-            )  # the connection keeps its long timeout until the backup
+            # The connection keeps its long timeout until the backup.
+            await peer.ask("GET", "/livez")
             with patch.object(node.server._limits, "timeouts", Timeouts(idle_s=0.05)):
                 await peer.send(request("GET", "/v1/backup"))
                 await peer.answer()

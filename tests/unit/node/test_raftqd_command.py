@@ -2,13 +2,11 @@
 
 import io
 import os
-from unittest.mock import AsyncMock, Mock
 
 import pytest
 from click.testing import CliRunner
 
 from raftq_cluster.__main__ import main
-from raftq_cluster.commands import postgres
 from raftq_cluster.config.settings import OPTIONS
 from raftq_cluster.node import Facts
 from raftq_cluster.process.cli import raftqd
@@ -128,8 +126,6 @@ def test_raftqd_prints_next_steps_only_on_terminal(monkeypatch, is_terminal):
 def test_pg_print_uses_configured_schema(run):
     result = run("pg", "print", env={"RAFTQ_POSTGRES_SCHEMA": "other"})
     assert "CREATE SCHEMA other;" in result.stdout
-
-
 
 
 @pytest.mark.parametrize("env", [{"RAFTQ_HTTP": "0.0.0.0:7878"}, {"RAFTQ_JOIN": "wait"}])

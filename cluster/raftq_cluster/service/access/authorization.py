@@ -269,9 +269,8 @@ class AuthorizedService:
 
     async def _read_settings(self, query: queries.AllSettings, *, stale: bool) -> Answer:
         answer = await self._read(query, stale=stale)
-        either = (
-            permissions.READ | permissions.ADMIN
-        )  # an admin must see the settings to change them
+        # An admin must see the settings to change them.
+        either = permissions.READ | permissions.ADMIN
         rows = [row for row in answer.value if overlaps(self._grants, either, row.pattern)]
         return Answer(answer.index, rows)
 

@@ -78,9 +78,8 @@ def _authorize_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
         return refused
     needed = 0
     if modify.changes:
-        needed |= (
-            permissions.CHANGE | permissions.DELETE | permissions.INSERT
-        )  # a change may be a move
+        # A change may be a move.
+        needed |= permissions.CHANGE | permissions.DELETE | permissions.INSERT
     if modify.deletes:
         needed |= permissions.DELETE
     if modify.depends:
