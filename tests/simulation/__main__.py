@@ -57,7 +57,7 @@ def say(line: str) -> None:
 
 
 def interrupt(_number: int, _frame: object) -> None:
-    """End the series, and tell what was run. Whoever asks twice, or asks the whole group too, waits for that."""
+    """End the series, and tell what was run. A second signal waits for that too."""
     for number in ENDING:
         signal.signal(number, signal.SIG_IGN)
     raise KeyboardInterrupt

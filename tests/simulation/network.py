@@ -27,7 +27,7 @@ BACKOFF_MAX_S: Final = 1.0
 CONNECT_S: Final = 2.0
 SILENT_S: Final = 5.0  # a connection through which nothing comes is given up after this
 # How final refusals begin.
-UNFIT: Final = "unfit: "
+INCOMPATIBLE: Final = "incompatible: "
 LOST_PAST: Final = "lost past: "
 RECENT: Final = 6  # packets of a broken connection that may come late
 
@@ -297,9 +297,12 @@ class SimNetwork:
             or self.callbacks.check_admission(hello)
         ):
             return "refused"
-        unfit, lost = self.callbacks.check_version(hello), self.callbacks.check_rollback(hello)
-        if unfit:
-            return UNFIT + unfit
+        incompatible, lost = (
+            self.callbacks.check_version(hello),
+            self.callbacks.check_rollback(hello),
+        )
+        if incompatible:
+            return INCOMPATIBLE + incompatible
         if lost:
             return LOST_PAST + lost
         before = self._accepted.get(source.me)
@@ -323,8 +326,8 @@ class SimNetwork:
             if is_taken:
                 self.fabric.break_link(link)
         elif isinstance(welcome, str):
-            if welcome.startswith(UNFIT):
-                self.callbacks.on_rejected(welcome.removeprefix(UNFIT), is_rolled_back=False)
+            if welcome.startswith(INCOMPATIBLE):
+                self.callbacks.on_rejected(welcome.removeprefix(INCOMPATIBLE), is_rolled_back=False)
             elif welcome.startswith(LOST_PAST):
                 self.callbacks.on_rejected(welcome.removeprefix(LOST_PAST), is_rolled_back=True)
             self._again(route)

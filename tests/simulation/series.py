@@ -1,6 +1,6 @@
 """Many seeds, unattended: each in a process of its own, some at a time, and what came of each in a file.
 
-The file has one line of JSON for each run; a series that was interrupted goes on where it ended. Lines of another version
+The file has one line of JSON for each run; a series that was interrupted resumes. Lines of another version
 of the code, or of runs of another kind, are left alone and do not count.
 """
 
