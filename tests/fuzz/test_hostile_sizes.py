@@ -16,7 +16,7 @@ import pytest
 from raftq.wire import documents
 from raftq.wire.formats import MalformedError, decode, value_from_json, value_to_json
 from raftq.wire.text import FramingError, ReplyParser
-from raftq_cluster.backends.raft.membership.join_messages import decode_question
+from raftq_cluster.backends.raft.membership.join_messages import decode_request
 from raftq_cluster.backends.raft.messages import decode as decode_message
 from raftq_cluster.backends.raft.transport.api import PeerError
 from raftq_cluster.backends.raft.transport.framing import FrameReader
@@ -177,7 +177,7 @@ READERS: Final[list[tuple[Callable[[bytes], None], dict[str, bytes]]]] = [
     (decode_chunk, _PACKED),  # type: ignore[list-item] # what it gives is not looked at
     (decode_message, _PACKED),  # type: ignore[list-item]
     (read_hello, _PACKED),  # type: ignore[list-item]
-    (decode_question, _PACKED),  # type: ignore[list-item]
+    (decode_request, _PACKED),  # type: ignore[list-item]
     (_commands, _PACKED),
     (_frames, {"frames of a byte": b"\0\0\0\1x" * (SIZE // 5), "one of 4 GiB": b"\xff" * SIZE}),
     (

@@ -51,7 +51,7 @@ async def a_vote_waits_for_the_disk() -> str:
     """A node is asked for its vote, and its disk is slow."""
     group = EngineGroup(3)
     group.hold("n3", "n1")
-    group["n3"].syncs_by_itself = False
+    group["n3"].auto_sync = False
     group.inject("n1", "n3", VoteRequest(5, 0, 0, False))
     await group.settle()
     votes = _votes_to(group, "n3", "n1")
@@ -77,7 +77,7 @@ async def a_leader_alone_waits_for_its_vote() -> str:
     """A node that needs nobody's vote but its own, whose disk is slow."""
     group = EngineGroup(1)
     node = group["n1"]
-    node.syncs_by_itself = False
+    node.auto_sync = False
     await group.pass_s(2.0)
     is_leading = node.role == LEADER and not node.disk.vote_is_durable
     group.stop()

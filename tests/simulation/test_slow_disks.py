@@ -184,6 +184,6 @@ def test_transfer_moves_the_leadership_if_all_disks_are_slow(sync_s: float) -> N
     log = leader.engine._config_log.memory
     last_index = log.last_index
     run.wait(3 * sync_s, lambda: log.last_index > last_index)
-    leader.process.deliver(leader.engine.transfer.hand_over)
+    leader.process.deliver(leader.engine.transfer.begin_to_best)
     run.wait(2 + 8 * sync_s, lambda: run.cluster.leader not in {None, leader})
     assert run.cluster.leader not in {None, leader}

@@ -384,7 +384,7 @@ def _last_contact(member: "Member", _now_ms: int) -> str:
 
 
 def _disk(member: "Member", _now_ms: int) -> str:
-    if member.disk_hangs:
+    if member.disk_stalled:
         return "hangs"
     return "nearly full" if member.is_full else ""
 
@@ -410,7 +410,7 @@ MEMBERS: Final = TableLayout(
         Column("verified", "VERIFIED", _verified, right=True, only_if_any=True, spare=True),
         Column("last_contact_ms", "LAST CONTACT", _last_contact, right=True),
         Column("clock", "CLOCK", _clock, right=True),
-        Column("disk_hangs", "DISK", _disk, only_if_any=True),
+        Column("disk_stalled", "DISK", _disk, only_if_any=True),
         Column("version", "VERSION", _field("version")),
     ),
     document=member_document,

@@ -33,7 +33,7 @@ _JOB_COUNT_FIELDS: Final = (
 )  # fmt: skip
 _MEMBER_FIELDS: Final = (
     "id", "role", "peer", "http", "text", "applied", "lag", "last_contact_ms", "version",
-    "clock", "clock_offset_ms", "verified", "is_full", "disk_hangs",
+    "clock", "clock_offset_ms", "verified", "is_full", "disk_stalled",
 )  # fmt: skip
 _DOC_FIELDS: Final = (
     "namespace", "id", "version", "key", "secondary_key", "claimant", "at", "created", "modified",

@@ -26,7 +26,7 @@ class Member(Reply):
 
     ``verified`` is the log index up to which the node's state is known to equal that of the answering node, or 0 if
     unknown. In its own row, the answering node is compared with another node. ``up_ms`` is the node's uptime, or null if
-    unknown. With ``is_full``, its disk is nearly full, so it does not lead. With ``disk_hangs``, its disk does not
+    unknown. With ``is_full``, its disk is nearly full, so it does not lead. With ``disk_stalled``, its disk does not
     finish writes, so it acknowledges no change.
 
     ``unreachable`` and ``warnings`` are from the node's last report: the nodes that are lost to it, and its own problems.
@@ -46,7 +46,7 @@ class Member(Reply):
     verified: int = 0
     up_ms: int | None = None
     is_full: bool = False
-    disk_hangs: bool = False
+    disk_stalled: bool = False
     unreachable: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 

@@ -115,8 +115,8 @@ class MemberStatus(NamedTuple):
     workers: Sequence[WorkerStatus] = ()  # the workers that the member last reported
     up_ms: int | None = None  # uptime; None if unknown
     is_full: bool = False  # its disk is full, so it refuses new tasks
-    disk_hangs: bool = False  # a disk write has been pending for too long
-    # Time since ``is_full`` or ``disk_hangs`` last changed; None if this node has seen no change.
+    disk_stalled: bool = False  # a disk write has been pending for too long
+    # Time since ``is_full`` or ``disk_stalled`` last changed; None if this node has seen no change.
     disk_ms: int | None = None
     is_voter: bool = True  # False for a learner, also while its role is "lost"
     # The member's own view, from which ``diagnostics.node_problems`` derives the cluster's.

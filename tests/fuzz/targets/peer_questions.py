@@ -11,10 +11,10 @@ from raftq_cluster.backends.raft.transport.handshake import Hello, HelloAccepted
 from tests.fuzz.source import Source
 
 READERS: Final[tuple[tuple[Callable[[bytes], Any], Callable[[Any], bytes]], ...]] = (
-    (join_messages.decode_question, join_messages.encode),
-    (join_messages.decode_answer, join_messages.encode),
+    (join_messages.decode_request, join_messages.encode),
+    (join_messages.decode_response, join_messages.encode),
     (handshake.read_hello, handshake.pack),
-    (handshake.read_answer, handshake.pack),
+    (handshake.read_hello_reply, handshake.pack),
 )
 
 

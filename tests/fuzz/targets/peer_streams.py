@@ -23,7 +23,7 @@ from raftq_cluster.backends.raft.transport.handshake import (
     pack,
 )
 from raftq_cluster.backends.raft.transport.inbound import InboundConnection, ShardAcceptor
-from raftq_cluster.backends.raft.transport.outbound import AnswerCheck, OutboundConnection
+from raftq_cluster.backends.raft.transport.outbound import HelloReplyCheck, OutboundConnection
 from raftq_cluster.backends.raft.transport.trust import Trust
 from tests.fuzz.source import Source
 from tests.support.in_process.text_transport import FakeTransport
@@ -176,7 +176,7 @@ async def _dialled(source: Source) -> None:
         data_dir_id="b",
     )
 
-    class AnyPeer(AnswerCheck):
+    class AnyPeer(HelloReplyCheck):
         def check_acceptance(self, accepted: HelloAccepted, *_: Any, **__: Any) -> None:
             told.append(accepted)
 
@@ -211,7 +211,7 @@ def seeds() -> Iterator[bytes]:
     for said in (
         HelloAccepted(protocol=2, cluster_id="c1", node_id="n2", data_dir_id="b2"),
         HelloRefused(why="no", is_final=True),
-        HelloRefused(why="no", is_final=True, has_lost_past=True),
+        HelloRefused(why="no", is_final=True, is_rolled_back=True),
     ):
         frame = pack(said)
         yield b"\1\0" + frame_header(frame) + frame + frame_header(b"answer") + b"answer"

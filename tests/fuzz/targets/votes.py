@@ -16,7 +16,7 @@ from tests.support.virtual.disk import VirtualDisk
 DIRECTORY: Final = Path("/node")
 IDENTITY: Final = b"c1/n1"
 NAMES: Final = (None, "n1", "n2", "n" * 64, "\u00e9" * 32)
-WITNESS: Final = DIRECTORY / "witness"
+POSITIONS: Final = DIRECTORY / "positions"
 VOTES: Final = DIRECTORY / hard_state.HARD_STATE_NAME
 
 
@@ -83,7 +83,7 @@ def _witness(source: Source, disk: VirtualDisk) -> None:
     count = 1 + source.below(4)
     for state in told[1 : 1 + count]:
         kept.write(state)
-    disk.replace(WITNESS, damaged(source, disk.content(WITNESS)))
+    disk.replace(POSITIONS, damaged(source, disk.content(POSITIONS)))
     found = PeerPositionsFile.open(disk, DIRECTORY)
     assert found.positions in told[: 1 + count]
 

@@ -14,7 +14,7 @@ from tests.support.processes.cluster import ClusterProcess, until
 
 import raftq
 from raftq_cluster.auth.cluster_secret import ClusterSecret
-from raftq_cluster.backends.raft.transport.authentication import Seals
+from raftq_cluster.backends.raft.transport.authentication import FrameSigner
 from raftq_cluster.backends.raft.transport.framing import LENGTH_BYTES, frame_header
 from raftq_cluster.backends.raft.transport.handshake import ASK, PEER, Hello, pack
 
@@ -106,15 +106,15 @@ def say(stranger: socket.socket, frame: bytes) -> None:
     stranger.sendall(frame_header(frame) + frame)
 
 
-def get_in(stranger: socket.socket, hello: bytes) -> Seals:
+def get_in(stranger: socket.socket, hello: bytes) -> FrameSigner:
     """Prove that we know the secret of the cluster, as somebody can who has taken over another node."""
     say(stranger, hello)
     size = int.from_bytes(stranger.recv(LENGTH_BYTES, socket.MSG_WAITALL))
     challenge = stranger.recv(size, socket.MSG_WAITALL)
     secret = ClusterSecret("", Path(), os.environ).value()
-    seals = Seals(secret, hello, challenge, accepts=False)
-    say(stranger, seals.seal(b""))
-    return seals
+    signer = FrameSigner(secret, hello, challenge, accepts=False)
+    say(stranger, signer.sign(b""))
+    return signer
 
 
 @pytest.mark.usefixtures("unharmed")
@@ -130,8 +130,8 @@ def test_node_ports_never_unpickle_input(
                     stranger.shutdown(socket.SHUT_WR)
                 last_words(stranger)
     with connect(cluster.peer("n1")) as stranger:  # as the question of somebody who is let in
-        seals = get_in(stranger, hello(cluster_id, purpose=ASK, nonce=b"1"))
-        say(stranger, seals.seal(bomb))
+        signer = get_in(stranger, hello(cluster_id, purpose=ASK, nonce=b"1"))
+        say(stranger, signer.sign(bomb))
         assert b"raftq welcome" in last_words(stranger)
     assert not (tmp_path / "opened").exists()
 

@@ -18,7 +18,7 @@ LINES = (20, 800)  # that a node says before it is killed, at a random moment
 IDS_A_LIFE = 1_000_000
 
 
-class Told:
+class Reported:
     """What the children have said, over all their lives."""
 
     def __init__(self):
@@ -34,7 +34,7 @@ class Told:
                 getattr(self, verb).add(id_)
 
 
-def live_and_die(directory, life, rng):
+def run_and_kill(directory, life, rng):
     """One life of the node; gives all that it said."""
     command = [
         sys.executable,
@@ -72,9 +72,9 @@ def check(told, ids):
 
 
 def test_kill_9_loses_no_acknowledged_write_and_resurrects_no_task(tmp_path):
-    rng, told, directory = random.Random(2), Told(), tmp_path / "data"
+    rng, told, directory = random.Random(2), Reported(), tmp_path / "data"
     for life in range(bounded(3, 20)):
-        told.read(live_and_die(directory, life, rng))
+        told.read(run_and_kill(directory, life, rng))
     ids, digest = asyncio.run(state(directory))
     check(told, ids)
     assert len(told.drop) > 10

@@ -110,7 +110,7 @@ class OneNodeOfRaft:
         self.backend: Backend = node.backend
 
     def pass_ms(self, ms: int) -> None:
-        self._node.hands.pass_ms(ms)
+        self._node.clocks.pass_ms(ms)
 
     async def restarted(self) -> Node:
         return OneNodeOfRaft(await self._node.restarted())

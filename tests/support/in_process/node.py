@@ -32,7 +32,7 @@ from tests.support.in_process.shard_pair import asked_elsewhere
 from tests.support.postgres.server import fresh_schema, shared_server
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_cluster import RaftCluster
-from tests.support.virtual.raft_node import NS_PER_MS, Hands, RaftNode
+from tests.support.virtual.raft_node import NS_PER_MS, FakeClocks, RaftNode
 
 S = TypeVar("S", bound=Server)
 
@@ -172,7 +172,7 @@ async def _opened_store(
         async with fresh_schema(shared_server()) as database:
             yield PostgresBackend(database, node_id=NODE_ID, clock=clock, seed=1)
     elif store == RAFT:
-        yield RaftNode(VirtualDisk(), hands=_HandsOf(clock), node_id=NODE_ID).backend
+        yield RaftNode(VirtualDisk(), clocks=_HandsOf(clock), node_id=NODE_ID).backend
     elif store == CLUSTER:
         cluster = RaftCluster(clock=clock)
         yield await cluster.form_around(NODE_ID, 3)
@@ -192,7 +192,7 @@ class _CheckingBackend(MemoryBackend):
         super().submit(operations, sink)
 
 
-class _HandsOf(Hands):
+class _HandsOf(FakeClocks):
     """Clocks that show what another one does."""
 
     def __init__(self, clock: Callable[[], int]) -> None:

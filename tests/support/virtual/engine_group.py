@@ -28,7 +28,7 @@ from raftq_cluster.codec.formats import FORMATS, Formats
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation
 from tests.support.virtual.held_disk import HeldDisk
-from tests.support.virtual.raft_operations import Told
+from tests.support.virtual.raft_operations import RecordingSink
 
 EPOCH_NS = 1_700_000_000_000_000_000
 MAX_STEPS = 2_000
@@ -86,16 +86,16 @@ class SnapshotsWanted:
 
 
 class GroupNode:
-    """One engine with its disk. ``syncs_by_itself`` False: the test lets syncs through."""
+    """One engine with its disk. ``auto_sync`` False: the test lets syncs through."""
 
     def __init__(self, group: "EngineGroup", node_id: str, disk: HeldDisk) -> None:
         self.id = node_id
         self.disk = disk
-        self.syncs_by_itself = True
+        self.auto_sync = True
         self.failures: list[str] = []
         self.differences: list[Divergence] = []
         self.may_lead = True
-        self.unfit: set[str] = set()  # voters to whom it would not hand over
+        self.ineligible: set[str] = set()  # voters to whom it would not hand over
         self.snapshots = SnapshotsWanted()
         formats = group.formats.get(node_id, FORMATS)
         self.applier = Applier(Machine(), disk.memory.base_index, group.members, formats=formats)
@@ -106,7 +106,7 @@ class GroupNode:
             monotonic=lambda: group.seconds,
             may_lead=lambda: self.may_lead,
             formats=formats,
-            is_fit_to_lead=lambda voter: voter not in self.unfit,
+            is_eligible=lambda voter: voter not in self.ineligible,
         )
         network: Any = GroupNetwork(group, node_id)  # what an engine does not ask for is left out
         self.engine = Engine(
@@ -194,8 +194,8 @@ class EngineGroup:
 
     # --- what happens ---------------------------------------------------------------------------
 
-    def submit(self, node_id: str, *operations: Operation) -> Told:
-        told = Told()
+    def submit(self, node_id: str, *operations: Operation) -> RecordingSink:
+        told = RecordingSink()
         for proposal in pack_proposals(operations, 0, told):
             self[node_id].engine.submit(proposal)
         return told
@@ -273,7 +273,7 @@ class EngineGroup:
         raise AssertionError("it does not come to rest")
 
     def _sync(self) -> bool:
-        syncing = [n for n in self.nodes.values() if n.syncs_by_itself and n.disk.is_syncing]
+        syncing = [n for n in self.nodes.values() if n.auto_sync and n.disk.is_syncing]
         for node in syncing:
             node.disk.complete_sync()
         return bool(syncing)

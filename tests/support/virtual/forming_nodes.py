@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from raftq_cluster.backends.raft.log_entries import encode_members
 from raftq_cluster.backends.raft.membership.bootstrap import Bootstrap, BootstrapResult, NewNode
-from raftq_cluster.backends.raft.membership.join_messages import FormedNode, decode_question, encode
+from raftq_cluster.backends.raft.membership.join_messages import FormedNode, decode_request, encode
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, Plan
 from raftq_cluster.backends.raft.transport.api import PeerIdentity, PeerRequestError
 
@@ -101,7 +101,7 @@ class FormingWorld:
         if number in self.crash_at.get(name, ()):
             raise Crashed
 
-    async def answer(self, asker: str, address: str, question: bytes) -> bytes:
+    async def handle_request(self, asker: str, address: str, request: bytes) -> bytes:
         name = next((name for name, at in self.addresses.items() if at == address), "")
         if name not in self.alive or name in self.down:
             raise PeerRequestError(f"{address} cannot be reached")
@@ -111,8 +111,8 @@ class FormingWorld:
             start.cluster_id if start else "", asker, self.directories[asker].data_dir_id
         )
         if formation is not None:
-            return await formation.answer(identity, question)
-        decode_question(question)
+            return await formation.handle_request(identity, request)
+        decode_request(request)
         assert directory.start is not None
         packed = encode_members(directory.start.members)
         return encode(
@@ -136,8 +136,8 @@ class _Asking:
         self._world = world
         self._name = name
 
-    async def ask(self, address: str, question: bytes, *, timeout_s: float) -> bytes:
+    async def ask(self, address: str, request: bytes, *, timeout_s: float) -> bytes:
         del timeout_s
         self._world.step(self._name)
         await asyncio.sleep(0)
-        return await self._world.answer(self._name, address, question)
+        return await self._world.handle_request(self._name, address, request)

@@ -33,7 +33,7 @@ class Owner:
         self.received = 0
         self.why_not = ""
         self.lost = self.too_old = ""
-        self.unfit: list[tuple[str, bool]] = []
+        self.rejections: list[tuple[str, bool]] = []
         self.asked = 0
 
     def identity(self) -> PeerIdentity:
@@ -50,7 +50,7 @@ class Owner:
         return self.lost and f"{self.lost} {peer.log_end}"
 
     def on_rejected(self, why: str, *, is_rolled_back: bool) -> None:
-        self.unfit.append((why, is_rolled_back))
+        self.rejections.append((why, is_rolled_back))
 
     def on_frame(self, peer: str, frame: bytes) -> None:
         if frame == b"poison":
@@ -66,10 +66,10 @@ class Owner:
     def on_down(self, peer: str) -> None:
         self.down.append(peer)
 
-    async def on_ask(self, peer: PeerIdentity, question: bytes) -> bytes:
-        if question == b"bad":
+    async def on_ask(self, peer: PeerIdentity, request: bytes) -> bytes:
+        if request == b"bad":
             raise PeerError("bad question")
-        return b"%b asked %b" % (peer.node_id.encode(), question)
+        return b"%b asked %b" % (peer.node_id.encode(), request)
 
 
 class Node:

@@ -32,7 +32,7 @@ from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.core.queries import Digest
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.inline_runner import InlineRunner
-from tests.support.virtual.raft_node import DIRECTORY, NS_PER_MS, in_turn
+from tests.support.virtual.raft_node import DIRECTORY, NS_PER_MS, run_soon
 from tests.support.virtual.steady_clock import steady_loop
 
 SECRET = b"the secret of this cluster"
@@ -68,7 +68,7 @@ class RaftCluster:
         self.tls: dict[str, PeerTls] = {}
         self.secrets: dict[str, bytes] = {}  # of nodes that do not have that of the others
         self.formats: dict[str, Formats] = {}  # of nodes of another version
-        self.hanging: dict[str, list[Job]] = {}  # syncs of nodes whose disks hang
+        self.stalled: dict[str, list[Job]] = {}  # syncs of nodes whose disks hang
         self.wall_offset_ms: dict[str, int] = {}  # of nodes whose wall clock is wrong
         self._clock = clock
         self._steady = steady_loop()
@@ -92,8 +92,8 @@ class RaftCluster:
         fatal = self.fatal.setdefault(node_id, [])
 
         def soon(job: Job) -> None:
-            if node_id in self.hanging:
-                self.hanging[node_id].append(job)
+            if node_id in self.stalled:
+                self.stalled[node_id].append(job)
             else:
                 loop.call_soon(job)
 
@@ -105,7 +105,7 @@ class RaftCluster:
                 files=self.disks.setdefault(node_id, VirtualDisk()),
                 runner=lambda: InlineRunner(soon),
                 random=random,
-                in_thread=in_turn,
+                in_thread=run_soon,
                 clock=self._log_clock(node_id),
                 monotonic=self._steady.monotonic,
                 network=PeerNetwork(
@@ -123,9 +123,9 @@ class RaftCluster:
         self.backends[node_id] = backend
         return backend
 
-    def mend_disk(self, node_id: str) -> None:
+    def unstall_disk(self, node_id: str) -> None:
         """Let the syncs of a disk that hangs go on."""
-        for job in self.hanging.pop(node_id):
+        for job in self.stalled.pop(node_id):
             asyncio.get_running_loop().call_soon(job)
 
     def _log_clock(self, node_id: str) -> LogClock:

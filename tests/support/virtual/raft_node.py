@@ -22,7 +22,7 @@ from raftq_cluster.core.operations import Operation
 from tests.support.state_machine.moves import Cut
 from tests.support.virtual.disk import Loss, PowerCut, VirtualDisk
 from tests.support.virtual.inline_runner import InlineRunner
-from tests.support.virtual.raft_operations import Told
+from tests.support.virtual.raft_operations import RecordingSink
 
 DIRECTORY = Path("/node")
 EPOCH_MS = 1_700_000_000_000
@@ -30,13 +30,13 @@ NS_PER_MS = 1_000_000
 MAX_TURNS = 10_000
 
 
-async def in_turn(job: Callable[[], Any]) -> Any:
+async def run_soon(job: Callable[[], Any]) -> Any:
     """Run a blocking job in one of the loop's next turns."""
     await asyncio.sleep(0)
     return job()
 
 
-class Hands:
+class FakeClocks:
     """A wall clock and a monotonic clock that a test moves."""
 
     def __init__(self, wall_ms: int = EPOCH_MS) -> None:
@@ -59,14 +59,14 @@ class RaftNode:
         disk: VirtualDisk,
         *,
         seed: int = 1,
-        hands: Hands | None = None,
+        clocks: FakeClocks | None = None,
         min_snapshot_bytes: int = 1 << 20,
         segment_bytes: int = 64 << 10,
         node_id: str = "n1",
         schedule: Callable[[Job], None] | None = None,
     ) -> None:
         self.disk = disk
-        self.hands = hands or Hands()
+        self.clocks = clocks or FakeClocks()
         self.fatal: list[str] = []
         self.power_is_cut = False
         self._options: dict[str, Any] = {
@@ -88,9 +88,9 @@ class RaftNode:
             environment=NodeEnvironment(
                 files=disk,
                 runner=lambda: InlineRunner(schedule or soon),
-                clock=self.hands.clock(),
+                clock=self.clocks.clock(),
                 random=Random(seed),
-                in_thread=in_turn,
+                in_thread=run_soon,
                 compaction_limits=CompactionLimits(min_bytes_between=min_snapshot_bytes),
                 segment_bytes=segment_bytes,
             ),
@@ -108,12 +108,12 @@ class RaftNode:
         await starting
         return self
 
-    def submit(self, *operations: Operation) -> Told:
-        told = Told()
+    def submit(self, *operations: Operation) -> RecordingSink:
+        told = RecordingSink()
         self.backend.submit(operations, told)
         return told
 
-    async def do(self, *operations: Operation) -> Told:
+    async def do(self, *operations: Operation) -> RecordingSink:
         """Submit and wait for the outcomes."""
         told = self.submit(*operations)
         await self.until(lambda: bool(told.calls))
@@ -133,23 +133,23 @@ class RaftNode:
     async def restarted(self, **changes: Any) -> "RaftNode":
         """The next life, after a clean stop."""
         await self.backend.stop()
-        return await self.reborn(**changes).start()
+        return await self.next_incarnation(**changes).start()
 
     async def killed(self, **changes: Any) -> "RaftNode":
         """The next life, after the process was killed: what it wrote is there."""
         self.disk.kill()
         await self.die()
-        return await self.reborn(**changes).start()
+        return await self.next_incarnation(**changes).start()
 
     async def after_power_cut(self, loss: Loss, **changes: Any) -> "RaftNode":
         """The next life, after a power cut."""
         self.disk.cut_power(loss)
         await self.die()
-        return await self.reborn(**changes).start()
+        return await self.next_incarnation(**changes).start()
 
-    def reborn(self, **changes: Any) -> "RaftNode":
-        hands = Hands(self.hands.wall_ms)
-        return RaftNode(self.disk, **{"hands": hands, **self._options, **changes})
+    def next_incarnation(self, **changes: Any) -> "RaftNode":
+        clocks = FakeClocks(self.clocks.wall_ms)
+        return RaftNode(self.disk, **{"clocks": clocks, **self._options, **changes})
 
     async def die(self) -> None:
         """Let nothing of this life run any more, as its process is gone."""

@@ -20,7 +20,7 @@ def take(queue: str = "/q", *, lease_ms: int = 30_000, limit: int = 1, key: str 
     return Claim(CLAIM, key, b"", "worker", (queue,), lease_ms, limit, False)
 
 
-class Told:
+class RecordingSink:
     """A sink."""
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ from raftq_cluster.codec.snapshots import encode_chunk
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.rules import FIRST
 from tests.support.virtual.disk import PowerCut, VirtualDisk
-from tests.support.virtual.raft_node import in_turn
+from tests.support.virtual.raft_node import run_soon
 from tests.support.virtual.raft_operations import put
 
 DIRECTORY = Path("/node")
@@ -67,14 +67,14 @@ class Follower:
             self.failures.append,
             last_bytes=recovered.snapshot_bytes,
             limits=CompactionLimits(min_bytes_between=min_bytes_between, entries_kept=2),
-            in_thread=in_turn,
+            in_thread=run_soon,
         )
         self.receiver = SnapshotReceiver(
             self.store.snapshots,
             self,
             self.upkeep,
             self.applier,
-            in_thread=in_turn,
+            in_thread=run_soon,
             monotonic=lambda: self.seconds,
         )
 

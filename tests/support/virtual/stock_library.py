@@ -10,7 +10,7 @@ from pysyncobj.transport import Transport
 LONG_S = 10.0  # no election timeout is longer
 
 
-class Silence(Transport):  # type: ignore[misc] # the library has no types
+class RecordingTransport(Transport):  # type: ignore[misc] # the library has no types
     """A network on which nothing arrives, and which remembers what was sent."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Counter(SyncObj):  # type: ignore[misc]
 
     def __init__(self, others: tuple[str, ...] = (), **conf: Any) -> None:
         self.values: list[Any] = []
-        self.network = Silence()
+        self.network = RecordingTransport()
         settings = SyncObjConf(autoTick=False, **conf)
         nodes = [Node(name) for name in others]
         super().__init__(Node("n1"), nodes, settings, transport=self.network)
@@ -68,7 +68,7 @@ def noop(index: int, term: int) -> tuple[bytes, int, int]:
     return bytes([syncobj._COMMAND_TYPE.NO_OP]), index, term
 
 
-def hand_clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+def fake_clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """Seconds by hand, in a list of one."""
     seconds = [100.0]
     monkeypatch.setattr(syncobj, "monotonicTime", lambda: seconds[0])

@@ -49,7 +49,7 @@ def command(*segments, **head):
     )
 
 
-class Told:
+class RecordingSink:
     def __init__(self):
         self.calls = []
 
@@ -59,7 +59,7 @@ class Told:
 
 def expect(replica, *submissions):
     """Let the replica know that this process sent these, as ``command`` numbers them."""
-    sinks = [Told() for _ in submissions]
+    sinks = [RecordingSink() for _ in submissions]
     known = {}
     for place, (operations, sink) in enumerate(zip(submissions, sinks, strict=True)):
         known[7, place] = Proposal(operations, encode_segment(operations), sink)
@@ -97,7 +97,7 @@ def test_apply_gives_same_state_for_cached_and_decoded_operations(replica):
 
 @pytest.mark.parametrize("replacement", [command([put("b")]), bytes([NOOP])])
 def test_apply_uses_entry_that_replaced_leaders_own(replica, replacement):
-    own = Proposal([put("a")], encode_segment([put("a")]), Told())
+    own = Proposal([put("a")], encode_segment([put("a")]), RecordingSink())
     replica.note_appended(1, Appended(command([put("a")]), NOW, 1, [own]))
     replica.apply(1, replacement)
     assert "a" not in replica.machine.tasks
@@ -119,7 +119,7 @@ def test_apply_tolerates_raising_sink(replica, caplog):
     def bad(_index, _outcomes):
         raise RuntimeError("closed loop")
 
-    good = Told()
+    good = RecordingSink()
     known = {(7, 0): Proposal([put("a")], b"", bad), (7, 1): Proposal([put("b")], b"", good)}
     replica.set_proposal_lookup(lambda origin, _data: known.pop(origin, None))
     replica.apply(1, command([put("a")], [put("b")]))

@@ -17,12 +17,12 @@ from raftq_cluster.backends.raft.membership.join_messages import (
     JoinAccepted,
     JoinRefused,
     JoinRequest,
-    Question,
     RedirectToLeader,
+    Request,
     RetryLater,
     UnformedNode,
-    decode_answer,
-    decode_question,
+    decode_request,
+    decode_response,
     encode,
 )
 from raftq_cluster.backends.raft.membership.plans import (
@@ -219,11 +219,11 @@ class Members:
 
     def __init__(self, **answers: list[Answer | None]) -> None:
         self.answers = answers
-        self.asked: list[tuple[str, Question]] = []
+        self.asked: list[tuple[str, Request]] = []
 
-    async def ask(self, address: str, question: bytes, *, timeout_s: float) -> bytes:
+    async def ask(self, address: str, request: bytes, *, timeout_s: float) -> bytes:
         del timeout_s
-        self.asked.append((address, decode_question(question)))
+        self.asked.append((address, decode_request(request)))
         host = self.answers[address.partition(":")[0]]
         answer = host.pop(0) if len(host) > 1 else host[0]
         await asyncio.sleep(0)
@@ -232,7 +232,7 @@ class Members:
         return encode(answer)
 
 
-def newcomer(network: Members, *addresses: str) -> Bootstrap:
+def joining_node(network: Members, *addresses: str) -> Bootstrap:
     return Bootstrap(
         JoinCluster(addresses), ME, network, lambda: "made-up", sleep=lambda _s: asyncio.sleep(0)
     )
@@ -240,20 +240,20 @@ def newcomer(network: Members, *addresses: str) -> Bootstrap:
 
 async def test_join_starts_with_leaders_member_list() -> None:
     network = Members(h1=[ENTERED])
-    assert await newcomer(network, "h1:1").settle() == BootstrapResult("c", JOINED, 7)
+    assert await joining_node(network, "h1:1").settle() == BootstrapResult("c", JOINED, 7)
     assert network.asked == [("h1:1", JoinRequest(peer="h4:1"))]
 
 
 async def test_join_follows_redirect_to_leader() -> None:
     network = Members(h2=[RedirectToLeader(leader="h1:1")], h1=[ENTERED])
-    assert (await newcomer(network, "h2:1").settle()).cluster_id == "c"
+    assert (await joining_node(network, "h2:1").settle()).cluster_id == "c"
     assert [address for address, _ in network.asked] == ["h2:1", "h1:1"]
 
 
 async def test_join_retries_until_admitted() -> None:
     later = RetryLater(why="no leader is known")
     network = Members(h1=[None, later, RedirectToLeader(leader="h2:1"), ENTERED], h2=[None, later])
-    assert (await newcomer(network, "h1:1", "h2:1").settle()).cluster_id == "c"
+    assert (await joining_node(network, "h1:1", "h2:1").settle()).cluster_id == "c"
 
 
 async def test_join_counts_slow_requests_toward_wait_message(
@@ -261,7 +261,7 @@ async def test_join_counts_slow_requests_toward_wait_message(
 ) -> None:
     network = Members(h1=[None, ENTERED])
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: 10.0 * len(network.asked))
-    await newcomer(network, "h1:1").settle()
+    await joining_node(network, "h1:1").settle()
     assert "waiting to join a cluster: nobody is there" in caplog.messages
 
 
@@ -272,14 +272,14 @@ async def test_join_redirected_twice_blames_no_unasked_node(
         h1=[RedirectToLeader(leader="h2:1"), ENTERED], h2=[RedirectToLeader(leader="h3:1")]
     )
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: 10.0 * len(network.asked))
-    await newcomer(network, "h1:1").settle()
+    await joining_node(network, "h1:1").settle()
     assert "waiting to join a cluster: its members name different leaders" in caplog.messages
 
 
 async def test_join_reports_reason_for_rejection() -> None:
     network = Members(h1=[JoinRefused(why="node n4 is a member with another data directory")])
     with pytest.raises(StartError, match="--join: node n4 is a member with another data"):
-        await newcomer(network, "h1:1").settle()
+        await joining_node(network, "h1:1").settle()
 
 
 @pytest.mark.parametrize("initial", [THREE, {**THREE, "n4": "h4:1"}])
@@ -306,33 +306,33 @@ async def test_join_rejects_member_list_without_own_node() -> None:
     other = JOINED[1]._replace(data_dir_id="f" * 16)
     wrong = JoinAccepted(cluster_id="c", members=encode_members((JOINED[0], other)), index=7)
     with pytest.raises(StartError, match="does not include this node"):
-        await newcomer(Members(h1=[wrong]), "h1:1").settle()
+        await joining_node(Members(h1=[wrong]), "h1:1").settle()
 
 
 LEADER = PeerIdentity("c", "n1", "1" * 16)
 ADMIT = AdmitNotice(cluster_id="c", members=encode_members(JOINED), index=7)
 
 
-async def answered(
-    formation: Bootstrap, question: Question, asker: PeerIdentity = LEADER
+async def response_to(
+    formation: Bootstrap, request: Request, asker: PeerIdentity = LEADER
 ) -> Answer:
-    return decode_answer(await formation.answer(asker, encode(question)))
+    return decode_response(await formation.handle_request(asker, encode(request)))
 
 
 async def test_admit_starts_waiting_node_idempotently() -> None:
-    formation = newcomer(Members())
+    formation = joining_node(Members())
     settling = asyncio.ensure_future(formation.settle())
     await asyncio.sleep(0)
-    assert await answered(formation, ADMIT) == AdmitAccepted()
-    assert await answered(formation, ADMIT) == AdmitAccepted()
+    assert await response_to(formation, ADMIT) == AdmitAccepted()
+    assert await response_to(formation, ADMIT) == AdmitAccepted()
     assert await settling == BootstrapResult("c", JOINED, 7)
 
 
 async def test_admit_starts_node_that_is_joining() -> None:
-    formation = newcomer(Members(h1=[None]), "h1:1")
+    formation = joining_node(Members(h1=[None]), "h1:1")
     settling = asyncio.ensure_future(formation.settle())
     await asyncio.sleep(0)
-    assert await answered(formation, ADMIT) == AdmitAccepted()
+    assert await response_to(formation, ADMIT) == AdmitAccepted()
     assert await settling == BootstrapResult("c", JOINED, 7)
 
 
@@ -342,7 +342,7 @@ async def test_admit_starts_initial_cluster_node_that_may_join() -> None:
     formation = Bootstrap(plan, ME, network, lambda: "x", sleep=lambda _s: asyncio.sleep(0))
     settling = asyncio.ensure_future(formation.settle())
     await asyncio.sleep(0)
-    assert await answered(formation, ADMIT) == AdmitAccepted()
+    assert await response_to(formation, ADMIT) == AdmitAccepted()
     for _ in range(50):
         await asyncio.sleep(0)
     assert settling.done()
@@ -350,24 +350,24 @@ async def test_admit_starts_initial_cluster_node_that_may_join() -> None:
 
 
 async def test_admit_requires_member_sender_and_listed_node() -> None:
-    formation = newcomer(Members())
-    stranger = PeerIdentity("", "n1", "1" * 16)
-    assert isinstance(await answered(formation, ADMIT, stranger), JoinRefused)
+    formation = joining_node(Members())
+    outsider = PeerIdentity("", "n1", "1" * 16)
+    assert isinstance(await response_to(formation, ADMIT, outsider), JoinRefused)
     without = AdmitNotice(cluster_id="c", members=encode_members(JOINED[:1]), index=7)
-    assert isinstance(await answered(formation, without), JoinRefused)
+    assert isinstance(await response_to(formation, without), JoinRefused)
 
 
 async def test_admit_rejects_node_bound_to_initial_cluster() -> None:
     formation = Bootstrap(InitialCluster(THREE), ME, Members(), lambda: "x")
-    assert isinstance(await answered(formation, ADMIT), JoinRefused)
+    assert isinstance(await response_to(formation, ADMIT), JoinRefused)
 
 
 async def test_unformed_node_identifies_itself_and_defers_joins() -> None:
-    formation = newcomer(Members())
-    assert await answered(formation, IdentifyRequest()) == UnformedNode(
+    formation = joining_node(Members())
+    assert await response_to(formation, IdentifyRequest()) == UnformedNode(
         node_id="n4", data_dir_id="4" * 16, initial={}
     )
-    assert isinstance(await answered(formation, JoinRequest(peer="h5:1")), RetryLater)
+    assert isinstance(await response_to(formation, JoinRequest(peer="h5:1")), RetryLater)
 
 
 @pytest.mark.parametrize(
@@ -384,7 +384,7 @@ async def test_unformed_node_identifies_itself_and_defers_joins() -> None:
 )
 async def test_bootstrap_raises_peer_error_on_invalid_request(data: bytes) -> None:
     with pytest.raises(PeerError):
-        await newcomer(Members()).answer(LEADER, data)
+        await joining_node(Members()).handle_request(LEADER, data)
 
 
 async def test_bootstrap_forms_standalone_cluster_immediately() -> None:

@@ -6,7 +6,7 @@ import pytest
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.engine_group import EngineGroup
 from tests.support.virtual.raft_node import RaftNode
-from tests.support.virtual.raft_operations import Told, drop, put, take
+from tests.support.virtual.raft_operations import RecordingSink, drop, put, take
 
 from raftq_cluster.backends.raft.messages import ClaimWaits
 from raftq_cluster.codec.entries import encode_segment
@@ -175,7 +175,7 @@ async def test_claim_waits_is_ignored_by_follower(handed):
 
 async def test_stop_releases_task_claimed_for_departed_client():
     node = await RaftNode(VirtualDisk()).start()
-    released = Told()
+    released = RecordingSink()
 
     def release(_index: int, _number: int, claim: Claim, outcome: Outcome) -> None:
         assert isinstance(outcome, Claimed)
@@ -186,7 +186,7 @@ async def test_stop_releases_task_claimed_for_departed_client():
 
     node.backend.on_handed(release)
     node.backend.wait(1, take())
-    node.backend.submit([put("x")], Told())
+    node.backend.submit([put("x")], RecordingSink())
     await asyncio.sleep(0)  # its entry is on the way, with the claim
     node.backend.stop_waiting(1)
     await node.backend.stop()

@@ -33,15 +33,15 @@ class OneOfThree:
             members=members,
             consensus=self.consensus,
             is_established_leader=False,
-            transfer=SimpleNamespace(hand_over=self.hand_over),
+            transfer=SimpleNamespace(begin_to_best=self.begin_to_best),
         )
 
     def lead(self):
         self.consensus.is_leader = self.watch.engine.is_established_leader = True
 
-    def hand_over(self, fits, max_lag):
+    def begin_to_best(self, is_eligible, max_lag):
         transfer = LeaderTransfer(self.consensus, None, None, lambda: None, lambda: 0.0)
-        self.transfers += filter(None, [transfer.hand_over(fits, max_lag)])
+        self.transfers += filter(None, [transfer.begin_to_best(is_eligible, max_lag)])
 
     def pass_s(self, seconds):
         self.seconds += seconds
@@ -117,7 +117,7 @@ def test_leader_stays_when_no_majority_of_clocks_agrees(node):
 
 def test_fits_rejects_voter_with_skewed_clock(node):
     node.hear(n2=0, n3=DAY_NS)
-    assert [node.watch.fits(id_) for id_ in ("n2", "n3")] == [True, False]
+    assert [node.watch.is_eligible(id_) for id_ in ("n2", "n3")] == [True, False]
 
 
 def test_clock_monitor_follows_only_leaders_log_time(node):

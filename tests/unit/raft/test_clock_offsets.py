@@ -49,12 +49,12 @@ class World:
 
     def state(self, id_, of=None, voters=None):
         members = list(self.boards)
-        verdict = self.boards[id_].judge(members, voters or members, self.now(id_))
+        verdict = self.boards[id_].classify(members, voters or members, self.now(id_))
         return verdict.state_of(of or id_)
 
     def offset_ms(self, id_, of):
         members = list(self.boards)
-        return self.boards[id_].judge(members, members, self.now(id_)).offsets_ms.get(of)
+        return self.boards[id_].classify(members, members, self.now(id_)).offsets_ms.get(of)
 
 
 def test_clock_state_is_ok_when_clocks_agree():

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
-from tests.support.virtual.raft_node import RaftNode, in_turn
+from tests.support.virtual.raft_node import RaftNode, run_soon
 from tests.support.virtual.raft_operations import drop, put
 
 from raftq_cluster.backends.garbage_collection import LARGE_STATE_TASKS, gc_paused
@@ -53,7 +53,7 @@ class Log:
             self.failures.append,
             last_bytes=recovered.snapshot_bytes,
             limits=bounds,
-            in_thread=in_turn,
+            in_thread=run_soon,
             needed_from=lambda: self.needed,
         )
 
@@ -286,13 +286,13 @@ async def test_early_snapshot_requires_space_for_itself():
 
 async def test_room_for_tasks_reserves_space_for_next_snapshot():
     log = Log(VirtualDisk(), bounds=EARLY)
-    assert log.upkeep.room_for_tasks_bytes(100_000) == 100_000
+    assert log.upkeep.task_capacity_bytes(100_000) == 100_000
     for _ in range(50):
         log.add()  # a thousand bytes of value
     assert (
-        100_000 - 60_000 < log.upkeep.room_for_tasks_bytes(100_000) < 100_000 - 50_000 + 10_000 // 4
+        100_000 - 60_000 < log.upkeep.task_capacity_bytes(100_000) < 100_000 - 50_000 + 10_000 // 4
     )
-    assert log.upkeep.room_for_tasks_bytes(40_000) < 0
+    assert log.upkeep.task_capacity_bytes(40_000) < 0
 
 
 async def test_early_snapshot_is_skipped_if_it_frees_no_space():

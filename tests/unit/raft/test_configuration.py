@@ -47,7 +47,7 @@ WITH_LEARNER = (*THREE, learner("n4"))
 def view(*live: str, caught_up: tuple[str, ...] | None = None) -> ClusterView:
     others = frozenset(live)
     up = others if caught_up is None else frozenset(caught_up)
-    return ClusterView(me="n1", is_leader=True, is_settled=True, live=others, caught_up=up)
+    return ClusterView(me="n1", is_leader=True, is_config_committed=True, live=others, caught_up=up)
 
 
 def changed(current: Members, change: Change) -> Members:
@@ -142,7 +142,7 @@ def test_check_change_requires_leader() -> None:
 
 
 def test_check_change_rejects_while_previous_change_is_pending() -> None:
-    unsettled = view("n2", "n3")._replace(is_settled=False)
+    unsettled = view("n2", "n3")._replace(is_config_committed=False)
     refused = configuration.check_change(THREE, THREE[:2], unsettled)
     assert refused == ChangeRefused(
         "unavailable", "the last change of the members is still under way"

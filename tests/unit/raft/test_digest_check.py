@@ -202,7 +202,7 @@ async def test_verify_on_single_node_has_no_old_digest_after_restart():
     found = await node.backend.verify(0)
     assert states(found) == {"n1": SAME}
     assert await node.backend.verify(found.entry) == found
-    node.hands.pass_ms(digest_check.STALE_MS + 1)
+    node.clocks.pass_ms(digest_check.STALE_MS + 1)
     node = await node.after_power_cut(Loss.EVERYTHING)
     assert states(await node.backend.verify(found.entry)) == {"n1": NONE}
     assert (await node.backend.verify(0)).members[0].digest

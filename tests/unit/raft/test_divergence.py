@@ -7,9 +7,9 @@ from raftq_cluster.backends.raft.checks.divergence import (
     DIVERGED,
     UNDECIDED,
     Divergence,
+    check_divergence,
     divergence_message,
     divergence_report,
-    judge_node,
 )
 
 THREE = ("n1", "n2", "n3")
@@ -30,24 +30,24 @@ THREE = ("n1", "n2", "n3")
     ],
 )
 def test_divergence_verdict_trusts_majority_else_leader_when_final(said, leader, is_final, verdict):
-    assert judge_node("n1", said, THREE, leader, is_final=is_final) == verdict
+    assert check_divergence("n1", said, THREE, leader, is_final=is_final) == verdict
 
 
 def test_divergence_verdict_checks_learner_but_does_not_count_it():
     said = {"n4": 9, "n1": 1, "n2": 1}
-    assert judge_node("n4", said, THREE, "n1", is_final=False) == (DIVERGED, True)
+    assert check_divergence("n4", said, THREE, "n1", is_final=False) == (DIVERGED, True)
     said = {"n1": 1, "n4": 9, "n5": 9, "n6": 9}
-    assert judge_node("n1", said, THREE, "n1", is_final=True) == (AGREES, False)
+    assert check_divergence("n1", said, THREE, "n1", is_final=True) == (AGREES, False)
 
 
 @pytest.mark.parametrize("voters", [(), ("n9",)])
 def test_divergence_verdict_is_undecided_without_voters(voters):
-    assert judge_node("n1", {"n1": 1}, voters, "", is_final=True) == (UNDECIDED, False)
+    assert check_divergence("n1", {"n1": 1}, voters, "", is_final=True) == (UNDECIDED, False)
 
 
 def test_divergence_verdict_does_not_treat_two_of_four_as_majority():
     said = {"n1": 1, "n2": 1, "n3": 2, "n4": 2}
-    assert judge_node("n3", said, ("n1", "n2", "n3", "n4"), "n1", is_final=False) == (
+    assert check_divergence("n3", said, ("n1", "n2", "n3", "n4"), "n1", is_final=False) == (
         DIVERGED,
         False,
     )

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 import pytest_asyncio
 from tests.support.virtual.held_disk import HeldDisk
-from tests.support.virtual.raft_operations import Told, put
+from tests.support.virtual.raft_operations import RecordingSink, put
 
 from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.engine import Engine
@@ -61,7 +61,7 @@ class Node:
         self.failures.append(sentence)
 
     def submit(self, *operations):
-        told = Told()
+        told = RecordingSink()
         for segment in pack_proposals(operations, 0, told):
             self.engine.submit(segment)
         return told
@@ -235,8 +235,8 @@ async def test_apply_failure_stops_engine(node):
 async def test_submit_rejects_above_pending_byte_limit(node):
     node.submit(put("a"))
     await node.turn()
-    told = Told()
-    node.engine.submit(Proposal([put("b")], bytes(MAX_PENDING_BYTES), Told()))
+    told = RecordingSink()
+    node.engine.submit(Proposal([put("b")], bytes(MAX_PENDING_BYTES), RecordingSink()))
     node.engine.submit(Proposal([put("c")], b"c", told))
     assert told.outcomes[0].code == "unavailable"
 
@@ -333,13 +333,13 @@ async def test_drain_returns_false_on_timeout(node):
 
 @pytest.mark.asyncio
 async def test_is_settled_is_true_only_with_nothing_in_flight(node):
-    assert node.engine.is_settled
+    assert node.engine.is_config_committed
     node.submit(put("a"))
-    assert not node.engine.is_settled
+    assert not node.engine.is_config_committed
     await node.turn()
-    assert not node.engine.is_settled
+    assert not node.engine.is_config_committed
     await node.sync()
-    assert node.engine.is_settled
+    assert node.engine.is_config_committed
 
 
 @pytest.mark.asyncio

@@ -61,7 +61,7 @@ async def test_leader_batches_operations_of_all_nodes_into_one_entry(three):
 
 async def test_commit_requires_majority_on_disk(three):
     for node in three.nodes.values():
-        node.syncs_by_itself = False
+        node.auto_sync = False
     told = three.submit("n1", put("a"))
     await three.settle()
     assert told.calls == []
@@ -74,7 +74,7 @@ async def test_commit_requires_majority_on_disk(three):
 
 
 async def test_commit_requires_leaders_own_disk(three):
-    three["n1"].syncs_by_itself = False
+    three["n1"].auto_sync = False
     told = three.submit("n1", put("a"))
     await three.settle()
     assert told.calls == []
@@ -89,7 +89,7 @@ async def test_commit_of_earlier_term_entry_requires_current_term_entry(three):
     told = three.submit("n1", put("a"))
     for other in (follower, three["n3"]):
         other.engine.core.set_election_timer(1e6)
-        other.syncs_by_itself = False
+        other.auto_sync = False
     await three.pass_s(2.0)  # it steps down
     three.heal()
     leader.engine.core.elect_now()
@@ -103,7 +103,7 @@ async def test_commit_of_earlier_term_entry_requires_current_term_entry(three):
     # Another leader could yet replace the entry.
     assert leader.engine.core.commit_index == index - 1
     assert told.calls == []
-    follower.syncs_by_itself = True
+    follower.auto_sync = True
     await three.settle()
     assert isinstance(told.outcomes[0], Modified)
 
@@ -114,7 +114,7 @@ async def test_follower_without_clients_syncs_before_applying(three, is_asked):
     three.submit("n1", put("a"))
     await three.settle()
     index = three["n1"].applier.index
-    follower.syncs_by_itself = False
+    follower.auto_sync = False
     three.submit("n1", put("b"))  # the follower hears with it that the first one is committed
     if is_asked:
         follower.engine.confirm()
@@ -126,7 +126,7 @@ async def test_follower_without_clients_syncs_before_applying(three, is_asked):
 
 async def test_follower_acknowledges_only_synced_entries(three):
     follower = three["n2"]
-    follower.syncs_by_itself = False
+    follower.auto_sync = False
     three.hold("n3", "n1")
     first = three.submit("n1", put("a"))
     await three.settle()  # n2 syncs the first entry; the second arrives meanwhile
@@ -348,13 +348,13 @@ async def test_node_with_skewed_clock_does_not_campaign(three):
 
 async def test_candidate_leads_only_after_its_vote_is_durable(three):
     for node in three.nodes.values():
-        node.syncs_by_itself = node.id == "n3"
+        node.auto_sync = node.id == "n3"
     await three.kill("n1")
     three["n3"].engine.core.set_election_timer(1e6)
     await three.pass_s(1.0)
     assert three["n2"].role != LEADER
     assert not [m for m in three.waiting("n2", "n3") if isinstance(m, VoteRequest)]
-    three["n2"].syncs_by_itself = True
+    three["n2"].auto_sync = True
     await three.pass_s(1.0)
     assert three["n2"].role == LEADER
 
@@ -383,7 +383,7 @@ async def test_follower_truncates_only_after_term_is_durable(three):
     term, last = node.engine.core.term, node.disk.memory.last_index
     told = node.engine.consensus.durable_position()
     assert told == (term, last)
-    node.syncs_by_itself = False
+    node.auto_sync = False
     await three.kill("n1")
     cut = AppendEntries(term + 1, 1, 0, 0, last - 1, term, True, ((term + 1, b"\x01"),))
     three.inject("n2", "n3", cut)
@@ -398,8 +398,8 @@ async def test_follower_truncates_only_after_term_is_durable(three):
 
 
 async def test_best_transferee_excludes_lagging_node(three):
-    three["n3"].syncs_by_itself = False
-    three["n1"].unfit = {"n2"}
+    three["n3"].auto_sync = False
+    three["n1"].ineligible = {"n2"}
     for number in range(4):
         three.submit("n1", put(f"{number}"))
         await three.pass_s(0.2)
@@ -439,14 +439,14 @@ async def test_drain_transfers_leadership_first(three):
     assert three.leader.id != "n1"
 
 
-@pytest.mark.parametrize("unfit", ["n2", "n3"])
-async def test_drain_skips_ineligible_transferee(three, unfit):
-    three["n1"].unfit = {unfit}
+@pytest.mark.parametrize("ineligible", ["n2", "n3"])
+async def test_drain_skips_ineligible_transferee(three, ineligible):
+    three["n1"].ineligible = {ineligible}
     drained = asyncio.ensure_future(three["n1"].engine.drain(5.0))
     await three.settle()
     await three.pass_s(0.3)
     assert await drained
-    assert three.leader.id == ({"n2", "n3"} - {unfit}).pop()
+    assert three.leader.id == ({"n2", "n3"} - {ineligible}).pop()
 
 
 async def test_leader_keeps_sending_after_inbound_connection_breaks(three):

@@ -24,7 +24,7 @@ STEPS = 60
 HEAL_S = 12.0
 
 
-class Life:
+class Run:
     """One run: what happens, and what clients were told."""
 
     def __init__(self, seed, count):
@@ -32,7 +32,7 @@ class Life:
         self.group = EngineGroup(count, compares=True)
         self.dead = {}
         self.number = 0
-        self.inserted = {}  # id -> Told
+        self.inserted = {}  # id -> RecordingSink
         self.deleted = {}
         self.claimed = []
         self.positions = PeerPositions({})  # what nodes have told that they hold
@@ -114,7 +114,7 @@ class Life:
 
     async def slow_disk(self):
         node = self.group[self.some()]
-        node.syncs_by_itself = not node.syncs_by_itself
+        node.auto_sync = not node.auto_sync
 
     async def transfer(self):
         leader = self.group.leader
@@ -153,7 +153,7 @@ class Life:
         await self.heal()
         await self.restart()
         for node in self.group.nodes.values():
-            node.syncs_by_itself = True
+            node.auto_sync = True
         await self.group.pass_s(HEAL_S)
         last = self.group.submit(self.some(), put("the last one"))
         await self.group.pass_s(1.0)
@@ -182,7 +182,7 @@ class Life:
 
 
 async def live(seed, count):
-    life = Life(seed, count)
+    life = Run(seed, count)
     for _ in range(STEPS):
         await life.step()
     left = await life.end()

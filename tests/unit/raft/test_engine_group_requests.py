@@ -192,12 +192,12 @@ async def test_acknowledged_writes_survive_power_cut_of_all_nodes(three):
 
 async def test_slow_follower_disk_does_not_depose_leader(three):
     for id_ in ("n2", "n3"):
-        three[id_].syncs_by_itself = False
+        three[id_].auto_sync = False
     three.submit("n1", put("a"))
     await three.pass_s(3.0)
     assert three["n1"].role == LEADER
     for id_ in ("n2", "n3"):
-        three[id_].syncs_by_itself = True
+        three[id_].auto_sync = True
     await three.settle()
 
 
@@ -250,18 +250,18 @@ async def test_submit_does_not_tick_core_timers(three, monkeypatch):
 async def test_leader_syncing_first_commits_on_acknowledgement(three):
     leader = three["n1"].engine
     before = leader.core.commit_index
-    three["n2"].syncs_by_itself = three["n3"].syncs_by_itself = False
+    three["n2"].auto_sync = three["n3"].auto_sync = False
     told = three.submit("n1", put("a"))
     await three.settle()
     assert leader.consensus.needs_peer_acks
     assert leader.core.commit_index == before
-    three["n2"].syncs_by_itself = True
+    three["n2"].auto_sync = True
     await three.settle()
     assert [type(outcome) for outcome in told.outcomes] == [Modified]
 
 
 async def test_leader_syncing_last_commits_on_own_sync(three):
-    three["n1"].syncs_by_itself = False
+    three["n1"].auto_sync = False
     told = three.submit("n1", put("a"))
     await three.settle()
     assert told.calls == []

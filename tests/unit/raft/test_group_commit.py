@@ -33,7 +33,7 @@ class Leader:
         """Append what waits, and answer it after 1 ms."""
         self.group.note_appended(len(self.queue.take_entry()))
         self.now_s += 0.001
-        self.group.note_answered()
+        self.group.note_responded()
 
     def wait_in_vain(self):
         self.ask(4)
@@ -121,7 +121,7 @@ async def test_group_commit_resumes_waiting_when_clients_return_promptly():
         leader.ask(8)
         leader.group.note_appended(len(leader.queue.take_entry()))
     leader.now_s += 0.001
-    leader.group.note_answered()
+    leader.group.note_responded()
     for _ in range(5):
         leader.ask(8)
         assert not leader.group.keep_waiting()

@@ -40,12 +40,12 @@ async def test_lease_outlasts_downtime_of_only_node(alone):
 
 
 async def test_lease_outlasts_stalled_disk(alone):
-    alone["n1"].syncs_by_itself = False
+    alone["n1"].auto_sync = False
     alone.submit("n1", put("b"))
     await alone.pass_s(1, step_s=1)
     alone.submit("n1", put("c"))
     await alone.pass_s(12, step_s=1)
-    alone["n1"].syncs_by_itself = True
+    alone["n1"].auto_sync = True
     await pass_s(alone, 8)
     assert claimed(alone)
     await pass_s(alone, 9)

@@ -10,7 +10,7 @@ MS = 1_000_000
 EPOCH_MS = 1_700_000_000_000
 
 
-class Hands:
+class FakeClocks:
     """A wall clock and a monotonic clock that a test moves."""
 
     def __init__(self):
@@ -26,71 +26,71 @@ class Hands:
 
 
 @pytest.fixture
-def hands():
-    return Hands()
+def clocks():
+    return FakeClocks()
 
 
-def test_log_clock_equals_undisturbed_wall_clock(hands):
-    clock = hands.clock()
+def test_log_clock_equals_undisturbed_wall_clock(clocks):
+    clock = clocks.clock()
     for _ in range(10):
-        hands.pass_ms(123)
-        assert clock.now_ms() == hands.wall // MS
+        clocks.pass_ms(123)
+        assert clock.now_ms() == clocks.wall // MS
 
 
-def test_advance_to_moves_log_clock_forward(hands):
-    clock = hands.clock()
+def test_advance_to_moves_log_clock_forward(clocks):
+    clock = clocks.clock()
     clock.advance_to(EPOCH_MS + 60_000)
     assert clock.now_ms() == EPOCH_MS + 60_000
 
 
-def test_advance_to_never_moves_log_clock_back(hands):
-    clock = hands.clock()
+def test_advance_to_never_moves_log_clock_back(clocks):
+    clock = clocks.clock()
     clock.advance_to(EPOCH_MS - 60_000)
     assert clock.now_ms() == EPOCH_MS
 
 
 @pytest.mark.parametrize("jump_ms", [3_600_000, -3_600_000, 10**12, -(10**12)])
-def test_log_clock_slews_at_most_one_percent_after_wall_jump(hands, jump_ms):
-    clock = hands.clock()
+def test_log_clock_slews_at_most_one_percent_after_wall_jump(clocks, jump_ms):
+    clock = clocks.clock()
     start = clock.now_ms()
-    hands.wall += jump_ms * MS
-    hands.pass_ms(30_000)
+    clocks.wall += jump_ms * MS
+    clocks.pass_ms(30_000)
     passed = clock.now_ms() - start
     assert abs(passed - 30_000) == 30_000 // SLEW_DIVISOR
 
 
-def test_log_clock_ahead_of_wall_slows_until_equal(hands):
-    clock = hands.clock()
+def test_log_clock_ahead_of_wall_slows_until_equal(clocks):
+    clock = clocks.clock()
     clock.advance_to(EPOCH_MS + 1_000)
     times = []
     for _ in range(110):
-        hands.pass_ms(1_000)
+        clocks.pass_ms(1_000)
         times.append(clock.now_ms())
     assert all(later > earlier for earlier, later in itertools.pairwise(times))
     assert times[0] == EPOCH_MS + 1_000 + 990
-    assert times[-1] == hands.wall // MS
+    assert times[-1] == clocks.wall // MS
 
 
-def test_log_clock_behind_wall_catches_up_without_overshoot(hands):
-    clock = hands.clock()
-    hands.wall += 1_000 * MS
+def test_log_clock_behind_wall_catches_up_without_overshoot(clocks):
+    clock = clocks.clock()
+    clocks.wall += 1_000 * MS
     for _ in range(110):
-        hands.pass_ms(1_000)
-        assert clock.now_ms() <= hands.wall // MS
-    assert clock.now_ms() == hands.wall // MS
+        clocks.pass_ms(1_000)
+        assert clock.now_ms() <= clocks.wall // MS
+    assert clock.now_ms() == clocks.wall // MS
 
 
-def test_log_clock_stands_still_with_monotonic_clock(hands):
-    clock = hands.clock()
-    hands.wall += 50_000 * MS
+def test_log_clock_stands_still_with_monotonic_clock(clocks):
+    clock = clocks.clock()
+    clocks.wall += 50_000 * MS
     assert clock.now_ms() == clock.now_ms() == EPOCH_MS
 
 
-def test_ahead_of_wall_ms_reports_offset(hands):
-    clock = hands.clock()
+def test_ahead_of_wall_ms_reports_offset(clocks):
+    clock = clocks.clock()
     clock.advance_to(EPOCH_MS + 700)
     assert clock.ahead_of_wall_ms() == 700
-    hands.wall += 1_000 * MS
+    clocks.wall += 1_000 * MS
     assert clock.ahead_of_wall_ms() == -300
 
 
@@ -100,31 +100,31 @@ def test_log_clock_defaults_to_real_clocks():
     assert 0 <= clock.now_ms() - first < 1_000
 
 
-def test_log_clock_does_not_drift_while_following_log(hands):
-    clock = hands.clock()
+def test_log_clock_does_not_drift_while_following_log(clocks):
+    clock = clocks.clock()
     for _ in range(50):
-        hands.pass_ms(100)
-        log_ms = hands.wall // MS
+        clocks.pass_ms(100)
+        log_ms = clocks.wall // MS
     clock.advance_to(log_ms)  # what another node stamped just now
     assert clock.now_ms() == log_ms
 
 
-def test_follow_adopts_earlier_leader_time(hands):
-    clock = hands.clock()
-    hands.pass_ms(10)
+def test_follow_adopts_earlier_leader_time(clocks):
+    clock = clocks.clock()
+    clocks.pass_ms(10)
     clock.follow((EPOCH_MS - 86_400_000) * MS, 2 * MS)
     assert clock.now_ms() == EPOCH_MS - 86_400_000
 
 
-def test_follow_ignores_offset_within_uncertainty(hands):
-    clock = hands.clock()
+def test_follow_ignores_offset_within_uncertainty(clocks):
+    clock = clocks.clock()
     clock.follow((EPOCH_MS - 2) * MS, 2 * MS)
     assert clock.now_ms() == EPOCH_MS
 
 
-def test_follow_continues_smoothly_from_leader_time(hands):
-    clock = hands.clock()
+def test_follow_continues_smoothly_from_leader_time(clocks):
+    clock = clocks.clock()
     clock.follow((EPOCH_MS + 86_400_000) * MS, 0)
-    hands.pass_ms(30_000)
+    clocks.pass_ms(30_000)
     passed_ms = clock.now_ms() - EPOCH_MS - 86_400_000
     assert 30_000 * (1 - 1 / SLEW_DIVISOR) <= passed_ms <= 30_000 * (1 + 1 / SLEW_DIVISOR)

@@ -119,8 +119,8 @@ async def test_add_member_rejects_unreachable_or_foreign_node(three: RaftCluster
     assert nobody.code == "unavailable"
     other = RaftCluster()
     await other.start("x1")
-    stranger = await refused(three, "n1", AddMember(other.addresses["x1"], voter=True))
-    assert (stranger.code, "belongs to cluster" in stranger.detail) == ("change_refused", True)
+    outsider = await refused(three, "n1", AddMember(other.addresses["x1"], voter=True))
+    assert (outsider.code, "belongs to cluster" in outsider.detail) == ("change_refused", True)
     await other.close()
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from tests.support.virtual.disk import VirtualDisk
-from tests.support.virtual.raft_node import DIRECTORY, in_turn
+from tests.support.virtual.raft_node import DIRECTORY, run_soon
 
 from raftq_cluster.backends.raft import node_files
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment
@@ -17,7 +17,7 @@ async def test_open_cancelled_during_load_closes_store(monkeypatch):
     closed = []
     monkeypatch.setattr(Store, "close", lambda _store: closed.append(True))
     monkeypatch.setattr(node_files, "check_plan", lambda *_: opening.cancel())
-    env = NodeEnvironment(files=VirtualDisk(), in_thread=in_turn)
+    env = NodeEnvironment(files=VirtualDisk(), in_thread=run_soon)
     opening = asyncio.ensure_future(node_files.open_files(DIRECTORY, "n1", env, PeerHandler(1)))
     await asyncio.wait([opening])
     assert opening.cancelled()

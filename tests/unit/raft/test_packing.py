@@ -23,7 +23,7 @@ def insert(size):
     return Modify(MODIFY, "", b"", "", (Insert("/q", "id", value=bytes(size)),), (), (), ())
 
 
-class Told:
+class RecordingSink:
     def __init__(self):
         self.calls = []
 
@@ -33,7 +33,7 @@ class Told:
 
 @pytest.fixture
 def told():
-    return Told()
+    return RecordingSink()
 
 
 def test_pack_proposals_packs_small_submission_as_one_segment(told):
@@ -80,7 +80,7 @@ def test_pack_proposals_rejects_unserializable_operation(told, value):
 def test_take_entry_takes_all_waiting_up_to_limits():
     waiting = ProposalQueue()
     for name in "abc":
-        waiting.add(Proposal([forget(name)] * (MAX_ENTRY_OPERATIONS // 2), b"x", Told()))
+        waiting.add(Proposal([forget(name)] * (MAX_ENTRY_OPERATIONS // 2), b"x", RecordingSink()))
     assert waiting.is_entry_full()
     assert [len(segment.operations) for segment in waiting.take_entry()] == [
         MAX_ENTRY_OPERATIONS // 2
@@ -93,7 +93,7 @@ def test_take_entry_takes_all_waiting_up_to_limits():
 def test_take_entry_limits_bytes_and_takes_large_segment_alone():
     waiting = ProposalQueue()
     for size in (10, MAX_ENTRY_BYTES, MAX_ENTRY_BYTES + 1, 10):
-        waiting.add(Proposal([forget("a")], bytes(size), Told()))
+        waiting.add(Proposal([forget("a")], bytes(size), RecordingSink()))
     sizes = []
     while waiting:
         sizes.append([len(segment.data) for segment in waiting.take_entry()])

@@ -6,8 +6,8 @@ import errno
 import pytest
 import pytest_asyncio
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
-from tests.support.virtual.raft_node import DIRECTORY, EPOCH_MS, Hands, RaftNode
-from tests.support.virtual.raft_operations import Told, drop, put, take
+from tests.support.virtual.raft_node import DIRECTORY, EPOCH_MS, FakeClocks, RaftNode
+from tests.support.virtual.raft_operations import RecordingSink, drop, put, take
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.raft.consensus import pysyncobj_overrides
@@ -84,7 +84,7 @@ async def test_restart_replays_same_events():
     await node.do(put("a"))
     await node.do(take())
     await node.backend.stop()
-    node = node.reborn()
+    node = node.next_incarnation()
     second = Events(node)
     await node.start()
     await node.backend.stop()
@@ -95,12 +95,12 @@ async def test_restart_replays_same_events():
 async def test_start_rejects_node_id_differing_from_data_dir(node):
     await node.backend.stop()
     with pytest.raises(StartError, match="belongs to node n1 of cluster"):
-        await node.reborn(node_id="n2").start()
+        await node.next_incarnation(node_id="n2").start()
 
 
 async def test_start_rejects_data_dir_in_use(node):
     with pytest.raises(StartError, match="in use by another node"):
-        await node.reborn().start()
+        await node.next_incarnation().start()
 
 
 async def test_start_rejects_altered_raft_library(monkeypatch):
@@ -112,7 +112,7 @@ async def test_start_rejects_altered_raft_library(monkeypatch):
 
 async def test_backend_is_unavailable_before_start():
     backend = RaftNode(VirtualDisk()).backend
-    told = Told()
+    told = RecordingSink()
     backend.submit([put("a")], told)
     assert told.outcomes[0].code == "unavailable"
     with pytest.raises(BackendError, match="is not running"):
@@ -150,7 +150,7 @@ async def test_empty_claim_gets_immediate_response_without_entry(node):
 async def test_claim_is_logged_once_delayed_task_is_due(node):
     await node.do(put("later", at_ms=EPOCH_MS + 1_000))
     assert node.submit(take()).outcomes == [Claimed(())]
-    node.hands.pass_ms(1_000)
+    node.clocks.pass_ms(1_000)
     told = await node.do(take())
     assert told.outcomes[0].tasks[0].id == "later"
 
@@ -176,7 +176,7 @@ async def test_empty_submission_gets_immediate_response(node):
 
 
 async def test_sink_may_submit_reentrantly(node):
-    told = Told()
+    told = RecordingSink()
     node.backend.submit([put("a")], lambda _index, _outcomes: node.backend.submit([take()], told))
     await node.until(lambda: bool(told.calls))
     assert told.outcomes[0].tasks[0].id == "a"
@@ -224,14 +224,14 @@ async def test_read_sees_all_acknowledged_operations(node):
 async def test_read_applies_due_arrivals_first(node):
     await node.do(put("later", at_ms=EPOCH_MS + 1_000))
     assert node.backend.next_due_ms() <= EPOCH_MS + 1_000
-    node.hands.pass_ms(1_500)
+    node.clocks.pass_ms(1_500)
     ((stats,),) = [(await node.backend.read(Queues((), (), 10))).value]
     assert (stats.ready, stats.delayed) == (1, 0)
 
 
 async def test_stale_read_logs_no_entry(node):
     told = await node.do(put("later", at_ms=EPOCH_MS + 1_000))
-    node.hands.pass_ms(1_500)
+    node.clocks.pass_ms(1_500)
     answer = await node.backend.read(Queues((), (), 10), stale=True)
     assert (answer.index, answer.value[0].delayed) == (told.index, 1)
 
@@ -240,13 +240,13 @@ async def test_read_needing_entry_fails_on_full_disk(node):
     await node.do(put("later", at_ms=EPOCH_MS + 1_000))
     fill(node.disk)
     await fill_segment(node)
-    node.hands.pass_ms(1_500)
+    node.clocks.pass_ms(1_500)
     with pytest.raises(BackendError, match="no entry could be logged"):
         await node.backend.read(Queues((), (), 10))
 
 
 async def test_time_query_returns_log_time(node):
-    node.hands.pass_ms(250)
+    node.clocks.pass_ms(250)
     assert (await node.backend.read(Time())).value == EPOCH_MS + 250
 
 
@@ -305,10 +305,10 @@ async def test_power_cut_keeps_acknowledged_writes(loss):
 async def test_log_time_is_monotonic_across_restart_with_earlier_clock():
     node = await RaftNode(VirtualDisk()).start()
     (claim,) = (await node.do(put("a"), take(lease_ms=30_000))).outcomes[1:]
-    after = await node.restarted(hands=Hands(EPOCH_MS - 3_600_000))
+    after = await node.restarted(clocks=FakeClocks(EPOCH_MS - 3_600_000))
     assert after.backend.now_ms() >= EPOCH_MS
     assert (await after.do(take())).outcomes == [Claimed(())]
-    after.hands.pass_ms(31_000)  # the slow clock of the restarted node still ends the lease
+    after.clocks.pass_ms(31_000)  # the slow clock of the restarted node still ends the lease
     again = await after.do(take())
     assert again.outcomes[0].tasks[0].id == "a"
     assert again.outcomes[0].tasks[0].version == claim.tasks[0].version + 1
@@ -317,8 +317,8 @@ async def test_log_time_is_monotonic_across_restart_with_earlier_clock():
 
 async def test_lease_is_not_shortened_by_clock_jump(node):
     await node.do(put("a"), take(lease_ms=30_000))
-    node.hands.wall_ms += 3_600_000
-    node.hands.pass_ms(29_000)
+    node.clocks.wall_ms += 3_600_000
+    node.clocks.pass_ms(29_000)
     assert node.submit(take()).outcomes == [Claimed(())]
 
 
@@ -372,7 +372,7 @@ async def test_stop_aborts_running_snapshot():
     before, names = await node.digest(), snapshots(node)
     await node.backend.stop()
     assert snapshots(node) == names
-    after = await node.reborn().start()
+    after = await node.next_incarnation().start()
     assert await after.digest() == before
     await after.backend.stop()
 
@@ -393,7 +393,7 @@ async def test_start_rejects_corrupt_log():
     await node.backend.stop()
     path = damage(node, ".log")
     with pytest.raises(StartError, match=f"{path.name}.*corrupt"):
-        await node.reborn().start()
+        await node.next_incarnation().start()
 
 
 async def test_start_rejects_corrupt_or_empty_snapshot():
@@ -403,7 +403,7 @@ async def test_start_rejects_corrupt_or_empty_snapshot():
         await node.backend.stop()
         harm(node)
         with pytest.raises(StartError, match="corrupt"):
-            await node.reborn().start()
+            await node.next_incarnation().start()
 
 
 def empty(node, suffix):
@@ -415,7 +415,7 @@ async def test_start_rejects_missing_vote_file(node):
     await node.backend.stop()
     node.disk.remove(DIRECTORY / "votes")
     with pytest.raises(StartError, match="votes"):
-        await node.reborn().start()
+        await node.next_incarnation().start()
 
 
 async def test_start_rejects_log_without_its_snapshot(node):
@@ -424,7 +424,7 @@ async def test_start_rejects_log_without_its_snapshot(node):
     (path,) = snapshots(node)
     node.disk.remove(path)
     with pytest.raises(StartError, match="the snapshot before it is gone"):
-        await node.reborn().start()
+        await node.next_incarnation().start()
 
 
 @pytest.mark.parametrize(

@@ -372,12 +372,12 @@ async def test_nodes_with_different_lists_do_not_form_cluster():
 
 
 async def test_check_admission_rejects_node_of_other_cluster(three):
-    stranger = RaftCluster()
-    await stranger.start("n1")
-    own = stranger.running("n1")
+    outsider = RaftCluster()
+    await outsider.start("n1")
+    own = outsider.running("n1")
     why = three.running("n1")._check_admission(own._peer_handler.me)
     assert "belongs to cluster" in why
-    await stranger.close()
+    await outsider.close()
 
 
 async def moved(cluster, plan_of):
@@ -429,16 +429,16 @@ async def test_leader_with_full_disk_transfers_to_node_with_space(three):
 
 async def test_leader_with_stalled_disk_transfers_and_peers_see_why(three):
     before = three.leader()
-    three.hanging[before] = []
+    three.stalled[before] = []
     other = next(node_id for node_id in three.backends if node_id != before)
     written = asyncio.create_task(three.do(other, put("a")))
     await three.until(lambda: three.leader() not in {"", before})
     await written
     await three.until(lambda: [member.id for member in three.running(other).statuses.members()
-                               if member.disk_hangs and member.disk_ms is not None] == [before])  # fmt: skip
-    three.mend_disk(before)
+                               if member.disk_stalled and member.disk_ms is not None] == [before])  # fmt: skip
+    three.unstall_disk(before)
     await three.until(
-        lambda: not any(member.disk_hangs for member in three.running(other).statuses.members())
+        lambda: not any(member.disk_stalled for member in three.running(other).statuses.members())
     )
     assert len(await three.digests()) == 1
 
@@ -449,7 +449,7 @@ async def test_follower_with_stalled_disk_rejects_clients_until_recovery(three):
     backend, told = three.backends[follower], []
     backend.on_handed(lambda _index, _number, _claim, outcome: told.append(outcome))
     backend.wait(1, take("idle"))
-    three.hanging[follower] = []
+    three.stalled[follower] = []
     await three.do(leader, put("a"))
     await three.until(lambda: told)
     assert (told[0].code, backend.status().ready) == ("outcome_unknown", False)
@@ -457,7 +457,7 @@ async def test_follower_with_stalled_disk_rejects_clients_until_recovery(three):
     assert told[-1] == NotDone("unavailable", "the disk of this node does not finish writing")
     with pytest.raises(BackendError, match="does not finish writing"):
         await backend.read(Time())
-    three.mend_disk(follower)
+    three.unstall_disk(follower)
     await three.until(lambda: backend.status().ready)
     await three.do(follower, put("c"))
     assert len(await three.digests()) == 1
@@ -466,12 +466,12 @@ async def test_follower_with_stalled_disk_rejects_clients_until_recovery(three):
 async def test_leader_stays_if_all_disks_stall(three):
     leader = three.leader()
     for node_id in three.backends:
-        three.hanging[node_id] = []
+        three.stalled[node_id] = []
     written = asyncio.create_task(three.do(leader, put("a")))
-    await three.until(lambda: three.running(leader).statuses.disk_hangs)
+    await three.until(lambda: three.running(leader).statuses.disk_stalled)
     assert not three.running(leader).engine.transfer.transferee
     for node_id in three.backends:
-        three.mend_disk(node_id)
+        three.unstall_disk(node_id)
     await written
     assert three.leader() == leader
 
@@ -482,7 +482,7 @@ async def test_leader_stays_if_all_disks_are_full(three):
     running = three.running(leader)
     for node_id in others:
         three.disks[node_id].room_bytes = 1_000
-    await three.until(lambda: not any(map(running.statuses.has_room, others)))
+    await three.until(lambda: not any(map(running.statuses.has_disk_space, others)))
     three.disks[leader].room_bytes = 1_000
     await three.until(lambda: running.statuses.is_full)
     assert not running.engine.transfer.transferee
@@ -504,7 +504,7 @@ async def test_node_with_space_again_is_eligible_to_lead(three):
     full = next(node_id for node_id in three.backends if node_id != three.leader())
     board = three.running(three.leader()).statuses
     three.disks[full].room_bytes = 1_000
-    await three.until(lambda: not board.has_room(full))
+    await three.until(lambda: not board.has_disk_space(full))
     assert {member.id for member in board.members() if member.is_full} == {full}
     three.disks[full].room_bytes = 1 << 40
-    await three.until(lambda: board.has_room(full))
+    await three.until(lambda: board.has_disk_space(full))

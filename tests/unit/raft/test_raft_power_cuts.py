@@ -57,7 +57,7 @@ def is_modified(told):
     return bool(told.calls) and isinstance(told.calls[0][1][0], Modified)
 
 
-async def one_life(cut, loss, seed):
+async def run_until_cut(cut, loss, seed):
     """A life that ends with a cut before its disk call number ``cut``; tells how many calls it had."""
     disk = VirtualDisk(seed=seed)
     node = await RaftNode(disk, min_snapshot_bytes=BOUND_BYTES, segment_bytes=4_096).start()
@@ -93,13 +93,13 @@ async def test_power_cut_scenario_reaches_every_kind_of_disk_call():
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", list(Loss))
 async def test_acknowledged_operations_survive_power_cut_at_every_call(loss):
-    calls = await one_life(0, loss, seed=1)
+    calls = await run_until_cut(0, loss, seed=1)
     assert calls > 70
     # Each call is met by one kind of loss, its neighbour by the next one; by all kinds in a long run.
     kinds = list(Loss)
     for seed in bounded([0], [0, 1_000, 2_000, 3_000]):  # of how writes tear
         for cut in range(1 + bounded(kinds.index(loss), 0), calls + 1, bounded(len(kinds), 1)):
-            await one_life(cut, loss, seed=seed + cut)
+            await run_until_cut(cut, loss, seed=seed + cut)
 
 
 @pytest.mark.slow
@@ -113,7 +113,7 @@ async def test_acknowledged_operations_survive_power_cut_during_restart(loss):
     for cut in range(1, 100):
         disk.cut_power(loss)
         await node.die()
-        node = node.reborn(seed=cut)
+        node = node.next_incarnation(seed=cut)
         disk.cut_at = disk.calls + cut
         try:
             await node.start()

@@ -92,7 +92,7 @@ async def test_member_starts_not_ready_when_peers_are_silent(monkeypatch):
     store = Store.open(node.disk, DIRECTORY, identity.seed)
     store.journal.append(9, bytes((CONFIG,)) + encode_members(BOTH))
     store.close()
-    after = await node.reborn().start()
+    after = await node.next_incarnation().start()
     assert not after.backend.status().ready
     assert after.backend.status().leader == ""
     await after.die()
@@ -108,7 +108,7 @@ async def test_start_fails_with_message_without_space_for_entry():
     node.disk.kill()
     await node.die()
     for _ in range(100):  # each start writes a no-op, until there is no room for one
-        node = node.reborn()
+        node = node.next_incarnation()
         try:
             await node.start()
         except StartError as error:
@@ -118,7 +118,7 @@ async def test_start_fails_with_message_without_space_for_entry():
         await node.die()
     else:
         raise AssertionError("there is always room")
-    node = node.reborn()
+    node = node.next_incarnation()
     node.disk.capacity_bytes = None
     assert await (await node.start()).digest()
     await node.backend.stop()

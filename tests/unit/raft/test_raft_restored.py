@@ -25,23 +25,25 @@ async def copy_and_run_on(cluster, node_id):
     return kept
 
 
-def index_told_by(cluster, node_id, at):
+def index_reported_by(cluster, node_id, at):
     data_dir_id = cluster.running(node_id).identity.data_dir_id
     told = cluster.running(at)._rollback_detector._positions.known.get(data_dir_id)
     return told.last if told else 0
 
 
-async def until_told(cluster, node_id, by):
+async def until_reported(cluster, node_id, by):
     """Wait until the others have heard how far a node is, which is once a second."""
     index = by.status().index
     others = [id_ for id_ in cluster.backends if id_ != node_id]
-    await cluster.until(lambda: all(index_told_by(cluster, node_id, at) >= index for at in others))
+    await cluster.until(
+        lambda: all(index_reported_by(cluster, node_id, at) >= index for at in others)
+    )
 
 
 async def test_restored_data_dir_is_rejected_without_harming_cluster(three):
     await three.do("n1", put("a"))
     kept = await copy_and_run_on(three, "n3")
-    await until_told(three, "n3", three.backends["n3"])
+    await until_reported(three, "n3", three.backends["n3"])
     await three.end("n3")
     three.disks["n3"] = kept
     with pytest.raises(StartError, match="older copy of itself: it held entry"):
@@ -53,7 +55,7 @@ async def test_restored_data_dir_is_rejected_without_harming_cluster(three):
 
 async def test_restored_data_dir_is_rejected_by_restarted_peers(three):
     kept = await copy_and_run_on(three, "n3")
-    await until_told(three, "n3", three.backends["n3"])
+    await until_reported(three, "n3", three.backends["n3"])
     for node_id in ("n3", "n1", "n2"):
         await three.end(node_id)
     three.disks["n3"] = kept
@@ -70,7 +72,7 @@ async def test_restored_data_dir_is_rejected_by_restarted_peers(three):
 
 async def test_restored_data_dir_stays_rejected_after_peers_forget(three):
     kept = await copy_and_run_on(three, "n3")
-    await until_told(three, "n3", three.backends["n3"])
+    await until_reported(three, "n3", three.backends["n3"])
     await three.end("n3")
     three.disks["n3"] = kept
     with pytest.raises(StartError, match="older copy of itself"):
@@ -89,7 +91,7 @@ async def test_restored_data_dir_stays_rejected_after_peers_forget(three):
 def forget(disk):
     """Remove what a node has kept of the others' pasts."""
     for path in disk.paths():
-        if path.name == "witness":
+        if path.name == "positions":
             disk.remove(path)
 
 
@@ -105,7 +107,7 @@ async def test_up_to_date_copy_of_data_dir_may_rejoin(three):
 
 async def test_restored_node_can_be_replaced(three):
     kept = await copy_and_run_on(three, "n3")
-    await until_told(three, "n3", three.backends["n3"])
+    await until_reported(three, "n3", three.backends["n3"])
     await three.end("n3")
     three.disks["n3"] = kept
     with pytest.raises(StartError):
@@ -121,7 +123,7 @@ async def test_new_node_with_former_name_is_not_taken_for_rollback(three, monkey
     # The node forgets no position meanwhile.
     monkeypatch.setattr(rollback_detector, "SAVE_EVERY_S", 1_000_000)
     await copy_and_run_on(three, "n3")
-    await until_told(three, "n3", three.backends["n3"])
+    await until_reported(three, "n3", three.backends["n3"])
     before = three.running("n3").identity.data_dir_id
     await three.end("n3")
     await three.running("n1").membership.request_change("remove", "n3")

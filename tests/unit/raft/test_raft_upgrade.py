@@ -142,7 +142,7 @@ async def test_snapshot_in_later_format_reaches_new_node_and_blocks_downgrade(th
     assert any(is_later(three.disks["n1"].content(path)) for path in snapshots)
     three.formats["n4"] = LATER_FORMATS
     await three.join("n4", through="n1")
-    await three.do("n4", put("by the newcomer"))
+    await three.do("n4", put("by the new node"))
     assert three.backends["n4"].status().log_format == LATER
     assert len(await three.digests()) == 1
     assert DIRECTORY / "node.toml" in three.disks["n4"].paths()

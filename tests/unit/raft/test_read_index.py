@@ -25,7 +25,7 @@ class Follower:
         return future
 
     def answer(self, number):
-        self.reads.on_answer(number, 7)
+        self.reads.on_response(number, 7)
         self.reads.release(7)
 
 

@@ -8,7 +8,7 @@ from raftq_cluster.backends.raft.membership.join_messages import FormedNode
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 
 
-def answer_of_a_list(index: int) -> FormedNode:
+def response_with_list(index: int) -> FormedNode:
     """What a member says in whose list node ``n5`` is not."""
     members = encode_members(
         [Member(id_, f"{id_}:1", voter=True, data_dir_id="") for id_ in ("n2", "n3")]
@@ -34,4 +34,4 @@ def test_is_removed_ignores_list_older_than_join(
     list_index: int, config_index: int, is_gone: bool
 ) -> None:
     identity = NodeIdentity(cluster_id="c", node_id="n5", data_dir_id="5" * 16, first_index=1617)
-    assert is_removed(answer_of_a_list(list_index), identity, config_index) is is_gone
+    assert is_removed(response_with_list(list_index), identity, config_index) is is_gone

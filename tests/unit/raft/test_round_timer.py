@@ -9,7 +9,7 @@ from raftq_cluster.backends.raft.pacing import STEP_S, RoundTimer
 pytestmark = pytest.mark.asyncio
 
 
-class HandLoop:
+class FakeLoop:
     """Timers of a loop whose time a test sets."""
 
     def __init__(self) -> None:
@@ -29,12 +29,12 @@ class HandLoop:
         return [timer.when() for timer in self.timers if not timer.cancelled()]
 
 
-def alarm(loop: HandLoop, rung: list[float]) -> RoundTimer:
+def alarm(loop: FakeLoop, rung: list[float]) -> RoundTimer:
     return RoundTimer(loop, lambda: rung.append(loop.now_s))  # type: ignore[arg-type]
 
 
 async def test_round_timer_fires_at_set_time() -> None:
-    loop, rung = HandLoop(), []
+    loop, rung = FakeLoop(), []
     alarm(loop, rung).set(0.5)
     assert loop.due == [100.5]
     loop.now_s = 100.5
@@ -43,7 +43,7 @@ async def test_round_timer_fires_at_set_time() -> None:
 
 
 async def test_round_timer_moves_only_to_earlier_time() -> None:
-    loop = HandLoop()
+    loop = FakeLoop()
     bell = alarm(loop, [])
     bell.set(0.5)
     bell.set(0.1)
@@ -54,7 +54,7 @@ async def test_round_timer_moves_only_to_earlier_time() -> None:
 
 
 async def test_round_timer_can_be_set_again_after_firing() -> None:
-    loop, rung = HandLoop(), []
+    loop, rung = FakeLoop(), []
     bell = alarm(loop, rung)
     bell.set(0.1)
     loop.timers[0]._run()
@@ -63,7 +63,7 @@ async def test_round_timer_can_be_set_again_after_firing() -> None:
 
 
 async def test_round_timer_does_not_fire_after_cancel() -> None:
-    loop = HandLoop()
+    loop = FakeLoop()
     bell = alarm(loop, [])
     bell.set(0.1)
     bell.cancel()

@@ -10,7 +10,7 @@ from tests.support.virtual.snapshot_pair import MEMBERS, TERM, Follower, machine
 
 from raftq_cluster.backends.raft.log_entries import encode_snapshot_meta
 from raftq_cluster.backends.raft.snapshots.receiver import PAUSE_S, SILENT_S
-from raftq_cluster.backends.raft.storage.snapshots import ROOM_FOR_LOG_BYTES
+from raftq_cluster.backends.raft.storage.snapshots import LOG_RESERVE_BYTES
 from raftq_cluster.backends.raft.transport.api import PeerError
 from raftq_cluster.codec.snapshots import encode_chunk
 from raftq_cluster.core.machine import Machine
@@ -297,7 +297,7 @@ async def test_receiver_stops_node_on_other_snapshot_version(disk):
 
 async def test_receiver_postpones_snapshot_without_space(disk, caplog):
     follower = Follower(disk)
-    disk.room_bytes = ROOM_FOR_LOG_BYTES + SIZE - 1
+    disk.room_bytes = LOG_RESERVE_BYTES + SIZE - 1
     assert follower.give(RAW, 0, 1_000) is None
     assert "no space for the leader's snapshot" in caplog.text
     disk.room_bytes += 1
@@ -311,7 +311,7 @@ async def test_receiver_retries_within_five_seconds_of_regaining_space(disk):
     follower = Follower(disk)
     disk.room_bytes = 0
     assert follower.give(RAW, 0, 1_000) is None
-    disk.room_bytes = ROOM_FOR_LOG_BYTES + SIZE
+    disk.room_bytes = LOG_RESERVE_BYTES + SIZE
     follower.seconds += 5.0
     await follower.take_all(RAW)
     assert follower.ids() == IDS
@@ -396,7 +396,7 @@ async def test_receiver_close_finishes_install_and_drops_partial_file(disk):
 # --- power cuts --------------------------------------------------------------------------------------
 
 
-async def life_with_a_cut(disk, cut):
+async def receive_until_cut(disk, cut):
     """Take a snapshot in; tells how many calls the disk had."""
     follower = Follower(disk)
     follower.add("old")
@@ -414,12 +414,12 @@ async def life_with_a_cut(disk, cut):
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", list(Loss))
 async def test_install_is_atomic_under_power_cut_at_any_call(loss):
-    calls = await life_with_a_cut(VirtualDisk(), 0)
+    calls = await receive_until_cut(VirtualDisk(), 0)
     assert calls > 10
     met = set()
     for cut in range(1, calls + 1):
         disk = VirtualDisk(seed=cut)
-        await life_with_a_cut(disk, cut)
+        await receive_until_cut(disk, cut)
         disk.cut_power(loss)
         after = Follower(disk)
         met.add(tuple(after.ids()))

@@ -9,12 +9,12 @@ import os
 import pytest
 from pysyncobj import syncobj
 from pysyncobj.journal import FileJournal, MemoryJournal, MetaStorer
-from tests.support.virtual.stock_library import Counter, hand_clock, lead
+from tests.support.virtual.stock_library import Counter, fake_clock, lead
 
 
 @pytest.fixture
 def clock(monkeypatch):
-    return hand_clock(monkeypatch)
+    return fake_clock(monkeypatch)
 
 
 def test_p5_pysyncobj_applies_on_isolated_leader_with_persisted_commit_index(clock, monkeypatch):

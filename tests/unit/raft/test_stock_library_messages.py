@@ -13,7 +13,7 @@ from pysyncobj.batteries import ReplQueue, _ReplLockManagerImpl
 from pysyncobj.journal import FileJournal
 from pysyncobj.node import Node
 from pysyncobj.tcp_connection import TcpConnection
-from tests.support.virtual.stock_library import Counter, hand_clock, lead, noop, stand
+from tests.support.virtual.stock_library import Counter, fake_clock, lead, noop, stand
 
 THREE = ("n2", "n3")
 FIVE = ("n2", "n3", "n4", "n5")
@@ -21,7 +21,7 @@ FIVE = ("n2", "n3", "n4", "n5")
 
 @pytest.fixture
 def clock(monkeypatch):
-    return hand_clock(monkeypatch)
+    return fake_clock(monkeypatch)
 
 
 def acked(node, *peers, up_to=1_000):

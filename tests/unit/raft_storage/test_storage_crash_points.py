@@ -10,13 +10,19 @@ import copy
 import pytest
 from tests.support.samples import bounded
 from tests.support.virtual.disk import Loss, PowerCut, VirtualDisk
-from tests.support.virtual.storage_witness import Witness, live, open_store, survive, sync
+from tests.support.virtual.storage_checker import (
+    StoreChecker,
+    crash_and_check,
+    live,
+    open_store,
+    sync,
+)
 
 STEPS = 60
 LOSSES = list(Loss)
 
 
-def calls_of_a_life(seed: int) -> int:
+def calls_of_a_run(seed: int) -> int:
     disk = VirtualDisk(seed)
     assert live(disk, seed, STEPS) is not None
     return disk.calls
@@ -26,21 +32,21 @@ def cut_twice(seed: int, cut_at: int, loss: Loss) -> None:
     """Live, crash, live on, crash again at a random call with a random loss."""
     disk = VirtualDisk(1000 * seed + cut_at)
     disk.cut_at = cut_at
-    store = survive(disk, live(disk, seed, STEPS), loss)
-    between = Witness(store)
+    store = crash_and_check(disk, live(disk, seed, STEPS), loss)
+    between = StoreChecker(store)
     if disk.rng.random() < 0.5:
         store.close()
     disk.kill()
     disk.cut_at = disk.calls + disk.rng.randint(1, 60)
     again = live(disk, seed + 1, STEPS) or between
-    survive(disk, again, disk.rng.choice(LOSSES))
+    crash_and_check(disk, again, disk.rng.choice(LOSSES))
 
 
 def cut_while_recovering(seed: int, cut_at: int, loss: Loss) -> None:
     """Crash, and crash again at every call of the recovery; the second recovery succeeds."""
     disk = VirtualDisk(1000 * seed + cut_at)
     disk.cut_at = cut_at
-    witness = live(disk, seed, STEPS)
+    checker = live(disk, seed, STEPS)
     if disk.rng.random() < 0.3:
         disk.kill()
     else:
@@ -52,7 +58,7 @@ def cut_while_recovering(seed: int, cut_at: int, loss: Loss) -> None:
         try:
             open_store(copied)
         except PowerCut:
-            survive(copied, witness, copied.rng.choice(LOSSES))
+            crash_and_check(copied, checker, copied.rng.choice(LOSSES))
             write_one_more(copied)
         else:
             return
@@ -72,7 +78,7 @@ def write_one_more(disk: VirtualDisk) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, bounded(2, 6)))
 def test_store_survives_power_cut_at_any_call(seed: int) -> None:
-    for cut_at in range(1, calls_of_a_life(seed) + 1):
+    for cut_at in range(1, calls_of_a_run(seed) + 1):
         # One kind of loss at each call, the next one at its neighbour.
         for loss in bounded([LOSSES[cut_at % len(LOSSES)]], LOSSES):
             cut_twice(seed, cut_at, loss)
@@ -81,7 +87,7 @@ def test_store_survives_power_cut_at_any_call(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3, bounded(4, 8)))
 def test_store_survives_power_cut_at_any_call_of_recovery(seed: int) -> None:
-    for cut_at in range(5, calls_of_a_life(seed) + 1, bounded(26, 3)):
+    for cut_at in range(5, calls_of_a_run(seed) + 1, bounded(26, 3)):
         cut_while_recovering(seed, cut_at, LOSSES[cut_at % len(LOSSES)])
 
 

@@ -10,7 +10,13 @@ from contextlib import suppress
 import pytest
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
 from tests.support.virtual.journal_node import JournalNode
-from tests.support.virtual.storage_witness import Life, Witness, open_store, survive, sync
+from tests.support.virtual.storage_checker import (
+    StoreChecker,
+    Workload,
+    crash_and_check,
+    open_store,
+    sync,
+)
 
 from raftq_cluster.backends.raft.storage import journal
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError
@@ -25,15 +31,15 @@ LOSSES = list(Loss)
 CALLS = ["sync_data", "sync"]
 
 
-def live(disk: VirtualDisk, seed: int) -> Witness | None:
+def live(disk: VirtualDisk, seed: int) -> StoreChecker | None:
     """Open the store and live until the end or a failure; None if opening failed."""
     try:
-        witness = Witness(open_store(disk))
+        checker = StoreChecker(open_store(disk))
     except StorageFailedError:
         return None
     with suppress(StorageFailedError):
-        Life(witness, seed).run(STEPS)
-    return witness
+        Workload(checker, seed).run(STEPS)
+    return checker
 
 
 def started_again(disk: VirtualDisk, call: str) -> Store:
@@ -50,24 +56,24 @@ def started_again(disk: VirtualDisk, call: str) -> Store:
 def fail_and_cut(seed: int, call: str, after: int, loss: Loss) -> None:
     disk = VirtualDisk(1000 * seed + after)
     disk.faults.append(Fault(call, errno.EIO, after=after))
-    witness = live(disk, seed)
+    checker = live(disk, seed)
     assert not disk.faults or disk.faults[0].times == 0
     store = started_again(disk, call)
-    if witness is not None:
-        witness.check(store)
-    between = Witness(store)
-    Life(between, seed + 1).run(disk.rng.choice((0, 1, 3, 10)))
-    survive(disk, between, loss)
+    if checker is not None:
+        checker.check(store)
+    between = StoreChecker(store)
+    Workload(between, seed + 1).run(disk.rng.choice((0, 1, 3, 10)))
+    crash_and_check(disk, between, loss)
 
 
-def syncs_of_a_life(seed: int, call: str) -> int:
+def syncs_of_a_run(seed: int, call: str) -> int:
     disk = VirtualDisk(seed)
     live(disk, seed)
     return disk.seen[call]
 
 
 def fail_at_every_sync(seed: int, call: str) -> None:
-    for after in range(syncs_of_a_life(seed, call)):
+    for after in range(syncs_of_a_run(seed, call)):
         fail_and_cut(seed, call, after, LOSSES[after % len(LOSSES)])
 
 

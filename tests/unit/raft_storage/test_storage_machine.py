@@ -6,7 +6,7 @@ from typing import Any
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
-from tests.support.virtual.storage_witness import Witness, open_store
+from tests.support.virtual.storage_checker import StoreChecker, open_store
 
 from raftq_cluster.backends.raft.storage.errors import StorageFullError
 from raftq_cluster.backends.raft.storage.store import SyncPlan
@@ -29,7 +29,7 @@ class StoreMachine(RuleBasedStateMachine):
     def begin_life(self) -> None:
         self.store = open_store(self.disk)
         self.journal = self.store.journal
-        self.witness = Witness(self.store)
+        self.checker = StoreChecker(self.store)
         self.plan: SyncPlan | None = None
         self.numbers = [0] * len(self.journal.memory)  # of the entries behind the base
         self.base = self.journal.memory.base_index
@@ -43,7 +43,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(data=DATA)
     def append(self, data: bytes) -> None:
-        self.witness.append(self.term, data)
+        self.checker.append(self.term, data)
         self.note(len(self.numbers) + 1)
 
     @rule(data=DATA)
@@ -60,23 +60,23 @@ class StoreMachine(RuleBasedStateMachine):
     @rule(choice=st.data())
     def truncate(self, choice: Any) -> None:
         index = choice.draw(st.integers(self.settled + 1, self.journal.memory.last_index))
-        self.witness.truncate_from(index)
+        self.checker.truncate_from(index)
         self.term += 1
         self.note(index - 1 - self.base)
 
     @rule(voted_for=st.sampled_from([None, "", "n1", "n2"]), grows=st.booleans())
     def vote(self, voted_for: str | None, grows: bool) -> None:
         self.term += grows
-        self.witness.vote(max(self.term, self.store.hard_state.term), voted_for)
+        self.checker.vote(max(self.term, self.store.hard_state.term), voted_for)
 
     @precondition(lambda self: self.journal.memory.last_index > self.settled)
     @rule(choice=st.data(), data=DATA)
     def compact(self, choice: Any, data: bytes) -> None:
         """The snapshot is on disk, whether its entries are or not: others may have made them committed."""
         index = choice.draw(st.integers(self.settled + 1, self.journal.memory.last_index))
-        self.witness.snapshot(index, self.journal.memory.term_at(index), (data or b"-", b"end"))
+        self.checker.snapshot(index, self.journal.memory.term_at(index), (data or b"-", b"end"))
         self.settled = index
-        self.witness.compact_before(index + 1)
+        self.checker.compact_before(index + 1)
         del self.numbers[: index - self.base]
         self.base = index
 
@@ -84,7 +84,7 @@ class StoreMachine(RuleBasedStateMachine):
     def install(self, ahead: int) -> None:
         self.term += 1
         self.settled = self.base = self.journal.memory.last_index + ahead
-        self.witness.install(self.settled, self.term, (b"installed",))
+        self.checker.install(self.settled, self.term, (b"installed",))
         self.numbers.clear()
 
     @rule()
@@ -120,7 +120,7 @@ class StoreMachine(RuleBasedStateMachine):
         assert self.plan is not None
         self.plan.run()
         self.store.end_sync(self.plan)
-        self.witness.durable = self.plan.number
+        self.checker.durable = self.plan.number
         self.plan = None
 
     # --- ends ------------------------------------------------------------------------------------
@@ -145,15 +145,15 @@ class StoreMachine(RuleBasedStateMachine):
             self.disk.kill()
         else:
             self.disk.cut_power(loss)
-        witness = self.witness
+        checker = self.checker
         self.begin_life()
-        witness.check(self.store)
+        checker.check(self.store)
 
     # --- always ----------------------------------------------------------------------------------
 
     @invariant()
     def the_log_is_the_list(self) -> None:
-        past = self.witness.past
+        past = self.checker.past
         skipped = self.journal.memory.base_index - past.base[0]
         entries = self.journal.memory.entries(
             self.journal.memory.first_index, self.journal.memory.last_index + 1
@@ -164,7 +164,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     @invariant()
     def exactly_what_a_sync_has_covered_is_durable(self) -> None:
-        covered = [number <= self.witness.durable for number in self.numbers]
+        covered = [number <= self.checker.durable for number in self.numbers]
         assert self.journal.durable_index == self.base + (
             covered.index(False) if False in covered else len(covered)
         )

@@ -1,4 +1,4 @@
-"""The witness of the crash tests notices what it is there for: each bug planted here is found."""
+"""The checker of the crash tests notices what it is there for: each bug planted here is found."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from tests.support.virtual.disk import Loss, VirtualDisk
-from tests.support.virtual.storage_witness import Witness, live, survive
+from tests.support.virtual.storage_checker import StoreChecker, crash_and_check, live
 
 from raftq_cluster.backends.raft.storage import journal, journal_recovery, snapshots, store
 from raftq_cluster.backends.raft.storage.errors import StorageError
@@ -87,10 +87,10 @@ def is_found() -> bool:
 def cut(seed: int, cut_at: int, loss: Loss) -> None:
     disk = VirtualDisk(1000 * seed + cut_at)
     disk.cut_at = cut_at
-    between = Witness(survive(disk, live(disk, seed, STEPS), loss))
+    between = StoreChecker(crash_and_check(disk, live(disk, seed, STEPS), loss))
     disk.kill()
     disk.cut_at = disk.calls + disk.rng.randint(1, 60)
-    survive(disk, live(disk, seed + 1, STEPS) or between, Loss.SECTORS)
+    crash_and_check(disk, live(disk, seed + 1, STEPS) or between, Loss.SECTORS)
 
 
 @pytest.mark.parametrize(

@@ -23,16 +23,16 @@ def disk():
 
 
 def told(disk):
-    witness = PeerPositionsFile.open(disk, DIRECTORY)
-    witness.close()
-    return dict(witness.positions)
+    checker = PeerPositionsFile.open(disk, DIRECTORY)
+    checker.close()
+    return dict(checker.positions)
 
 
 def write(disk, *states):
-    witness = PeerPositionsFile.open(disk, DIRECTORY)
+    checker = PeerPositionsFile.open(disk, DIRECTORY)
     for state in states:
-        witness.write(state)
-    witness.close()
+        checker.write(state)
+    checker.close()
 
 
 def test_peer_positions_file_starts_empty_and_uncreated(disk):
@@ -100,12 +100,12 @@ def test_unreadable_file_is_treated_as_empty(disk, content):
 
 def test_write_on_full_disk_keeps_state_and_can_be_retried(disk):
     disk.faults.append(Fault("allocate", errno.ENOSPC))
-    witness = PeerPositionsFile.open(disk, DIRECTORY)
+    checker = PeerPositionsFile.open(disk, DIRECTORY)
     with pytest.raises(StorageFullError):
-        witness.write(FIRST)
+        checker.write(FIRST)
     assert disk.names(DIRECTORY) == []
-    witness.write(SECOND)
-    witness.close()
+    checker.write(SECOND)
+    checker.close()
     assert told(disk) == SECOND
 
 

@@ -14,9 +14,9 @@ from raftq_cluster.backends.raft.storage.errors import (
     UnsupportedFormatError,
 )
 from raftq_cluster.backends.raft.storage.snapshots import (
+    LOG_RESERVE_BYTES,
     MAX_CHUNK_BYTES,
     MAX_CONFIG_BYTES,
-    ROOM_FOR_LOG_BYTES,
     ReceivedSnapshot,
     SnapshotInfo,
     SnapshotReader,
@@ -398,7 +398,7 @@ def test_received_snapshot_rejects_bytes_beyond_announced_size() -> None:
 
 def test_receive_rejects_snapshot_needing_space_reserved_for_log() -> None:
     disk = new_disk()
-    disk.room_bytes = ROOM_FOR_LOG_BYTES + 1_000
+    disk.room_bytes = LOG_RESERVE_BYTES + 1_000
     store = SnapshotStore(disk, SNAPSHOTS)
     store.receive(SnapshotInfo(42, 3), 1_000).abort()
     with pytest.raises(StorageFullError, match="no room for 1001 bytes"):

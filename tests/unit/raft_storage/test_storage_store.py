@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from tests.support.samples import bounded
 from tests.support.virtual.disk import Fault, Loss, VirtualDisk
-from tests.support.virtual.storage_witness import DIRECTORY, SEGMENT_BYTES, open_store, sync
+from tests.support.virtual.storage_checker import DIRECTORY, SEGMENT_BYTES, open_store, sync
 
 from raftq_cluster.backends.raft.storage.errors import (
     CorruptError,

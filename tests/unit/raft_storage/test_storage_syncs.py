@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from tests.support.virtual.disk import Fault, VirtualDisk
 from tests.support.virtual.inline_runner import InlineRunner
-from tests.support.virtual.storage_witness import open_store
+from tests.support.virtual.storage_checker import open_store
 
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError, StorageFullError
 from raftq_cluster.backends.raft.storage.runners import Job, ThreadRunner

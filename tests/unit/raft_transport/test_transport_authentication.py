@@ -10,7 +10,7 @@ from tests.support.virtual.raft_cluster import until
 
 from raftq_cluster.backends.raft.transport import outbound
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerRequestError
-from raftq_cluster.backends.raft.transport.authentication import NotSealedError, Seals
+from raftq_cluster.backends.raft.transport.authentication import FrameSigner, InvalidMacError
 from raftq_cluster.backends.raft.transport.framing import LENGTH_BYTES, frame_header
 from raftq_cluster.backends.raft.transport.handshake import (
     ASK,
@@ -18,7 +18,7 @@ from raftq_cluster.backends.raft.transport.handshake import (
     Hello,
     HelloRefused,
     pack,
-    read_answer,
+    read_hello_reply,
 )
 
 WAIT_S = 30.0
@@ -60,13 +60,13 @@ async def test_handshake_reveals_nothing_to_unauthenticated_peer(nodes, purpose)
 
 @pytest.mark.asyncio
 async def test_handshake_rejects_other_secret_with_reason(nodes):
-    one, stranger = await nodes("n1"), await nodes("n2", secret=lambda: OTHER_SECRET)
-    assert "another cluster secret" in await is_refused(stranger, one)
-    assert "another cluster secret" in await is_refused(one, stranger)
-    stranger.know(one), one.know(stranger)
-    await until(lambda: one.network.refused > 1 and stranger.network.refused > 1)
+    one, outsider = await nodes("n1"), await nodes("n2", secret=lambda: OTHER_SECRET)
+    assert "another cluster secret" in await is_refused(outsider, one)
+    assert "another cluster secret" in await is_refused(one, outsider)
+    outsider.know(one), one.know(outsider)
+    await until(lambda: one.network.refused > 1 and outsider.network.refused > 1)
     assert not one.network.is_up("n2")
-    assert not stranger.network.is_up("n1")
+    assert not outsider.network.is_up("n1")
 
 
 @pytest.mark.asyncio
@@ -121,21 +121,21 @@ async def test_handshake_hides_request_from_relay_on_other_nodes_port(nodes):
 def test_seal_is_bound_to_direction_frame_and_connection():
     def both(challenge):
         return (
-            Seals(b"secret", b"hello", challenge, accepts=False),
-            Seals(b"secret", b"hello", challenge, accepts=True),
+            FrameSigner(b"secret", b"hello", challenge, accepts=False),
+            FrameSigner(b"secret", b"hello", challenge, accepts=True),
         )
 
     (dialler, acceptor), (other, _) = both(b"1"), both(b"2")
-    sealed = dialler.seal(b"question")
+    sealed = dialler.sign(b"question")
     assert acceptor.open(sealed) == b"question"
     for opens, frame in (
         (acceptor, sealed),  # again
         (both(b"1")[0], sealed),  # sent back
         (both(b"1")[1], b"Question" + sealed[8:]),  # changed
-        (both(b"1")[1], other.seal(b"question")),  # of another connection
+        (both(b"1")[1], other.sign(b"question")),  # of another connection
         (both(b"1")[1], b""),
     ):
-        with pytest.raises(NotSealedError):
+        with pytest.raises(InvalidMacError):
             opens.open(frame)
 
 
@@ -143,14 +143,14 @@ def test_seal_is_bound_to_direction_frame_and_connection():
 @pytest.mark.slow
 async def test_peer_without_secret_cannot_shut_down_node(nodes):
     one = await nodes("n1")
-    stranger = await nodes("n2", secret=lambda: OTHER_SECRET)
-    stranger.owner.lost = "lost"  # "never start again"
-    one.know(stranger)
-    await until(lambda: stranger.network.refused > 1)
-    stranger.network.trust = TrustAll(None, uses_tls=False)
-    asked = stranger.owner.asked
-    await until(lambda: stranger.owner.asked > asked + 1)
-    assert one.owner.unfit == []
+    outsider = await nodes("n2", secret=lambda: OTHER_SECRET)
+    outsider.owner.lost = "lost"  # "never start again"
+    one.know(outsider)
+    await until(lambda: outsider.network.refused > 1)
+    outsider.network.trust = TrustAll(None, uses_tls=False)
+    asked = outsider.owner.asked
+    await until(lambda: outsider.owner.asked > asked + 1)
+    assert one.owner.rejections == []
 
 
 @pytest.mark.asyncio
@@ -171,39 +171,39 @@ async def test_peer_network_refuses_a_development_build(nodes, monkeypatch):
 def test_read_answer_explains_the_refusal_of_a_development_build():
     why = "node n1 speaks versions 2 to 2 of the peer protocol, this node 1 to 1"
     with pytest.raises(PeerError, match="the other node runs a development build"):
-        read_answer(pack(HelloRefused(why=why)))
+        read_hello_reply(pack(HelloRefused(why=why)))
 
 
 # --- certificates -------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
-def authority(tmp_path_factory):
-    return Authority(tmp_path_factory.mktemp("authority"))
+def ca(tmp_path_factory):
+    return Authority(tmp_path_factory.mktemp("ca"))
 
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_certificate_common_name_does_not_identify_node(nodes, authority):
-    one = await nodes("n1", tls=authority.certify("n1"), secret=None)
-    ada = await nodes("ada", tls=authority.certify("ada", names=False), secret=None)
+async def test_certificate_common_name_does_not_identify_node(nodes, ca):
+    one = await nodes("n1", tls=ca.certify("n1"), secret=None)
+    ada = await nodes("ada", tls=ca.certify("ada", names=False), secret=None)
     assert "lacks the name URI:raftq:node:ada" in await is_refused(ada, one)
     assert "lacks the name URI:raftq:node:ada" in await is_refused(one, ada)
 
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_secret_is_required_in_addition_to_certificates(nodes, authority):
-    one = await nodes("n1", tls=authority.certify("n1"))
-    other = await nodes("n2", tls=authority.certify("n2"), secret=None)
+async def test_secret_is_required_in_addition_to_certificates(nodes, ca):
+    one = await nodes("n1", tls=ca.certify("n1"))
+    other = await nodes("n2", tls=ca.certify("n2"), secret=None)
     assert "cluster secret" in await is_refused(other, one)
 
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_replaced_ca_is_distrusted_without_restart(nodes, authority, tmp_path):
+async def test_replaced_ca_is_distrusted_without_restart(nodes, ca, tmp_path):
     new = Authority(tmp_path / "new")
-    live, old = authority.certify("n1"), authority.certify("n2")
+    live, old = ca.certify("n1"), ca.certify("n2")
     live = live._replace(ca=shutil.copy(live.ca, tmp_path / "ca.pem"))
     one = await nodes("n1", tls=live, secret=None)
     other = await nodes("n2", tls=old, secret=None)

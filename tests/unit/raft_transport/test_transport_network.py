@@ -15,7 +15,7 @@ from tests.support.virtual.raft_cluster import until
 from free_ports import free_ports
 from raftq_cluster.backends.raft.transport import inbound, network
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
-from raftq_cluster.backends.raft.transport.authentication import Seals
+from raftq_cluster.backends.raft.transport.authentication import FrameSigner
 from raftq_cluster.backends.raft.transport.framing import frame_header
 from raftq_cluster.backends.raft.transport.handshake import PEER, Hello, pack
 from raftq_cluster.backends.raft.transport.inbound import InboundConnection
@@ -95,11 +95,11 @@ async def test_network_reports_lost_peer_and_reconnects(nodes):
 
 
 async def test_network_rejects_node_of_other_cluster(nodes):
-    one, stranger = await nodes("n1"), await nodes("n2", cluster_id="c2")
-    one.know(stranger), stranger.know(one)
-    await until(lambda: one.network.refused and stranger.network.refused)
+    one, outsider = await nodes("n1"), await nodes("n2", cluster_id="c2")
+    one.know(outsider), outsider.know(one)
+    await until(lambda: one.network.refused and outsider.network.refused)
     assert not one.network.is_up("n2")
-    assert one.owner.frames == stranger.owner.frames == []
+    assert one.owner.frames == outsider.owner.frames == []
 
 
 async def test_network_rejects_unexpected_node_at_address(nodes):
@@ -143,10 +143,10 @@ async def test_inbound_connection_is_freed_without_gc(
         before = links()
         one, other = await pair(nodes)
         assert await other.network.ask(one.network.address, b"q", timeout_s=WAIT_S)
-        _, stranger = await one.connect()
-        stranger.write(frame_header(b"x" * 100) + b"half")
+        _, outsider = await one.connect()
+        outsider.write(frame_header(b"x" * 100) + b"half")
         await until(lambda: links() == before + 3)
-        stranger.close()
+        outsider.close()
         one.network.set_peers({}), other.network.set_peers({})
         await until(lambda: links() == before)
     finally:
@@ -162,7 +162,7 @@ async def test_newer_connection_of_member_replaces_older(nodes):
         reader, writer = await one.connect()
         writer.write(frame_header(hello) + hello)
         challenge = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
-        sealed = Seals(SECRET, hello, challenge, accepts=False).seal(b"")
+        sealed = FrameSigner(SECRET, hello, challenge, accepts=False).sign(b"")
         writer.write(frame_header(sealed) + sealed)
         await reader.readexactly(4)
         return writer
@@ -297,14 +297,14 @@ async def test_start_requires_certificates_beyond_loopback():
 
 
 @pytest.fixture(scope="module")
-def authority(tmp_path_factory):
-    return Authority(tmp_path_factory.mktemp("authority"))
+def ca(tmp_path_factory):
+    return Authority(tmp_path_factory.mktemp("ca"))
 
 
 @pytest.mark.slow
-async def test_network_uses_tls_with_certificates(nodes, authority):
-    one = await nodes("n1", tls=authority.certify("n1"))
-    other = await nodes("n2", tls=authority.certify("n2"))
+async def test_network_uses_tls_with_certificates(nodes, ca):
+    one = await nodes("n1", tls=ca.certify("n1"))
+    other = await nodes("n2", tls=ca.certify("n2"))
     one.know(other), other.know(one)
     await until(lambda: one.network.is_up("n2") and other.network.is_up("n1"))
     one.network.send("n2", b"x" * 100_000)
@@ -314,9 +314,9 @@ async def test_network_uses_tls_with_certificates(nodes, authority):
 
 
 @pytest.mark.slow
-async def test_network_rejects_certificate_of_other_node(nodes, authority):
-    one = await nodes("n1", tls=authority.certify("n1"))
-    forger = await nodes("n2", tls=authority.certify("n3"))
+async def test_network_rejects_certificate_of_other_node(nodes, ca):
+    one = await nodes("n1", tls=ca.certify("n1"))
+    forger = await nodes("n2", tls=ca.certify("n3"))
     forger.know(one), one.know(forger)
     await until(lambda: one.network.refused)
     assert not forger.network.is_up("n1")
@@ -326,8 +326,8 @@ async def test_network_rejects_certificate_of_other_node(nodes, authority):
 
 
 @pytest.mark.slow
-async def test_network_rejects_certificate_of_other_ca(nodes, authority, tmp_path):
-    one = await nodes("n1", tls=authority.certify("n1"))
+async def test_network_rejects_certificate_of_other_ca(nodes, ca, tmp_path):
+    one = await nodes("n1", tls=ca.certify("n1"))
     forger = await nodes("n2", tls=Authority(tmp_path / "other").certify("n2"))
     with pytest.raises(PeerRequestError):
         await forger.network.ask(one.network.address, b"q", timeout_s=WAIT_S)
@@ -336,15 +336,15 @@ async def test_network_rejects_certificate_of_other_ca(nodes, authority, tmp_pat
 
 # asyncio leaves the socket of a handshake that never ends to the garbage collector.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-async def test_network_rejects_plaintext_on_tls_port(nodes, authority):
-    one = await nodes("n1", tls=authority.certify("n1"))
+async def test_network_rejects_plaintext_on_tls_port(nodes, ca):
+    one = await nodes("n1", tls=ca.certify("n1"))
     plain = await nodes("n2")
     with pytest.raises(PeerRequestError):
         await plain.network.ask(one.network.address, b"q", timeout_s=WAIT_S)
 
 
-async def test_start_reports_unusable_certificate(authority, tmp_path):
-    good = authority.certify("n1")
+async def test_start_reports_unusable_certificate(ca, tmp_path):
+    good = ca.certify("n1")
     for bad in (good._replace(key=tmp_path / "no"), good._replace(ca=good.key)):
         network = PeerNetwork(("127.0.0.1", 0), tls=bad, random=random.random)
         with pytest.raises(StartError, match=r"--peer-(cert|ca)"):
@@ -355,21 +355,21 @@ async def test_network_reports_too_old_node_as_non_fatal(nodes):
     one, other = await nodes("n1"), await nodes("n2")
     other.owner.too_old = "too old"
     one.know(other)
-    await until(lambda: one.owner.unfit)
-    assert one.owner.unfit[0] == ("too old", False)
+    await until(lambda: one.owner.rejections)
+    assert one.owner.rejections[0] == ("too old", False)
 
 
 @pytest.mark.slow
-async def test_forged_certificate_cannot_shut_down_node(nodes, authority):
-    one = await nodes("n1", tls=authority.certify("n1"))
-    forger = await nodes("n2", tls=authority.certify("n3"))
+async def test_forged_certificate_cannot_shut_down_node(nodes, ca):
+    one = await nodes("n1", tls=ca.certify("n1"))
+    forger = await nodes("n2", tls=ca.certify("n3"))
     forger.owner.lost = "lost"
     one.know(forger)
     await until(lambda: forger.network.refused)
     forger.owner.lost = ""
     refused = forger.network.refused
     await until(lambda: forger.owner.asked > refused + 1)
-    assert one.owner.unfit == []
+    assert one.owner.rejections == []
 
 
 @pytest.mark.parametrize("who_knows", ["acceptor", "dialler"])
@@ -379,8 +379,8 @@ async def test_network_refuses_and_notifies_incompatible_node(nodes, who_knows):
     other.owner.lost = "lost"
     if who_knows == "acceptor":
         one.know(other)
-        await until(lambda: one.owner.unfit)
-        assert one.owner.unfit[0] == ("lost (3, 99)", True)
+        await until(lambda: one.owner.rejections)
+        assert one.owner.rejections[0] == ("lost (3, 99)", True)
     else:
         other.know(one)
         await until(lambda: other.owner.asked > 1)

@@ -280,7 +280,7 @@ async def test_problems_explain_stalled_disk_on_leader(
     await service.start()
     status = service.cluster()
     (own,) = [member for member in status.members if member.id == status.node]
-    hung = replace(status, leader="n2", members=(own._replace(disk_hangs=True),))
+    hung = replace(status, leader="n2", members=(own._replace(disk_stalled=True),))
     monkeypatch.setattr(service, "cluster", lambda: hung)
     backend.hold_everything = True  # no change comes back through this node's log
     assert [need.kind for need in (await needs_of(service))[1]] == ["warning"]
@@ -343,7 +343,7 @@ async def test_problems_rank_missing_leader_and_lost_or_lagging_nodes_first(
     ("trouble", "what", "node"),
     [
         ({"is_full": True, "disk_ms": 0}, "The disk of n2 is nearly full", "n2"),
-        ({"disk_hangs": True}, "The disk of n2 does not finish writing", "n2"),
+        ({"disk_stalled": True}, "The disk of n2 does not finish writing", "n2"),
         ({"clock": "off", "clock_offset_ms": -3_600_000}, "The clock of n2 is 1h00m slow", "n2"),
         ({"clock": "split"}, "No majority of the nodes agrees on the time", "n1"),
         ({"is_full": True, "disk_ms": 0, "role": "lost"}, "n2 is lost", "n2"),  # it refuses nothing
@@ -370,7 +370,7 @@ async def test_problems_mention_stalled_disk_of_lost_node(
 ) -> None:
     service = Service(HeldBackend())
     await service.start()
-    lost = MemberStatus("n2", "lost", "", "", "", 1, 0, 0, "", disk_hangs=True)
+    lost = MemberStatus("n2", "lost", "", "", "", 1, 0, 0, "", disk_stalled=True)
     status = replace(service.cluster(), members=(*service.cluster().members, lost))
     monkeypatch.setattr(service, "cluster", lambda: status)
     (need,) = (await needs_of(service))[1]

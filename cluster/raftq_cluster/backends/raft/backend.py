@@ -122,11 +122,11 @@ class RaftBackend:
         index = node.applier.index
         if not operations:
             call_sink(sink, index, ())
-        elif (outcomes := self._answer_without_entry(node, operations)) is not None:
+        elif (outcomes := self._outcomes_without_entry(node, operations)) is not None:
             if node.engine.can_read_locally:
                 call_sink(sink, index, outcomes)
             else:
-                self._answer_once_confirmed(node, operations, sink)
+                self._respond_once_confirmed(node, operations, sink)
         else:
             if self._awaiting_confirmation:
                 self._log_unconfirmed(node)
@@ -146,7 +146,7 @@ class RaftBackend:
         if self._node is not None:
             self._node.engine.claims.on_handed = listener
 
-    def _answer_once_confirmed(
+    def _respond_once_confirmed(
         self, node: RaftNode, operations: Sequence[Operation], sink: Sink
     ) -> None:
         """Answer operations that change nothing once ReadIndex confirms the local state; otherwise log them.
@@ -166,7 +166,7 @@ class RaftBackend:
             has_failed = confirmed.cancelled() or confirmed.exception() is not None
             if number not in self._awaiting_confirmation:
                 return  # the operations have been logged in the meantime
-            outcomes = None if has_failed else self._answer_without_entry(node, operations)
+            outcomes = None if has_failed else self._outcomes_without_entry(node, operations)
             if outcomes is None:
                 self._log_unconfirmed(node)
                 return
@@ -182,7 +182,7 @@ class RaftBackend:
             for proposal in pack_proposals(operations, node.applier.index, sink):
                 node.engine.submit(proposal)
 
-    def _answer_without_entry(
+    def _outcomes_without_entry(
         self, node: RaftNode, operations: Sequence[Operation]
     ) -> list[Outcome] | None:
         """Return the outcomes if none of the operations would change the local state; None if they must be logged.
@@ -190,7 +190,7 @@ class RaftBackend:
         The result is also None while earlier operations are in progress, because those could change the outcomes.
         """
         # The kind of the first operation rules out most calls cheaply. The machine checks all operations.
-        if operations[0][0] not in _MAY_CHANGE_NOTHING or not node.engine.is_settled:
+        if operations[0][0] not in _MAY_CHANGE_NOTHING or not node.engine.is_config_committed:
             return None
         return node.applier.machine.answer_without_entry(operations, node.engine.now_ms())
 

@@ -21,9 +21,9 @@ from raftq_cluster.backends.raft.member_status import MemberStatuses, SyncTimes
 from raftq_cluster.backends.raft.storage.store import DurableLog
 
 # The disk hangs if a sync takes longer. A sync normally takes milliseconds, and about 50 ms on a busy hard disk.
-SYNC_HANG_S: Final = 0.5
+SYNC_STALL_S: Final = 0.5
 # A follower sends its clients away only if a sync takes longer than this.
-SEND_AWAY_S: Final = 3 * SYNC_HANG_S
+REJECT_CLIENTS_S: Final = 3 * SYNC_STALL_S
 # A disk is an outlier if a sync takes this many times as long as the majority needs. On equal disks the times differ by
 # a factor of up to three, because a sync covers up to three files.
 OUTLIER_FACTOR: Final = 4
@@ -39,7 +39,7 @@ _log: Final = logging.getLogger(__name__)
 class DiskWatch:
     """Watches the disk and records its state in ``statuses``.
 
-    ``is_fit_to_lead(voter)`` is false if that voter's clock is off or its disk is full.
+    ``is_eligible(voter)`` is false if that voter's clock is off or its disk is full.
     """
 
     def __init__(
@@ -47,12 +47,12 @@ class DiskWatch:
         disk: DurableLog,
         engine: Engine,
         statuses: MemberStatuses,
-        is_fit_to_lead: Callable[[str], bool],
+        is_eligible: Callable[[str], bool],
     ) -> None:
         self._disk = disk
         self._engine = engine
         self._statuses = statuses
-        self._is_fit_to_lead = is_fit_to_lead
+        self._is_eligible = is_eligible
         disk.on_synced = self._on_synced
 
     def _on_synced(self) -> None:
@@ -61,7 +61,7 @@ class DiskWatch:
         Otherwise a leader whose disk has slowed down at the same moment would take this node for fast, and hand over.
         """
         last_s = self._disk.last_sync_s
-        if last_s * OUTLIER_FACTOR <= SYNC_HANG_S:
+        if last_s * OUTLIER_FACTOR <= SYNC_STALL_S:
             return  # a leader that hangs is an outlier beside this disk in any case
         reported_s = self._statuses.sync_times.last_ms / 1_000
         if last_s > 2 * reported_s:
@@ -79,31 +79,31 @@ class DiskWatch:
         allowance_s = int(ALLOWANCE_SYNCS * self._statuses.majority_sync_s(with_running=False))
         self._engine.disk_allowance_s = min(allowance_s, MAX_ALLOWANCE_S)
         sync_s = self._disk.sync_s()
-        hangs = sync_s > SYNC_HANG_S
+        hangs = sync_s > SYNC_STALL_S
         is_outlier = sync_s > OUTLIER_FACTOR * self._statuses.majority_sync_s(with_running=True)
-        hung_before = self._statuses.disk_hangs  # as of the previous tick
+        hung_before = self._statuses.disk_stalled  # as of the previous tick
         if hangs and not hung_before:
             _log.error("the disk of this node does not finish writing")
         elif hung_before and not hangs:
             _log.warning("the disk of this node writes again")
         # Require two checks in a row, because a single slow sync may only mean that the process was paused.
-        still_hangs = hung_before and sync_s > SEND_AWAY_S
+        still_hangs = hung_before and sync_s > REJECT_CLIENTS_S
         if is_started and still_hangs and is_outlier and self._is_follower():
-            self._engine.on_disk_hang("the disk of this node does not finish writing")
-        self._statuses.is_full, self._statuses.disk_hangs = is_full, hangs
+            self._engine.on_disk_stall("the disk of this node does not finish writing")
+        self._statuses.is_full, self._statuses.disk_stalled = is_full, hangs
         # One check is enough here, because a needless transfer to a fast disk is cheap.
         if is_full or (hangs and is_outlier):
-            self._hand_over(hangs=hangs)
+            self._transfer_leadership(hangs=hangs)
 
     def _is_follower(self) -> bool:
         consensus = self._engine.consensus
         return consensus.leader not in {"", consensus.me}
 
-    def _hand_over(self, *, hangs: bool) -> None:
+    def _transfer_leadership(self, *, hangs: bool) -> None:
         """Transfer the leadership, if this node leads and another voter is fit to."""
         # If all disks hang, for example on shared storage, another leader would be no better. So the new leader must
         # have synced the whole log, including the entries on which this disk hangs.
         max_lag = 0 if hangs else MAX_TRANSFEREE_LAG
-        if transferee := self._engine.transfer.hand_over(self._is_fit_to_lead, max_lag):
+        if transferee := self._engine.transfer.begin_to_best(self._is_eligible, max_lag):
             problem = "does not finish writing" if hangs else "is full"
             _log.warning("the disk of this leader %s: handing over to %s", problem, transferee)

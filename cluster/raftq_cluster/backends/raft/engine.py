@@ -91,7 +91,7 @@ class Engine:
         self.disk_allowance_s = 0
 
         # Three reasons to fail new proposals.
-        self._disk_hang_reason = ""  # set by ``on_disk_hang``; "" while the disk works
+        self._disk_stall_reason = ""  # set by ``on_disk_stall``; "" while the disk works
         self._drained: asyncio.Event | None = None  # what ``drain`` waits for; None before its call
         self._stop_reason = ""  # why the engine has stopped; "" while it runs
 
@@ -125,12 +125,12 @@ class Engine:
     def submit(self, proposal: Proposal) -> None:
         """Queue a proposal. If the engine cannot accept it, its sink is called with ``unavailable``."""
         reason = self._stop_reason or ("the node is stopping" if self._drained is not None else "")
-        if self._forwarding.submit(proposal, reason or self._disk_hang_reason):
+        if self._forwarding.submit(proposal, reason or self._disk_stall_reason):
             self._wake()
 
-    def on_disk_hang(self, reason: str) -> None:
+    def on_disk_stall(self, reason: str) -> None:
         """Fail waiting and new requests until the hanging sync completes, so that clients try another node."""
-        self._disk_hang_reason = reason
+        self._disk_stall_reason = reason
         self._forwarding.stop(reason)  # this only fails what is pending, and needs no restart
         self.consensus.reads.fail(StoppedError(reason))
         self.claims.fail_all(reason)  # the node stays up, so they would go on waiting here
@@ -138,14 +138,14 @@ class Engine:
     @property
     def is_serving(self) -> bool:
         """Whether a leader is known and this node has applied an entry of the leader's term."""
-        if self._stop_reason or self._disk_hang_reason:
+        if self._stop_reason or self._disk_stall_reason:
             return False
         if self.consensus.is_leader:
             return self.core.last_applied >= self.core.noop_index  # the first entry of its term
         return bool(self.consensus.leader) and self._applied_term == self.consensus.term
 
     @property
-    def is_settled(self) -> bool:
+    def is_config_committed(self) -> bool:
         """Whether the node is serving, has no proposal of its own in progress, and has no entries left to apply."""
         if not (self.is_serving and self._forwarding.is_idle):
             return False
@@ -170,7 +170,7 @@ class Engine:
     def confirm(self) -> asyncio.Future[None]:
         """Return a future that completes when this node has applied all entries that are committed now."""
         done: asyncio.Future[None] = self._loop.create_future()
-        if reason := self._stop_reason or self._disk_hang_reason:
+        if reason := self._stop_reason or self._disk_stall_reason:
             done.set_exception(StoppedError(reason))
         else:
             self.consensus.reads.add(done)
@@ -180,7 +180,7 @@ class Engine:
     async def drain(self, seconds: float) -> bool:
         """Refuse new proposals, hand over the leadership, and return whether all work finished within ``seconds``."""
         drained = self._drained = self._drained or asyncio.Event()
-        self.transfer.hand_over()
+        self.transfer.begin_to_best()
         self._check_drained()
         with suppress(TimeoutError):
             await asyncio.wait_for(drained.wait(), seconds)
@@ -333,7 +333,7 @@ class Engine:
 
     def _on_synced(self, error: Exception | None) -> None:
         self._is_syncing = False
-        self._disk_hang_reason = ""
+        self._disk_stall_reason = ""
         if error is not None:
             self.fail(str(error))
         self._guard(self._after_sync)
@@ -360,7 +360,7 @@ class Engine:
             return
         self._forwarding.update_leadership()  # on the leader, this queues its clients' proposals
         if has_applied:
-            self._group_commit.note_answered()  # only now, because it counts the queued proposals
+            self._group_commit.note_responded()  # only now, because it counts the queued proposals
         if self.transfer.transferee:
             self.transfer.advance(self.disk_allowance_s)  # this can end the transfer
         if self.consensus.leading_term and not self.transfer.transferee:

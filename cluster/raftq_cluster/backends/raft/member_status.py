@@ -26,7 +26,7 @@ from raftq_cluster.version import VERSION
 
 T = TypeVar("T")
 
-REPORT_AGE_MAX_S: Final = 3.0  # maximum age of a report on which a format upgrade may rely
+MAX_REPORT_AGE_S: Final = 3.0  # maximum age of a report on which a format upgrade may rely
 LOST_S: Final = 5.0  # a connected member counts as lost after this long without a report
 # The same for a disconnected member: long enough to ignore a brief reconnect, short enough to notice a crash soon.
 LOST_DISCONNECTED_S: Final = 2.5
@@ -49,7 +49,7 @@ class PeerStatus(NamedTuple):
     version: str
     max_format: int  # the highest log format that the member can read
     is_full: bool  # whether the member's disk is full
-    disk_hangs: bool
+    disk_stalled: bool
     at_s: float  # when the report arrived, on this node's monotonic clock
     workers: Sequence[WorkerStatus] = ()
     up_ms: int | None = None
@@ -67,14 +67,14 @@ _NO_REPORT: Final = PeerStatus(
     version="",
     max_format=FIRST,
     is_full=False,
-    disk_hangs=False,
+    disk_stalled=False,
     at_s=float("-inf"),
 )
 
 
 class _DiskState(NamedTuple):
     is_full: bool
-    hangs: bool
+    is_stalled: bool
 
 
 class MemberStatuses:
@@ -98,7 +98,7 @@ class MemberStatuses:
         self._http = self._text = ""
         self._workers: WorkersOf = list  # returns no workers
         self._warnings: WarningsOf = list
-        self.is_full = self.disk_hangs = False
+        self.is_full = self.disk_stalled = False
         self.sync_times = SyncTimes()
         # What this node knows about the members, by id.
         self._reports: dict[str, PeerStatus] = {}
@@ -134,7 +134,7 @@ class MemberStatuses:
                 "held": self._rollback_detector.status_fields(),  # the durable end of the log
                 "reads": self._engine.max_log_format,  # read as ``max_format``
                 "full": self.is_full,
-                "disk_hangs": self.disk_hangs,
+                "disk_stalled": self.disk_stalled,
                 "workers": self._workers(),
                 "sync_ms": list(self.sync_times),
                 "up_ms": self._up_ms(),
@@ -186,7 +186,7 @@ class MemberStatuses:
             version=_text_of(fields, "version"),
             max_format=max_format if isinstance(max_format, int) else FIRST,
             is_full=fields.get("full") is True,
-            disk_hangs=fields.get("disk_hangs") is True,
+            disk_stalled=fields.get("disk_stalled") is True,
             at_s=self._monotonic(),
             workers=_field(fields, "workers", tuple[WorkerStatus, ...], ()),
             up_ms=up_ms if isinstance(up_ms, int) else None,
@@ -197,7 +197,7 @@ class MemberStatuses:
             warnings=_field(fields, "warnings", tuple[str, ...], ()),
         )
 
-    def has_room(self, peer: str) -> bool:
+    def has_disk_space(self, peer: str) -> bool:
         """Return False if the member's last report says that its disk is full."""
         report = self._reports.get(peer)
         return report is None or not report.is_full
@@ -218,7 +218,7 @@ class MemberStatuses:
 
     def max_formats(self) -> dict[str, int]:
         """Return the highest log format that each member can read; 0 if the member has no recent report."""
-        since_s = self._monotonic() - REPORT_AGE_MAX_S
+        since_s = self._monotonic() - MAX_REPORT_AGE_S
         max_formats = {
             id_: report.max_format
             for id_, report in self._reports.items()
@@ -241,7 +241,7 @@ class MemberStatuses:
         role = self._role_of(member)
         relayed = self._relayed_report(member.id) if role == "lost" else None
         report = relayed or report
-        disk_ms = self._track_disk(member.id, _DiskState(report.is_full, report.disk_hangs))
+        disk_ms = self._track_disk(member.id, _DiskState(report.is_full, report.disk_stalled))
         return MemberStatus(
             id=member.id,
             role=role,
@@ -261,7 +261,7 @@ class MemberStatuses:
             if report.up_ms is None
             else report.up_ms + int((now_s - report.at_s) * 1_000),
             is_full=report.is_full,
-            disk_hangs=report.disk_hangs,
+            disk_stalled=report.disk_stalled,
             disk_ms=disk_ms,
             is_voter=member.voter,
             leader=report.leader,
@@ -279,7 +279,7 @@ class MemberStatuses:
             version=VERSION,
             max_format=self._engine.max_log_format,
             is_full=self.is_full,
-            disk_hangs=self.disk_hangs,
+            disk_stalled=self.disk_stalled,
             at_s=self._monotonic(),
             up_ms=self._up_ms(),
             commit_index=self._engine.core.commit_index,

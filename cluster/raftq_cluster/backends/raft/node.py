@@ -154,7 +154,7 @@ class RaftNode:
             monotonic=env.monotonic,
             timing=env.timing,
             may_lead=self._clocks.may_lead,
-            is_fit_to_lead=self._is_fit_to_lead,
+            is_eligible=self._is_eligible,
             formats=env.formats,
             new_log_format=min(env.new_log_format, max(env.formats)),
         )
@@ -179,7 +179,7 @@ class RaftNode:
             self.identity.node_id,
             env.monotonic,
         )
-        self._disk_watch = DiskWatch(self._disk, self.engine, self.statuses, self._is_fit_to_lead)
+        self._disk_watch = DiskWatch(self._disk, self.engine, self.statuses, self._is_eligible)
         me, engine, applier = self.identity.node_id, self.engine, self.applier
         self.hash_check = HashCheck(me, engine, applier, env.monotonic, self._on_diverged)
         self.digests = DigestCheck(me, engine, applier, env.monotonic, self._on_diverged)
@@ -251,7 +251,7 @@ class RaftNode:
         peer_handler, me = self._peer_handler, self.identity
         peer_handler.me = api.PeerIdentity(me.cluster_id, me.node_id, me.data_dir_id)
         peer_handler.check_admission = self._check_admission
-        peer_handler.answer = self._join_handler.answer
+        peer_handler.handle_request = self._join_handler.handle_request
         peer_handler.on_peer_connected = self.statuses.on_peer_connected
         peer_handler.check_version = self._check_version
         peer_handler.check_rollback = self._rollback_detector.check_rollback
@@ -343,9 +343,9 @@ class RaftNode:
             return old_version_message(peer.node_id, peer.max_log_format, self.engine.log_format)
         return ""
 
-    def _is_fit_to_lead(self, voter: str) -> bool:
+    def _is_eligible(self, voter: str) -> bool:
         """Return whether a voter is fit to lead: its clock is not off and its disk is not full."""
-        return self._clocks.fits(voter) and self.statuses.has_room(voter)
+        return self._clocks.is_eligible(voter) and self.statuses.has_disk_space(voter)
 
     async def _request(self, address: str, question: bytes, timeout_s: float) -> bytes:
         return await self._network.ask(address, question, timeout_s=timeout_s)
@@ -424,7 +424,7 @@ class RaftNode:
         except StorageError as error:
             self._on_lost_directory(error)
         self._compactor.tick(self._disk_free_bytes)
-        self.disk_left_bytes = self._compactor.room_for_tasks_bytes(self._disk_free_bytes)
+        self.disk_left_bytes = self._compactor.task_capacity_bytes(self._disk_free_bytes)
 
     # --- a data directory that cannot be used any more -----------------------------------------
 

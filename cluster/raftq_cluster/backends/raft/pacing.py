@@ -18,7 +18,7 @@ from raftq_cluster.backends.raft.proposals.proposals import ProposalQueue
 STEP_S: Final = 0.005  # the resolution of the round timer
 # The longest time that a proposal waits for others. The wait is also limited to the time that the last entry took, but
 # on a slow disk that is longer than clients need to send their next request.
-WAIT_MAX_S: Final = 0.002
+MAX_WAIT_S: Final = 0.002
 # The group commit timer is set this long after the end of the wait, so that its round finds the wait over. If it fires
 # too early all the same, as with uvloop (findings/uvloop-timers-ring-early.sh), that round sets it again.
 TIMER_SLACK_S: Final = 0.0001
@@ -69,11 +69,11 @@ class GroupCommit:
     Take 100 busy clients. Without the wait, 50 requests arrive while the entry of the other 50 is being committed, and
     the two groups alternate for ever. With it, all 100 share an entry, which costs little more than one for 50.
 
-    For each entry, the leader calls ``note_answered`` when it has applied the previous one, ``keep_waiting`` until that
+    For each entry, the leader calls ``note_responded`` when it has applied the previous one, ``keep_waiting`` until that
     returns False, and ``note_appended``. ``callback`` starts a round when the wait times out.
 
     If clients do not ask again, waiting only adds latency. So after useless waits in a row, the next 0, 2, 6, ...
-    entries skip the wait. This is the *backoff*. The leader does not call ``note_answered`` during it.
+    entries skip the wait. This is the *backoff*. The leader does not call ``note_responded`` during it.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class GroupCommit:
         """Whether the next entry may wait for answered clients; False during a backoff."""
         return not self._backoff_left
 
-    def note_answered(self) -> None:
+    def note_responded(self) -> None:
         """Expect a new proposal for each one that was just answered, for as long as the previous entry took.
 
         First queue the proposals that have arrived so far, or they would be taken for those of the answered clients.
@@ -114,7 +114,7 @@ class GroupCommit:
         self._answered, self._unanswered = self._unanswered, 0
         self._queued_before = len(self._queue)
         now_s = self._monotonic()
-        self._deadline_s = now_s + min(now_s - self._appended_s, WAIT_MAX_S)
+        self._deadline_s = now_s + min(now_s - self._appended_s, MAX_WAIT_S)
 
     def keep_waiting(self) -> bool:
         """Begin or continue the wait and return True, or end it and return False. The queue must not be empty.
@@ -153,7 +153,7 @@ class GroupCommit:
         self._appended_s = self._monotonic()
         if self._backoff_left:
             self._backoff_left -= 1
-            self._unanswered = 0  # earlier entries were answered without ``note_answered``
+            self._unanswered = 0  # earlier entries were answered without ``note_responded``
         self._unanswered += proposals
 
     def _on_timer(self) -> None:

@@ -16,14 +16,14 @@ class PeerHandler:
     """Implements ``transport.api.PeerCallbacks``. Its attributes are filled in as the node starts.
 
     1. At first it refuses all peers and all requests.
-    2. While a new node looks for its cluster, it answers requests. ``IdentitySetup`` sets ``me`` and ``answer``.
+    2. While a new node looks for its cluster, it answers requests. ``IdentitySetup`` sets ``me`` and ``handle_request``.
     3. Once the state is loaded, it admits members. ``RaftNode`` sets ``me``, ``engine`` and all the callables.
     """
 
     def __init__(self, max_format: int) -> None:
         self.max_format = max_format  # the highest log format that this node can read
         self.me = PeerIdentity(cluster_id="", node_id="", data_dir_id="")
-        self.answer: RequestHandler = _refuse_request  # see ``membership/join_messages``
+        self.handle_request: RequestHandler = _refuse_request  # see ``membership/join_messages``
         self.engine: Engine | None = None
         # Each check returns why the peer is refused, or "" if it is not.
         self.check_admission: Callable[[PeerIdentity], str] = _refuse_peer
@@ -61,8 +61,8 @@ class PeerHandler:
         if self.engine is not None:
             self.engine.on_down(peer)
 
-    async def on_ask(self, peer: PeerIdentity, question: bytes) -> bytes:
-        return await self.answer(peer, question)
+    async def on_ask(self, peer: PeerIdentity, request: bytes) -> bytes:
+        return await self.handle_request(peer, request)
 
 
 def _accept_peer(_peer: PeerIdentity) -> str:

@@ -87,11 +87,11 @@ class PeerRpc:
                 peer, RpcReply(request.number, "too_busy", b"too many calls are open")
             )
             return
-        task = asyncio.create_task(self._answer(peer, request), name=f"raft call {request.name}")
+        task = asyncio.create_task(self._respond(peer, request), name=f"raft call {request.name}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _answer(self, peer: str, request: RpcRequest) -> None:
+    async def _respond(self, peer: str, request: RpcRequest) -> None:
         handler = self._handlers.get(request.name, _refuse_unknown_request)
         try:
             reply = RpcReply(request.number, "", await handler(peer, request.body))

@@ -79,7 +79,7 @@ _CLUSTER: Final[Json] = {
             "clock_offset_ms": 0,
             "up_ms": 86_400_000,
             "is_full": False,
-            "disk_hangs": False,
+            "disk_stalled": False,
             "verified": 41,
         }
     ],

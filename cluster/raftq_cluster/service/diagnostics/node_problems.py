@@ -127,7 +127,7 @@ def _member_needs(status: Status, now_ms: int) -> Iterator[Need]:
             why = (
                 f"Its process has exited, its disk hangs, or it cannot be reached at {member.peer}."
             )
-            if member.disk_hangs:
+            if member.disk_stalled:
                 why = "Its last report was that its disk does not finish writing."
             yield Need(
                 kind="lost",
@@ -163,7 +163,7 @@ def _disk_and_clock_needs(status: Status, now_ms: int) -> Iterator[Need]:
                 since=since,
                 node=id_,
             )
-        if member.disk_hangs:
+        if member.disk_stalled:
             yield Need(
                 kind="warning",
                 what=f"The disk of {id_} does not finish writing",
@@ -201,7 +201,7 @@ def _advice_for_lost_node(member: MemberStatus, status: Status) -> str:
 def _fault_tolerance_text(members: Sequence[MemberStatus]) -> str:
     """Return a sentence that says how many more nodes can fail before the majority is lost."""
     voters = [member for member in members if member.is_voter]
-    lost = sum(member.role == "lost" or member.disk_hangs for member in voters)
+    lost = sum(member.role == "lost" or member.disk_stalled for member in voters)
     spare = (len(voters) - 1) // 2 - lost
     if spare < 0:
         return ""  # the need about the missing leader covers this
@@ -214,7 +214,7 @@ def _fault_tolerance_text(members: Sequence[MemberStatus]) -> str:
 
 async def commit_needs(service: ServiceApi, status: Status) -> list[Need]:
     """Make a test write, and report it if the cluster has a leader but cannot commit."""
-    hanging = {member.id for member in status.members if member.disk_hangs}
+    hanging = {member.id for member in status.members if member.disk_stalled}
     if status.node in hanging and status.leader != status.node:
         return []  # with its own disk hanging, this follower cannot see a write complete
     if not status.leader or await service.can_commit():

@@ -62,7 +62,7 @@ class ClockMonitor:
         """Return the state of each member's clock now."""
         engine = self.engine
         ids = [member.id for member in engine.members]
-        return self._offsets.judge(ids, engine.consensus.voters, self._now())
+        return self._offsets.classify(ids, engine.consensus.voters, self._now())
 
     def may_lead(self) -> bool:
         """Return whether the state of this node's clock allows it to stand for election."""
@@ -76,7 +76,7 @@ class ClockMonitor:
             )
         return state in {OK, SPLIT} or is_urgent
 
-    def fits(self, voter: str) -> bool:
+    def is_eligible(self, voter: str) -> bool:
         """Return whether a voter may take over the leadership, that is, its clock is not known to be off."""
         return self.verdict().state_of(voter) != OFF
 
@@ -114,7 +114,7 @@ class ClockMonitor:
             self._log_state_change(verdict, previous_state)
         self._check_log_time()
         if state == OFF:
-            self.engine.transfer.hand_over(
+            self.engine.transfer.begin_to_best(
                 lambda voter: verdict.state_of(voter) == OK, MAX_TRANSFEREE_LAG
             )
 

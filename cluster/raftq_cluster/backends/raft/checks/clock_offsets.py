@@ -22,7 +22,7 @@ from raftq_cluster.backends.raft.consensus.configuration import majority_of
 # A clock reading expires after this long. Readings arrive once a second, so a few may be lost.
 FRESH_S: Final = 5.0
 # A reading with a longer round trip is discarded, because it is too uncertain.
-TRIP_MAX_US: Final = 10_000_000
+MAX_ROUND_TRIP_US: Final = 10_000_000
 MAX_TIMESTAMPS: Final = 64  # the most peers whose timestamps are kept for echoing
 _US_PER_S: Final = 1_000_000
 
@@ -141,7 +141,7 @@ class ClockOffsets:
         sent_us, echo_delay_us = pair
         trip_us = now.monotonic_us - sent_us - echo_delay_us
         is_plausible = self._first_sent_us <= sent_us <= now.monotonic_us and echo_delay_us >= 0
-        return max(0, trip_us) if is_plausible and trip_us <= TRIP_MAX_US else None
+        return max(0, trip_us) if is_plausible and trip_us <= MAX_ROUND_TRIP_US else None
 
     def forget(self, peer: str) -> None:
         """Discard the readings of a peer that has reconnected, because it may be a new process with another clock."""
@@ -164,7 +164,7 @@ class ClockOffsets:
         is_fresh = reading and now.monotonic_us - reading.received_us <= FRESH_S * _US_PER_S
         return reading if is_fresh else None
 
-    def judge(
+    def classify(
         self, members: Collection[str], voters: Collection[str], now: LocalClock
     ) -> ClockStates:
         """Return the clock state and offset of each of ``members``. Only ``voters`` count towards the majority."""

@@ -29,7 +29,7 @@ from raftq_cluster.backends.raft.checks.divergence import (
     DIVERGED,
     UNDECIDED,
     Divergence,
-    judge_node,
+    check_divergence,
 )
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.messages import StateDigest, StateDigestRequest
@@ -158,7 +158,9 @@ class DigestCheck:
     def _status_by_digests(self, node: str, digests: dict[str, str]) -> str:
         """Judge a node by the digests so far, as if they were all. This is only for display, and stops no node."""
         consensus = self._engine.consensus
-        verdict, _ = judge_node(node, digests, consensus.voters, consensus.leader, is_final=True)
+        verdict, _ = check_divergence(
+            node, digests, consensus.voters, consensus.leader, is_final=True
+        )
         if verdict == UNDECIDED:
             return SAME if len(set(digests.values())) == 1 else DIFFERENT
         return SAME if verdict == AGREES else DIFFERENT
@@ -216,7 +218,9 @@ class DigestCheck:
         consensus = self._engine.consensus
         voters, leader = consensus.voters, consensus.leader
         is_final = is_final or all(voter in comparison.reported for voter in voters)
-        verdict, is_by_majority = judge_node(self._me, digests, voters, leader, is_final=is_final)
+        verdict, is_by_majority = check_divergence(
+            self._me, digests, voters, leader, is_final=is_final
+        )
         if verdict == UNDECIDED:
             return
         comparison.is_decided = True

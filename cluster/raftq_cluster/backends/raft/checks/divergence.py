@@ -26,16 +26,16 @@ class Divergence(NamedTuple):
     is_by_majority: bool
 
 
-class Judgement(NamedTuple):
+class DivergenceVerdict(NamedTuple):
     """The verdict on one node, and whether a majority has decided it rather than the leader."""
 
     verdict: str  # AGREES, DIVERGED or UNDECIDED
     is_by_majority: bool
 
 
-def judge_node(
+def check_divergence(
     me: str, reported: Mapping[str, object], voters: Collection[str], leader: str, *, is_final: bool
-) -> Judgement:
+) -> DivergenceVerdict:
     """Decide whether node ``me`` has diverged.
 
     Args:
@@ -48,11 +48,13 @@ def judge_node(
     counts = Counter(reported[voter] for voter in voters if voter in reported)
     value, count = counts.most_common(1)[0] if counts else (None, 0)
     if count >= majority_of(len(voters)):
-        return Judgement(AGREES if reported[me] == value else DIVERGED, is_by_majority=True)
+        return DivergenceVerdict(AGREES if reported[me] == value else DIVERGED, is_by_majority=True)
     awaits_voters = not is_final and any(voter not in reported for voter in voters)
     if awaits_voters or leader not in reported:
-        return Judgement(UNDECIDED, is_by_majority=False)
-    return Judgement(AGREES if reported[me] == reported[leader] else DIVERGED, is_by_majority=False)
+        return DivergenceVerdict(UNDECIDED, is_by_majority=False)
+    return DivergenceVerdict(
+        AGREES if reported[me] == reported[leader] else DIVERGED, is_by_majority=False
+    )
 
 
 def divergence_message(me: str, divergence: Divergence, report_path: str) -> str:

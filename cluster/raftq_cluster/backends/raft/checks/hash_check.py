@@ -18,7 +18,7 @@ from raftq_cluster.backends.raft.checks.divergence import (
     AGREES,
     DIVERGED,
     Divergence,
-    judge_node,
+    check_divergence,
 )
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.messages import AppliedHash, AppliedHashRequest
@@ -170,7 +170,7 @@ class HashCheck:
             return
         consensus = self._engine.consensus
         voters, leader = consensus.voters, consensus.leader
-        verdict, is_by_majority = judge_node(
+        verdict, is_by_majority = check_divergence(
             self._me, inquiry.reported, voters, leader, is_final=is_final
         )
         local_chain = inquiry.reported[self._me]

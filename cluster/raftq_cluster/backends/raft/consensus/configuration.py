@@ -75,7 +75,7 @@ class ClusterView(NamedTuple):
 
     me: str
     is_leader: bool  # this node leads and has committed an entry of its own term
-    is_settled: bool  # the current member list is committed
+    is_config_committed: bool  # the current member list is committed
     live: frozenset[str]  # peers that have replied within an election timeout
     caught_up: frozenset[str]  # peers whose match index has reached the commit index
 
@@ -191,7 +191,7 @@ def _check_leader_is_ready(
 ) -> ChangeRefused | None:
     if not view.is_leader:
         return ChangeRefused("unavailable", "this node does not lead")
-    if not view.is_settled:
+    if not view.is_config_committed:
         return ChangeRefused("unavailable", "the last change of the members is still under way")
     return None
 

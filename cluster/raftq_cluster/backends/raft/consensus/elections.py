@@ -38,12 +38,12 @@ from raftq_cluster.backends.raft.messages import (
 
 # After losing the connection to the leader, a follower waits a random time in this range before it requests pre-votes.
 # The range is wide enough that two followers seldom ask at once.
-SUSPICION_MIN_S: Final = 0.02
-SUSPICION_MAX_S: Final = 0.12
+MIN_LEADER_LOSS_DELAY_S: Final = 0.02
+MAX_LEADER_LOSS_DELAY_S: Final = 0.12
 # A failed pre-vote is retried after a random time in this range. That can be much shorter than an election timeout,
 # because a pre-vote changes no state. By then the other voters may also have noticed that the leader is gone.
-PRE_VOTE_RETRY_MIN_S: Final = 0.1
-PRE_VOTE_RETRY_MAX_S: Final = 0.25
+MIN_PRE_VOTE_RETRY_S: Final = 0.1
+MAX_PRE_VOTE_RETRY_S: Final = 0.25
 # A node waits for the votes of others this many times as long as its own vote took to reach the disk. A voter may have
 # to finish another sync before it can store its vote.
 VOTE_WAIT_FACTOR: Final = 3
@@ -107,7 +107,7 @@ class Elections:
         if is_forced or len(self._voters) == 1 or self._has_pre_votes(core.term + 1):
             self._begin_election(core.term + 1, is_forced=is_forced)
             return True
-        core.set_election_timer(self._random_between(PRE_VOTE_RETRY_MIN_S, PRE_VOTE_RETRY_MAX_S))
+        core.set_election_timer(self._random_between(MIN_PRE_VOTE_RETRY_S, MAX_PRE_VOTE_RETRY_S))
         self._request_pre_votes(core)
         return False
 
@@ -193,7 +193,7 @@ class Elections:
 
     def _schedule_early_election(self, core: RaftCore) -> None:
         """Stand for election as soon as after the loss of a leader, unless the timer expires that soon anyway."""
-        if core.due_in_s() > SUSPICION_MAX_S:
+        if core.due_in_s() > MAX_LEADER_LOSS_DELAY_S:
             core.set_election_timer(self.leader_loss_delay_s())
 
     def on_vote_request(
@@ -227,7 +227,7 @@ class Elections:
 
     def leader_loss_delay_s(self) -> float:
         """Return a random delay between losing the connection to the leader and requesting pre-votes."""
-        return self._random_between(SUSPICION_MIN_S, SUSPICION_MAX_S)
+        return self._random_between(MIN_LEADER_LOSS_DELAY_S, MAX_LEADER_LOSS_DELAY_S)
 
     def _random_between(self, low_s: float, high_s: float) -> float:
         return low_s + (high_s - low_s) * self._random()

@@ -15,7 +15,7 @@ def _always_may_lead() -> bool:
     return True
 
 
-def always_fit(_voter: str) -> bool:
+def always_eligible(_voter: str) -> bool:
     """Consider every voter fit to lead."""
     return True
 
@@ -36,4 +36,4 @@ class Environment:
     formats: Formats = field(default_factory=lambda: FORMATS)
     new_log_format: int = FIRST  # the log format that a new cluster starts with
     # Whether another voter has a correct clock and free disk space. A leadership transfer prefers such voters.
-    is_fit_to_lead: Callable[[str], bool] = always_fit
+    is_eligible: Callable[[str], bool] = always_eligible

@@ -8,7 +8,7 @@ from math import inf
 from typing import Final
 
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
-from raftq_cluster.backends.raft.consensus.environment import always_fit
+from raftq_cluster.backends.raft.consensus.environment import always_eligible
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.messages import Message, TimeoutNow
 
@@ -43,12 +43,14 @@ class LeaderTransfer:
         self._is_timeout_now_sent = False
         self.transferee = ""  # the voter that is to lead next; "" if no transfer is in progress
 
-    def hand_over(self, is_fit: Callable[[str], bool] = always_fit, max_lag: float = inf) -> str:
+    def begin_to_best(
+        self, is_eligible: Callable[[str], bool] = always_eligible, max_lag: float = inf
+    ) -> str:
         """Begin a transfer to the best voter within ``max_lag`` entries, if it is fit. Return its id; "" if none."""
         if self.transferee or not self._consensus.is_leader:
             return ""
         transferee = self._consensus.best_transferee(max_lag)
-        if transferee and is_fit(transferee):
+        if transferee and is_eligible(transferee):
             self.begin(transferee)
         return self.transferee
 

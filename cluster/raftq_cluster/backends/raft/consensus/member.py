@@ -58,7 +58,7 @@ class Consensus:
         self._send = send
         self._monotonic = environment.monotonic
         self._timing = environment.timing
-        self._is_fit_to_lead = environment.is_fit_to_lead
+        self._is_eligible = environment.is_eligible
         self._new_log_format = environment.new_log_format
         self.core = RaftCore(
             me,
@@ -191,7 +191,7 @@ class Consensus:
         live = [voter for voter in self.voters if self.is_recently_active(voter)]
         near = [voter for voter in live if self.match_index(voter) >= min_match]
         return max(
-            near, key=lambda id_: (self._is_fit_to_lead(id_), self.match_index(id_)), default=""
+            near, key=lambda id_: (self._is_eligible(id_), self.match_index(id_)), default=""
         )
 
     # --- the round ----------------------------------------------------------------------------
@@ -479,10 +479,10 @@ class Consensus:
 
     def _on_read_index_request(self, peer: str, request: ReadIndexRequest) -> None:
         if self.is_leader:
-            self.reads.on_question(peer, request)
+            self.reads.on_request(peer, request)
 
     def _on_read_index_reply(self, _peer: str, reply: ReadIndexReply) -> None:
-        self.reads.on_answer(reply.number, reply.read_index)
+        self.reads.on_response(reply.number, reply.read_index)
 
     # --- for the core (CoreCallbacks) ---------------------------------------------------------
 

@@ -4,13 +4,13 @@
     follower:  asks the leader for a confirmed index
 
 A read continues when this node has applied the entry at the confirmed index. All reads that arrive in one turn of the
-event loop share one numbered request, called a *question* here. The leader confirms all pending questions together in
+event loop share one numbered request, called a *request* here. The leader confirms all pending requests together in
 a *round*: it sends the round's number with AppendEntries, and waits until a majority has echoed that number.
 
-A read is a future, which moves through three lists: ``_new_reads`` until it is in a question, ``_asked`` until that is
+A read is a future, which moves through three lists: ``_new_reads`` until it is in a request, ``_asked`` until that is
 answered, and ``_applying`` until the confirmed index is applied. The leader asks itself, so its reads go the same way.
 
-Each process numbers its questions from a random start. Otherwise a late answer to the node's previous process could
+Each process numbers its requests from a random start. Otherwise a late answer to the node's previous process could
 release new reads at an old index.
 """
 
@@ -21,25 +21,25 @@ from typing import Final, NamedTuple
 
 from raftq_cluster.backends.raft.messages import Message, ReadIndexReply, ReadIndexRequest
 
-# A follower repeats an unanswered question after this long, because it may have been lost or reached a former leader.
+# A follower repeats an unanswered request after this long, because it may have been lost or reached a former leader.
 RETRY_S: Final = 0.2
-MAX_QUESTIONS: Final = 10_000  # the most questions that a leader queues for its next round
-_THIS_NODE: Final = ""  # stands for the peer in the leader's own questions
+MAX_READ_REQUESTS: Final = 10_000  # the most requests that a leader queues for its next round
+_THIS_NODE: Final = ""  # stands for the peer in the leader's own requests
 
 
-class _Question(NamedTuple):
+class _ReadRequest(NamedTuple):
     peer: str
     number: int
 
 
 class _Round(NamedTuple):
     number: int
-    commit: int  # the leader's commit index when the round began: the answer to its questions
-    questions: list[_Question]
+    commit: int  # the leader's commit index when the round began: the answer to its requests
+    requests: list[_ReadRequest]
 
 
 class _AskedReads(NamedTuple):
-    number: int  # of their question
+    number: int  # of their request
     reads: list[asyncio.Future[None]]
 
 
@@ -60,17 +60,17 @@ class ReadIndex:
         self._new_reads: list[asyncio.Future[None]] = []
         self._asked: list[_AskedReads] = []  # oldest first
         self._applying: list[_ConfirmedReads] = []
-        self._last_number = 0  # of this node's last question
-        self._asked_s = 0.0  # when a question was last sent to a leader
+        self._last_number = 0  # of this node's last request
+        self._asked_s = 0.0  # when a request was last sent to a leader
         # As the leader.
         self.round = 0  # the last round begun in this leadership
-        self._questions: list[_Question] = []  # for the next round
+        self._requests: list[_ReadRequest] = []  # for the next round
         self._rounds: list[_Round] = []  # not confirmed yet, oldest first
 
     @property
     def is_waiting(self) -> bool:
-        """Whether any read or question is still waiting for confirmation."""
-        return bool(self._new_reads or self._asked or self._questions or self._rounds)
+        """Whether any read or request is still waiting for confirmation."""
+        return bool(self._new_reads or self._asked or self._requests or self._rounds)
 
     @property
     def is_applying(self) -> bool:
@@ -78,7 +78,7 @@ class ReadIndex:
         return bool(self._applying)
 
     def number_from(self, start: int) -> None:
-        """Give the questions the numbers after ``start``. Call this before the first read."""
+        """Give the requests the numbers after ``start``. Call this before the first read."""
         self._last_number = start
 
     def add(self, future: asyncio.Future[None]) -> None:
@@ -87,49 +87,49 @@ class ReadIndex:
 
     # --- at the leader ------------------------------------------------------------------------
 
-    def on_question(self, peer: str, request: ReadIndexRequest) -> None:
-        """Queue a follower's question. If the queue is full, drop it; the follower will ask again."""
-        if len(self._questions) < MAX_QUESTIONS:
-            self._questions.append(_Question(peer, request.number))
+    def on_request(self, peer: str, request: ReadIndexRequest) -> None:
+        """Queue a follower's request. If the queue is full, drop it; the follower will ask again."""
+        if len(self._requests) < MAX_READ_REQUESTS:
+            self._requests.append(_ReadRequest(peer, request.number))
 
     def begin_round(self, commit: int) -> None:
-        """Begin a round for all new reads and questions. ``commit`` must include this leader's no-op entry."""
-        self._requeue_unanswered()
-        if not (self._new_reads or self._questions):
+        """Begin a round for all new reads and requests. ``commit`` must include this leader's no-op entry."""
+        self._requeue_unconfirmed()
+        if not (self._new_reads or self._requests):
             return
         self.round += 1
         if self._new_reads:
             self._last_number += 1
             self._asked.append(_AskedReads(self._last_number, self._new_reads))
-            self._questions.append(_Question(_THIS_NODE, self._last_number))
+            self._requests.append(_ReadRequest(_THIS_NODE, self._last_number))
             self._new_reads = []
-        self._rounds.append(_Round(self.round, commit, self._questions))
-        self._questions = []
+        self._rounds.append(_Round(self.round, commit, self._requests))
+        self._requests = []
 
     def confirm(self, heard_round: int) -> None:
-        """Answer the questions of all rounds up to ``heard_round``, which a majority has acknowledged."""
+        """Answer the requests of all rounds up to ``heard_round``, which a majority has acknowledged."""
         while self._rounds and self._rounds[0].number <= heard_round:
             confirmed = self._rounds.pop(0)
-            for peer, number in confirmed.questions:
+            for peer, number in confirmed.requests:
                 if peer == _THIS_NODE:
-                    self.on_answer(number, confirmed.commit)
+                    self.on_response(number, confirmed.commit)
                 else:
                     self._send(peer, ReadIndexReply(number, confirmed.commit))
 
     def end_leadership(self) -> None:
-        """Drop all rounds and the followers' questions. This node's own reads will ask the next leader."""
+        """Drop all rounds and the followers' requests. This node's own reads will ask the next leader."""
         self.round = 0
         self._rounds.clear()
-        self._questions.clear()
-        self._requeue_unanswered()
+        self._requests.clear()
+        self._requeue_unconfirmed()
 
-    def _requeue_unanswered(self) -> None:
-        """Requeue local reads whose question is in no open round, because it was sent to an earlier leader."""
+    def _requeue_unconfirmed(self) -> None:
+        """Requeue local reads whose request is in no open round, because it was sent to an earlier leader."""
         open_numbers = {
-            question.number
+            request.number
             for round_ in self._rounds
-            for question in round_.questions
-            if question.peer == _THIS_NODE
+            for request in round_.requests
+            if request.peer == _THIS_NODE
         }
         for asked in self._asked:
             if asked.number not in open_numbers:
@@ -139,9 +139,9 @@ class ReadIndex:
     # --- at a follower ------------------------------------------------------------------------
 
     def ask(self, leader: str, now_s: float) -> None:
-        """Send the leader one question for all new reads. Repeat older ones ``RETRY_S`` after the last question.
+        """Send the leader one request for all new reads. Repeat older ones ``RETRY_S`` after the last request.
 
-        Steady new reads put off that retry. This is harmless, because an answer also covers all earlier questions.
+        Steady new reads put off that retry. This is harmless, because an answer also covers all earlier requests.
         """
         is_retry = False
         if self._asked and now_s - self._asked_s >= RETRY_S:
@@ -159,15 +159,15 @@ class ReadIndex:
                 self._new_reads = []
 
     def _drop_cancelled(self) -> None:
-        """Forget the questions for which no read waits any more."""
+        """Forget the requests for which no read waits any more."""
         self._asked = [
             asked for asked in self._asked if [read for read in asked.reads if not read.done()]
         ]
 
     # --- at both ------------------------------------------------------------------------------
 
-    def on_answer(self, number: int, index: int) -> None:
-        """Let the reads of all questions up to ``number`` go ahead once ``index`` is applied."""
+    def on_response(self, number: int, index: int) -> None:
+        """Let the reads of all requests up to ``number`` go ahead once ``index`` is applied."""
         if number > self._last_number:
             return  # the answer is for an earlier process of this node
         while self._asked and self._asked[0].number <= number:
@@ -187,7 +187,7 @@ class ReadIndex:
                     future.set_result(None)
 
     def fail(self, error: Exception) -> None:
-        """Fail all waiting reads with ``error``, and drop the followers' questions."""
+        """Fail all waiting reads with ``error``, and drop the followers' requests."""
         groups = [self._new_reads]
         groups += [asked.reads for asked in self._asked]
         groups += [confirmed.reads for confirmed in self._applying]
@@ -196,4 +196,4 @@ class ReadIndex:
                 future.set_exception(error)
         self._new_reads, self._asked, self._applying = [], [], []
         self._rounds.clear()
-        self._questions.clear()
+        self._requests.clear()

@@ -28,12 +28,12 @@ from raftq_cluster.backends.raft.membership.changes import MembershipChanges
 from raftq_cluster.backends.raft.membership.join_messages import (
     AdmitAccepted,
     AdmitNotice,
-    Answer,
     FormedNode,
     IdentifyRequest,
-    Question,
+    Request,
+    Response,
     UnformedNode,
-    decode_answer,
+    decode_response,
     encode,
 )
 from raftq_cluster.backends.raft.rpc import RpcError
@@ -114,8 +114,8 @@ class ClusterAdmin:
             await asyncio.sleep(_REMOVAL_POLL_S)
             for peer in others:
                 with suppress(RpcError, StartError):  # no answer, or an unreadable member list
-                    answer = await self._request(peer, IdentifyRequest())
-                    if is_removed(answer, self._identity, engine.config_index):
+                    response = await self._request(peer, IdentifyRequest())
+                    if is_removed(response, self._identity, engine.config_index):
                         return
 
     async def _add(self, change: AddMember) -> None:
@@ -124,22 +124,26 @@ class ClusterAdmin:
 
     async def _admit(self, peer: str, *, is_joining: bool) -> str:
         """Add the node at address ``peer`` to the cluster, notify it, and return its id."""
-        answer = await self._request(peer, IdentifyRequest())
-        if isinstance(answer, FormedNode):
-            self._check_same_cluster(peer, answer)
-            if not await self._wait_until_listed(answer.node_id):
+        response = await self._request(peer, IdentifyRequest())
+        if isinstance(response, FormedNode):
+            self._check_same_cluster(peer, response)
+            if not await self._wait_until_listed(response.node_id):
                 raise RpcError(
                     "change_refused",
-                    f"node {answer.node_id} is not in the member list: if it was removed, it needs a new data directory",
+                    f"node {response.node_id} is not in the member list: if it was removed, it needs a new data directory",
                 )
-            return answer.node_id
-        # ``answer.initial`` is set if the node was started with ``--initial-cluster``.
-        if not isinstance(answer, UnformedNode) or answer.initial:
+            return response.node_id
+        # ``response.initial`` is set if the node was started with ``--initial-cluster``.
+        if not isinstance(response, UnformedNode) or response.initial:
             raise RpcError("change_refused", f"the node at {peer} was not started with --join")
         learner = Member(
-            answer.node_id, peer, voter=False, data_dir_id=answer.data_dir_id, is_joining=is_joining
+            response.node_id,
+            peer,
+            voter=False,
+            data_dir_id=response.data_dir_id,
+            is_joining=is_joining,
         )
-        await self._membership.add(learner, answer.reads)
+        await self._membership.add(learner, response.reads)
         # Wait so that the notice below lists the new node. If that times out, the node refuses the notice.
         await self._wait_until_listed(learner.id)
         engine = self._engine
@@ -148,9 +152,9 @@ class ClusterAdmin:
             members=encode_members(engine.members),
             index=engine.config_index,
         )
-        answer = await self._request(peer, notice)
+        response = await self._request(peer, notice)
         # The node refuses the notice if it has joined by itself in the meantime. Check that it is in this cluster.
-        if not isinstance(answer, AdmitAccepted):
+        if not isinstance(response, AdmitAccepted):
             self._check_same_cluster(peer, await self._request(peer, IdentifyRequest()))
         return learner.id
 
@@ -160,16 +164,16 @@ class ClusterAdmin:
             lambda: configuration.find(self._engine.members, node_id) is not None, ASK_S
         )
 
-    def _check_same_cluster(self, peer: str, answer: Answer) -> None:
-        if not isinstance(answer, FormedNode):
+    def _check_same_cluster(self, peer: str, response: Response) -> None:
+        if not isinstance(response, FormedNode):
             raise RpcError("unavailable", f"the node at {peer} did not join")
-        if answer.cluster_id != self._identity.cluster_id:
-            detail = f"node {answer.node_id} at {peer} belongs to cluster {answer.cluster_id}"
+        if response.cluster_id != self._identity.cluster_id:
+            detail = f"node {response.node_id} at {peer} belongs to cluster {response.cluster_id}"
             raise RpcError("change_refused", detail)
 
-    async def _request(self, peer: str, question: Question) -> Answer:
+    async def _request(self, peer: str, request: Request) -> Response:
         try:
-            return decode_answer(await self._network.ask(peer, encode(question), timeout_s=ASK_S))
+            return decode_response(await self._network.ask(peer, encode(request), timeout_s=ASK_S))
         except (PeerRequestError, PeerError) as error:
             raise RpcError("unavailable", f"the node does not answer: {error}") from error
 

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Sequence
 from raftq_cluster.backends.raft.consensus.configuration import Configuration, find
 from raftq_cluster.backends.raft.log_entries import Member, Members
 from raftq_cluster.backends.raft.membership.join_messages import (
-    Answer,
     FormedNode,
+    Response,
     decode_member_list,
 )
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
@@ -53,22 +53,22 @@ def check_peer(cluster_id: str, members: Iterable[Member], peer: PeerIdentity) -
     return ""
 
 
-def is_removed(answer: Answer, identity: NodeIdentity, config_index: int) -> bool:
+def is_removed(response: Response, identity: NodeIdentity, config_index: int) -> bool:
     """Return whether a member's answer proves that this node was removed from the cluster.
 
     The answer's member list must be committed and must lack this node. It must not be older than this node's current
     list at ``config_index``; it may be the same list, because the node may have received its own removal. It must also
     be newer than the list with which this node joined, because the log of a new member may still be empty.
     """
-    if not isinstance(answer, FormedNode) or answer.cluster_id != identity.cluster_id:
+    if not isinstance(response, FormedNode) or response.cluster_id != identity.cluster_id:
         return False
-    member = find(decode_member_list(answer.members), identity.node_id)
+    member = find(decode_member_list(response.members), identity.node_id)
     # A member with this id but another data directory is a replacement of this node.
     is_absent = member is None or bool(
         member.data_dir_id and member.data_dir_id != identity.data_dir_id
     )
-    is_recent_enough = answer.index >= config_index and answer.index > identity.first_index
-    return answer.is_committed and is_recent_enough and is_absent
+    is_recent_enough = response.index >= config_index and response.index > identity.first_index
+    return response.is_committed and is_recent_enough and is_absent
 
 
 def removed_message(node_id: str, cluster_id: str) -> str:

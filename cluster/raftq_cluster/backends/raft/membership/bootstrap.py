@@ -25,19 +25,19 @@ from raftq_cluster.backends.raft.membership.admission import removed_message, re
 from raftq_cluster.backends.raft.membership.join_messages import (
     AdmitAccepted,
     AdmitNotice,
-    Answer,
     FormedNode,
     IdentifyRequest,
     JoinAccepted,
     JoinRefused,
     JoinRequest,
-    Question,
     RedirectToLeader,
+    Request,
+    Response,
     RetryLater,
     UnformedNode,
-    decode_answer,
     decode_member_list,
-    decode_question,
+    decode_request,
+    decode_response,
     encode,
 )
 from raftq_cluster.backends.raft.membership.plans import (
@@ -82,7 +82,7 @@ class BootstrapResult(NamedTuple):
 class NodeClient(Protocol):
     """The part of ``transport.api.Network`` that a new node needs."""
 
-    async def ask(self, address: str, question: bytes, *, timeout_s: float) -> bytes:
+    async def ask(self, address: str, request: bytes, *, timeout_s: float) -> bytes:
         """Send a request to the node at ``address`` and return its reply. Raises ``PeerRequestError``."""
         ...
 
@@ -143,19 +143,21 @@ class Bootstrap:
         # Node id -> data_dir_id of the nodes that need not be asked: at most this one.
         known = {self._new_node.node_id: self._new_node.data_dir_id} if has_listed_address else {}
         while True:
-            answers = await self._ask_all(
+            responses = await self._ask_all(
                 {name: address for name, address in addresses.items() if name not in known}
             )
             if self._admitted.done():
                 return self._admitted.result()
-            formed = [answer for answer in answers.values() if isinstance(answer, FormedNode)]
+            formed = [
+                response for response in responses.values() if isinstance(response, FormedNode)
+            ]
             if formed:
                 return await self._enter_existing(formed, plan)
             data_dir_ids = dict(known)
-            for name, answer in answers.items():
-                if isinstance(answer, UnformedNode):
-                    self._check_same_plan(name, addresses, answer)
-                    data_dir_ids[name] = answer.data_dir_id
+            for name, response in responses.items():
+                if isinstance(response, UnformedNode):
+                    self._check_same_plan(name, addresses, response)
+                    data_dir_ids[name] = response.data_dir_id
             if len(data_dir_ids) == len(addresses):
                 return _form_cluster(addresses, data_dir_ids)
             missing = [
@@ -165,33 +167,35 @@ class Bootstrap:
             ]
             await self._pause_and_warn(f"for {', '.join(missing)} to form the cluster")
 
-    async def _ask_all(self, addresses: Mapping[str, str]) -> dict[str, Answer | None]:
+    async def _ask_all(self, addresses: Mapping[str, str]) -> dict[str, Response | None]:
         questions = [self._ask(address, IdentifyRequest()) for address in addresses.values()]
         return dict(zip(addresses, await asyncio.gather(*questions), strict=True))
 
-    async def _ask(self, address: str, question: Question) -> Answer | None:
+    async def _ask(self, address: str, request: Request) -> Response | None:
         """Send a request and return the reply; None if the request fails."""
-        timeout_s = JOIN_TIMEOUT_S if isinstance(question, JoinRequest) else ASK_TIMEOUT_S
+        timeout_s = JOIN_TIMEOUT_S if isinstance(request, JoinRequest) else ASK_TIMEOUT_S
         try:
-            data = await self._network.ask(address, encode(question), timeout_s=timeout_s)
-            return decode_answer(data)
+            data = await self._network.ask(address, encode(request), timeout_s=timeout_s)
+            return decode_response(data)
         except (PeerRequestError, PeerError) as error:
             self._failures[address] = str(error)
             return None
 
     async def _enter_existing(
-        self, answers: list[FormedNode], plan: InitialCluster
+        self, responses: list[FormedNode], plan: InitialCluster
     ) -> BootstrapResult:
         """Adopt the member list of a cluster that has formed already, or join the cluster if it lacks this node."""
-        for answer in answers:  # any of these nodes may be the only one that knows of an obstacle
-            self._check_may_enter(answer)
-        return self._list_with_this_node(answers[0]) or await self._join(plan.join)
+        for (
+            response
+        ) in responses:  # any of these nodes may be the only one that knows of an obstacle
+            self._check_may_enter(response)
+        return self._list_with_this_node(responses[0]) or await self._join(plan.join)
 
-    def _check_may_enter(self, answer: FormedNode) -> None:
+    def _check_may_enter(self, response: FormedNode) -> None:
         """Raise ``StartError`` if this node was removed, has lost its data, or is not a member and cannot join."""
-        node_id, cluster = self._new_node.node_id, answer.cluster_id
-        is_member = configuration.find(decode_member_list(answer.members), node_id) is not None
-        if self._list_with_this_node(answer) is not None:
+        node_id, cluster = self._new_node.node_id, response.cluster_id
+        is_member = configuration.find(decode_member_list(response.members), node_id) is not None
+        if self._list_with_this_node(response) is not None:
             if not is_member:  # it was in the first list, and has been removed since
                 raise StartError(removed_message(node_id, cluster))
         elif is_member:  # the member with this node's id had another data directory
@@ -202,28 +206,30 @@ class Bootstrap:
                 " start it with --join instead"
             )
 
-    def _list_with_this_node(self, answer: FormedNode) -> BootstrapResult | None:
+    def _list_with_this_node(self, response: FormedNode) -> BootstrapResult | None:
         """Return a member list of the answer that has this node with this data directory; None if there is none.
 
         The list with which the answering node started is preferred to its current one. So a node that is slow to
         finish forming the cluster starts with the same list as the others, even if the members have changed since.
         """
-        lists = ((answer.first_members, answer.first_index), (answer.members, answer.index))
+        lists = ((response.first_members, response.first_index), (response.members, response.index))
         for encoded, index in lists:
             members = decode_member_list(encoded)
             member = configuration.find(members, self._new_node.node_id)
             if member is not None and member.data_dir_id == self._new_node.data_dir_id:
-                return BootstrapResult(answer.cluster_id, members, index)
+                return BootstrapResult(response.cluster_id, members, index)
         return None
 
     def _check_same_plan(
-        self, name: str, addresses: Mapping[str, str], answer: UnformedNode
+        self, name: str, addresses: Mapping[str, str], response: UnformedNode
     ) -> None:
         address = addresses[name]
-        if answer.node_id != name:
-            raise StartError(f"--initial-cluster: {address} is node {answer.node_id}, not {name}")
-        if answer.initial != dict(addresses):
-            their_list = ",".join(f"{key}={value}" for key, value in sorted(answer.initial.items()))
+        if response.node_id != name:
+            raise StartError(f"--initial-cluster: {address} is node {response.node_id}, not {name}")
+        if response.initial != dict(addresses):
+            their_list = ",".join(
+                f"{key}={value}" for key, value in sorted(response.initial.items())
+            )
             raise StartError(
                 "--initial-cluster must be the same on all nodes, and node"
                 f" {name} was given {their_list or 'none'}"
@@ -248,26 +254,28 @@ class Bootstrap:
             reason = ""
             self._failures.clear()
             for address in addresses:
-                answer = await self._ask(address, JoinRequest(peer=self._new_node.peer))
-                if isinstance(answer, RedirectToLeader):
-                    answer = await self._ask(answer.leader, JoinRequest(peer=self._new_node.peer))
-                if isinstance(answer, JoinAccepted):
-                    return self._result_from_admission(answer)
-                if isinstance(answer, JoinRefused):
-                    raise StartError(f"--join: {answer.why}")
-                reason = _retry_reason(answer) or reason
+                response = await self._ask(address, JoinRequest(peer=self._new_node.peer))
+                if isinstance(response, RedirectToLeader):
+                    response = await self._ask(
+                        response.leader, JoinRequest(peer=self._new_node.peer)
+                    )
+                if isinstance(response, JoinAccepted):
+                    return self._result_from_admission(response)
+                if isinstance(response, JoinRefused):
+                    raise StartError(f"--join: {response.why}")
+                reason = _retry_reason(response) or reason
             await self._pause_and_warn(
                 f"to join a cluster: {reason or '; '.join(self._failures.values())}"
             )
 
-    def _result_from_admission(self, answer: JoinAccepted | AdmitNotice) -> BootstrapResult:
-        members = decode_member_list(answer.members)
+    def _result_from_admission(self, response: JoinAccepted | AdmitNotice) -> BootstrapResult:
+        members = decode_member_list(response.members)
         member = configuration.find(members, self._new_node.node_id)
         if member is None or member.data_dir_id != self._new_node.data_dir_id:
             raise StartError(
-                f"--join: the member list of cluster {answer.cluster_id} does not include this node"
+                f"--join: the member list of cluster {response.cluster_id} does not include this node"
             )
-        return BootstrapResult(answer.cluster_id, members, answer.index)
+        return BootstrapResult(response.cluster_id, members, response.index)
 
     async def _pause_and_warn(self, what: str) -> None:
         """Sleep until the next round of requests, and occasionally log ``what`` the node is waiting for."""
@@ -279,10 +287,10 @@ class Bootstrap:
 
     # --- answering others ---------------------------------------------------------------------
 
-    async def answer(self, peer: PeerIdentity, data: bytes) -> bytes:
-        """Answer another node's request while this node has no cluster. Raises ``PeerError`` if it is malformed."""
-        question = decode_question(data)
-        if isinstance(question, IdentifyRequest):
+    async def handle_request(self, peer: PeerIdentity, data: bytes) -> bytes:
+        """Response another node's request while this node has no cluster. Raises ``PeerError`` if it is malformed."""
+        request = decode_request(data)
+        if isinstance(request, IdentifyRequest):
             initial = dict(self._plan.addresses) if isinstance(self._plan, InitialCluster) else {}
             return encode(
                 UnformedNode(
@@ -292,11 +300,11 @@ class Bootstrap:
                     reads=self._new_node.max_format,
                 )
             )
-        if isinstance(question, JoinRequest):
+        if isinstance(request, JoinRequest):
             return encode(RetryLater(why=f"node {self._new_node.node_id} has no cluster yet"))
-        return encode(self._on_admit_notice(peer, question))
+        return encode(self._on_admit_notice(peer, request))
 
-    def _on_admit_notice(self, peer: PeerIdentity, notice: AdmitNotice) -> Answer:
+    def _on_admit_notice(self, peer: PeerIdentity, notice: AdmitNotice) -> Response:
         if not may_join(self._plan):
             return JoinRefused(why=f"node {self._new_node.node_id} was not started with --join")
         if peer.cluster_id != notice.cluster_id:
@@ -317,9 +325,9 @@ def _form_cluster(addresses: Mapping[str, str], data_dir_ids: Mapping[str, str])
     return BootstrapResult(digest[:_CLUSTER_ID_DIGITS], members, 0)
 
 
-def _retry_reason(answer: Answer | None) -> str:
-    if isinstance(answer, RetryLater):
-        return answer.why
-    if isinstance(answer, RedirectToLeader):  # the supposed leader has redirected again
+def _retry_reason(response: Response | None) -> str:
+    if isinstance(response, RetryLater):
+        return response.why
+    if isinstance(response, RedirectToLeader):  # the supposed leader has redirected again
         return "its members name different leaders"
     return ""

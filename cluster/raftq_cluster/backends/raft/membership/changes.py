@@ -196,7 +196,7 @@ class MembershipChanges:
             leader = self._engine.consensus.leader
             try:
                 if self._engine.is_established_leader:
-                    await self._carry_out(request, deadline_s)
+                    await self._execute(request, deadline_s)
                     return
                 if leader and leader != self._member.id:
                     body = msgspec.msgpack.encode(request)
@@ -218,10 +218,10 @@ class MembershipChanges:
             raise RpcError("invalid", f"the change request cannot be read: {error}") from None
         if not self._engine.is_established_leader:
             raise RpcError("unavailable", "this node does not lead")
-        await self._carry_out(request, self._monotonic() + _FORWARDED_CHANGE_S)
+        await self._execute(request, self._monotonic() + _FORWARDED_CHANGE_S)
         return b""
 
-    async def _carry_out(self, request: ChangeRequest, deadline_s: float) -> None:
+    async def _execute(self, request: ChangeRequest, deadline_s: float) -> None:
         """Carry out a request on the leader."""
         if request.what == "transfer":
             await self._transfer(request.id, deadline_s)
@@ -291,7 +291,7 @@ class MembershipChanges:
         return configuration.ClusterView(
             me=self._member.id,
             is_leader=engine.is_established_leader,
-            is_settled=engine.config_index <= commit,
+            is_config_committed=engine.config_index <= commit,
             live=frozenset(other for other in others if consensus.is_recently_active(other)),
             caught_up=frozenset(
                 other for other in others if consensus.match_index(other) >= commit

@@ -24,7 +24,7 @@ from raftq_cluster.backends.raft.membership.identity import initial_members_of
 from raftq_cluster.backends.raft.membership.join_messages import (
     FormedNode,
     IdentifyRequest,
-    decode_answer,
+    decode_response,
     encode,
 )
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster, Plan
@@ -103,16 +103,16 @@ class PeerDiscovery:
                 identified = await self._identify(address)
                 if identified is None:
                     continue
-                answer, listed = identified
-                if is_removed(answer, self._identity, config_index):
+                response, listed = identified
+                if is_removed(response, self._identity, config_index):
                     self._fail(removed_message(self._identity.node_id, self._identity.cluster_id))
                     return
-                if answer.index > config_index:
-                    self._record_newer_list(listed, is_committed=answer.is_committed)
-                    if not answer.is_committed:
+                if response.index > config_index:
+                    self._record_newer_list(listed, is_committed=response.is_committed)
+                    if not response.is_committed:
                         uncommitted_lists.append(listed)
                 if address in self._join_addresses:  # the answer tells whose address this is
-                    self._hints[answer.node_id] = address
+                    self._hints[response.node_id] = address
             self._merge_uncommitted(uncommitted_lists)
             self._alternate_addresses()
         finally:
@@ -131,9 +131,12 @@ class PeerDiscovery:
     async def _identify(self, address: str) -> tuple[FormedNode, Configuration] | None:
         """Return the answer of a node and its member list; None without a readable answer from this cluster."""
         with suppress(PeerRequestError, PeerError, CodecError):
-            answer = decode_answer(await self._ask(address, encode(IdentifyRequest()), ASK_S))
-            if isinstance(answer, FormedNode) and answer.cluster_id == self._identity.cluster_id:
-                return answer, Configuration(decode_members(answer.members), answer.index)
+            response = decode_response(await self._ask(address, encode(IdentifyRequest()), ASK_S))
+            if (
+                isinstance(response, FormedNode)
+                and response.cluster_id == self._identity.cluster_id
+            ):
+                return response, Configuration(decode_members(response.members), response.index)
         return None
 
     def _record_newer_list(self, listed: Configuration, *, is_committed: bool) -> None:

@@ -66,7 +66,7 @@ class IdentitySetup:
         forming = Bootstrap(
             self._plan, new_node, self._network, lambda: self._random_hex(_CLUSTER_ID_BITS)
         )
-        self._peer_handler.answer = forming.answer
+        self._peer_handler.handle_request = forming.handle_request
         result = await forming.settle()
         return await self._save_identity(
             NodeIdentity(

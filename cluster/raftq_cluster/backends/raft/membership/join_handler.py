@@ -1,4 +1,4 @@
-"""Answer nodes that are not members: which cluster this is, and whether they can join.
+"""Response nodes that are not members: which cluster this is, and whether they can join.
 
 This is the server side of the requests that ``bootstrap`` sends.
 """
@@ -9,15 +9,15 @@ from raftq_cluster.backends.raft.log_entries import Member, encode_members
 from raftq_cluster.backends.raft.membership.changes import MembershipChanges
 from raftq_cluster.backends.raft.membership.join_messages import (
     AdmitNotice,
-    Answer,
     FormedNode,
     IdentifyRequest,
     JoinAccepted,
     JoinRefused,
     JoinRequest,
     RedirectToLeader,
+    Response,
     RetryLater,
-    decode_question,
+    decode_request,
     encode,
 )
 from raftq_cluster.backends.raft.rpc import RpcError
@@ -35,14 +35,14 @@ class JoinHandler:
         self._engine = engine
         self._membership = membership
 
-    async def answer(self, asker: PeerIdentity, data: bytes) -> bytes:
+    async def handle_request(self, requester: PeerIdentity, data: bytes) -> bytes:
         """Return the encoded reply to another node's request. Raises ``PeerError`` if the request is malformed."""
-        question = decode_question(data)
-        if isinstance(question, IdentifyRequest):
+        request = decode_request(data)
+        if isinstance(request, IdentifyRequest):
             return encode(self._describe_node())
-        if isinstance(question, JoinRequest):
-            return encode(await self._join(asker, question))
-        assert isinstance(question, AdmitNotice)  # only a node without a cluster accepts this
+        if isinstance(request, JoinRequest):
+            return encode(await self._join(requester, request))
+        assert isinstance(request, AdmitNotice)  # only a node without a cluster accepts this
         return encode(
             JoinRefused(
                 why=f"node {self._identity.node_id} is a member of {self._identity.cluster_id}"
@@ -63,31 +63,35 @@ class JoinHandler:
             first_index=identity.first_index,
         )
 
-    async def _join(self, asker: PeerIdentity, request: JoinRequest) -> Answer:
+    async def _join(self, requester: PeerIdentity, request: JoinRequest) -> Response:
         engine = self._engine
         if not engine.is_established_leader:
             leader = configuration.find(engine.members, engine.consensus.leader)
             if leader is None or leader.id == self._identity.node_id or not leader.peer:
                 return RetryLater(why="no leader is known")
             return RedirectToLeader(leader=leader.peer)
-        if asker.cluster_id and asker.cluster_id != self._identity.cluster_id:
+        if requester.cluster_id and requester.cluster_id != self._identity.cluster_id:
             return JoinRefused(
-                why=f"node {asker.node_id} belongs to cluster {asker.cluster_id} already"
+                why=f"node {requester.node_id} belongs to cluster {requester.cluster_id} already"
             )
         member = Member(
-            asker.node_id, request.peer, voter=False, data_dir_id=asker.data_dir_id, is_joining=True
+            requester.node_id,
+            request.peer,
+            voter=False,
+            data_dir_id=requester.data_dir_id,
+            is_joining=True,
         )
         try:
-            await self._membership.add(member, max_format=asker.max_log_format)
+            await self._membership.add(member, max_format=requester.max_log_format)
         except RpcError as error:
-            return self._answer_for_error(error)
+            return self._response_for_error(error)
         return JoinAccepted(
             cluster_id=self._identity.cluster_id,
             members=encode_members(engine.members),
             index=engine.config_index,
         )
 
-    def _answer_for_error(self, error: RpcError) -> Answer:
+    def _response_for_error(self, error: RpcError) -> Response:
         if error.is_retryable or error.code in ("unavailable", "outcome_unknown", "too_busy"):
             return RetryLater(why=error.detail)
         return JoinRefused(why=error.detail)

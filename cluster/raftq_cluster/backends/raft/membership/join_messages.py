@@ -43,7 +43,7 @@ class AdmitNotice(_Message, frozen=True, tag="admit"):
     index: int  # the log index of that list
 
 
-Question: TypeAlias = IdentifyRequest | JoinRequest | AdmitNotice
+Request: TypeAlias = IdentifyRequest | JoinRequest | AdmitNotice
 
 
 class UnformedNode(_Message, frozen=True, tag="new"):
@@ -98,7 +98,7 @@ class AdmitAccepted(_Message, frozen=True, tag="welcome"):
     """I accept the membership."""
 
 
-Answer: TypeAlias = (
+Response: TypeAlias = (
     UnformedNode
     | FormedNode
     | JoinAccepted
@@ -110,31 +110,31 @@ Answer: TypeAlias = (
 
 _M = TypeVar("_M", bound=_Message)
 _encode: Final = msgspec.msgpack.Encoder().encode
-_question_decoder: Final[msgspec.msgpack.Decoder[Question]] = msgspec.msgpack.Decoder(Question)
-_answer_decoder: Final[msgspec.msgpack.Decoder[Answer]] = msgspec.msgpack.Decoder(Answer)
+_request_decoder: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)
+_response_decoder: Final[msgspec.msgpack.Decoder[Response]] = msgspec.msgpack.Decoder(Response)
 
 
-def encode(message: Question | Answer) -> bytes:
-    """Encode a question or an answer."""
+def encode(message: Request | Response) -> bytes:
+    """Encode a request or an answer."""
     return _encode(message)
 
 
-def decode_question(data: bytes) -> Question:
-    """Decode a question.
+def decode_request(data: bytes) -> Request:
+    """Decode a request.
 
     Raises:
-        PeerError: the bytes are not a valid question.
+        PeerError: the bytes are not a valid request.
     """
-    return _decode(_question_decoder, data)
+    return _decode(_request_decoder, data)
 
 
-def decode_answer(data: bytes) -> Answer:
+def decode_response(data: bytes) -> Response:
     """Decode an answer.
 
     Raises:
         PeerError: the bytes are not a valid answer.
     """
-    return _decode(_answer_decoder, data)
+    return _decode(_response_decoder, data)
 
 
 def decode_member_list(data: bytes) -> Members:

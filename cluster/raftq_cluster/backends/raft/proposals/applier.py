@@ -229,7 +229,7 @@ def _call_sinks(
     """Call the sinks with their outcomes, beginning with claims that were handed tasks, so that workers start sooner."""
     for is_first in (True, False):
         for position, proposal in local.items():
-            if proposal.is_answered_first == is_first:
+            if proposal.responds_first == is_first:
                 call_sink(proposal.sink, index, outcomes[position])
 
 

@@ -93,7 +93,7 @@ class ClaimSharing:
         claim = Claim._make(decode_segment(data)[0])  # the proposal's only operation
         proposal = Proposal((claim,), data, partial(self._deliver_outcome, number, claim))
         proposal.origin = origin
-        proposal.is_answered_first = True  # so that its worker starts sooner
+        proposal.responds_first = True  # so that its worker starts sooner
         return proposal
 
     def _deliver_outcome(

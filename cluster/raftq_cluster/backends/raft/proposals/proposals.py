@@ -59,9 +59,9 @@ class Proposal:
     __slots__ = (
         "data",
         "forwarded_by",
-        "is_answered_first",
         "operations",
         "origin",
+        "responds_first",
         "sent_term",
         "sink",
         "submitted_s",
@@ -75,7 +75,7 @@ class Proposal:
         self.forwarded_by = ""  # a node id; "" if the proposal's client is connected to this node
         self.sent_term = 0  # the term of the leader that it was sent to; 0 while it waits
         self.submitted_s = 0.0
-        self.is_answered_first = False  # set by ``ClaimSharing``, so that a worker starts sooner
+        self.responds_first = False  # set by ``ClaimSharing``, so that a worker starts sooner
 
     @property
     def number(self) -> int:

@@ -128,7 +128,7 @@ class Compactor:
     def tick(self, disk_free_bytes: int) -> None:
         """Begin a due snapshot, even on an idle node, and delete unneeded log segments. Called once a second."""
         self._is_disk_low = (
-            self.room_for_tasks_bytes(disk_free_bytes) < 2 * self._limits.min_disk_free_bytes
+            self.task_capacity_bytes(disk_free_bytes) < 2 * self._limits.min_disk_free_bytes
         )
         self.consider()
         self._delete_obsolete_segments()
@@ -164,7 +164,7 @@ class Compactor:
 
     def _is_due(self) -> bool:
         is_new = self._applier.index > self._last_index
-        is_wanted = self._is_log_long() or self._has_state_shrunk() or self._is_room_needed()
+        is_wanted = self._is_log_long() or self._has_state_shrunk() or self._is_space_needed()
         return is_new and is_wanted and not self._is_suspended and _now_s() >= self._not_before_s
 
     @property
@@ -184,7 +184,7 @@ class Compactor:
         bound = max(self._limits.min_bytes_between, self._last_bytes // 2)
         return self._last_value_bytes - self._value_bytes() >= bound
 
-    def _is_room_needed(self) -> bool:
+    def _is_space_needed(self) -> bool:
         """Return whether the disk is nearly full, and an early snapshot would free enough log to be worth writing."""
         # A large snapshot is not written again for a log of less than an eighth of its size.
         min_bytes = max(self._limits.min_early_bytes, self._last_bytes // 8)
@@ -200,7 +200,7 @@ class Compactor:
 
     # --- room for the next snapshot ------------------------------------------------------------
 
-    def room_for_tasks_bytes(self, disk_free_bytes: int) -> int:
+    def task_capacity_bytes(self, disk_free_bytes: int) -> int:
         """Return the free space that new tasks may use, after reserving room for the next snapshot. May be negative.
 
         Without that snapshot the log cannot be compacted, and the disk would fill up even while workers finish tasks.

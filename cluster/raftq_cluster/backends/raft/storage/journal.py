@@ -233,7 +233,7 @@ def _repair(directory: LogDirectory, recovered: RecoveredLog, segment_bytes: int
     files = directory.files
     active: ActiveSegment | None = None
     if recovered.end is not None:
-        for byte_range in recovered.unproven:
+        for byte_range in recovered.unconfirmed:
             _rewrite(directory, byte_range)
         active = _reopen(directory, recovered.end, segment_bytes)
         active = active._replace(marked=recovered.synced, content_end=recovered.content_end)

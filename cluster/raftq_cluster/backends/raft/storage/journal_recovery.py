@@ -64,7 +64,7 @@ class RecoveredLog(NamedTuple):
     end: Position | None  # end of the last record; None if there is no log
     content_end: Position  # end of the last record that is not a MARK
     synced: Position  # how far the log is known to be on disk
-    unproven: list[ByteRange]  # the bytes after ``synced``, by segment; rewrite and sync them
+    unconfirmed: list[ByteRange]  # the bytes after ``synced``, by segment; rewrite and sync them
     floor: int
     garbage: list[int]  # numbers of segments that are not part of the log
 
@@ -93,7 +93,7 @@ def recover(directory: LogDirectory) -> RecoveredLog:
         end=_end_of(kept),
         content_end=_content_end(kept),
         synced=synced,
-        unproven=list(_ranges_after(synced, kept)),
+        unconfirmed=list(_ranges_after(synced, kept)),
         floor=floor,
         garbage=[scan.number for scan in scans if scan.number not in kept_numbers],
     )

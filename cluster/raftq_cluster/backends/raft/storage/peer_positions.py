@@ -1,4 +1,4 @@
-"""Store the last log position (term and index) that each other member has reported, in ``DIR/witness``.
+"""Store the last log position (term and index) that each other member has reported, in ``DIR/positions``.
 
 ``checks.peer_positions`` uses the positions to detect a member whose data directory was replaced by an older copy.
 
@@ -21,7 +21,7 @@ from raftq_cluster.backends.raft.storage.files import File, Files
 
 _log: Final = logging.getLogger(__name__)
 
-FILE_NAME: Final = "witness"  # unrelated to the witness members of other Raft systems
+FILE_NAME: Final = "positions"
 # Enough for the largest cluster: 64 members, at about 40 bytes each.
 _SLOT_BYTES: Final = 8192
 _SLOTS: Final = 2
@@ -35,7 +35,7 @@ Positions: TypeAlias = Mapping[str, tuple[int, int]]
 
 
 class PeerPositionsFile:
-    """The ``witness`` file. Create instances with ``open``. All methods block, and calls must not overlap."""
+    """The ``positions`` file. Create instances with ``open``. All methods block, and calls must not overlap."""
 
     def __init__(self, files: Files, directory: Path) -> None:
         self._files = files

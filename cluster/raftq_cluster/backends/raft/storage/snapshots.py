@@ -30,7 +30,7 @@ MAX_CHUNK_BYTES: Final = 64 << 20
 """Size limit of a chunk. It is large enough for a whole batch of records with the largest values."""
 MAX_CONFIG_BYTES: Final = 1 << 20
 """Size limit of the config in a snapshot's header."""
-ROOM_FOR_LOG_BYTES: Final = 64 << 20
+LOG_RESERVE_BYTES: Final = 64 << 20
 """Disk space that a received snapshot must leave free, so that the log can still grow by a few segments."""
 
 _SUFFIX: Final = ".snap"
@@ -294,8 +294,8 @@ class SnapshotStore:
             StorageFullError: there is not enough space for both the snapshot and the log; nothing has changed.
             StorageFailedError: the disk has failed.
         """
-        room_bytes = self._files.free_bytes(self._directory) - ROOM_FOR_LOG_BYTES
-        if size > room_bytes:
+        needed_bytes = self._files.free_bytes(self._directory) - LOG_RESERVE_BYTES
+        if size > needed_bytes:
             raise StorageFullError(self._directory, f"there is no room for {size} bytes")
         self._received_count += 1
         return ReceivedSnapshot(self._files, self._directory, info, size, self._received_count)

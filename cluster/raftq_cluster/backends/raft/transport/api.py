@@ -95,7 +95,7 @@ class PeerCallbacks(Protocol):
         """Called when a connection from or to this member is lost. May be called twice, once for each direction."""
         ...
 
-    async def on_ask(self, peer: PeerIdentity, question: bytes) -> bytes:
+    async def on_ask(self, peer: PeerIdentity, request: bytes) -> bytes:
         """Answer a question from a node that need not be a member; see ``Network.ask``.
 
         Raises:
@@ -146,7 +146,7 @@ class Network(Protocol):
         """Write the buffered frames, with one write per connection."""
         ...
 
-    async def ask(self, address: str, question: bytes, *, timeout_s: float) -> bytes:
+    async def ask(self, address: str, request: bytes, *, timeout_s: float) -> bytes:
         """Send one request to the node at ``HOST:PORT`` on a separate connection, and return the response.
 
         Neither node needs to be a member of a cluster.

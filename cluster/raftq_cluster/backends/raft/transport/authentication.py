@@ -19,12 +19,12 @@ from typing import Final
 
 from raftq_cluster.backends.raft.transport.api import PeerError
 
-SEAL_BYTES: Final = 32
+MAC_BYTES: Final = 32
 _NONCE_BYTES: Final = 32
 _PURPOSE: Final = b"raftq peer connection"
 
 
-class NotSealedError(PeerError):
+class InvalidMacError(PeerError):
     """The other node does not know the secret, or somebody has changed what it says."""
 
 
@@ -33,8 +33,8 @@ def new_nonce() -> bytes:
     return token_bytes(_NONCE_BYTES)
 
 
-class Seals:
-    """Seals the frames that this side of a connection sends, and verifies the frames that it receives.
+class FrameSigner:
+    """FrameSigner the frames that this side of a connection sends, and verifies the frames that it receives.
 
     Args:
         secret: the cluster secret.
@@ -47,27 +47,27 @@ class Seals:
         transcript = sha256(hello).digest() + sha256(challenge).digest()
         self._key = hmac.digest(secret, _PURPOSE + transcript, "sha256")
         self._accepts = accepts
-        self._sealed_count = self._opened_count = 0
+        self._signed_count = self._verified_count = 0
 
-    def seal(self, frame: bytes) -> bytes:
-        self._sealed_count += 1
-        return frame + self._seal_of(frame, self._sealed_count, by_acceptor=self._accepts)
+    def sign(self, frame: bytes) -> bytes:
+        self._signed_count += 1
+        return frame + self._mac_of(frame, self._signed_count, by_acceptor=self._accepts)
 
     def open(self, frame: bytes) -> bytes:
         """Verify the seal of a frame, and return the frame without it.
 
         Raises:
-            NotSealedError: the seal is wrong. This also detects replayed, dropped and reflected frames.
+            InvalidMacError: the seal is wrong. This also detects replayed, dropped and reflected frames.
         """
-        self._opened_count += 1
-        payload, seal = frame[:-SEAL_BYTES], frame[-SEAL_BYTES:]
-        expected = self._seal_of(payload, self._opened_count, by_acceptor=not self._accepts)
-        if not hmac.compare_digest(seal, expected):
-            raise NotSealedError(
+        self._verified_count += 1
+        payload, mac = frame[:-MAC_BYTES], frame[-MAC_BYTES:]
+        expected = self._mac_of(payload, self._verified_count, by_acceptor=not self._accepts)
+        if not hmac.compare_digest(mac, expected):
+            raise InvalidMacError(
                 "the other node has another cluster secret: give both the same --cluster-secret-file"
             )
         return payload
 
-    def _seal_of(self, frame: bytes, number: int, *, by_acceptor: bool) -> bytes:
+    def _mac_of(self, frame: bytes, number: int, *, by_acceptor: bool) -> bytes:
         prefix = bytes((by_acceptor, number))  # so each side can seal at most 255 frames
         return hmac.digest(self._key, prefix + frame, "sha256")

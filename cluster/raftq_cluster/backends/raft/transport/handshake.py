@@ -82,14 +82,14 @@ class HelloRefused(msgspec.Struct, frozen=True, kw_only=True, tag="raftq refusal
 
     why: str
     is_final: bool = False  # the connecting node must stop
-    has_lost_past: bool = False  # its data directory is an older copy: ``RolledBackError``
+    is_rolled_back: bool = False  # its data directory is an older copy: ``RolledBackError``
 
 
 _Answer: TypeAlias = HelloAccepted | HelloRefused
 _DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _hello_decoder: Final = msgspec.msgpack.Decoder(Hello)
 _challenge_decoder: Final = msgspec.msgpack.Decoder(HelloChallenge)
-_answer_decoder: Final[msgspec.msgpack.Decoder[_Answer]] = msgspec.msgpack.Decoder(_Answer)
+_response_decoder: Final[msgspec.msgpack.Decoder[_Answer]] = msgspec.msgpack.Decoder(_Answer)
 _pack: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -119,7 +119,7 @@ def is_challenge(frame: bytes) -> bool:
     return True
 
 
-def read_answer(frame: bytes) -> HelloAccepted:
+def read_hello_reply(frame: bytes) -> HelloAccepted:
     """Decode the accepting node's answer to a hello.
 
     Raises:
@@ -128,17 +128,17 @@ def read_answer(frame: bytes) -> HelloAccepted:
         RolledBackError: the other node refuses, and this node must never restart on its data directory.
     """
     try:
-        answer = _answer_decoder.decode(frame)
+        response = _response_decoder.decode(frame)
     except _DECODE_ERRORS:
         raise PeerError("the other side is not a raftq node") from None
-    if isinstance(answer, HelloAccepted):
-        return answer
-    reason = answer.why[:_MAX_REASON_CHARACTERS]
+    if isinstance(response, HelloAccepted):
+        return response
+    reason = response.why[:_MAX_REASON_CHARACTERS]
     if reason.endswith(_DEVELOPMENT_REFUSAL):
         raise PeerError(f"the other node {_DEVELOPMENT_ADVICE}")
-    if not answer.is_final:
+    if not response.is_final:
         raise PeerError(reason)
-    raise RolledBackError(reason) if answer.has_lost_past else NodeRejectedError(reason)
+    raise RolledBackError(reason) if response.is_rolled_back else NodeRejectedError(reason)
 
 
 def common_protocol(hello: Hello) -> int:

@@ -3,7 +3,7 @@
 Each connection begins with a handshake. Depending on the purpose in the hello, it then carries a member's frames,
 carries one request and its response (a *question*, see ``Network.ask``), or is handed over to the shard protocol.
 
-``authentication`` describes the handshake, and the *seals* with which a peer proves that it knows the cluster secret.
+``authentication`` describes the handshake, and the *signer* with which a peer proves that it knows the cluster secret.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from raftq_cluster.backends.raft.transport.api import (
     PeerIdentity,
     RolledBackError,
 )
-from raftq_cluster.backends.raft.transport.authentication import Seals, new_nonce
+from raftq_cluster.backends.raft.transport.authentication import FrameSigner, new_nonce
 from raftq_cluster.backends.raft.transport.framing import FrameReader, frame_header
 from raftq_cluster.backends.raft.transport.handshake import (
     ASK,
@@ -35,11 +35,11 @@ from raftq_cluster.backends.raft.transport.handshake import (
 from raftq_cluster.backends.raft.transport.trust import Trust
 
 HANDSHAKE_S: Final = 2.0
-MAX_QUESTION_BYTES: Final = 1 << 20
+MAX_REQUEST_BYTES: Final = 1 << 20
 _SHARD_MISMATCH: Final = (
     "a node of another shard has another secret: give all nodes the same --shards file"
 )
-ANSWER_S: Final = 15.0  # time limit for a question; long, because a join waits for a commit
+RESPONSE_S: Final = 15.0  # time limit for a question; long, because a join waits for a commit
 
 
 class ShardAcceptor(NamedTuple):
@@ -91,12 +91,12 @@ class InboundConnection(asyncio.Protocol):
         self._trust = network.trust
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
-        # The state of the connection: ``_on_hello``, maybe ``_on_proof``, then ``_on_frame`` or ``_on_question``.
+        # The state of the connection: ``_on_hello``, maybe ``_on_authentication``, then ``_on_frame`` or ``_on_request``.
         self._frame_handler: Callable[[bytes], None] = self._on_hello
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._hello: Hello | None = None
-        self._seals: Seals | None = None
+        self._signer: FrameSigner | None = None
         self.peer = ""  # the member's id, once the handshake is complete
         self.is_replaced = False  # the member has a newer connection, so frames here are dropped
         self._loop = asyncio.get_running_loop()
@@ -147,18 +147,20 @@ class InboundConnection(asyncio.Protocol):
             self._accept_or_refuse(hello)
             return
         challenge = pack(HelloChallenge(nonce=new_nonce()))
-        seals = Seals(secret(), frame, challenge, accepts=True)  # this is the accepting side
-        self._frame_handler = lambda proof: self._on_proof(hello, seals, proof)
+        signer = FrameSigner(secret(), frame, challenge, accepts=True)  # this is the accepting side
+        self._frame_handler = lambda signed_frame: self._on_authentication(
+            hello, signer, signed_frame
+        )
         self._write(challenge)
 
-    def _on_proof(self, hello: Hello, seals: Seals, proof: bytes) -> None:
+    def _on_authentication(self, hello: Hello, signer: FrameSigner, signed_frame: bytes) -> None:
         try:
-            seals.open(proof)
+            signer.open(signed_frame)
         except PeerError as error:
             self._refuse(error)
             why = _SHARD_MISMATCH if hello.purpose == SHARD else error
             raise PeerError(f"{why} (it says that it is node {hello.node_id})") from None
-        self._seals = seals
+        self._signer = signer
         self._accept_or_refuse(hello)
 
     def _accept_or_refuse(self, hello: Hello) -> None:
@@ -166,7 +168,7 @@ class InboundConnection(asyncio.Protocol):
         identity = self._network.callbacks.identity()
         try:
             self._trust.authenticate(
-                hello.node_id, self._certificate(), knows_secret=self._seals is not None
+                hello.node_id, self._certificate(), knows_secret=self._signer is not None
             )
             protocol = common_protocol(hello)
             self._check_hello(hello, identity)
@@ -197,9 +199,9 @@ class InboundConnection(asyncio.Protocol):
         elif hello.purpose == SHARD:
             self._hand_over()
         else:
-            self._reader.limit = MAX_QUESTION_BYTES
-            self._frame_handler = self._on_question
-            self._timer = self._loop.call_later(ANSWER_S, self.abort)
+            self._reader.limit = MAX_REQUEST_BYTES
+            self._frame_handler = self._on_request
+            self._timer = self._loop.call_later(RESPONSE_S, self.abort)
 
     def _hand_over(self) -> None:
         """Hand the connection over to the shard protocol."""
@@ -216,7 +218,7 @@ class InboundConnection(asyncio.Protocol):
         """Tell the peer why it is refused, and close the connection. A final refusal shuts the peer down."""
         is_final = isinstance(error, NodeRejectedError)
         is_rolled_back = isinstance(error, RolledBackError)
-        refusal = HelloRefused(why=str(error), is_final=is_final, has_lost_past=is_rolled_back)
+        refusal = HelloRefused(why=str(error), is_final=is_final, is_rolled_back=is_rolled_back)
         self._send(pack(refusal))
         self.close()
 
@@ -253,27 +255,27 @@ class InboundConnection(asyncio.Protocol):
     def _on_frame(self, frame: bytes) -> None:
         self._network.callbacks.on_frame(self.peer, frame)
 
-    def _on_question(self, question: bytes) -> None:
+    def _on_request(self, request: bytes) -> None:
         if self._task is not None:
             raise PeerError("a second question on one connection")
-        if self._seals is not None:
-            question = self._seals.open(question)
-        self._task = asyncio.create_task(self._answer(question))
+        if self._signer is not None:
+            request = self._signer.open(request)
+        self._task = asyncio.create_task(self._respond(request))
 
-    async def _answer(self, question: bytes) -> None:
+    async def _respond(self, request: bytes) -> None:
         assert self._hello is not None
         try:
-            answer = await self._network.callbacks.on_ask(self._hello.identity, question)
+            response = await self._network.callbacks.on_ask(self._hello.identity, request)
         except PeerError as error:
             self._network.log_refusal("", f"a question is not answered: {error}")
             self.abort()
         else:
-            self._send(answer)
+            self._send(response)
             self.close()
 
     def _send(self, frame: bytes) -> None:
         """Write a frame, sealed if the peer has proved that it knows the secret."""
-        self._write(frame if self._seals is None else self._seals.seal(frame))
+        self._write(frame if self._signer is None else self._signer.sign(frame))
 
     def _write(self, frame: bytes) -> None:
         if self._transport is not None and not self._transport.is_closing():

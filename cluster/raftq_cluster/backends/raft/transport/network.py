@@ -35,15 +35,15 @@ _log: Final = logging.getLogger(__name__)
 MAX_PENDING_HANDSHAKES: Final = 64
 # A member sends at least one frame a second. After this many seconds of silence it may connect from another address.
 RUNNING_S: Final = 2.5
-# Each reason for closing a connection is logged once per COMPLAINTS_S, and at most MAX_COMPLAINTS different reasons in
+# Each reason for closing a connection is logged once per REFUSAL_LOG_S, and at most MAX_LOGGED_REFUSALS different reasons in
 # that time. Otherwise unauthenticated peers could flood the log.
-MAX_COMPLAINTS: Final = 1_000
-COMPLAINTS_S: Final = 3_600.0
-MAX_COMPLAINT_CHARACTERS: Final = 300
+MAX_LOGGED_REFUSALS: Final = 1_000
+REFUSAL_LOG_S: Final = 3_600.0
+MAX_REFUSAL_CHARACTERS: Final = 300
 
 
-class _ComplaintLog:
-    """Logs why connections are closed, within the limits of ``COMPLAINTS_S`` and ``MAX_COMPLAINTS``."""
+class _RefusalLog:
+    """Logs why connections are closed, within the limits of ``REFUSAL_LOG_S`` and ``MAX_LOGGED_REFUSALS``."""
 
     def __init__(self) -> None:
         self._logged: set[tuple[str, str]] = set()  # (peer, reason)
@@ -53,12 +53,12 @@ class _ComplaintLog:
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._clear_at_s:
             self._logged.clear()
-            self._clear_at_s = now_s + COMPLAINTS_S
-        reason = reason[:MAX_COMPLAINT_CHARACTERS]
-        complaint = (peer, reason)
-        if complaint in self._logged or len(self._logged) >= MAX_COMPLAINTS:
+            self._clear_at_s = now_s + REFUSAL_LOG_S
+        reason = reason[:MAX_REFUSAL_CHARACTERS]
+        refusal = (peer, reason)
+        if refusal in self._logged or len(self._logged) >= MAX_LOGGED_REFUSALS:
             return
-        self._logged.add(complaint)
+        self._logged.add(refusal)
         _log.warning("%s%s", f"node {peer}: " if peer else "", reason)
 
 
@@ -101,7 +101,7 @@ class PeerNetwork:
         self._server: Listener | None = None
         self._pending_handshakes: dict[InboundConnection, None] = {}  # oldest first
         self._accepted: dict[str, InboundConnection] = {}  # by node id
-        self._complaints = _ComplaintLog()
+        self._refusal_log = _RefusalLog()
         self.refused = 0  # number of inbound connections that were refused or dropped
 
         # Sending, by node id. ``_update_routes`` keeps one *route* to each node in the two tables of addresses.
@@ -235,10 +235,10 @@ class PeerNetwork:
                 route.connection.flush()
         self._unflushed.clear()
 
-    async def ask(self, address: str, question: bytes, *, timeout_s: float) -> bytes:
+    async def ask(self, address: str, request: bytes, *, timeout_s: float) -> bytes:
         if not self._may_dial(address):
             raise PeerRequestError(f"{address} is another machine, and peers are not authenticated")
-        return await self._connector.ask(address, question, timeout_s)
+        return await self._connector.ask(address, request, timeout_s)
 
     # --- certificates --------------------------------------------------------------------------
 
@@ -327,7 +327,7 @@ class PeerNetwork:
         elif self._advertised_addresses.pop(peer, None):  # it is back at its configured address
             self._update_routes()
         if peer in self._routes:
-            self._routes[peer].nudge()
+            self._routes[peer].reconnect_now()
 
     def on_closed(self, connection: InboundConnection) -> None:
         self._pending_handshakes.pop(connection, None)
@@ -338,6 +338,6 @@ class PeerNetwork:
                 self._update_routes()
 
     def log_refusal(self, peer: str, reason: str) -> None:
-        """Count a refused connection, and log why. The same peer and reason are logged once per ``COMPLAINTS_S``."""
+        """Count a refused connection, and log why. The same peer and reason are logged once per ``REFUSAL_LOG_S``."""
         self.refused += 1
-        self._complaints.log(peer, reason)
+        self._refusal_log.log(peer, reason)

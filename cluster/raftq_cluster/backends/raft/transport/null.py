@@ -30,5 +30,5 @@ class NullNetwork:
     def flush(self) -> None:
         """Do nothing: ``send`` never buffers a frame."""
 
-    async def ask(self, address: str, question: bytes, *, timeout_s: float) -> bytes:
+    async def ask(self, address: str, request: bytes, *, timeout_s: float) -> bytes:
         raise PeerRequestError(f"{address} cannot be asked: this node has no peer port")

@@ -1,11 +1,11 @@
 """Connections that this node makes: a permanent one to each member, and a short one for each request to another node.
 
-    AnswerCheck             checks which node has answered a hello
+    HelloReplyCheck             checks which node has answered a hello
     OutboundConnection      one connection: its handshake, and the frames that are sent on it
     Connector               opens such connections
     PersistentConnection    opens the connection to a member again whenever it is lost
 
-``authentication`` describes the handshake, and the *seals* with which a peer proves that it knows the cluster secret.
+``authentication`` describes the handshake, and the *signer* with which a peer proves that it knows the cluster secret.
 """
 
 import asyncio
@@ -26,7 +26,11 @@ from raftq_cluster.backends.raft.transport.api import (
     PeerRequestError,
     RolledBackError,
 )
-from raftq_cluster.backends.raft.transport.authentication import NotSealedError, Seals, new_nonce
+from raftq_cluster.backends.raft.transport.authentication import (
+    FrameSigner,
+    InvalidMacError,
+    new_nonce,
+)
 from raftq_cluster.backends.raft.transport.framing import FrameReader, frame_header
 from raftq_cluster.backends.raft.transport.handshake import (
     ASK,
@@ -38,9 +42,9 @@ from raftq_cluster.backends.raft.transport.handshake import (
     HelloAccepted,
     is_challenge,
     pack,
-    read_answer,
+    read_hello_reply,
 )
-from raftq_cluster.backends.raft.transport.inbound import MAX_QUESTION_BYTES
+from raftq_cluster.backends.raft.transport.inbound import MAX_REQUEST_BYTES
 from raftq_cluster.backends.raft.transport.trust import Trust
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import Address, is_loopback
@@ -49,8 +53,8 @@ _log: Final = logging.getLogger(__name__)
 
 CONNECT_S: Final = 2.0
 NEXT_ADDRESS_S: Final = 0.25  # delay before the host's next IP address is tried too (RFC 8305)
-BACKOFF_MIN_S: Final = 0.02
-BACKOFF_MAX_S: Final = 1.0
+MIN_BACKOFF_S: Final = 0.02
+MAX_BACKOFF_S: Final = 1.0
 # Limit of a connection's write buffer. Above it, frames for the slow peer are dropped; Raft sends them again later.
 MAX_BUFFER_BYTES: Final = 64 << 20
 # With these options, TCP detects within about five seconds that a peer has vanished without closing the connection.
@@ -77,7 +81,7 @@ def _is_relayed(dialed: str, advertised: str) -> bool:
     return is_loopback(host) and is_loopback(advertised_host) and port != advertised_port
 
 
-class AnswerCheck:
+class HelloReplyCheck:
     """Checks the answer to ``hello``, which was sent to ``address``. ``Connector`` describes the other arguments."""
 
     def __init__(
@@ -119,12 +123,12 @@ class OutboundConnection(asyncio.Protocol):
 
     The peer sends up to three frames, in this order:
 
-    1. a challenge, if both nodes have a ``secret``; the peer seals its later frames;
+    1. a challenge, if both nodes have a ``secret``; the peer signer its later frames;
     2. its *answer* to the hello, which accepts or refuses the connection;
     3. its *response* to ``ask``, if that was called.
     """
 
-    def __init__(self, hello: Hello, check: AnswerCheck, secret: bytes = b"") -> None:
+    def __init__(self, hello: Hello, check: HelloReplyCheck, secret: bytes = b"") -> None:
         loop = asyncio.get_running_loop()
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
@@ -134,7 +138,7 @@ class OutboundConnection(asyncio.Protocol):
         self._check = check
         self._secret = secret
         self._expects_challenge = bool(secret)
-        self._seals: Seals | None = None  # set if the peer has sent a challenge
+        self._signer: FrameSigner | None = None  # set if the peer has sent a challenge
         self.is_ready = False
         # What the owner can await: the end of the handshake, the response to ``ask``, and the end of the connection.
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -163,35 +167,35 @@ class OutboundConnection(asyncio.Protocol):
 
     def _on_frame(self, frame: bytes) -> None:
         if self.is_ready:
-            response = self._unseal(frame)
+            response = self._verify_mac(frame)
             if not self.response.done():
                 self.response.set_result(response)
         elif self._expects_challenge and is_challenge(frame):
-            self._prove_secret(frame)
+            self._authenticate(frame)
         else:
-            self._finish_handshake(self._unseal(frame))
+            self._finish_handshake(self._verify_mac(frame))
 
-    def _unseal(self, frame: bytes) -> bytes:
-        return frame if self._seals is None else self._seals.open(frame)
+    def _verify_mac(self, frame: bytes) -> bytes:
+        return frame if self._signer is None else self._signer.open(frame)
 
-    def _prove_secret(self, challenge: bytes) -> None:
-        self._seals = Seals(self._secret, self._hello, challenge, accepts=False)
+    def _authenticate(self, challenge: bytes) -> None:
+        self._signer = FrameSigner(self._secret, self._hello, challenge, accepts=False)
         self._expects_challenge = False
-        self._write(self._seals.seal(b""))  # a sealed empty frame is this node's proof
+        self._write(self._signer.sign(b""))  # a sealed empty frame is this node's proof
 
     def _finish_handshake(self, frame: bytes) -> None:
         """Check the peer's answer to the hello, and become ready. Raises ``PeerError`` if either side refuses."""
         assert self._transport is not None
         certificate: dict[str, Any] = self._transport.get_extra_info("peercert") or {}
-        knows_secret = self._seals is not None
+        knows_secret = self._signer is not None
         try:
-            accepted = read_answer(frame)
+            accepted = read_hello_reply(frame)
         except NodeRejectedError:
             # This error stops the node. If its sender is not trusted, a plain ``PeerError`` replaces it.
             self._check.authenticate_rejection(certificate, knows_secret=knows_secret)
             raise
         self._check.check_acceptance(accepted, certificate, knows_secret=knows_secret)
-        self._reader.limit = MAX_QUESTION_BYTES  # only the response to ``ask`` can follow
+        self._reader.limit = MAX_REQUEST_BYTES  # only the response to ``ask`` can follow
         self.is_ready = True
         if not self.ready.done():
             self.ready.set_result(None)
@@ -219,9 +223,9 @@ class OutboundConnection(asyncio.Protocol):
         self._queue += (frame_header(frame), frame)
         return True
 
-    def ask(self, question: bytes) -> None:
+    def ask(self, request: bytes) -> None:
         """Send a request, whose response resolves ``response``. It is sealed, which a member's frames are not."""
-        self._write(question if self._seals is None else self._seals.seal(question))
+        self._write(request if self._signer is None else self._signer.sign(request))
 
     def flush(self) -> None:
         """Write the buffered frames. If the connection is closed, drop them silently."""
@@ -296,7 +300,7 @@ class Connector:
             reads=identity.max_log_format,
             nonce=new_nonce() if secret else b"",
         )
-        check = AnswerCheck(address, hello, self._trust, self._reason_to_refuse)
+        check = HelloReplyCheck(address, hello, self._trust, self._reason_to_refuse)
 
         host, port = Address.parse(address)
         loop = asyncio.get_running_loop()
@@ -324,19 +328,19 @@ class Connector:
         """Connect to a node of another shard and hand the connection to ``protocol``. Raises ``PeerRequestError``."""
         try:
             (await self.connect(address, SHARD, "")).hand_over(protocol)
-        except NotSealedError:
+        except InvalidMacError:
             why = f"{address} has another secret for shards, or none: give all nodes the same --shards file"
             raise PeerRequestError(why) from None
         except _FAILURES as error:
             raise PeerRequestError(f"{address} is not connected: {_reason(error)}") from error
 
-    async def ask(self, address: str, question: bytes, timeout_s: float) -> bytes:
+    async def ask(self, address: str, request: bytes, timeout_s: float) -> bytes:
         """Send one request on a separate connection and return the response. Raises ``PeerRequestError``."""
         try:
             async with asyncio.timeout(timeout_s):
                 connection = await self.connect(address, ASK, "")
                 try:
-                    connection.ask(question)
+                    connection.ask(request)
                     return await connection.response
                 finally:
                     connection.abort()
@@ -382,12 +386,12 @@ class PersistentConnection:
         self._random = random
         self._callbacks = callbacks
         self._last_logged_reason = ""
-        self._nudged = asyncio.Event()
+        self._reconnect_requested = asyncio.Event()
         self._task = asyncio.create_task(self._stay_connected(), name=f"raft route to {peer}")
 
-    def nudge(self) -> None:
+    def reconnect_now(self) -> None:
         """End the backoff and reconnect now, because the member is known to be up."""
-        self._nudged.set()
+        self._reconnect_requested.set()
 
     def stop(self) -> None:
         self._task.cancel()
@@ -396,7 +400,7 @@ class PersistentConnection:
 
     async def _stay_connected(self) -> None:
         """Connect again and again, with exponential backoff between the attempts."""
-        backoff_s = BACKOFF_MIN_S
+        backoff_s = MIN_BACKOFF_S
         while True:
             try:
                 connection = await self._connector.connect(self.address, PEER, self.peer)
@@ -407,17 +411,17 @@ class PersistentConnection:
                         str(error), is_rolled_back=isinstance(error, RolledBackError)
                     )
             else:
-                backoff_s = BACKOFF_MIN_S
+                backoff_s = MIN_BACKOFF_S
                 await self._serve_until_closed(connection)
             wait_s = backoff_s * (0.5 + self._random())  # so that nodes do not retry in step
-            backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
+            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
             try:
                 async with asyncio.timeout(wait_s):
-                    await self._nudged.wait()
-                backoff_s = BACKOFF_MIN_S
+                    await self._reconnect_requested.wait()
+                backoff_s = MIN_BACKOFF_S
             except TimeoutError:
                 pass
-            self._nudged.clear()
+            self._reconnect_requested.clear()
 
     async def _serve_until_closed(self, connection: OutboundConnection) -> None:
         self._last_logged_reason = ""

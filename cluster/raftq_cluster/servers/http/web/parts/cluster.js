@@ -122,7 +122,7 @@ export function missing(needs) {
 // How many voting nodes may fail now without work having to wait; below 0 it waits already.
 function spare({ members: all, leader }) {
   const voters = all.filter(({ role }) => role !== 'learner')
-  const well = voters.filter(({ role, lag, disk_hangs: hangs }) => role !== 'lost' && lag <= MAX_LAG && !hangs).length
+  const well = voters.filter(({ role, lag, disk_stalled: isStalled }) => role !== 'lost' && lag <= MAX_LAG && !isStalled).length
   return leader ? Math.min(well, voters.length) - (Math.floor(voters.length / 2) + 1) : -1
 }
 

@@ -20,7 +20,7 @@ const PLACES = { raft: 'the nodes’ own logs', postgres: 'PostgreSQL', memory: 
 
 const stands = (member) => {
   if (member.role === 'lost') return 'does not answer'
-  if (member.disk_hangs) return 'its disk hangs'
+  if (member.disk_stalled) return 'its disk hangs'
   if (member.is_full) return 'its disk is nearly full'
   if (member.role === 'leader') return 'leads'
   return member.lag > MAX_LAG ? `${exact(member.lag)} entries behind` : 'keeps up'
@@ -28,9 +28,9 @@ const stands = (member) => {
 
 const heard = ({ last_contact_ms: ms }) => (ms < 0 ? 'never' : `${span(ms)} ago`)
 
-const markOf = ({ role, lag, clock, is_full: isFull, disk_hangs: hangs }) => {
+const markOf = ({ role, lag, clock, is_full: isFull, disk_stalled: isStalled }) => {
   if (role === 'lost') return 'gone'
-  return lag > MAX_LAG || isFull || hangs || clock === 'off' || clock === 'split' ? 'held' : 'well'
+  return lag > MAX_LAG || isFull || isStalled || clock === 'off' || clock === 'split' ? 'held' : 'well'
 }
 
 const row = (cluster) => (member) => {

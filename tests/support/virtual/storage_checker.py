@@ -34,7 +34,7 @@ def sync(store: Store) -> None:
 
 
 @dataclass(frozen=True)
-class Past:
+class LogState:
     """The log after some write: its entries behind the last reset."""
 
     base: tuple[int, int] = (0, 0)
@@ -52,22 +52,22 @@ class Past:
     def holds(self, index: int, term: int) -> bool:
         return self.base[0] <= index <= self.last_index and self.term_at(index) == term
 
-    def continuing(self, snapshot: tuple[int, int] | None) -> "Past":
+    def continuing(self, snapshot: tuple[int, int] | None) -> "LogState":
         """What a restart makes of it beside the newest snapshot."""
         if snapshot is None or self.holds(*snapshot):
             return self
-        return Past(snapshot)
+        return LogState(snapshot)
 
 
-class Witness:
+class StoreChecker:
     """One life of a store: changes it and remembers."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
         journal = store.journal
         entries = journal.memory.entries(journal.memory.first_index, journal.memory.last_index + 1)
-        past = Past((journal.memory.base_index, journal.memory.base_term), tuple(entries))
-        self.pasts = [(0, past)]
+        past = LogState((journal.memory.base_index, journal.memory.base_term), tuple(entries))
+        self.states = [(0, past)]
         self.votes = [(0, (store.hard_state.term, store.hard_state.voted_for))]
         self.durable = 0
         self.dropped_to = journal.memory.base_index
@@ -75,19 +75,19 @@ class Witness:
         self.begun: tuple[int, int, tuple[bytes, ...]] | None = None
 
     @property
-    def past(self) -> Past:
-        return self.pasts[-1][1]
+    def past(self) -> LogState:
+        return self.states[-1][1]
 
     def append(self, term: int, data: bytes) -> None:
         index = self.store.journal.append(term, data)
         past = self.past
         assert index == past.last_index + 1
-        self._note(Past(past.base, (*past.entries, (term, data))))
+        self._note(LogState(past.base, (*past.entries, (term, data))))
 
     def truncate_from(self, index: int) -> None:
         self.store.journal.truncate_from(index)
         past = self.past
-        self._note(Past(past.base, past.entries[: index - past.base[0] - 1]))
+        self._note(LogState(past.base, past.entries[: index - past.base[0] - 1]))
 
     def vote(self, term: int, voted_for: str | None) -> None:
         number = self.store.hard_state.set(term, voted_for)
@@ -116,10 +116,10 @@ class Witness:
     def install(self, index: int, term: int, chunks: tuple[bytes, ...]) -> None:
         self.snapshot(index, term, chunks)
         self.store.journal.reset_to(index, term)
-        self._note(Past((index, term)))
+        self._note(LogState((index, term)))
 
-    def _note(self, past: Past) -> None:
-        self.pasts.append((self.store.last_number, past))
+    def _note(self, past: LogState) -> None:
+        self.states.append((self.store.last_number, past))
 
     def check(self, store: Store) -> None:
         """The store that was read back after a crash keeps every promise of this life."""
@@ -129,11 +129,11 @@ class Witness:
         vote = (store.hard_state.term, store.hard_state.voted_for)
         assert vote in list(_since(self.votes, self.durable))
         place = snapshot[:2] if snapshot else None
-        pasts = [past.continuing(place) for past in _since(self.pasts, self.durable)]
-        assert any(self._is(store, past) for past in pasts)
+        states = [past.continuing(place) for past in _since(self.states, self.durable)]
+        assert any(self._is(store, past) for past in states)
         assert store.journal.durable_index == store.journal.memory.last_index
 
-    def _is(self, store: Store, past: Past) -> bool:
+    def _is(self, store: Store, past: LogState) -> bool:
         journal = store.journal
         base, last = journal.memory.base_index, journal.memory.last_index
         if last != past.last_index or not past.base[0] <= base <= max(
@@ -178,18 +178,18 @@ STEPS = {
 """What a life consists of, by weight."""
 
 
-class Life:
+class Workload:
     """A random but lawful life of a node: the same one for the same seed."""
 
-    def __init__(self, witness: Witness, seed: int) -> None:
-        self.witness = witness
+    def __init__(self, checker: StoreChecker, seed: int) -> None:
+        self.checker = checker
         self.rng = random.Random(seed)
         self.term = max(
-            witness.store.hard_state.term, witness.past.term_at(witness.past.last_index)
+            checker.store.hard_state.term, checker.past.term_at(checker.past.last_index)
         )
-        self.settled = witness.store.journal.memory.base_index  # may not be truncated
-        if witness.snapshots[-1]:
-            self.settled = max(self.settled, witness.snapshots[-1][0])
+        self.settled = checker.store.journal.memory.base_index  # may not be truncated
+        if checker.snapshots[-1]:
+            self.settled = max(self.settled, checker.snapshots[-1][0])
         self.serial = 0
 
     def run(self, steps: int) -> None:
@@ -204,64 +204,64 @@ class Life:
 
     def append(self) -> None:
         for _ in range(self.rng.randint(1, 4)):
-            self.witness.append(self.term, self.data())
+            self.checker.append(self.term, self.data())
 
     def sync(self) -> None:
-        self.witness.sync()
+        self.checker.sync()
 
     def flush(self) -> None:
-        self.witness.store.journal.flush()
+        self.checker.store.journal.flush()
 
     def truncate(self) -> None:
-        last = self.witness.past.last_index
+        last = self.checker.past.last_index
         if last > self.settled:
-            self.witness.truncate_from(self.rng.randint(self.settled + 1, last))
+            self.checker.truncate_from(self.rng.randint(self.settled + 1, last))
             self.term += 1
 
     def vote(self) -> None:
         self.term += self.rng.randint(0, 1)
-        term = max(self.term, self.witness.store.hard_state.term)
-        self.witness.vote(term, self.rng.choice((None, "n1", "n2", "")))
+        term = max(self.term, self.checker.store.hard_state.term)
+        self.checker.vote(term, self.rng.choice((None, "n1", "n2", "")))
 
     def compact(self) -> None:
-        last = self.witness.past.last_index
+        last = self.checker.past.last_index
         if last > self.settled:  # on disk or not: others may have made it committed
             index = self.rng.randint(self.settled + 1, last)
-            term = self.witness.past.term_at(index)
-            self.witness.snapshot(index, term, (self.data() or b"-", b"end"))
+            term = self.checker.past.term_at(index)
+            self.checker.snapshot(index, term, (self.data() or b"-", b"end"))
             self.settled = index
-            self.witness.compact_before(index + self.rng.randint(0, 1))
+            self.checker.compact_before(index + self.rng.randint(0, 1))
 
     def install(self) -> None:
         self.term += 1
-        index = self.witness.past.last_index + self.rng.randint(1, 5)
-        self.witness.install(index, self.term, (self.data() or b"-",))
+        index = self.checker.past.last_index + self.rng.randint(1, 5)
+        self.checker.install(index, self.term, (self.data() or b"-",))
         self.settled = index
 
     def collect(self) -> None:
-        job = self.witness.store.journal.collect()
+        job = self.checker.store.journal.collect()
         if job:
             job()
 
     def mark(self) -> None:
-        self.witness.store.journal.mark()
+        self.checker.store.journal.mark()
 
 
-def live(disk: VirtualDisk, seed: int, steps: int) -> Witness | None:
+def live(disk: VirtualDisk, seed: int, steps: int) -> StoreChecker | None:
     """Open the store and live until the end or the cut; None if it was cut while opening."""
     try:
-        witness = Witness(open_store(disk))
+        checker = StoreChecker(open_store(disk))
     except PowerCut:
         return None
     with suppress(PowerCut):
-        Life(witness, seed).run(steps)
-    return witness
+        Workload(checker, seed).run(steps)
+    return checker
 
 
-def survive(disk: VirtualDisk, witness: Witness | None, loss: Loss) -> Store:
-    """Cut the power, open again, and check what the witness knows."""
+def crash_and_check(disk: VirtualDisk, checker: StoreChecker | None, loss: Loss) -> Store:
+    """Cut the power, open again, and check what the checker knows."""
     disk.cut_power(loss)
     store = open_store(disk)
-    if witness is not None:
-        witness.check(store)
+    if checker is not None:
+        checker.check(store)
     return store
