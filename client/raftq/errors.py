@@ -19,10 +19,10 @@ class RaftqError(Exception):
 
     code: str = "internal"
     retryable: bool = False
-    # Whether this error proves that no earlier attempt of the call was done either (see ``transport/verdicts.py``).
+    # Whether this error proves that no earlier attempt of the call was done either (see ``transport/failed_attempts.py``).
     # It does if the node has checked the idempotency key, or would have refused every attempt alike. ``PermissionDenied`` does
     # not, because the token may have been valid for an earlier attempt.
-    decisive: ClassVar[bool] = False
+    definitive: ClassVar[bool] = False
 
     def __init__(self, detail: str = "", *, code: str = "") -> None:
         super().__init__(detail or (type(self).__doc__ or "").partition("\n")[0])
@@ -51,28 +51,28 @@ class InvalidRequest(RaftqError, ValueError):  # noqa: N818 - public name
     """The request has an invalid field or value."""
 
     code = "invalid"
-    decisive = True
+    definitive = True
 
 
 class NotFound(RaftqError, LookupError):  # noqa: N818 - public name
     """There is no such task, or no such node."""
 
     code = "task_not_found"
-    decisive = True
+    definitive = True
 
 
 class ChangeRefused(RaftqError):  # noqa: N818 - public name
     """The nodes of the cluster cannot be changed like this."""
 
     code = "change_refused"
-    decisive = True
+    definitive = True
 
 
 class ImportRefused(RaftqError):  # noqa: N818 - public name
     """The file cannot be imported into this store."""
 
     code = "import_refused"
-    decisive = True
+    definitive = True
 
 
 class CursorExpired(RaftqError):  # noqa: N818 - public name
@@ -90,7 +90,7 @@ class DependencyError(RaftqError):
     """
 
     code = "dependency"
-    decisive = True
+    definitive = True
 
     def __init__(
         self, detail: str = "", *, code: str = "", failed: Sequence["FailedPart"] = ()
@@ -107,7 +107,7 @@ class TooLarge(RaftqError, ValueError):  # noqa: N818 - public name
     """A size limit is exceeded. ``limit_name`` and ``limit`` say which."""
 
     code = "too_large"
-    decisive = True
+    definitive = True
 
 
 class PermissionDenied(RaftqError):  # noqa: N818 - public name
@@ -165,15 +165,15 @@ class Overloaded(RaftqError):  # noqa: N818 - public name
 class ConnectionLost(RaftqError, ConnectionError):  # noqa: N818 - public name
     """No node could be reached, or the connection ended before the answer came.
 
-    ``maybe_done`` is true if the request may have reached the node.
+    ``maybe_applied`` is true if the request may have reached the node.
     """
 
     code = "connection_lost"
     retryable = True
 
-    def __init__(self, detail: str = "", *, maybe_done: bool = False) -> None:
+    def __init__(self, detail: str = "", *, maybe_applied: bool = False) -> None:
         super().__init__(detail)
-        self.maybe_done = maybe_done
+        self.maybe_applied = maybe_applied
 
 
 # --- unknown outcome -----------------------------------------------------------------------------
@@ -204,14 +204,14 @@ class InternalError(RaftqError):
 class ProtocolError(RaftqError):
     """What answered is not a node of raftq, or one of another version.
 
-    ``maybe_done`` is true if a node may nevertheless have done the call.
+    ``maybe_applied`` is true if a node may nevertheless have done the call.
     """
 
     code = "protocol"
 
-    def __init__(self, detail: str = "", *, code: str = "", maybe_done: bool = False) -> None:
+    def __init__(self, detail: str = "", *, code: str = "", maybe_applied: bool = False) -> None:
         super().__init__(detail, code=code)
-        self.maybe_done = maybe_done
+        self.maybe_applied = maybe_applied
 
 
 _BY_CODE: Final[dict[str, type[RaftqError]]] = {

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from raftq.adapters.until_known import until_known
+from raftq.adapters.retries import retry_until_resolved
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, RaftqError
 from raftq.model.tasks import Change, Task, dead_letter_queue
@@ -84,7 +84,7 @@ class Deliveries:
                 return task.change(
                     queue=dead_letter_queue(task.queue), delay=0, attempt=attempt, err=err
                 )
-            return task.change(delay=RETRY_BACKOFF.pause_s(task.attempt), attempt=attempt, err=err)
+            return task.change(delay=RETRY_BACKOFF.delay_s(task.attempt), attempt=attempt, err=err)
 
         self._settle(tag, change)
 
@@ -123,7 +123,7 @@ class Deliveries:
         changes = [] if change is None else [change(task)]
         deletes = [task] if change is None else []
         try:
-            await until_known(
+            await retry_until_resolved(
                 self._client.clock,
                 f"the end of task {task.id}",
                 lambda key: self._client.modify(

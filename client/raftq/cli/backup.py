@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 import msgspec
 
 from raftq.cli.invocation import Invocation
-from raftq.client.backup import BAD_FILE, PIECE_BYTES, http_addresses
+from raftq.client.backup import BAD_FILE, CHUNK_BYTES, http_addresses
 from raftq.errors import RaftqError
 from raftq.transport.credentials import Credentials
 from raftq.transport.urls import Address, split_secret
@@ -112,14 +112,14 @@ def _sync_folder(folder: Path) -> None:
 def read_chunks(path: str) -> Iterator[bytes]:
     """Yield the content of a file, or of stdin, in chunks."""
     with _opened(path) as file:
-        while chunk := file.read(PIECE_BYTES):
+        while chunk := file.read(CHUNK_BYTES):
             yield chunk
 
 
 async def read_chunks_async(path: str) -> AsyncIterator[bytes]:
     """Yield the content of a file, or of stdin, in chunks, without blocking the event loop."""
     with _opened(path) as file:
-        while chunk := await asyncio.to_thread(file.read, PIECE_BYTES):
+        while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
             yield chunk
 
 

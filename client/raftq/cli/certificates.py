@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-AUTHORITY: Final = "ca"
-AUTHORITY_DAYS: Final = 3_650
+CA_NAME: Final = "ca"
+CA_DAYS: Final = 3_650
 NODE_URI: Final = "raftq:node:"
 CLIENT_URI: Final = "raftq:client:"
 LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
@@ -29,7 +29,7 @@ _PRIVATE_MODE: Final = 0o600
 _PUBLIC_MODE: Final = 0o644
 
 
-class AuthorityError(Exception):
+class InvalidCaError(Exception):
     """The authority in the folder cannot be used. The message is one sentence."""
 
 
@@ -40,7 +40,7 @@ class Pair(NamedTuple):
     key: Path
 
 
-class Authority:
+class CertificateAuthority:
     """The authority in a folder. It is created if there is none.
 
     A certificate's files are named after its node or client. The name must not be ``ca``, because the authority's own
@@ -51,12 +51,12 @@ class Authority:
         now: the current time.
 
     Raises:
-        AuthorityError: the existing authority cannot be used.
+        InvalidCaError: the existing authority cannot be used.
         OSError: the folder cannot be read or written.
     """
 
     def __init__(self, folder: Path, now: dt.datetime) -> None:
-        self.pair = Pair(folder / f"{AUTHORITY}.pem", folder / f"{AUTHORITY}.key")
+        self.pair = Pair(folder / f"{CA_NAME}.pem", folder / f"{CA_NAME}.key")
         self._folder = folder
         self._now = now
         folder.mkdir(parents=True, exist_ok=True)
@@ -66,25 +66,25 @@ class Authority:
         else:
             self._load()
 
-    def certify_node(self, name: str, hosts: Sequence[str], days: int) -> Pair:
+    def issue_node_cert(self, name: str, hosts: Sequence[str], days: int) -> Pair:
         """Create or replace the certificate of a node that clients reach under the names ``hosts``."""
         names = [x509.UniformResourceIdentifier(NODE_URI + name)]
         # A node also connects to its peers as a TLS client.
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-        return self._certify(name, name, [*names, *_host_names(hosts)], purposes, days)
+        return self._issue(name, name, [*names, *_host_names(hosts)], purposes, days)
 
-    def certify_client(self, name: str, days: int) -> Pair:
+    def issue_client_cert(self, name: str, days: int) -> Pair:
         """Create or replace the certificate of a client."""
         names = [x509.UniformResourceIdentifier(CLIENT_URI + name)]
         # Node names cannot contain a space, so this common name cannot be mistaken for a node's.
         common_name = f"client {name}"
-        return self._certify(name, common_name, names, [ExtendedKeyUsageOID.CLIENT_AUTH], days)
+        return self._issue(name, common_name, names, [ExtendedKeyUsageOID.CLIENT_AUTH], days)
 
     def _create(self) -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
         subject = _subject("raftq private authority")
         builder = (
-            _builder(subject, subject, self._key.public_key(), self._now, AUTHORITY_DAYS)
+            _builder(subject, subject, self._key.public_key(), self._now, CA_DAYS)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_key_usage(signs_certificates=True), critical=True)
         )
@@ -97,22 +97,22 @@ class Authority:
             self._certificate = x509.load_pem_x509_certificate(cert.read_bytes())
             loaded = serialization.load_pem_private_key(key.read_bytes(), password=None)
         except FileNotFoundError as error:
-            raise AuthorityError(
+            raise InvalidCaError(
                 f"{error.filename} is missing: {cert} and {key} belong together"
             ) from None
         except (ValueError, TypeError) as error:
-            raise AuthorityError(
+            raise InvalidCaError(
                 f"{cert} and {key} are not a raftq certificate authority: {error}"
             ) from None
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
-            raise AuthorityError(f"{key} is not an elliptic-curve key")
+            raise InvalidCaError(f"{key} is not an elliptic-curve key")
         if loaded.public_key() != self._certificate.public_key():
-            raise AuthorityError(f"{key} is not the key of {cert}")
+            raise InvalidCaError(f"{key} is not the key of {cert}")
         if self._certificate.not_valid_after_utc <= self._now:
-            raise AuthorityError(f"{cert} has expired; make a new authority in another folder")
+            raise InvalidCaError(f"{cert} has expired; make a new authority in another folder")
         self._key = loaded
 
-    def _certify(
+    def _issue(
         self,
         stem: str,
         common_name: str,

@@ -220,10 +220,10 @@ def _state(*, paused: bool, full: bool) -> str:
     return "full" if full else "open"
 
 
-def _last_asked(worker: "Worker", now_ms: int) -> str:
+def _last_seen(worker: "Worker", now_ms: int) -> str:
     if worker.ended_at:
         return f"ended {format_duration(now_ms - worker.ended_at)} ago"
-    silent_ms = now_ms - worker.asked_at
+    silent_ms = now_ms - worker.last_seen_at
     busy = ", busy" if silent_ms > MAX_SILENCE_MS else ""
     return f"{format_duration(silent_ms)} ago{busy}"
 
@@ -250,7 +250,7 @@ WORKERS: Final = TableLayout(
     columns=(
         Column("name", "WORKER", _field("name")),
         Column("node", "NODE", _field("node")),
-        Column("asked_at", "ASKED", _last_asked, right=True),
+        Column("last_seen_at", "LAST SEEN", _last_seen, right=True),
         Column("queues", "QUEUES", lambda worker, _now_ms: printable(" ".join(worker.queues))),
     ),
     document=worker_document,
@@ -268,15 +268,15 @@ FAILURES: Final = TableLayout(
     ),
     document=failure_document,
 )
-# The rows of `raftq import celery` and the like: a MoveCounts for each queue.
-MOVED: Final = TableLayout(
+# The rows of `raftq import celery` and the like: a ImportCounts for each queue.
+IMPORTED: Final = TableLayout(
     noun="queue",
     key="queue",
     columns=(
         Column("queue", "QUEUE", _field("queue")),
         _number_column("found", "FOUND"),
-        _number_column("moved", "MOVED"),
-        _number_column("moved_earlier", "MOVED EARLIER"),
+        _number_column("imported", "IMPORTED"),
+        _number_column("already_imported", "ALREADY IMPORTED"),
         _number_column("refused", "REFUSED"),
     ),
     document=asdict,

@@ -46,7 +46,7 @@ _CLUSTER_FIELDS: Final = (
 # In any document, a field with one of these names is taken as ms since the epoch, and printed as RFC 3339.
 _TIME_FIELDS: Final = frozenset(
     {
-        "since", "asked_at", "ended_at", "claimed_at", "at", "created", "modified", "oldest_ready_at", "start", "end",
+        "since", "last_seen_at", "ended_at", "claimed_at", "at", "created", "modified", "oldest_ready_at", "start", "end",
         "unused_since", "orphaned_since", "first", "last",
     }
 )  # fmt: skip
@@ -139,7 +139,7 @@ def queue_document(queue: "Queue") -> Document:
 
 def worker_document(worker: "Worker") -> Document:
     """Describe a worker."""
-    return _fields(worker, ("name", "node", "since", "asked_at", "ended_at", "queues"))
+    return _fields(worker, ("name", "node", "since", "last_seen_at", "ended_at", "queues"))
 
 
 def failure_document(failure: "Failure") -> Document:
@@ -153,7 +153,7 @@ def explanation_document(explanation: "FailureReply") -> Document:
     traits = ("kind", "name", "value", "tasks", "of", "others", "others_of")
     return {
         "failure": failure_document(explanation.failure),
-        **_fields(explanation, ("looked_at", "others")),
+        **_fields(explanation, ("sampled", "others")),
         "shared": [_fields(trait, traits) for trait in explanation.shared],
         "before": [_fields(change, ("kind", "at", "name", "by")) for change in explanation.before],
         **_fields(explanation, ("since",)),

@@ -53,7 +53,7 @@ def served_functions(client: "Client") -> set[str]:
 
     A worker of jobs differs from other workers in that it also claims from its app's queue of schedules.
     """
-    from raftq.cli.close_names import served_queues
+    from raftq.cli.suggestions import served_queues
 
     served = served_queues(client)
     schedules = {name for name in served if name.endswith(SCHEDULES)}

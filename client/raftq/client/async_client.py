@@ -105,7 +105,7 @@ MAX_PARTS: Final = 1_000
 # The most ids in one request of tasks(), because over HTTP they must fit into the request line.
 IDS_PER_REQUEST: Final = 64
 _ENVELOPE_BYTES: Final = 1024  # room for the fields of a request other than its inserts
-POLL_S_FIRST: Final = 0.05  # the first pause of wait_empty; it doubles up to MAX_POLL_S
+MIN_POLL_S: Final = 0.05  # the first pause of wait_empty; it doubles up to MAX_POLL_S
 MAX_POLL_S: Final = 2.0
 
 FIRST: Final = "0"  # the cursor of the first page
@@ -794,7 +794,7 @@ class AsyncClient:
         """Wait until these queues, or without names all queues, are empty. Return False after ``timeout``."""
         await enter_loop()  # the pauses below need an event loop
         deadline = math.inf if timeout is None else self.clock.monotonic() + duration_s(timeout)
-        pause_s = POLL_S_FIRST
+        pause_s = MIN_POLL_S
         while any(queue.tasks for queue in await self.queues(exact=queues)):
             if (left_s := deadline - self.clock.monotonic()) <= 0:
                 return False

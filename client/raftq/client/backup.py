@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 BACKUP_PATH: Final = "/v1/backup"
 IMPORT_PATH: Final = "/v1/import"
-PIECE_BYTES: Final = 256 * 1024  # how much of an export file a caller should read at a time
+CHUNK_BYTES: Final = 256 * 1024  # how much of an export file a caller should read at a time
 BAD_FILE: Final = "bad_file"
 _WILDCARD_HOSTS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - wildcard hosts that a node may report
 _HTTP_SCHEMES: Final = {"raftq": "http", "raftqs": "https"}  # for URLs of the text protocol
@@ -85,7 +85,9 @@ async def export(
             if has_written or number == len(addresses):
                 raise
         except ExportFileError as error:
-            raise ConnectionLost(f"the export was interrupted: {error}", maybe_done=True) from error
+            raise ConnectionLost(
+                f"the export was interrupted: {error}", maybe_applied=True
+            ) from error
         finally:
             await channel.close()
     raise AssertionError("there is always an address")

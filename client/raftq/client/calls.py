@@ -4,7 +4,7 @@ It builds wire documents, adds idempotency keys, splits long waits into several 
 claims, and checks that the client is used in one process and one event loop. Retries are left to the transport.
 
 The cluster stores each response under the call's idempotency key for some minutes, and has room for a million keys. A
-busy client would fill that, so ``AnsweredKeys`` deletes keys in the background with the verb ``forget``. It deletes only
+busy client would fill that, so ``CompletedKeys`` deletes keys in the background with the verb ``forget``. It deletes only
 keys of calls whose first attempt got a response. After a retry, another copy of the request may still arrive, and would
 be applied twice if its key were gone. ``forget`` also ends a waiting claim that has the key.
 
@@ -85,13 +85,13 @@ class Calls:
         self.last_index = 0  # the highest log index in any answer
         self._index_lock = threading.RLock()  # reentrant: a signal handler can make a call, too
         self.new_key = key_source()
-        self._answered_keys = AnsweredKeys(self._forget)
+        self._answered_keys = CompletedKeys(self._forget)
         self._withdrawing: set[asyncio.Task[None]] = set()  # one for each cancelled claim
         self._loop: asyncio.AbstractEventLoop | None = None  # set by the first call in a loop
         self._misuse_reason = ""  # why the client can no longer be used; "" while it can
         _instances.add(self)
 
-    async def ask(
+    async def request(
         self,
         verb: str,
         document: documents.Document,
@@ -123,7 +123,7 @@ class Calls:
         self, verb: str, document: documents.Document, reply_type: type[R], wait_s: float = 0.0
     ) -> R:
         """Like :meth:`ask`, but return only the reply document."""
-        return (await self.ask(verb, document, reply_type, wait_s)).reply
+        return (await self.request(verb, document, reply_type, wait_s)).reply
 
     async def wait(
         self,
@@ -159,7 +159,7 @@ class Calls:
             OutcomeUnknown: the transport raised it, or ``matches_request`` rejects the reply.
         """
         document.idempotency_key = key = idempotency_key or self.new_key()
-        answer = await self.ask(verb, document, reply_type)
+        answer = await self.request(verb, document, reply_type)
         if not matches_request(answer.reply):
             reason = "it is not known whether the call was done: the answer does not match it"
             raise OutcomeUnknown(reason, idempotency_key=key)
@@ -227,7 +227,7 @@ class Calls:
         self._misuse_reason = reason
 
     async def _claim(self, request: documents.ClaimRequest) -> CallResult[ClaimedTasks]:
-        return await self.ask("claim", request, ClaimedTasks, request.wait_ms / 1_000)
+        return await self.request("claim", request, ClaimedTasks, request.wait_ms / 1_000)
 
     async def _wait_and_claim(self, request: documents.ClaimRequest) -> CallResult[ClaimedTasks]:
         """Send a claim that waits for tasks. If the caller is cancelled, withdraw the claim in the background."""
@@ -258,7 +258,7 @@ class Calls:
             claiming.cancel()
 
     async def _forget(self, keys: list[str]) -> None:
-        await self.ask("forget", documents.ForgetRequest(keys=keys), documents.ForgetReply)
+        await self.request("forget", documents.ForgetRequest(keys=keys), documents.ForgetReply)
 
 
 def _count_rows(reply: Any) -> int:
@@ -274,7 +274,7 @@ def _after_fork_in_child() -> None:
 os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
-class AnsweredKeys:
+class CompletedKeys:
     """Collects keys of answered calls and hands them in batches to ``forget``. If ``forget`` fails, the keys expire.
 
     Any thread can call ``add`` and ``needs_flush``. The other methods need the client's event loop.

@@ -96,7 +96,7 @@ class RestartBackoff:
         """Record a worker's exit, and return the pause before its successor starts: 0 unless the worker failed."""
         if not has_failed or lived_s > HEALTHY_S:
             self._failures = 0
-        pause_s = RESTART.pause_s(self._failures) if has_failed else 0.0
+        pause_s = RESTART.delay_s(self._failures) if has_failed else 0.0
         if has_failed:
             self._failures += 1
         self.next_at = now + pause_s

@@ -7,7 +7,7 @@ from raftq.wire.documents import Document
 
 R = TypeVar("R")
 
-WAITS_FOR_ROOM: Final = ContextVar("waits_for_room", default=True)
+WAITS_FOR_CAPACITY: Final = ContextVar("waits_for_room", default=True)
 """Whether a call is retried after ``store_full``. Callers set it to False if waiting would hold up other work."""
 
 
@@ -36,7 +36,7 @@ class Transport(Protocol):
     ) -> CallResult[R]:
         """Send a request, wait for the reply, and decode it as ``reply_type``.
 
-        Retryable errors are retried until ``timeout_s`` plus ``wait_s`` have passed (but see ``WAITS_FOR_ROOM``).
+        Retryable errors are retried until ``timeout_s`` plus ``wait_s`` have passed (but see ``WAITS_FOR_CAPACITY``).
         ``wait_s`` is how long the node may hold the request while it waits for a task. A document with an idempotency
         key is treated as one that changes state. If the caller is cancelled, the node may still do the call.
 

@@ -15,7 +15,7 @@ class Backoff:
     first_s: float
     max_s: float
 
-    def pause_s(self, rounds: int) -> float:
+    def delay_s(self, rounds: int) -> float:
         """Return the pause in seconds before a retry. ``rounds`` is 0 for the first retry, 1 for the second."""
         longest_s = min(self.max_s, self.first_s * 2.0 ** min(rounds, _MAX_DOUBLINGS))
         return longest_s * (0.5 + random.random() / 2)  # noqa: S311 - jitter, not security

@@ -156,7 +156,7 @@ class _BlockingConnection:
         except BaseException as error:
             self.close()
             if isinstance(error, FramingError | EOFError) or self._is_socket_error(error):
-                raise ConnectionLost(f"{self._name}: {error}", maybe_done=True) from error
+                raise ConnectionLost(f"{self._name}: {error}", maybe_applied=True) from error
             raise
 
     def _receive(self, deadline: float) -> bytes:

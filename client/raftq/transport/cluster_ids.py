@@ -102,7 +102,7 @@ class ClusterIds:
             _, answer = await channel.send("cluster", b"{}", timeout_s)
             cluster_id = decode(answer, ClusterReply, "json").cluster_id
         except ConnectionLost as error:
-            error.maybe_done = False  # the caller's own request was not sent yet
+            error.maybe_applied = False  # the caller's own request was not sent yet
             return error
         except (RaftqError, MalformedError):
             cluster_id = ""  # if the problem persists, the caller's own request will report it

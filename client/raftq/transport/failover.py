@@ -1,7 +1,7 @@
 """Retry a call at the nodes in turn, until one of them answers or the deadline has passed.
 
 Every attempt sends the same bytes, and so the same idempotency key. When a call finally fails,
-:mod:`raftq.transport.verdicts` chooses the error that the caller gets. ``client/raftq/DESIGN.md`` has the rules.
+:mod:`raftq.transport.failed_attempts` chooses the error that the caller gets. ``client/raftq/DESIGN.md`` has the rules.
 """
 
 import asyncio
@@ -19,11 +19,11 @@ from raftq.errors import (
     RaftqError,
     TooLarge,
 )
-from raftq.transport.api import WAITS_FOR_ROOM, CallResult, Channel
+from raftq.transport.api import WAITS_FOR_CAPACITY, CallResult, Channel
 from raftq.transport.backoff import Backoff
 from raftq.transport.cluster_ids import ClusterIds, Node
 from raftq.transport.event_loop import enter_loop, monotonic
-from raftq.transport.verdicts import FailedAttempts, is_node_specific
+from raftq.transport.failed_attempts import FailedAttempts, is_node_specific
 from raftq.wire.documents import Document
 from raftq.wire.formats import MalformedError, decode, encode
 
@@ -110,14 +110,14 @@ class Failover:
             node = self._clusters.last_known(position) if self._clusters else None
             failures.add(last_error, node, position)
             if not self._is_worth_retrying(last_error, failures):
-                raise self._verdict(failures, last_error)
+                raise self._final_error(failures, last_error)
             try:
                 await enter_loop()  # the synchronous client makes its first attempt without a loop
             except MisuseError:  # the client was closed during the call
-                raise self._verdict(failures, last_error) from None
+                raise self._final_error(failures, last_error) from None
             if self._current == position:  # unless another call has already switched nodes
                 self._current = (position + 1) % len(self._channels)
-            await self._pause_or_give_up(last_error, failures, deadline)
+            await self._back_off_or_give_up(last_error, failures, deadline)
 
     async def close(self) -> None:
         """Close all channels."""
@@ -137,15 +137,15 @@ class Failover:
         failures.add_earlier_call(first_node)
         return failures
 
-    def _verdict(self, failures: FailedAttempts, error: RaftqError) -> RaftqError:
+    def _final_error(self, failures: FailedAttempts, error: RaftqError) -> RaftqError:
         """Return the error to raise. If the outcome is unknown, remember which cluster may have done the call."""
-        verdict = failures.verdict(error)
+        final_error = failures.final_error(error)
         first_node = None if failures.was_never_sent else failures.first_node
-        if isinstance(verdict, OutcomeUnknown) and failures.key and first_node is not None:
+        if isinstance(final_error, OutcomeUnknown) and failures.key and first_node is not None:
             self._unknown_calls[failures.key] = first_node, monotonic() + KEY_LIFETIME_S
             if len(self._unknown_calls) > MAX_UNKNOWN_CALLS:
                 self._unknown_calls.popitem(last=False)
-        return verdict
+        return final_error
 
     def _needs_cluster_id(self, position: int) -> bool:
         return self._channels[position].cluster_id is None
@@ -174,9 +174,9 @@ class Failover:
             nodes = len(self._channels)
             has_tries_left = failures.node_refusals < nodes + extra_tries
             return has_tries_left or not failures.is_refused_by_cluster(nodes)
-        return error.retryable and (error.code != "store_full" or WAITS_FOR_ROOM.get())
+        return error.retryable and (error.code != "store_full" or WAITS_FOR_CAPACITY.get())
 
-    async def _pause_or_give_up(
+    async def _back_off_or_give_up(
         self, error: RaftqError, failures: FailedAttempts, deadline: float
     ) -> None:
         """Pause before the next attempt if a round is complete, or give up.
@@ -187,13 +187,13 @@ class Failover:
         pause_s = 0.0
         full_rounds, tries_in_round = divmod(failures.tries, len(self._channels))
         if tries_in_round == 0:
-            pause_s = self._timeouts.backoff.pause_s(full_rounds - 1)
+            pause_s = self._timeouts.backoff.delay_s(full_rounds - 1)
             if isinstance(error, Overloaded):
                 pause_s = max(pause_s, (error.retry_after_ms or 0) / 1_000)
         if failures.was_never_sent and full_rounds:  # no node can be reached
             deadline = min(deadline, failures.began_at + self._timeouts.unreachable_s)
         if monotonic() + pause_s >= deadline:
-            raise self._verdict(failures, error)
+            raise self._final_error(failures, error)
         if pause_s:
             await asyncio.sleep(pause_s)
 
@@ -202,5 +202,5 @@ def _decode_reply(answer: bytes, reply_type: type[R]) -> R:
     try:
         return decode(answer, reply_type, "json")
     except MalformedError as error:
-        unreadable = ProtocolError(f"the answer cannot be read: {error}", maybe_done=True)
+        unreadable = ProtocolError(f"the answer cannot be read: {error}", maybe_applied=True)
         raise unreadable from error

@@ -281,12 +281,12 @@ class HttpChannel:
             reason = f"{self._base}: the server does not speak HTTP (raftq:// for a text port)"
             if _TEXT_PORT_REPLY in error.message:
                 return ProtocolError(reason)  # not done: a text port rejects the first line
-            return ConnectionLost(reason, maybe_done=True)
+            return ConnectionLost(reason, maybe_applied=True)
         reason = str(error) or "no answer in time"
         if self._tls is not None and not self._answered_at and not isinstance(error, TimeoutError):
             # The node has never answered, so it may have rejected this client during the TLS handshake.
             reason += self._tls.client_certificate_hint()
-        return ConnectionLost(f"{self._base}: {reason}", maybe_done=True)
+        return ConnectionLost(f"{self._base}: {reason}", maybe_applied=True)
 
     def _response_error(self, response: aiohttp.ClientResponse, answer: bytes) -> RaftqError:
         """Return the exception for a response that is not a successful JSON reply."""
@@ -295,10 +295,12 @@ class HttpChannel:
                 return error_of(decode(answer, Problem, "json"))
             except MalformedError as error:
                 reason = f"{self._base}: the error response cannot be read: {error}"
-                return ProtocolError(reason, maybe_done=True)
+                return ProtocolError(reason, maybe_applied=True)
         summary = f"{self._base} answered {response.status} {response.content_type}"
         if response.status in _GATEWAY_STATUSES:
-            return ConnectionLost(summary, maybe_done=True)
+            return ConnectionLost(summary, maybe_applied=True)
         # A proxy or another server wrote this response. With a 2xx or 5xx status, a node may have done the call.
-        maybe_done = response.status < 300 or response.status >= 500
-        return ProtocolError(f"{summary}, which is not a raftq response", maybe_done=maybe_done)
+        maybe_applied = response.status < 300 or response.status >= 500
+        return ProtocolError(
+            f"{summary}, which is not a raftq response", maybe_applied=maybe_applied
+        )

@@ -193,7 +193,9 @@ class TextChannel:
         except TimeoutError as error:
             raise ConnectionLost(f"{self._address} did not accept a connection in time") from error
         except ConnectionLost as error:  # from ``_authenticate``
-            raise ConnectionLost(str(error)) from error  # not ``maybe_done``: no call was sent yet
+            raise ConnectionLost(
+                str(error)
+            ) from error  # not ``maybe_applied``: no call was sent yet
         except OSError as error:
             reason = f"{self._address}: {connect_error_text(error)}"
             raise explain_tls_error(error, self.name) or ConnectionLost(reason) from error
@@ -384,7 +386,7 @@ class _Connection(asyncio.Protocol):
         # If the received data began like a reply to a call in flight, a node may have done the calls.
         rid_match = _REPLY_START.match(self._first_bytes)
         was_reply = rid_match is not None and int(rid_match[0]) in self._pending
-        return ProtocolError(f"{self._name}: {reason}", maybe_done=was_reply)
+        return ProtocolError(f"{self._name}: {reason}", maybe_applied=was_reply)
 
     def _fail_pending(self, setup_error: RaftqError | None) -> None:
         """Fail all calls in flight with ConnectionLost, so that they are retried. Idempotent.
@@ -407,7 +409,7 @@ class _Connection(asyncio.Protocol):
             if setup_error is not None and not self._has_replied:
                 future.set_exception(setup_error)
             else:
-                future.set_exception(ConnectionLost(detail, maybe_done=rid < unsent_from))
+                future.set_exception(ConnectionLost(detail, maybe_applied=rid < unsent_from))
 
     def _schedule_sweep(self, at: float) -> None:
         if self._sweep is not None:
@@ -423,8 +425,10 @@ class _Connection(asyncio.Protocol):
         for rid in overdue:
             future, sent_at, _ = self._pending.pop(rid)
             if not future.done():
-                error = ConnectionLost(f"{self._name}: no answer in time", maybe_done=True)
-                error.__cause__ = TimeoutError()  # by this, ``verdicts.py`` recognizes a timeout
+                error = ConnectionLost(f"{self._name}: no answer in time", maybe_applied=True)
+                error.__cause__ = (
+                    TimeoutError()
+                )  # by this, ``failed_attempts.py`` recognizes a timeout
                 future.set_exception(error)
             if self._last_heard_at < sent_at:  # see the top of this module
                 self._abort("the node has gone silent")  # this ends all other calls, too

@@ -38,7 +38,7 @@ def reply_error(reply: Reply) -> RaftqError:
             return TooLarge(detail)
         return ProtocolError(f"the node says: {reply.text}")
     if reply.word != "fail":
-        return ProtocolError(f"unexpected reply {reply.word!r} to a call", maybe_done=True)
+        return ProtocolError(f"unexpected reply {reply.word!r} to a call", maybe_applied=True)
     try:
         return error_of(decode(reply.body, Problem, sniff(reply.body)))
     except MalformedError:  # the head of the reply still has the code

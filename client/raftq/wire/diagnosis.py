@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta, field
 
-from raftq.wire.documents import Answer, Document, ExactNames, Id, Prefixes, QueueName, Reply
+from raftq.wire.documents import Document, ExactNames, Id, Prefixes, QueueName, Reply, TopLevelReply
 
 # --- the list of errors ----------------------------------------------------------------------------
 
@@ -47,7 +47,7 @@ class Failure(Reply, kw_only=True):
     examples: list[str]
 
 
-class FailuresReply(Answer, kw_only=True):
+class FailuresReply(TopLevelReply, kw_only=True):
     """The errors."""
 
     failures: list[Failure]
@@ -102,16 +102,16 @@ class PriorChange(Reply, kw_only=True):
     by: str = ""
 
 
-class FailureReply(Answer, kw_only=True):
+class FailureReply(TopLevelReply, kw_only=True):
     """An error, what its tasks have in common, and what changed in the ten minutes before the first of them failed.
 
     To find the traits in ``shared``, the node compared the newest failed tasks with tasks that did not fail.
-    ``looked_at`` counts the former (at most 50), and ``others`` the latter. ``before`` lists the changes. The node has
+    ``sampled`` counts the former (at most 50), and ``others`` the latter. ``before`` lists the changes. The node has
     events only from the time in ``since`` on, so earlier changes of settings are missing.
     """
 
     failure: Failure
-    looked_at: int
+    sampled: int
     others: int
     shared: list[SharedTrait]
     before: list[PriorChange]
@@ -167,7 +167,7 @@ class Need(Reply, kw_only=True, omit_defaults=True):
     error: str = ""
 
 
-class NeedsReply(Answer, kw_only=True):
+class NeedsReply(TopLevelReply, kw_only=True):
     """The problems, the worst first. The list is empty if everything is all right."""
 
     needs: list[Need]
@@ -208,7 +208,7 @@ class ReasonRequest(Document):
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
 
-class Reason(Answer, kw_only=True):
+class Reason(TopLevelReply, kw_only=True):
     """Why no worker works on a task: a code, the same in words, and what to do about it, if anything.
 
     ``until`` is when the reason ends, if that is known, and ``task`` the id of another task that is the reason.
@@ -231,8 +231,8 @@ class WorkersRequest(Document):
 class Worker(Reply, kw_only=True):
     """A client that claims from ``queues`` at ``node``.
 
-    ``since`` is when the worker first asked for tasks, and ``asked_at`` when it last did. A busy worker keeps
-    ``asked_at`` fresh by claiming 0 tasks. ``since`` starts anew with each connection, unless ``name`` identifies a
+    ``since`` is when the worker first asked for tasks, and ``last_seen_at`` when it last did. A busy worker keeps
+    ``last_seen_at`` fresh by claiming 0 tasks. ``since`` starts anew with each connection, unless ``name`` identifies a
     process, as ``vm-1.4711.0123abcd`` (host, process id, random part) does.
 
     ``ended_at`` is when the worker stopped or its connection broke, and otherwise 0. A worker that has ended is listed
@@ -242,12 +242,12 @@ class Worker(Reply, kw_only=True):
     name: str
     node: str
     since: int
-    asked_at: int
+    last_seen_at: int
     queues: list[str]
     ended_at: int = 0
 
 
-class WorkersReply(Answer, kw_only=True):
+class WorkersReply(TopLevelReply, kw_only=True):
     """The workers."""
 
     workers: list[Worker]

@@ -12,7 +12,6 @@ from msgspec import UNSET, Meta, UnsetType, field
 
 from raftq.wire.documents import (
     ANONYMOUS,
-    Answer,
     Claimant,
     Doc,
     DocKey,
@@ -26,6 +25,7 @@ from raftq.wire.documents import (
     Prefixes,
     Reply,
     Target,
+    TopLevelReply,
 )
 
 
@@ -50,7 +50,7 @@ class ClaimDocsRequest(Document):
     idempotency_key: IdempotencyKey = ""
 
 
-class ClaimDocsReply(Answer, kw_only=True):
+class ClaimDocsReply(TopLevelReply, kw_only=True):
     """The claimed sets in the order of the request, and their docs sorted by set, secondary key and id.
 
     If the request is repeated with the same idempotency key, the answer lacks the sets that were written after the
@@ -78,7 +78,7 @@ class DocsRequest(Document):
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
 
-class DocsReply(Answer, kw_only=True):
+class DocsReply(TopLevelReply, kw_only=True):
     """The docs that match."""
 
     docs: list[Doc]
@@ -102,7 +102,7 @@ class NamespaceCounts(Reply):
     sets: int
 
 
-class NamespacesReply(Answer, kw_only=True):
+class NamespacesReply(TopLevelReply, kw_only=True):
     """The namespaces that hold a doc, sorted by name."""
 
     namespaces: list[NamespaceCounts]

@@ -43,7 +43,7 @@ class Reply(Struct, kw_only=True):
     """Base class of the documents that a node sends, and of their parts. Clients ignore fields that they do not know."""
 
 
-class Answer(Reply):
+class TopLevelReply(Reply):
     """Base class of the replies that can be the whole answer to a request.
 
     ``index`` is the log index that the answer reflects. Only the text protocol has this field; over HTTP it is in the
@@ -53,7 +53,7 @@ class Answer(Reply):
     index: int | UnsetType = UNSET
 
 
-class Task(Answer, kw_only=True):
+class Task(TopLevelReply, kw_only=True):
     """A task as of the answer's log index. The value is missing if you did not ask for it.
 
     ``claimant`` holds the task until ``at``. At version 0 no client holds it; ``claimant`` is then empty, or names the
@@ -101,7 +101,7 @@ class ClaimRequest(Document):
     idempotency_key: IdempotencyKey = ""
 
 
-class ClaimReply(Answer, kw_only=True):
+class ClaimReply(TopLevelReply, kw_only=True):
     """The claimed tasks with their values. The list is empty if no task was ready within ``wait_ms``.
 
     If the request is repeated with the same idempotency key, the answer has those tasks that are still held. If none
@@ -279,7 +279,7 @@ class ModifyRequest(Document):
     idempotency_key: IdempotencyKey = ""
 
 
-class ModifyReply(Answer, kw_only=True):
+class ModifyReply(TopLevelReply, kw_only=True):
     """The inserted and changed tasks in the order of the request, without their values.
 
     If the request changed docs, the answer has these too, and the sets of ``doc_leases``.
@@ -331,7 +331,7 @@ class Lost(Reply):
     reason: Literal["missing", "version", "claimed"]
 
 
-class RenewReply(Answer, kw_only=True):
+class RenewReply(TopLevelReply, kw_only=True):
     """The renewed tasks with their new versions, and the lost ones, each in the order of the request."""
 
     renewed: list[Task]
@@ -367,7 +367,7 @@ class TasksRequest(Document):
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
 
-class TasksReply(Answer, kw_only=True):
+class TasksReply(TopLevelReply, kw_only=True):
     """The tasks that match. If there is another page, ``next`` is its cursor."""
 
     tasks: list[Task]
@@ -401,7 +401,7 @@ class ForgetRequest(Document):
     keys: Annotated[list[IdempotencyKey], Meta(min_length=1, max_length=1_000)]
 
 
-class ForgetReply(Answer, kw_only=True):
+class ForgetReply(TopLevelReply, kw_only=True):
     """The keys are deleted."""
 
 
@@ -412,7 +412,7 @@ class TimeRequest(Document):
     """Ask for the log's time."""
 
 
-class TimeReply(Answer, kw_only=True):
+class TimeReply(TopLevelReply, kw_only=True):
     """The time of the log. Arrival times and leases are compared with it."""
 
     now: int

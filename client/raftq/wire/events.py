@@ -9,12 +9,12 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, field
 
 from raftq.wire.documents import (
-    Answer,
     Document,
     ExactNames,
     Id,
     Prefixes,
     Reply,
+    TopLevelReply,
     WaitMs,
 )
 
@@ -118,7 +118,7 @@ class Event(Reply, kw_only=True, omit_defaults=True):
     counts: dict[str, Counts] = field(default_factory=dict)
 
 
-class EventsReply(Answer, kw_only=True):
+class EventsReply(TopLevelReply, kw_only=True):
     """The events, oldest first. Send ``cursor`` as ``after`` to get the next ones."""
 
     events: list[Event]
@@ -131,7 +131,7 @@ class HistoryRequest(Document):
     id: Id
 
 
-class HistoryReply(Answer, kw_only=True):
+class HistoryReply(TopLevelReply, kw_only=True):
     """The events of a task, oldest first. The node no longer has events before the time ``since``."""
 
     events: list[Event]
@@ -147,7 +147,7 @@ class SeriesRequest(Document):
     queue: str = ""
 
 
-class SeriesReply(Answer, kw_only=True):
+class SeriesReply(TopLevelReply, kw_only=True):
     """Counts for each step of ``step_ms``, the newest last. ``end`` is the end of the last step."""
 
     step_ms: int
@@ -193,7 +193,7 @@ class QueueDurations(Reply, kw_only=True):
     ran_ms: Percentiles | None
 
 
-class DurationsReply(Answer, kw_only=True):
+class DurationsReply(TopLevelReply, kw_only=True):
     """The queues whose tasks were claimed in the last hour, sorted by name."""
 
     queues: list[QueueDurations]

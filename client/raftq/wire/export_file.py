@@ -19,7 +19,7 @@ from zlib import crc32
 
 import msgspec
 
-from raftq.wire.documents import Answer
+from raftq.wire.documents import TopLevelReply
 
 MAGIC: Final = b"\x89raftq\r\n"  # as in PNG, these bytes reveal a transfer in text mode
 FORMAT: Final = 2
@@ -73,7 +73,7 @@ class Footer(msgspec.Struct, kw_only=True):
     checksum: bytes  # BLAKE2b, 16 bytes, of the file up to this frame
 
 
-class ImportReply(Answer, kw_only=True):
+class ImportReply(TopLevelReply, kw_only=True):
     """What was imported. ``digest`` is the digest of the state, which is equal in the file and in the store."""
 
     id: str
@@ -81,7 +81,7 @@ class ImportReply(Answer, kw_only=True):
     counts: RecordCounts
 
 
-class AbandonReply(Answer, kw_only=True):
+class AbandonReply(TopLevelReply, kw_only=True):
     """The data of the unfinished import is deleted."""
 
 

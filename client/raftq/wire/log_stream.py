@@ -11,7 +11,7 @@ import select
 from typing import Final, TextIO
 
 # Linux's PIPE_BUF: if poll() reports a pipe as writable, a write of this size does not block.
-PIECE_BYTES: Final = 4_096
+CHUNK_BYTES: Final = 4_096
 SLOW_MS: Final = 20  # how long to wait for a slow reader before dropping a line
 
 _log: Final = logging.getLogger(__name__)
@@ -42,12 +42,12 @@ class LogStream:
             dropped, self._dropped_lines = self._dropped_lines, 0
             _log.warning("%d lines of this log are missing: its reader was too slow", dropped)
         data = (b"\n" if self._is_torn else b"") + text.encode(errors="replace")
-        for start in range(0, len(data), PIECE_BYTES):
+        for start in range(0, len(data), CHUNK_BYTES):
             if not self._is_writable():
                 self._dropped_lines += 1
                 self._is_torn |= start > 0
                 return
-            os.write(self._fd, data[start : start + PIECE_BYTES])
+            os.write(self._fd, data[start : start + CHUNK_BYTES])
         self._is_torn = False
 
     def _is_writable(self) -> bool:

@@ -22,7 +22,7 @@ from typing import (
 
 from msgspec import UNSET, Meta, UnsetType, field
 
-from raftq.wire.documents import Answer, Document, IdempotencyKey, LeaseMs, Order, QueueName
+from raftq.wire.documents import Document, IdempotencyKey, LeaseMs, Order, QueueName, TopLevelReply
 from raftq.wire.durations import Duration, duration_ms
 
 # The lookahead is needed because Python's $ also matches before a final newline, unlike that of JSON Schema.
@@ -114,7 +114,7 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
     idempotency_key: IdempotencyKey = ""
 
 
-class ConfigureReply(Answer, kw_only=True):
+class ConfigureReply(TopLevelReply, kw_only=True):
     """The settings are changed."""
 
 
@@ -124,7 +124,7 @@ class SettingsRequest(Document):
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
 
-class SettingsReply(Answer, kw_only=True):
+class SettingsReply(TopLevelReply, kw_only=True):
     """All settings, sorted by pattern."""
 
     settings: list[Settings]

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType, field
 
-from raftq.wire.documents import Answer, Document, ExactNames, Order, Prefixes
+from raftq.wire.documents import Document, ExactNames, Order, Prefixes, TopLevelReply
 
 QueueSort = Literal["name", "tasks"]
 
@@ -22,7 +22,7 @@ class QueuesRequest(Document):
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
 
-class Queue(Answer, kw_only=True):
+class Queue(TopLevelReply, kw_only=True):
     """The counts and settings of one queue. ``tasks`` = ``ready`` + ``claimed`` + ``delayed``."""
 
     name: str
@@ -46,7 +46,7 @@ class Queue(Answer, kw_only=True):
     rate_per_group: str | UnsetType = UNSET  # ``rate`` for each group
 
 
-class QueuesTotal(Answer, kw_only=True):
+class QueuesTotal(TopLevelReply, kw_only=True):
     """The numbers of tasks in all queues that match, by state. Each task is counted once."""
 
     queues: int
@@ -59,7 +59,7 @@ class QueuesTotal(Answer, kw_only=True):
     oldest_ready_at: int | None  # arrival time of the oldest task that is counted in ``ready``
 
 
-class QueuesReply(Answer, kw_only=True):
+class QueuesReply(TopLevelReply, kw_only=True):
     """The queues that have tasks. With ``sort=tasks``, ``total`` counts all that match, whatever the ``limit``."""
 
     queues: list[Queue]

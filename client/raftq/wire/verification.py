@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from raftq.wire.documents import Answer, Document, Reply
+from raftq.wire.documents import Document, Reply, TopLevelReply
 
 
 class VerifyRequest(Document):
@@ -33,7 +33,7 @@ class MemberDigest(Reply):
     digest: str
 
 
-class VerifyReply(Answer, kw_only=True):
+class VerifyReply(TopLevelReply, kw_only=True):
     """The digests of all nodes as of ``entry``.
 
     The node answers within a second. While a node is ``pending``, ask for this entry again.

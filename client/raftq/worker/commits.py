@@ -17,7 +17,7 @@ from typing import Any, Final
 from raftq.client.async_client import MAX_PARTS, AsyncClient
 from raftq.errors import OutcomeUnknown, Overloaded, RaftqError
 from raftq.model.tasks import Change, Insert, Modification, Target, Task
-from raftq.transport.api import WAITS_FOR_ROOM
+from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
 from raftq.worker.settlements import Parts
@@ -133,7 +133,7 @@ class Committer:
                 key = error.idempotency_key
             self._counts.repeated_commits += 1
             _log.warning("the commit of %d tasks failed, trying again: %s", len(commits), error)
-            await self._clock.sleep(RETRY.pause_s(tries))
+            await self._clock.sleep(RETRY.delay_s(tries))
             tries += 1
             failure = await self._send_once(modification, key)
             if failure is None:
@@ -153,13 +153,13 @@ class Committer:
         arguments = {
             field.name: getattr(modification, field.name) for field in fields(Modification)
         }
-        token = WAITS_FOR_ROOM.set(False)  # waiting for room would delay the other commits
+        token = WAITS_FOR_CAPACITY.set(False)  # waiting for room would delay the other commits
         try:
             await self._client.modify(**arguments, idempotency_key=key)
         except Exception as error:  # noqa: BLE001 - every error is passed to the commit's callback
             return error
         finally:
-            WAITS_FOR_ROOM.reset(token)
+            WAITS_FOR_CAPACITY.reset(token)
         return None
 
 

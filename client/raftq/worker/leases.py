@@ -38,7 +38,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, OutcomeUnknown, PermissionDenied, RaftqError
 from raftq.model.tasks import Change, Renewed, Task
 from raftq.model.values import encode_value
-from raftq.transport.api import WAITS_FOR_ROOM
+from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
 from raftq.wire.documents import Lost
@@ -442,7 +442,7 @@ class LeaseRenewer:
                     key = error.idempotency_key
                 self._counts.failed_renewals += 1  # writes and reads count as renewals here
                 _log.warning("renewal of %d leases failed, trying again: %s", count, error)
-                await self._clock.sleep(RETRY.pause_s(tries))
+                await self._clock.sleep(RETRY.delay_s(tries))
                 tries += 1
                 if not key:  # nothing was done yet
                     began_s = self._clock.monotonic()
@@ -545,7 +545,7 @@ class ValueWrites:
         changes = [write.change for write in self._writes]
         # If the cluster is full (``store_full``), neither the client nor the caller may retry until there is room,
         # because these leases are not renewed meanwhile.
-        token = WAITS_FOR_ROOM.set(False)
+        token = WAITS_FOR_CAPACITY.set(False)
         try:
             modified = await self._client.modify(changes=changes, idempotency_key=key)
         except DependencyError as error:
@@ -556,7 +556,7 @@ class ValueWrites:
             self._record_refusal(error)
             return Renewed(renewed=[], lost=[])
         finally:
-            WAITS_FOR_ROOM.reset(token)
+            WAITS_FOR_CAPACITY.reset(token)
         for lease, store_count, change in self._writes:
             lease.written, lease.written_at = change.value, self._clock.monotonic()
             lease.context.resolve_stores(store_count)

@@ -97,7 +97,7 @@ class RetryPolicy:
         if is_last_attempt:
             queue = self._dead_letter_queue_for(task)
             return self.move(task, queue, err, then_stop=then_stop, attempt=attempt, error=error)
-        pause_s = self.backoff.pause_s(task.attempt) if delay_ms is None else delay_ms / 1_000
+        pause_s = self.backoff.delay_s(task.attempt) if delay_ms is None else delay_ms / 1_000
         change = task.change(delay=pause_s, attempt=attempt, err=err, value=self.failed_value(task))
         modification = Modification(changes=[change])
         return Settlement(

@@ -376,7 +376,7 @@ class Worker:
                 if self._is_fatal(error):
                     return
                 start_hook = self.at_start  # the cluster may come back without its data
-                await services.clock.sleep(RECONNECT.pause_s(failures))
+                await services.clock.sleep(RECONNECT.delay_s(failures))
                 failures += 1
                 continue
             if failures:
@@ -397,7 +397,7 @@ class Worker:
             return not (self._is_authenticated or self._has_claimed)
         if error.code == "forbidden":
             return not self._has_claimed
-        return error.decisive or error.code == "misuse"
+        return error.definitive or error.code == "misuse"
 
     def _on_claim_error(self, error: RaftqError) -> None:
         self.counts.failed_claims += 1

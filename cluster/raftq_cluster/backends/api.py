@@ -88,7 +88,7 @@ class WorkerStatus(NamedTuple):
     name: str
     # When the worker was first seen. A reconnect resets this, unless the name identifies a process.
     since: int
-    asked_at: int
+    last_seen_at: int
     queues: tuple[str, ...]
     ended_at: int = 0  # when it stopped or lost its connection; 0 if neither is known
 

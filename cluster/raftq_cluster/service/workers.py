@@ -135,7 +135,7 @@ class Workers:
                 yield WorkerStatus(
                     name=name or ANONYMOUS,
                     since=worker.since_ms,
-                    asked_at=asked_ms,
+                    last_seen_at=asked_ms,
                     queues=queues,
                     ended_at=worker.ended_ms,
                 )

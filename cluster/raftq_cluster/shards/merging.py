@@ -25,7 +25,7 @@ _PLAIN_LISTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "durations": ("queues", _by_name),
     "failures": ("failures", lambda failure: -failure.tasks),
     "needs": ("needs", lambda need: ("critical", "warning", "note").index(need.severity)),
-    "workers": ("workers", lambda worker: -worker.asked_at),
+    "workers": ("workers", lambda worker: -worker.last_seen_at),
 }
 # The fields that are added up: of a queue, of the total of all queues, and of a reply to "series".
 _QUEUE_COUNTS: Final = ("tasks", "ready", "claimed", "delayed")

@@ -54,7 +54,7 @@ async def test_failure_reports_shared_traits_and_prior_changes() -> None:
         "error": "Refused: order …", "queue": "/mail/err", "origin": "/mail", "tasks": 4,
         "first": 0, "last": 0, "examples": ["t3", "t2", "t1", "t0"],
     }  # fmt: skip
-    assert (told["looked_at"], told["others"]) == (4, 5)
+    assert (told["sampled"], told["others"]) == (4, 5)
     alike = {"tasks": 4, "of": 4, "others": 0, "others_of": 5}
     assert sorted(told["shared"], key=str) == [
         {"kind": "group", "name": "", "value": "a", **alike},
@@ -79,7 +79,7 @@ async def test_failure_reveals_only_readable_queues(tmp_path: Path) -> None:
         await have_tasks_fail(node, peer)
         seen = (await ask("GET", WHY, bearer("eve"))).document()
         hidden = await ask("GET", WHY, bearer("bob"))
-    assert (seen["looked_at"], seen["others"], of_people(seen["before"])) == (4, 0, [])
+    assert (seen["sampled"], seen["others"], of_people(seen["before"])) == (4, 0, [])
     assert {trait["kind"] for trait in seen["shared"]} == {"value", "group"}
     assert hidden.code == "task_not_found"
 

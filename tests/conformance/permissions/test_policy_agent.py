@@ -13,7 +13,7 @@ from tests.support.auth.opa_server import answering, decide, example_agent
 from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.client.recording_client import RecordingClient
 
-from raftq.cli.close_names import warn_if_unknown_path, warn_if_unknown_queue
+from raftq.cli.suggestions import warn_if_unknown_path, warn_if_unknown_queue
 from raftq.wire.formats import decode, encode
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.backends.api import WorkerStatus

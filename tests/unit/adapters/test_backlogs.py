@@ -24,7 +24,7 @@ from tests.support.client.backlog_import import run_import
 
 import raftq
 from raftq.adapters.backlogs import celery_rabbitmq, celery_redis, celery_results, tables
-from raftq.adapters.backlogs.moving import MoveCounts, PendingTask, move
+from raftq.adapters.backlogs.importer import ImportCounts, PendingTask, import_items
 from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import parse_location
 from raftq.model.docs import DocInsert
@@ -45,36 +45,40 @@ def client(cluster: MemoryQueue) -> Iterator[raftq.Client]:
         yield client
 
 
-def moved(client: raftq.Client, *values: str, dry_run: bool = False) -> list[MoveCounts]:
-    counts: dict[str, MoveCounts] = {}
+def imported(client: raftq.Client, *values: str, dry_run: bool = False) -> list[ImportCounts]:
+    counts: dict[str, ImportCounts] = {}
     found = (PendingTask(value[:9], raftq.Insert("q", value)) for value in values)
-    move(client, found, counts, Counter(), dry_run=dry_run)
+    import_items(client, found, counts, Counter(), dry_run=dry_run)
     return list(counts.values())
 
 
-def test_move_repeated_inserts_only_new_tasks(client):
-    twice = [MoveCounts("q", found=3, moved=2, moved_earlier=1)]
-    assert moved(client, "a", "b", "b", dry_run=True) == twice
-    assert moved(client, "a", "b", "b") == twice
+def test_import_items_repeated_inserts_only_new_tasks(client):
+    twice = [ImportCounts("q", found=3, imported=2, already_imported=1)]
+    assert imported(client, "a", "b", "b", dry_run=True) == twice
+    assert imported(client, "a", "b", "b") == twice
     client.delete(*client.tasks("q"))  # workers have finished them
-    assert moved(client, "a", "b", "c") == [MoveCounts("q", found=3, moved=1, moved_earlier=2)]
+    assert imported(client, "a", "b", "c") == [
+        ImportCounts("q", found=3, imported=1, already_imported=2)
+    ]
     assert [task.value for task in client.tasks("q")] == ["c"]
 
 
-def test_move_skips_oversized_task_and_continues(client):
-    assert moved(client, "a", "b" * 2**20, "c") == [MoveCounts("q", found=3, moved=2, refused=1)]
+def test_import_items_skips_oversized_task_and_continues(client):
+    assert imported(client, "a", "b" * 2**20, "c") == [
+        ImportCounts("q", found=3, imported=2, refused=1)
+    ]
 
 
-def test_move_deletes_source_task_once_cluster_has_it(client):
+def test_import_items_deletes_source_task_once_cluster_has_it(client):
     deleted: list[str] = []
     values = ("a", "b" * 2**20, "a")
     found = [
         PendingTask(value[:9], raftq.Insert("q", value), partial(deleted.append, value[0]))
         for value in values
     ]
-    move(client, found, {}, Counter(), dry_run=True)
+    import_items(client, found, {}, Counter(), dry_run=True)
     assert deleted == []
-    move(client, found, {}, Counter())
+    import_items(client, found, {}, Counter())
     assert deleted == ["a", "a"]
 
 
@@ -102,8 +106,8 @@ def test_import_celery_moves_all_rabbitmq_queues(cluster, client, monkeypatch):
         "/shop/celery_delayed_4": 1,
     }
     rows, error = run_import(cluster, *command)
-    assert {row["queue"]: row["moved"] for row in rows} == {"/shop/mails": 1, "/shop/parcels": 1}
-    assert error == "1 not moved: not a Celery task, in the queue mails\n"
+    assert {row["queue"]: row["imported"] for row in rows} == {"/shop/mails": 1, "/shop/parcels": 1}
+    assert error == "1 not imported: not a Celery task, in the queue mails\n"
     (now,), (later,) = client.tasks("/shop/mails"), client.tasks("/shop/parcels")
     assert "compression" not in now.value["headers"]  # kombu has decompressed the body
     assert [names[task.value["headers"]["id"]] for task in (now, later)] == ["now", "later"]
@@ -155,7 +159,13 @@ def test_import_celery_keeps_queue_eta_and_order(cluster, client, redis_server):
         assert run_import(cluster, *command) == (tried, "")
         again, _ = run_import(cluster, *command)
         assert again == [
-            {"queue": "/shop/orders", "found": 5, "moved": 0, "moved_earlier": 5, "refused": 0}
+            {
+                "queue": "/shop/orders",
+                "found": 5,
+                "imported": 0,
+                "already_imported": 5,
+                "refused": 0,
+            }
         ]
 
         client.configure("*", order="priority")
@@ -179,8 +189,8 @@ def test_import_celery_moves_old_protocol_tasks(cluster, client, redis_server):
         broker.SimpleQueue("celery").put("no task")
         broker.SimpleQueue("me.reply.celery.pidbox").put({"worker": "pong"})
     rows, error = run_import(cluster, "celery", url, "--url", "raftq://n1:7979/shop")
-    assert [(row["queue"], row["moved"]) for row in rows] == [("/shop/celery", 1)]
-    assert error == "1 not moved: not a Celery task, in the queue celery\n"
+    assert [(row["queue"], row["imported"]) for row in rows] == [("/shop/celery", 1)]
+    assert error == "1 not imported: not a Celery task, in the queue celery\n"
 
 
 @pytest.mark.slow
@@ -200,9 +210,9 @@ def test_import_rq_converts_jobs_to_function_calls(cluster, client, redis_server
 
     rows, error = run_import(cluster, "rq", url, "tests.support.apps.imported_jobs")
     assert rows == [
-        {"queue": "/hotel/clean", "found": 2, "moved": 2, "moved_earlier": 0, "refused": 0}
+        {"queue": "/hotel/clean", "found": 2, "imported": 2, "already_imported": 0, "refused": 0}
     ]
-    assert error == "1 not moved: no job function tests.support.apps.imported_jobs.paint\n"
+    assert error == "1 not imported: no job function tests.support.apps.imported_jobs.paint\n"
     now, later = sorted(client.tasks("/hotel/clean"), key=lambda task: task.at)
     assert (now.value, later.value) == ({"room": 7, "towels": True}, {"room": 8})
     assert later.at == LATER.replace(microsecond=0).timestamp() * 1_000
@@ -230,14 +240,14 @@ def test_import_rq_moves_or_reports_every_unfinished_job(cluster, client, redis_
     redis.hset(broken.key, "data", b"no pickle")
 
     (row,), error = run_import(cluster, "rq", url, "tests.support.apps.imported_jobs")
-    assert (row["found"], row["moved"]) == (5, 5)
+    assert (row["found"], row["imported"]) == (5, 5)
     assert sorted(task.value["room"] for task in client.tasks("/hotel/clean")) == [1, 2, 4, 7, 8]
     assert sorted(error.splitlines()) == [
-        "1 moved without repeat",
-        "1 moved without retry",
-        "1 not moved: arguments that cannot be read: invalid load key, 'n'.",
-        "1 not moved: waiting for another job",
-        "2 moved without rate_limit",
+        "1 imported without repeat",
+        "1 imported without retry",
+        "1 not imported: arguments that cannot be read: invalid load key, 'n'.",
+        "1 not imported: waiting for another job",
+        "2 imported without rate_limit",
     ]
 
 
@@ -285,7 +295,7 @@ def test_import_perfectqueue_keeps_keys_of_unfinished_jobs(cluster, client, monk
     )
     monkeypatch.setattr(tables, "import_driver", lambda *_names: table)
     rows, _ = run_import(cluster, "perfectqueue", "mysql2://ada@db/shop", "jobs")
-    assert {(row["queue"], row["moved"]) for row in rows} == {
+    assert {(row["queue"], row["imported"]) for row in rows} == {
         ("/jobs/mail", 1),
         ("/jobs/resize", 1),
     }
@@ -295,29 +305,29 @@ def test_import_perfectqueue_keeps_keys_of_unfinished_jobs(cluster, client, monk
     assert later.value == {"size": 3}
 
 
-def test_move_rejects_conflicting_id_and_keeps_source_task(client):
+def test_import_items_rejects_conflicting_id_and_keeps_source_task(client):
     client.modify(inserts=[raftq.Insert("other", id="a")])
     deleted: list[str] = []
     found = [
         PendingTask(id_, raftq.Insert("q", id=id_), partial(deleted.append, id_)) for id_ in "ab"
     ]
-    for outcome in ("moved", "moved_earlier"):
-        counts: dict[str, MoveCounts] = {}
-        move(client, found, counts, Counter())
-        assert counts == {"q": MoveCounts("q", found=2, refused=1, **{outcome: 1})}
+    for outcome in ("imported", "already_imported"):
+        counts: dict[str, ImportCounts] = {}
+        import_items(client, found, counts, Counter())
+        assert counts == {"q": ImportCounts("q", found=2, refused=1, **{outcome: 1})}
     assert deleted == ["b", "b"]
 
 
-def test_move_does_not_count_cross_shard_rejection_as_moved(cluster, client):
+def test_import_items_does_not_count_cross_shard_rejection_as_imported(cluster, client):
     failed = [FailedPart("insert", 0, "", "shard")]
     cluster.fail_next("modify", raftq.DependencyError(failed=failed))
-    assert moved(client, "a") == [MoveCounts("q", found=1, refused=1)]
+    assert imported(client, "a") == [ImportCounts("q", found=1, refused=1)]
 
 
-def test_move_accepts_doc_id_existing_in_other_namespace(client):
+def test_import_items_accepts_doc_id_existing_in_other_namespace(client):
     docs = [DocInsert(namespace, "x", id="x") for namespace in ("/a", "/b")]
-    move(client, docs[:1], {}, Counter())
-    move(client, docs, {}, Counter())
+    import_items(client, docs[:1], {}, Counter())
+    import_items(client, docs, {}, Counter())
     assert len(client.docs("/b")) == 1
 
 

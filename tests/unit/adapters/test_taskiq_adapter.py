@@ -13,7 +13,7 @@ from taskiq.scheduler.scheduler import TaskiqScheduler
 from tests.support.client.workers import PATIENCE_S, until
 
 import raftq
-from raftq.adapters import until_known
+from raftq.adapters import retries
 from raftq.adapters.taskiq import (
     RaftqBroker,
     RaftqLabelScheduleSource,
@@ -114,7 +114,7 @@ async def test_broker_leaves_unknown_task_to_other_workers(cluster, client):
 
 
 async def test_broker_retries_failed_claim(cluster, monkeypatch):
-    monkeypatch.setattr(until_known, "RETRY_BACKOFF", Backoff(0, 0))
+    monkeypatch.setattr(retries, "RETRY_BACKOFF", Backoff(0, 0))
     one = make_broker()
     await one.startup()
     sent = await one.find_task("double").kiq(21)

@@ -11,7 +11,7 @@ from cryptography import x509
 from tests.support.client.raftq_command import invoke
 from tests.support.client.recording_client import RecordingClient
 
-from raftq.cli.certificates import Authority
+from raftq.cli.certificates import CertificateAuthority
 from raftq_cluster.backends.raft.transport.tls import PeerTls, TlsContexts, node_id_of
 
 
@@ -110,10 +110,10 @@ def test_cert_dev_node_certs_identify_peers(tmp_path):
 
 
 def test_client_cert_named_like_node_has_no_node_id(tmp_path):
-    authority = Authority(tmp_path, datetime.now(UTC))
-    node = authority.certify_node("n1", ["n1"], 1)
-    client = authority.certify_client("n2", 1)
-    contexts = TlsContexts(PeerTls(node.cert, node.key, authority.pair.cert))
+    ca = CertificateAuthority(tmp_path, datetime.now(UTC))
+    node = ca.issue_node_cert("n1", ["n1"], 1)
+    client = ca.issue_client_cert("n2", 1)
+    contexts = TlsContexts(PeerTls(node.cert, node.key, ca.pair.cert))
     of_client, _ = shake_hands(contexts.server, client_of(tmp_path, "n2"), "n1")
     assert client.cert.name == "n2.pem"
     assert node_id_of(of_client) == ""

@@ -199,7 +199,7 @@ async def test_export_does_not_fail_over_after_partial_header(
     async def download(channel, _path):
         if channel.name == "http://a:1":
             yield WHOLE[:4]
-            raise ConnectionLost("the connection ended", maybe_done=True)
+            raise ConnectionLost("the connection ended", maybe_applied=True)
         yield WHOLE
 
     monkeypatch.setattr(HttpChannel, "download", download)

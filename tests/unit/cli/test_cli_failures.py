@@ -16,7 +16,7 @@ RETRIED = Failure(error="boom", queue="mail", origin="", tasks=7, first=0, last=
 OTHERS = Failure(error="", queue="", origin="", tasks=3, first=0, last=0, examples=[])
 TOLD = FailureReply(
     failure=REFUSED,
-    looked_at=7,
+    sampled=7,
     others=50,
     shared=[
         SharedTrait(

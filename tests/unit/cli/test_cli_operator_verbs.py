@@ -315,7 +315,7 @@ def test_jobs_counts_by_function_and_state():
 
 def test_jobs_lists_idle_functions_but_not_plain_queues():
     served = ["/shop/mail", "/shop/schedules", "emails"]
-    worker = Worker(name="w", node="n1", since=0, asked_at=0, queues=served)
+    worker = Worker(name="w", node="n1", since=0, last_seen_at=0, queues=served)
     client = RecordingClient(queues=[queue("emails"), queue("emails/err")], workers=[worker])
     assert invoke(client, "jobs", "-o", "id").out == "/shop/mail\n"
     client = RecordingClient(workers=[worker])
@@ -337,7 +337,7 @@ def test_queues_shows_queue_at_limit_as_full():
 
 def test_workers_lists_idle_and_busy_but_not_ended():
     workers = [
-        Worker(name=name, node="n1", since=0, asked_at=NOW_MS - ms, queues=["emails"])
+        Worker(name=name, node="n1", since=0, last_seen_at=NOW_MS - ms, queues=["emails"])
         for name, ms in (("waits", 1_000), ("works", 60_000), ("ended", 60_000))
     ]
     held = [task("t", claimant="works")]
@@ -351,7 +351,7 @@ def test_workers_lists_idle_and_busy_but_not_ended():
     ("claimed", "listed", "looked_at"), [(1, "", ["emails"]), (10_001, "silent\n", [])]
 )
 def test_workers_inspects_only_short_queues_of_silent_workers(claimed, listed, looked_at):
-    silent = Worker(name="silent", node="n1", since=0, asked_at=0, queues=["emails"])
+    silent = Worker(name="silent", node="n1", since=0, last_seen_at=0, queues=["emails"])
     asked = []
     client = RecordingClient(
         workers=[silent],

@@ -34,7 +34,7 @@ def test_output_accepts_json_flag_and_o_option():
 
 def test_workers_output_includes_queues():
     worker = Worker(
-        name="w1", node="n1", since=1, asked_at=NOW_MS - 5_000, queues=["emails", "sms"]
+        name="w1", node="n1", since=1, last_seen_at=NOW_MS - 5_000, queues=["emails", "sms"]
     )
     held = [
         task(id_, claimant="w1", claimed_at=NOW_MS - ms) for id_, ms in (("a", 5), ("b", 95_000))

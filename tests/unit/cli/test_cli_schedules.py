@@ -63,7 +63,7 @@ def test_schedules_add_previews_next_five_runs(jobs):
 
 def test_schedules_add_lists_known_functions_for_unknown_one():
     served = ["/shop/mail", "/shop/schedules", "emails"]
-    worker = Worker(name="w", node="n1", since=0, asked_at=0, queues=served)
+    worker = Worker(name="w", node="n1", since=0, last_seen_at=0, queues=served)
     client = RecordingClient(workers=[worker], queues=[queue("/shop/report"), queue("orders")])
     told = invoke(client, "schedules", "add", "/shop/mial", "1h").err
     assert (

@@ -261,7 +261,7 @@ async def test_blocking_connection_drops_node_that_ignores_pings(node):
     node.pongs = False
     with pytest.raises(raftq.ConnectionLost) as lost:
         await asking
-    assert lost.value.maybe_done
+    assert lost.value.maybe_applied
 
 
 @pytest.mark.asyncio

@@ -20,7 +20,7 @@ from raftq.wire.documents import ModifyRequest
 DONE = b'{"inserted":[],"changed":[]}'
 AT_ONCE = Backoff(0.0, 0.0)
 ONE_ROUND = Backoff(60.0, 60.0)  # the pause after it is longer than the call
-LOST = ConnectionLost("the node has gone silent", maybe_done=True)
+LOST = ConnectionLost("the node has gone silent", maybe_applied=True)
 NO_LEADER = raftq.Unavailable("no leader")
 TOO_OLD = raftq.ProtocolError("there is no verb 'cluster'", code="not_found")
 
@@ -122,7 +122,7 @@ async def test_failover_retries_on_other_node_of_same_cluster():
 
 @pytest.mark.asyncio
 async def test_failover_sends_no_call_to_node_silent_from_start():
-    silent, second = NodeOf(ConnectionLost("silent", maybe_done=True)), NodeOf("b", DONE)
+    silent, second = NodeOf(ConnectionLost("silent", maybe_applied=True)), NodeOf("b", DONE)
     await modify(failover(silent, second))
     assert silent.verbs == ["cluster"]
 

@@ -7,7 +7,7 @@ import pytest
 from tests.support.client.scripted_node import HangUp, reply_ok, scripted, well_behaved
 
 import raftq
-from raftq.cli.certificates import Authority
+from raftq.cli.certificates import CertificateAuthority
 from raftq.transport.tls import TlsContexts, explain_tls_error
 
 VARIABLES = ("RAFTQ_TOKEN", "RAFTQ_TOKEN_FILE", "RAFTQ_CA", "RAFTQ_CERT", "RAFTQ_KEY")
@@ -67,18 +67,18 @@ def test_client_names_unusable_token_file(tmp_path, content, why):
 
 @pytest.fixture
 def certified(tmp_path):
-    authority = Authority(tmp_path, datetime.now(UTC))
-    return authority, authority.certify_client("c", 1)
+    ca = CertificateAuthority(tmp_path, datetime.now(UTC))
+    return ca, ca.issue_client_cert("c", 1)
 
 
 def test_tls_contexts_reload_when_file_changes(certified):
-    authority, client = certified
+    ca, client = certified
     tls = TlsContexts(
-        raftq.Credentials(ca=str(authority.pair.cert), cert=str(client.cert), key=str(client.key))
+        raftq.Credentials(ca=str(ca.pair.cert), cert=str(client.cert), key=str(client.key))
     )
     before = tls.context()
     assert tls.context() is before
-    authority.certify_client("c", 1)
+    ca.issue_client_cert("c", 1)
     assert tls.context() is not before
     assert before.minimum_version == ssl.TLSVersion.TLSv1_2
     assert before.verify_mode is ssl.CERT_REQUIRED
@@ -86,16 +86,16 @@ def test_tls_contexts_reload_when_file_changes(certified):
 
 
 def test_tls_contexts_name_unusable_files(certified, tmp_path):
-    authority, client = certified
+    issuer, client = certified
     (tmp_path / "empty").touch()
-    ca, cert, key = str(authority.pair.cert), str(client.cert), str(client.key)
+    ca, cert, key = str(issuer.pair.cert), str(client.cert), str(client.key)
     for fields, why in (
         ({"ca": "none"}, "none: No such file"),
         ({"ca": str(tmp_path / "empty")}, "holds no certificates"),
         ({"ca": ca, "key": key}, "was given without its certificate"),
         ({"ca": ca, "cert": cert}, "cannot be loaded as a certificate with its key"),
         (
-            {"ca": ca, "cert": cert, "key": str(authority.pair.key)},
+            {"ca": ca, "cert": cert, "key": str(issuer.pair.key)},
             "cannot be loaded as a certificate with its",
         ),
     ):

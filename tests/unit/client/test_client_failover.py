@@ -8,16 +8,16 @@ import pytest
 import raftq
 from raftq.errors import ConnectionLost, RaftqError
 from raftq.model.tasks import Modified
-from raftq.transport.api import WAITS_FOR_ROOM
+from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
+from raftq.transport.failed_attempts import FailedAttempts
 from raftq.transport.failover import Failover, Timeouts
-from raftq.transport.verdicts import FailedAttempts
 from raftq.wire import documents, membership
 
 AT_ONCE = Timeouts(try_s=5.0, backoff=Backoff(0.0, 0.0))
 DONE = b'{"inserted":[],"changed":[]}'
 NOT_SENT = ConnectionLost("refused")
-LOST = ConnectionLost("ended", maybe_done=True)
+LOST = ConnectionLost("ended", maybe_applied=True)
 
 
 def failure(code: str) -> RaftqError:
@@ -108,10 +108,10 @@ async def test_failover_raises_non_retryable_error_immediately(error):
 async def test_failover_waits_on_full_queue_unless_disabled():
     full = raftq.Overloaded("max_tasks", code="store_full")
     assert not (await modify(FakeChannel(full), FakeChannel(DONE))).is_first_try
-    waits = WAITS_FOR_ROOM.set(False)
+    waits = WAITS_FOR_CAPACITY.set(False)
     with pytest.raises(raftq.Overloaded):
         await modify(FakeChannel(full), FakeChannel(DONE))
-    WAITS_FOR_ROOM.reset(waits)
+    WAITS_FOR_CAPACITY.reset(waits)
 
 
 @pytest.mark.asyncio
@@ -292,7 +292,7 @@ async def test_failover_honors_retry_after():
 def test_backoff_grows_to_cap_with_jitter():
     backoff = Backoff(0.05, 2.0)
     for rounds, longest_s in ((0, 0.05), (1, 0.1), (3, 0.4), (6, 2.0), (10**6, 2.0)):
-        pauses = {backoff.pause_s(rounds) for _ in range(50)}
+        pauses = {backoff.delay_s(rounds) for _ in range(50)}
         assert longest_s / 2 <= min(pauses) < max(pauses) <= longest_s
 
 
@@ -356,11 +356,13 @@ def test_failed_attempts_timeout_does_not_hide_node_error(
     said: RaftqError, after: list[RaftqError]
 ) -> None:
     history = FailedAttempts(None, 0.0)
-    late = ConnectionLost("n1: no answer in time", maybe_done=isinstance(said, raftq.Unavailable))
+    late = ConnectionLost(
+        "n1: no answer in time", maybe_applied=isinstance(said, raftq.Unavailable)
+    )
     late.__cause__ = TimeoutError()
     for error in (said, *after, late):
         history.add(error)
-    assert history.verdict(late) is (said if late.maybe_done or not after else NOT_SENT)
+    assert history.final_error(late) is (said if late.maybe_applied or not after else NOT_SENT)
 
 
 # --- errors that concern one node ----------------------------------------------------------------

@@ -105,15 +105,15 @@ async def test_http_channel_ignores_invalid_index_header(index):
 
 
 @pytest.mark.parametrize(
-    ("status", "maybe_done"), [("200 OK", True), ("500 Oops", True), ("404 Not Found", False)]
+    ("status", "maybe_applied"), [("200 OK", True), ("500 Oops", True), ("404 Not Found", False)]
 )
 @pytest.mark.asyncio
-async def test_http_channel_derives_maybe_done_from_proxy_status(status, maybe_done):
+async def test_http_channel_derives_maybe_applied_from_proxy_status(status, maybe_applied):
     head = f"HTTP/1.1 {status}\r\nContent-Type: text/html\r\n"
     async with peer_of(answer(head, b"<html>")) as (_, channel):
         with pytest.raises(raftq.ProtocolError) as refused:
             await send(channel, "modify")
-        assert refused.value.maybe_done is maybe_done
+        assert refused.value.maybe_applied is maybe_applied
 
 
 @pytest.mark.parametrize(
@@ -169,17 +169,17 @@ async def test_http_channel_raises_protocol_error_on_foreign_response(reply):
 
 @pytest.mark.parametrize("status", [502, 503, 504])
 @pytest.mark.asyncio
-async def test_http_channel_treats_bad_gateway_as_maybe_done(status):
+async def test_http_channel_treats_bad_gateway_as_maybe_applied(status):
     head = f"HTTP/1.1 {status} Bad Gateway\r\nContent-Type: text/html\r\n"
     async with peer_of(answer(head, b"")) as (_, channel):
         with pytest.raises(raftq.ConnectionLost) as lost:
             await send(channel, "modify")
-    assert lost.value.maybe_done
+    assert lost.value.maybe_applied
 
 
 @pytest.mark.parametrize("reply", [None, b"HTTP/1.1 200 OK\r\nContent-Le", answer(OK, b"{}")[:-1]])
 @pytest.mark.asyncio
-async def test_http_channel_treats_disconnect_before_response_as_maybe_done(reply):
+async def test_http_channel_treats_disconnect_before_response_as_maybe_applied(reply):
     async with peer_of(*([reply, None] if reply else [None])) as (peer, channel):
         sending = asyncio.create_task(send(channel, "modify"))
         while not peer.requests:
@@ -188,7 +188,7 @@ async def test_http_channel_treats_disconnect_before_response_as_maybe_done(repl
             await channel.close()
         with pytest.raises(raftq.ConnectionLost) as lost:
             await sending
-    assert lost.value.maybe_done
+    assert lost.value.maybe_applied
 
 
 @pytest.mark.asyncio
@@ -196,7 +196,7 @@ async def test_http_channel_reports_non_http_peer_in_one_line():
     async with peer_of(b"220 mail.example.org ESMTP\r\n") as (_, channel):
         with pytest.raises(raftq.ConnectionLost, match="does not speak HTTP") as lost:
             await send(channel)
-    assert lost.value.maybe_done
+    assert lost.value.maybe_applied
     assert "\n" not in lost.value.detail
 
 
@@ -219,15 +219,15 @@ async def test_http_channel_reports_refused_connection_as_not_done():
                 await send(channel)
         finally:
             await channel.close()
-    assert not lost.value.maybe_done
+    assert not lost.value.maybe_applied
 
 
 @pytest.mark.asyncio
-async def test_http_channel_treats_timeout_as_maybe_done():
+async def test_http_channel_treats_timeout_as_maybe_applied():
     async with peer_of(b"") as (_, channel):
         with pytest.raises(raftq.ConnectionLost, match="no answer in time") as lost:
             await channel.send("modify", b"{}", 0.05)
-    assert lost.value.maybe_done
+    assert lost.value.maybe_applied
 
 
 @pytest.mark.asyncio
@@ -237,7 +237,7 @@ async def test_http_channel_treats_closed_port_as_not_done():
     fresh = HttpChannel(*parse_urls(channel._base))
     with pytest.raises(raftq.ConnectionLost) as lost:
         await send(fresh)
-    assert not lost.value.maybe_done
+    assert not lost.value.maybe_applied
     await fresh.close()
 
 

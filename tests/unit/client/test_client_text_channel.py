@@ -177,22 +177,22 @@ async def test_text_channel_raises_protocol_error_on_unexpected_response_kind(ch
 @pytest.mark.asyncio
 async def test_text_channel_treats_closed_port_as_not_done():
     channel = TextChannel(*parse_urls(f"raftq://{free_address()}"))
-    assert not (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_done
+    assert not (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_applied
 
 
 @pytest.mark.asyncio
-async def test_text_channel_treats_disconnect_after_request_as_maybe_done(channel, node):
+async def test_text_channel_treats_disconnect_after_request_as_maybe_applied(channel, node):
     node.script = hang_up
-    assert (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_done
+    assert (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_applied
 
 
 @pytest.mark.asyncio
-async def test_text_channel_treats_disconnect_mid_response_as_maybe_done(channel, node):
+async def test_text_channel_treats_disconnect_mid_response_as_maybe_applied(channel, node):
     def half(call: Call) -> bytes:
         raise HangUp(reply_ok(call, {"now": 7})[:-5])
 
     node.script = half
-    assert (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_done
+    assert (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_applied
 
 
 @pytest.mark.asyncio
@@ -203,7 +203,7 @@ async def test_text_channel_fails_in_flight_calls_and_reconnects(channel, node):
         await asyncio.sleep(0)
     node.hang_up()
     for call in calls:
-        assert (await lost(call)).maybe_done
+        assert (await lost(call)).maybe_applied
     node.script = well_behaved
     await channel.send("time", b"{}", TIMEOUT_S)
     assert node.connections == 2
@@ -215,7 +215,7 @@ async def test_text_channel_treats_unwritten_call_as_not_done(wire, channel):
     call = asyncio.create_task(channel.send("time", b"{}", TIMEOUT_S))
     await asyncio.sleep(0)  # the request waits for the end of this turn
     wire.protocols[0].connection_lost(None)
-    assert not (await lost(call)).maybe_done
+    assert not (await lost(call)).maybe_applied
 
 
 @pytest.mark.asyncio
@@ -238,7 +238,7 @@ async def test_text_channel_raises_protocol_error_on_initial_garbage(channel, no
 
 
 @pytest.mark.parametrize(
-    ("words", "maybe_done"),
+    ("words", "maybe_applied"),
     [
         (b"220 mail.example.org ESMTP\r\n", False),
         (b"SSH-2.0-OpenSSH_9.2\r\n", False),
@@ -247,13 +247,13 @@ async def test_text_channel_raises_protocol_error_on_initial_garbage(channel, no
     ],
 )
 @pytest.mark.asyncio
-async def test_text_channel_treats_node_like_garbage_as_maybe_done(
-    channel, node, words, maybe_done
+async def test_text_channel_treats_node_like_garbage_as_maybe_applied(
+    channel, node, words, maybe_applied
 ):
     node.script = lambda call: words
     with pytest.raises(raftq.ProtocolError) as refused:
         await channel.send("time", b"{}", TIMEOUT_S)
-    assert refused.value.maybe_done is maybe_done
+    assert refused.value.maybe_applied is maybe_applied
 
 
 @pytest.mark.asyncio
@@ -264,10 +264,10 @@ async def test_text_channel_recognizes_http_port(channel, node):
 
 
 @pytest.mark.asyncio
-async def test_text_channel_treats_later_garbage_as_maybe_done(channel, node):
+async def test_text_channel_treats_later_garbage_as_maybe_applied(channel, node):
     await channel.send("time", b"{}", TIMEOUT_S)
     node.script = lambda call: b"\x00\x01garbage\n"
-    assert (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_done
+    assert (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_applied
 
 
 @pytest.mark.asyncio
@@ -299,7 +299,7 @@ async def test_text_channel_timeout_fails_only_that_call(channel, node, pass_s):
     await channel.send("time", b"{}", TIMEOUT_S)  # the node goes on talking meanwhile
     pass_s(3_600.0)
     error = await lost(late)
-    assert error.maybe_done
+    assert error.maybe_applied
     assert "no answer in time" in str(error)
     assert isinstance(error.__cause__, TimeoutError)
     node.say(reply_ok(held[0], {"tasks": []}))  # too late, and no harm
@@ -333,7 +333,7 @@ async def test_text_channel_drops_node_that_ignores_pings_before_call_timeout(no
     node.script, node.pongs = lambda call: None, False
     channel = TextChannel(*parse_urls(node.url), quiet_s=0.02, pong_s=0.04)
     error = await lost(channel.send("claim", b"{}", 3600.0))
-    assert error.maybe_done
+    assert error.maybe_applied
     assert "silent" in str(error)
     await node.pinged(1)
     assert node.pings == 1
@@ -358,7 +358,7 @@ async def test_text_channel_waits_for_node_that_responds_to_pings(node):
 @pytest.mark.usefixtures("endless_connecting")
 async def test_text_channel_enforces_connect_timeout():
     channel = TextChannel(*parse_urls("raftq://127.0.0.1:9"), connect_s=0.01)
-    assert not (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_done
+    assert not (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_applied
 
 
 @pytest.mark.asyncio
@@ -391,7 +391,7 @@ async def test_text_channel_falls_back_to_other_address_of_name(
 @pytest.mark.usefixtures("endless_connecting")
 async def test_text_channel_call_timeout_bounds_connect():
     channel = TextChannel(*parse_urls("raftq://127.0.0.1:9"), connect_s=60.0)
-    assert not (await lost(channel.send("time", b"{}", 0.01))).maybe_done
+    assert not (await lost(channel.send("time", b"{}", 0.01))).maybe_applied
     await channel.close()
 
 
@@ -432,7 +432,7 @@ async def test_text_channel_waits_on_write_backpressure(wire, channel, node):
     wire.protocols[0].resume_writing()
     assert [answer[1] for answer in await asyncio.gather(*waiting[1:])] == [b'{"now": 7}'] * 2
     wire.protocols[0].pause_writing()
-    assert not (await lost(channel.send("time", b"{}", 0.01))).maybe_done
+    assert not (await lost(channel.send("time", b"{}", 0.01))).maybe_applied
 
 
 async def some_turns() -> None:

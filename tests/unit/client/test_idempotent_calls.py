@@ -21,7 +21,7 @@ from tests.support.client.scripted_node import (
 import raftq
 import raftq.testing
 from raftq import AsyncClient
-from raftq.client.calls import BATCH_KEYS, MAX_KEYS, MAX_REQUEST_WAIT_MS, AnsweredKeys
+from raftq.client.calls import BATCH_KEYS, MAX_KEYS, MAX_REQUEST_WAIT_MS, CompletedKeys
 from raftq.transport import failover
 
 
@@ -163,7 +163,7 @@ async def test_client_forgets_completed_keys_in_batches(client, nodes):
     assert [call.document["keys"] for call in forgotten] == [used]
 
 
-def add(spent: AnsweredKeys, number: int, rows: int = 1) -> None:
+def add(spent: CompletedKeys, number: int, rows: int = 1) -> None:
     spent.add(str(number), rows)
     if spent.needs_flush():
         spent.flush()
@@ -176,7 +176,7 @@ async def test_spent_keys_flushes_sooner_for_large_responses():
     async def forget(batch: list[str]) -> None:
         told.append(batch)
 
-    spent = AnsweredKeys(forget)
+    spent = CompletedKeys(forget)
     for number in range(25):
         add(spent, number, rows=1_000)
         await asyncio.sleep(0)
@@ -240,7 +240,7 @@ async def test_spent_keys_ignores_forget_failure():
         told.append(batch)
         raise raftq.Unavailable
 
-    spent = AnsweredKeys(forget)
+    spent = CompletedKeys(forget)
     for number in range(2 * BATCH_KEYS):
         add(spent, number)
         await asyncio.sleep(0)
@@ -257,7 +257,7 @@ async def test_spent_keys_backlog_is_bounded():
         told.append(batch)
         await never.wait()
 
-    spent = AnsweredKeys(forget)
+    spent = CompletedKeys(forget)
     for number in range(MAX_KEYS + 10_000):
         add(spent, number)
         if number == BATCH_KEYS:

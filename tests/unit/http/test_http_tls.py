@@ -12,7 +12,7 @@ import pytest
 from structlog.testing import capture_logs
 from tests.support.in_process import http_node, text_node
 
-from raftq.cli.certificates import Authority, Pair
+from raftq.cli.certificates import CertificateAuthority, Pair
 from raftq_cluster.config import StartError
 from raftq_cluster.net import tls_listener
 from raftq_cluster.servers.tls import ServerTls, TlsFiles, context_of
@@ -27,9 +27,9 @@ class Certified:
     """An authority with a node and a client."""
 
     def __init__(self, folder: Path) -> None:
-        self.authority = Authority(folder, datetime.now(UTC))
-        self.node = self.authority.certify_node("n1", ["localhost", "127.0.0.1"], 1)
-        self.client = self.authority.certify_client("c", 1)
+        self.authority = CertificateAuthority(folder, datetime.now(UTC))
+        self.node = self.authority.issue_node_cert("n1", ["localhost", "127.0.0.1"], 1)
+        self.client = self.authority.issue_client_cert("c", 1)
         self.ca = self.authority.pair.cert
 
     def files(self, *, mutual: bool = False) -> TlsFiles:
@@ -242,7 +242,7 @@ def test_server_tls_refresh_loads_renewed_files(certified: Certified) -> None:
     before = tls.context
     tls.refresh()
     assert tls.context is before
-    certified.authority.certify_node("n1", ["localhost"], 1)
+    certified.authority.issue_node_cert("n1", ["localhost"], 1)
     tls.refresh()
     assert tls.context is not before
 

@@ -17,8 +17,8 @@ DAY_S = 86_400
 
 
 def write(folder: Path, days: int) -> Path:
-    authority = certificates.Authority(folder, dt.datetime.now(dt.UTC))
-    return authority.certify_node("n1", ["127.0.0.1"], days).cert
+    authority = certificates.CertificateAuthority(folder, dt.datetime.now(dt.UTC))
+    return authority.issue_node_cert("n1", ["127.0.0.1"], days).cert
 
 
 def test_certificate_expiry_logs_upcoming_expiry_once(tmp_path: Path) -> None:
@@ -91,15 +91,17 @@ def test_warnings_name_an_expiring_ca_only_if_it_signed_the_node(
 ) -> None:
     now = dt.datetime.now(dt.UTC)
     created = {"old": now - dt.timedelta(days=3_640), "new": now}  # a CA is valid for 3,650 days
-    cas = {name: certificates.Authority(tmp_path / name, at) for name, at in created.items()}
+    cas = {
+        name: certificates.CertificateAuthority(tmp_path / name, at) for name, at in created.items()
+    }
     bundle = tmp_path / "ca.pem"
     bundle.write_text("".join(ca.pair.cert.read_text() for ca in cas.values()))
-    node = cas[signer].certify_node("n1", ["127.0.0.1"], 5_000).cert
+    node = cas[signer].issue_node_cert("n1", ["127.0.0.1"], 5_000).cert
     expiry = CertificateExpiry([node], [bundle], lambda: now.timestamp() + 60)
     if signer == "old":
         assert list(expiry.warnings()) == ["the CA in ca.pem that signed n1.pem expires in 9 days"]
         assert expiry.seconds_left()[str(bundle)] == pytest.approx(10 * DAY_S, abs=100)
-        node.write_text(cas["new"].certify_node("n1", ["127.0.0.1"], 100).cert.read_text())
+        node.write_text(cas["new"].issue_node_cert("n1", ["127.0.0.1"], 100).cert.read_text())
         expiry.refresh(always=True)
     assert list(expiry.warnings()) == []
 

@@ -83,7 +83,7 @@ async def test_failure_skips_tasks_with_large_values() -> None:
     await service.start()
     await fail(service, b"1", b'"%s"' % (b"x" * MAX_VALUE_BYTES))
     told = await explained(service)
-    assert (told.looked_at, told.failure.tasks, len(told.failure.examples)) == (1, 2, 2)
+    assert (told.sampled, told.failure.tasks, len(told.failure.examples)) == (1, 2, 2)
     await service.stop()
 
 

@@ -52,7 +52,7 @@ async def test_workers_lists_worker_as_active_while_it_waits(node):
     waiter = node.wait("/a", claimant="worker-1")
     node.pass_ms(QUIET_MS + 1)
     ((_, worker),) = node.service.workers()
-    assert worker.asked_at - worker.since == QUIET_MS + 1
+    assert worker.last_seen_at - worker.since == QUIET_MS + 1
     node.insert("x")
     assert waiter.ids == ["x"]
     assert node.service.workers()[0][1] == worker
@@ -62,7 +62,7 @@ async def test_workers_remembers_ended_worker_for_a_day(node):
     node.wait("/a", claimant="worker-1").give_up()
     node.pass_ms(ENDED_MS)
     ((_, worker),) = node.service.workers()
-    assert worker.ended_at == worker.asked_at == worker.since
+    assert worker.ended_at == worker.last_seen_at == worker.since
     node.wait("/a", claimant="worker-1").give_up()
     ((_, again),) = node.service.workers()
     assert again.since == worker.since + ENDED_MS

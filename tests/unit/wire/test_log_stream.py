@@ -83,11 +83,11 @@ def test_non_blocking_returns_in_memory_stream_unchanged():
 def test_non_blocking_does_not_block_after_warning_fills_pipe(reader):
     os.set_blocking(reader.stream.fileno(), False)  # so that a write raises where it would block
     logging.getLogger("node").info("x" * 1_000_000)
-    os.read(reader._end, log_stream.PIECE_BYTES)
+    os.read(reader._end, log_stream.CHUNK_BYTES)
     (stream,) = [
         handler.stream
         for handler in logging.getLogger().handlers
         if isinstance(getattr(handler, "stream", None), log_stream.LogStream)
     ]
-    stream.write("y" * log_stream.PIECE_BYTES)
+    stream.write("y" * log_stream.CHUNK_BYTES)
     assert "lines of this log are missing" in reader.read()[-1]

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 from urllib.request import Request, urlopen
 
-from raftq.adapters.backlogs.moving import MoveCounts, PendingTask, import_driver
+from raftq.adapters.backlogs.importer import ImportCounts, PendingTask, import_driver
 from raftq.adapters.celery.layout import Location
 from raftq.adapters.celery.messages import Message, insert_of, is_celery_task
 from raftq.errors import RaftqError
@@ -66,7 +66,7 @@ def management_api(broker: Any, url: str | None) -> ManagementApi:
         except (OSError, ValueError) as error:
             raise RaftqError(
                 f"RabbitMQ's management plugin, which lists the queues, does not answer at {address}: {error}",
-                code="not_read",
+                code="source_error",
             ) from error
 
     return query
@@ -74,12 +74,12 @@ def management_api(broker: Any, url: str | None) -> ManagementApi:
 
 def count_messages(
     broker: Any, location: Location, management: ManagementApi
-) -> Iterator[MoveCounts]:
+) -> Iterator[ImportCounts]:
     """Count the messages of each queue without reading them."""
     for name in _unacked_by_queue(management):
         count = broker.default_channel.queue_declare(name, passive=True).message_count
         if count:
-            yield MoveCounts(location.queue(name), count)
+            yield ImportCounts(location.queue(name), count)
 
 
 def read_tasks(
@@ -87,7 +87,7 @@ def read_tasks(
 ) -> Iterator[PendingTask]:
     """Yield the tasks of all queues.
 
-    Keep the connection open until the tasks are moved, because RabbitMQ requeues unacknowledged messages when it
+    Keep the connection open until the tasks are imported, because RabbitMQ requeues unacknowledged messages when it
     closes. Messages that are not tasks, or that a running worker holds, are counted in ``skipped``.
     """
     broker.ensure_connection(max_retries=1)

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Final
 
-from raftq.adapters.backlogs.moving import PendingTask, import_driver
+from raftq.adapters.backlogs.importer import PendingTask, import_driver
 from raftq.adapters.celery.layout import Location
 from raftq.adapters.celery.messages import Message, insert_of, is_celery_task
 

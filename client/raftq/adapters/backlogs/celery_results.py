@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator
 from typing import Any, Final
 
-from raftq.adapters.backlogs.moving import import_driver
+from raftq.adapters.backlogs.importer import import_driver
 from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import Location, doc_id
 from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
@@ -68,7 +68,7 @@ def _read_chord(redis: Any, chords: Chords, key: str, size: int) -> Iterator[Doc
             message = (
                 f"the results of the chord {group} are not JSON: let the old workers finish it"
             )
-            raise RaftqError(message, code="not_read") from error
+            raise RaftqError(message, code="source_error") from error
         yield chords.part_doc(group, part_id, index, json.dumps([part_id, state, result]))
     yield chords.size_doc(group, size + int(redis.get(key + ADDED_SUFFIX) or 0))
 

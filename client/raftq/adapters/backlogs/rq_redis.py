@@ -1,6 +1,6 @@
 """Read the unfinished jobs of RQ from Redis, and convert them to calls of raftq job functions.
 
-Functions are matched by module and name. If a function was moved or renamed since, its jobs are not imported. Jobs
+Functions are matched by module and name. If a function was imported or renamed since, its jobs are not imported. Jobs
 that have started are imported too, so they run twice unless RQ's workers are stopped.
 """
 
@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from itertools import chain, islice
 from typing import Any, Final
 
-from raftq.adapters.backlogs.moving import PendingTask, import_driver
+from raftq.adapters.backlogs.importer import PendingTask, import_driver
 from raftq.app import App
 
 PAGE_SIZE: Final = 1_000  # jobs to read in one Redis request

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
-from raftq.adapters.backlogs.moving import PendingTask, import_driver
+from raftq.adapters.backlogs.importer import PendingTask, import_driver
 from raftq.model.tasks import Insert, dead_letter_queue
 
 PAGE_SIZE: Final = 1_000  # rows to read in one query

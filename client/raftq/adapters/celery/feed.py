@@ -163,7 +163,7 @@ class Feed:
                 tasks = await self._claim(queues, limit)
             except RaftqError as error:
                 _log.warning("cannot claim tasks from %s: %s", ", ".join(queues), error)
-                await self._client.clock.sleep(RETRY_BACKOFF.pause_s(tries))
+                await self._client.clock.sleep(RETRY_BACKOFF.delay_s(tries))
                 tries += 1
                 continue
             tries = 0

@@ -22,7 +22,7 @@ from raftq.adapters.celery.layout import (
     without_secret,
 )
 from raftq.adapters.expiring_docs import CLAIMANT, ExpiringDocs
-from raftq.adapters.until_known import until_known
+from raftq.adapters.retries import retry_until_resolved
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import run_on
 from raftq.errors import OutcomeUnknown, TooLarge
@@ -278,7 +278,7 @@ class ResultBackend(KeyValueStoreBackend):
         """Run an idempotent call, and retry it until a node answers."""
         return run_on(
             self._client,
-            lambda client: until_known(
+            lambda client: retry_until_resolved(
                 client.clock, "a call of the result backend", lambda _key: start(client)
             ),
         )

@@ -20,10 +20,10 @@ from taskiq import AckableMessage, AsyncBroker, BrokerMessage, TaskiqMessage
 
 from raftq.adapters.deliveries import Deliveries
 from raftq.adapters.queue_order import configure_priority_order
+from raftq.adapters.retries import retry_until_resolved
 from raftq.adapters.taskiq.connected import Connected
-from raftq.adapters.taskiq.run_ends import RunEnds
+from raftq.adapters.taskiq.run_tracker import RunTracker
 from raftq.adapters.taskiq.ticks import TICK_LABEL, SentTicks, Tick
-from raftq.adapters.until_known import until_known
 from raftq.model.tasks import Insert, Task
 from raftq.wire.durations import Duration, duration_s
 
@@ -52,8 +52,8 @@ class RaftqBroker(Connected, AsyncBroker):
         self._lease_s = duration_s(lease)
         self._sent_ticks = SentTicks(queue)
         self._deliveries: Deliveries | None = None
-        self._run_ends = RunEnds(on_end=self._retry_unless_acknowledged)
-        self.add_middlewares(self._run_ends)
+        self._run_tracker = RunTracker(on_end=self._retry_unless_acknowledged)
+        self.add_middlewares(self._run_tracker)
 
     async def shutdown(self) -> None:
         """Release all held tasks, and close the connections."""
@@ -91,17 +91,17 @@ class RaftqBroker(Connected, AsyncBroker):
         claim = partial(client.claim, self._queue, lease=self._lease_s, wait=WAIT_S)
         description = f"a claim from {self._queue}"
         while True:
-            tasks = await until_known(
+            tasks = await retry_until_resolved(
                 client.clock, description, lambda key: claim(idempotency_key=key)
             )
             for task in tasks:
                 tag = deliveries.hold(task)
-                if (message := self._parse_or_put_aside(task, tag, deliveries)) is not None:
-                    self._run_ends.expect(message.task_id, tag)
+                if (message := self._parse_or_dead_letter(task, tag, deliveries)) is not None:
+                    self._run_tracker.expect(message.task_id, tag)
                     acknowledge = partial(deliveries.finish_and_wait, tag)
                     yield AckableMessage(data=_message_of(task), ack=acknowledge)
 
-    def _parse_or_put_aside(
+    def _parse_or_dead_letter(
         self, task: Task, tag: str, deliveries: Deliveries
     ) -> TaskiqMessage | None:
         """Return a task's message if this worker can run it. Otherwise dead-letter or release the task, and return None.

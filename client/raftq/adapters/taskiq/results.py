@@ -7,8 +7,8 @@ from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.exceptions import ResultGetError
 
 from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
+from raftq.adapters.retries import retry_until_resolved
 from raftq.adapters.taskiq.connected import Connected
-from raftq.adapters.until_known import until_known
 from raftq.wire.durations import Duration, duration_ms
 
 R = TypeVar("R")
@@ -51,7 +51,7 @@ class RaftqResultBackend(Connected, AsyncResultBackend[R]):
     async def _write(self, task_id: str, result: TaskiqResult[R]) -> None:
         client = self._require_client()
         value = result.model_dump(mode="json")
-        await until_known(
+        await retry_until_resolved(
             client.clock,
             f"the result of {task_id}",
             lambda _key: self._docs.write(client, task_id, lambda _old: value),

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, Self
 from taskiq.scheduler.scheduled_task import ScheduledTask
 
 from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
-from raftq.adapters.until_known import until_known
+from raftq.adapters.retries import retry_until_resolved
 from raftq.client.async_client import AsyncClient
 from raftq.model.tasks import Insert
 
@@ -73,7 +73,7 @@ class SentTicks:
             return None if tick.is_duplicate(last_sent_s) else tick.at_s
 
         # A repeat after an unknown outcome is a duplicate like any other, so it needs no idempotency key.
-        await until_known(
+        await retry_until_resolved(
             client.clock,
             f"schedule {tick.schedule_id}",
             lambda _key: self._docs.write(client, tick.schedule_id, new_time, [insert]),

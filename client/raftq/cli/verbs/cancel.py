@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftq.cli.close_names import warn_if_unknown_path
 from raftq.cli.commands import Verb
 from raftq.cli.error_messages import NOTHING, OK
 from raftq.cli.invocation import Invocation, connection_options, dry_run_option, yes_option
@@ -18,6 +17,7 @@ from raftq.cli.job_search import (
     served_functions,
     state_options,
 )
+from raftq.cli.suggestions import warn_if_unknown_path
 
 if TYPE_CHECKING:
     from raftq import AsyncClient, Client, Task

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftq.cli.certificates import Pair
 
 _VERBS: Final = {
-    "Verbs": {"dev": Entry("cert:dev", "Make a private authority and certificates of nodes")}
+    "Commands": {"dev": Entry("cert:dev", "Make a private authority and certificates of nodes")}
 }
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # the format of a node id
 # A name or an IPv4 address; or an IPv6 address, which has at least two colons. HOST:PORT is neither.
@@ -122,16 +122,16 @@ def _create_certificates(
     from datetime import UTC, datetime
 
     try:
-        from raftq.cli.certificates import LOOPBACK, Authority, AuthorityError
+        from raftq.cli.certificates import LOOPBACK, CertificateAuthority, InvalidCaError
     except ImportError as error:
         raise _MissingPackage(f"Certificates need another package: {error}.") from None
     try:
-        authority = Authority(folder, datetime.now(UTC))
-        pairs: list[Pair] = [authority.pair]
+        ca = CertificateAuthority(folder, datetime.now(UTC))
+        pairs: list[Pair] = [ca.pair]
         for name, hosts in nodes:
-            pairs.append(authority.certify_node(name, (name, *LOOPBACK, *hosts), days))
-        pairs += [authority.certify_client(name, days) for name in clients]
-    except AuthorityError as error:
+            pairs.append(ca.issue_node_cert(name, (name, *LOOPBACK, *hosts), days))
+        pairs += [ca.issue_client_cert(name, days) for name in clients]
+    except InvalidCaError as error:
         raise click.ClickException(str(error)) from None
     except OSError as error:
         raise click.ClickException(f"{error.filename}: {error.strerror}") from None

@@ -9,7 +9,7 @@ from raftq.cli.error_messages import OK, UNAVAILABLE
 from raftq.cli.invocation import Invocation, connection_options, output_option, table_options
 
 _VERBS: Final = {
-    "Verbs": {
+    "Commands": {
         "status": Entry("cluster:status", "Show the nodes (the default)"),
         "time": Entry("cluster:time", "Show the time of the log"),
         "verify": Entry("verify:verify", "Compare the states of all nodes"),

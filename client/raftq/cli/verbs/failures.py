@@ -69,7 +69,7 @@ def _print_explanation(
 ) -> int:
     """Print the output of ``--why``, and return the exit code."""
     from raftq.cli.documents import explanation_document
-    from raftq.cli.failure_card import failure_card
+    from raftq.cli.failure_details import failure_details
 
     explanation = _explain(client, queue, err, retrying=retrying)
     if explanation is None and not retrying:  # no task has failed permanently
@@ -80,7 +80,7 @@ def _print_explanation(
         invocation.say(f"no task{of_queue} has failed{with_error}")
         return NOTHING
     if invocation.printer.is_table:
-        click.echo(failure_card(explanation, client.time()))
+        click.echo(failure_details(explanation, client.time()))
     else:
         invocation.printer.document(explanation_document(explanation))
     return OK

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from raftq.wire.diagnosis import Reason
     from raftq.wire.events import Event
 
-FOLLOWERS_SHOWN: Final = 5  # tasks to list that wait for the shown task
+DEPENDENTS_SHOWN: Final = 5  # tasks to list that wait for the shown task
 DEPENDENCIES_SHOWN: Final = 5  # children to list under each task in the "waits for" tree
 DEPENDENCY_LEVELS: Final = 3  # depth of that tree
 EVENTS_SHOWN: Final = 20  # only the latest events are shown; --history shows all
@@ -61,12 +61,12 @@ def command(
 
 def _describe(client: "Client", task: "Task", now_ms: int) -> str:
     """Return a task's fields, the tasks that it waits for, the tasks that wait for it, and its latest events."""
-    from raftq.cli.task_card import task_card
+    from raftq.cli.task_details import task_details
 
     return (
-        task_card(task, _reason(client, task.id), now_ms)
+        task_details(task, _reason(client, task.id), now_ms)
         + _labelled("waits for", list(_dependency_lines(client, task, now_ms)))
-        + _followers(client, task.id)
+        + _dependents(client, task.id)
         + _history(client, task.id)
     )
 
@@ -101,12 +101,12 @@ def _dependency_lines(client: "Client", task: "Task", now_ms: int, level: int = 
         yield "  " * level + f"{more} not shown"
 
 
-def _followers(client: "Client", id_: str) -> str:
+def _dependents(client: "Client", id_: str) -> str:
     """Return the line that lists the tasks which wait for this task, or "" if there are none."""
-    page = client.page(after=id_, limit=FOLLOWERS_SHOWN, omit_values=True)
+    page = client.page(after=id_, limit=DEPENDENTS_SHOWN, omit_values=True)
     ids = ", ".join(task.id for task in page.tasks)
     more = f" and others: raftq tasks --after {id_}" if page.next else ""
-    return _labelled("followers", [ids + more]) if ids else ""
+    return _labelled("dependents", [ids + more]) if ids else ""
 
 
 def _history(client: "Client", id_: str) -> str:

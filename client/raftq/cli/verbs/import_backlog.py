@@ -1,6 +1,6 @@
 """``raftq import celery|rq|taskmaster|perfectqueue``: move the pending tasks of another queue system into raftq.
 
-The readers in ``adapters/backlogs`` are generators. While ``_move`` consumes them, they count in ``not_moved`` the tasks
+The readers in ``adapters/backlogs`` are generators. While ``_import`` consumes them, they count in ``not_imported`` the tasks
 that they leave behind, by reason.
 """
 
@@ -18,7 +18,7 @@ from raftq.cli.invocation import Invocation, connection_options, dry_run_option,
 
 if TYPE_CHECKING:
     from raftq import Client
-    from raftq.adapters.backlogs.moving import MoveCounts, PendingTask
+    from raftq.adapters.backlogs.importer import ImportCounts, PendingTask
     from raftq.adapters.celery.layout import Location
     from raftq.model.docs import DocInsert
 
@@ -61,8 +61,8 @@ def celery(
     """Move the tasks that wait in a Celery broker on Redis or RabbitMQ, the results, and unfinished chords.
 
     --url is the new broker_url of your application. You can repeat the command: it moves only what
-    it has not moved before. Nothing is deleted in Redis. In RabbitMQ, each task is deleted as soon
-    as raftq has it. If something is not moved, stderr lists it and the exit code is 1.
+    it has not imported before. Nothing is deleted in Redis. In RabbitMQ, each task is deleted as soon
+    as raftq has it. If something is not imported, stderr lists it and the exit code is 1.
     """
     from raftq.adapters.backlogs.celery_redis import read_tasks
     from raftq.adapters.backlogs.celery_results import read_results
@@ -73,17 +73,17 @@ def celery(
     invocation.url = location.nodes or ""  # "" means the default URL
     if source.startswith(("amqp://", "amqps://", "pyamqp://")):
         result_docs = read_results(results, location, key_prefix) if results else ()
-        return _move_from_rabbitmq(invocation, source, management, location, result_docs)
-    not_moved = Counter[str]()
+        return _import_from_rabbitmq(invocation, source, management, location, result_docs)
+    not_imported = Counter[str]()
     # Import results first, because workers that are already running need the progress of chords.
     items: Iterable[PendingTask | DocInsert] = chain(
         read_results(results or source, location, key_prefix),
-        read_tasks(source, location, not_moved, key_prefix),
+        read_tasks(source, location, not_imported, key_prefix),
     )
-    return _move(invocation, items, not_moved=not_moved)
+    return _import(invocation, items, not_imported=not_imported)
 
 
-def _move_from_rabbitmq(
+def _import_from_rabbitmq(
     invocation: Invocation,
     source: str,
     management: str | None,
@@ -92,7 +92,7 @@ def _move_from_rabbitmq(
 ) -> int:
     from raftq.adapters.backlogs import celery_rabbitmq as rabbitmq
 
-    not_moved = Counter[str]()
+    not_imported = Counter[str]()
     with rabbitmq.create_connection(source) as broker:
         management_api = rabbitmq.management_api(broker, management)
         if invocation.dry_run:  # only count, because reading a message takes it from its queue
@@ -100,10 +100,10 @@ def _move_from_rabbitmq(
                 count.queue: count
                 for count in rabbitmq.count_messages(broker, location, management_api)
             }
-            return _move(invocation, results, counts=counts)
-        tasks = rabbitmq.read_tasks(broker, location, management_api, not_moved)
+            return _import(invocation, results, counts=counts)
+        tasks = rabbitmq.read_tasks(broker, location, management_api, not_imported)
         items: Iterable[PendingTask | DocInsert] = chain(results, tasks)
-        status = _move(invocation, items, not_moved=not_moved)
+        status = _import(invocation, items, not_imported=not_imported)
         # RabbitMQ could forget the last deletions if the connection closed at once.
         rabbitmq.finish_deleting(broker, management_api)
         return status
@@ -123,21 +123,21 @@ def _move_from_rabbitmq(
 def rq(invocation: Invocation, source: str, modules: tuple[str, ...]) -> int:
     """Move the jobs that wait in RQ. MODULE has the functions, with @app.job.
 
-    Nothing is deleted in Redis. You can repeat the command: it moves only what it has not moved
+    Nothing is deleted in Redis. You can repeat the command: it moves only what it has not imported
     before. The exit code is 1 if jobs stay in RQ, because no MODULE has their function, or
-    because they wait for other jobs. stderr shows how many were not moved, and which features the
-    moved jobs have lost, such as callbacks.
+    because they wait for other jobs. stderr shows how many were not imported, and which features the
+    imported jobs have lost, such as callbacks.
     """
     from raftq.adapters.backlogs.rq_redis import read_tasks
     from raftq.cli.user_code import client_for_apps, load_apps
 
-    not_moved, lost_features = Counter[str](), Counter[str]()
+    not_imported, lost_features = Counter[str](), Counter[str]()
     apps = load_apps(modules)
-    tasks = read_tasks(source, apps, not_moved, lost_features)
+    tasks = read_tasks(source, apps, not_imported, lost_features)
     with client_for_apps(apps, invocation) as client:
-        status = _move(invocation, tasks, not_moved=not_moved, client=client)
+        status = _import(invocation, tasks, not_imported=not_imported, client=client)
     for feature, count in lost_features.most_common():
-        click.echo(f"{count} moved without {feature}", err=True)
+        click.echo(f"{count} imported without {feature}", err=True)
     return status
 
 
@@ -156,11 +156,11 @@ def taskmaster(invocation: Invocation, source: str, table: str) -> int:
     """Move the jobs in a table of Taskmaster into queues of the same names.
 
     Rejected jobs go to the dead-letter queues. Nothing is deleted in PostgreSQL. You can repeat the
-    command: it moves only what it has not moved before.
+    command: it moves only what it has not imported before.
     """
     from raftq.adapters.backlogs.tables import read_taskmaster
 
-    return _move(invocation, read_taskmaster(source, table))
+    return _import(invocation, read_taskmaster(source, table))
 
 
 @click.command(
@@ -177,43 +177,43 @@ def taskmaster(invocation: Invocation, source: str, table: str) -> int:
 def perfectqueue(invocation: Invocation, source: str, table: str) -> int:
     """Move the unfinished tasks in a table of PerfectQueue, each to the queue /TABLE/TYPE.
 
-    Nothing is deleted in MySQL. You can repeat the command: it moves only what it has not moved
+    Nothing is deleted in MySQL. You can repeat the command: it moves only what it has not imported
     before.
     """
     from raftq.adapters.backlogs.tables import read_perfectqueue
 
-    return _move(invocation, read_perfectqueue(source, table))
+    return _import(invocation, read_perfectqueue(source, table))
 
 
-def _move(
+def _import(
     invocation: Invocation,
     items: "Iterable[PendingTask | DocInsert]",
     *,
-    not_moved: Counter[str] | None = None,
+    not_imported: Counter[str] | None = None,
     client: "Client | None" = None,
-    counts: "dict[str, MoveCounts] | None" = None,
+    counts: "dict[str, ImportCounts] | None" = None,
 ) -> int:
     """Move the items, and return the exit code. The table of counts is printed even after an error.
 
     Args:
         invocation: the shared options.
         items: the tasks and docs to insert.
-        not_moved: the counter that the reader of ``items`` fills, if it can leave tasks behind.
+        not_imported: the counter that the reader of ``items`` fills, if it can leave tasks behind.
         client: a client to use instead of opening one.
         counts: rows to print for tasks that the caller has counted itself.
     """
-    from raftq.adapters.backlogs.moving import move
-    from raftq.cli.columns import MOVED
+    from raftq.adapters.backlogs.importer import import_items
+    from raftq.cli.columns import IMPORTED
 
     counts = {} if counts is None else counts
-    not_moved = Counter() if not_moved is None else not_moved
+    not_imported = Counter() if not_imported is None else not_imported
     try:
         with nullcontext(client) if client else invocation.client() as connected_client:
-            move(connected_client, items, counts, not_moved, dry_run=invocation.dry_run)
+            import_items(connected_client, items, counts, not_imported, dry_run=invocation.dry_run)
     finally:
-        invocation.printer.rows(MOVED, list(counts.values()))
+        invocation.printer.rows(IMPORTED, list(counts.values()))
         if invocation.dry_run:
             invocation.say("dry run, nothing was changed")
-    for reason, count in not_moved.most_common():
-        click.echo(f"{count} not moved: {reason}", err=True)
-    return ERROR if not_moved else OK
+    for reason, count in not_imported.most_common():
+        click.echo(f"{count} not imported: {reason}", err=True)
+    return ERROR if not_imported else OK

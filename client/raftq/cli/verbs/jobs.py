@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftq.cli.close_names import warn_if_unknown_path
 from raftq.cli.commands import Verb
 from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.job_search import (
@@ -18,6 +17,7 @@ from raftq.cli.job_search import (
     served_functions,
     state_options,
 )
+from raftq.cli.suggestions import warn_if_unknown_path
 from raftq.cli.verbs.queues import MAX_QUEUES
 
 if TYPE_CHECKING:

@@ -20,8 +20,8 @@ def command(invocation: Invocation, queue: str, to: str) -> int:
     Each task keeps its id, value, priority and due time, but loses its last error. Use it,
     for example, to move the jobs of a function that has a new name.
     """
-    from raftq.cli.close_names import warn_if_unknown_queue
     from raftq.cli.reports import report_count
+    from raftq.cli.suggestions import warn_if_unknown_queue
     from raftq.client.bulk import move_unclaimed, unclaimed
 
     if queue == to:

@@ -12,7 +12,6 @@ import click
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from raftq.cli.close_names import warn_if_unmatched
 from raftq.cli.columns import Column, TableLayout
 from raftq.cli.commands import Verb
 from raftq.cli.documents import settings_document
@@ -24,6 +23,7 @@ from raftq.cli.invocation import (
     table_options,
 )
 from raftq.cli.option_types import DURATION
+from raftq.cli.suggestions import warn_if_unmatched
 from raftq.wire.durations import format_duration
 from raftq.wire.queue_settings import SETTINGS, Changes, Setting, Settings, fields_of
 

@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftq.cli.close_names import warn_if_unknown_path
 from raftq.cli.commands import Verb
 from raftq.cli.error_messages import NOTHING, OK
 from raftq.cli.invocation import (
@@ -15,6 +14,7 @@ from raftq.cli.invocation import (
     dry_run_option,
     error_filter_options,
 )
+from raftq.cli.suggestions import warn_if_unknown_path
 
 if TYPE_CHECKING:
     from raftq import AsyncClient, Change, Client, Task

@@ -2,9 +2,9 @@
 
 import click
 
-from raftq.cli.close_names import warn_if_unknown_queue
 from raftq.cli.commands import Verb
 from raftq.cli.invocation import Invocation, connection_options, table_options
+from raftq.cli.suggestions import warn_if_unknown_queue
 
 
 @click.command(

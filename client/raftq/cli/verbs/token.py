@@ -13,7 +13,7 @@ import click
 from raftq.cli.commands import Entry, LazyGroup, Verb
 from raftq.cli.invocation import Invocation, quiet_option
 
-_VERBS: Final = {"Verbs": {"new": Entry("token:new", "Create a token")}}
+_VERBS: Final = {"Commands": {"new": Entry("token:new", "Create a token")}}
 _PRIVATE_MODE: Final = 0o600
 
 

@@ -30,7 +30,7 @@ MAX_TASKS: Final = 10_000
 def command(invocation: Invocation) -> None:
     """List the workers that wait for tasks or work on some, and those that ended within the last day.
 
-    ASKED is when a worker last asked for tasks, or said that it is busy.
+    LAST SEEN is when a worker last asked for tasks, or said that it is busy.
     """
     from raftq.cli.columns import MAX_SILENCE_MS
 
@@ -42,7 +42,7 @@ def command(invocation: Invocation) -> None:
         listed = [
             worker
             for worker in workers
-            if now_ms - worker.asked_at <= MAX_SILENCE_MS
+            if now_ms - worker.last_seen_at <= MAX_SILENCE_MS
             or worker.ended_at
             or claimed is None
             or worker.name in claimed

@@ -28,7 +28,7 @@ from raftq.jobs.definition import JobDefinition
 from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedule_in_code, schedules_queue
 from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Modification
-from raftq.transport.api import WAITS_FOR_ROOM
+from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.clock import Clock
 from raftq.wire.queue_settings import Settings
 
@@ -58,13 +58,13 @@ class SchedulesAndLimits:
         If the cluster is full, do not wait, because only running tasks can make room. :meth:`keep_updated` retries.
         """
         self._current_queues.clear()
-        token = WAITS_FOR_ROOM.set(False)
+        token = WAITS_FOR_CAPACITY.set(False)
         try:
             await self._write(client)
         except Overloaded as error:
             _log.warning("schedules and limits will be stored later: %s", error)
         finally:
-            WAITS_FOR_ROOM.reset(token)
+            WAITS_FOR_CAPACITY.reset(token)
 
     async def keep_updated(self, client: AsyncClient, clock: Clock) -> None:
         """Check every ``CHECK_INTERVAL_S`` whether this code has become current, and if so, store its settings."""

@@ -242,7 +242,7 @@ EXAMPLES: Final[dict[str, Example]] = {
         {"queue": "/mail/out", "error": "no such mailbox"},
         {
             "failure": _FAILURE,
-            "looked_at": 12,
+            "sampled": 12,
             "others": 50,
             "shared": [
                 {
@@ -284,7 +284,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "name": "worker-1",
                     "node": "n1",
                     "since": _NOW_MS - 60_000,
-                    "asked_at": _NOW_MS,
+                    "last_seen_at": _NOW_MS,
                     "queues": ["/mail/out"],
                     "ended_at": 0,
                 }

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 
 import structlog
 
-from raftq.wire.documents import Answer, Reply
+from raftq.wire.documents import Reply, TopLevelReply
 from raftq.wire.formats import Format, encode
 from raftq_cluster.core.operations import JSON
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone, Outcome, Refused, Settled
@@ -46,14 +46,14 @@ class AckEnding:
 
 
 def enqed(rid: bytes, queue: bytes, _index: int, outcome: Outcome) -> bytes:
-    """Answer an ``enq``."""
+    """TopLevelReply an ``enq``."""
     if type(outcome) is Modified:
         return b"%b enqed %b %d\n" % (rid, queue, outcome.inserted[0].serial)
     return _refused(rid, outcome)
 
 
 def deqed(rid: bytes, queue: bytes, _index: int, outcome: Outcome) -> bytes:
-    """Answer a ``deq``; a JSON value is sent as JSON text."""
+    """TopLevelReply a ``deq``; a JSON value is sent as JSON text."""
     if type(outcome) is not Claimed:
         return _refused(rid, outcome)
     if not outcome.tasks:
@@ -66,7 +66,7 @@ def deqed(rid: bytes, queue: bytes, _index: int, outcome: Outcome) -> bytes:
 
 
 def acked(rid: bytes, ending: AckEnding, _index: int, outcome: Outcome) -> bytes:
-    """Answer an ``ack``, with the connection's current ending."""
+    """TopLevelReply an ``ack``, with the connection's current ending."""
     if type(outcome) is Settled:
         row = outcome.row
         return b"%b acked %b %d%b" % (rid, row.queue.encode(), row.serial, ending.byte)
@@ -74,7 +74,7 @@ def acked(rid: bytes, ending: AckEnding, _index: int, outcome: Outcome) -> bytes
 
 
 def settled(rid: bytes, reply_verb: bytes, _index: int, outcome: Outcome) -> bytes:
-    """Answer a ``touch`` or a ``nack``."""
+    """TopLevelReply a ``touch`` or a ``nack``."""
     if type(outcome) is Settled:
         row = outcome.row
         return b"%b %b %b %d\n" % (rid, reply_verb, row.queue.encode(), row.serial)
@@ -84,7 +84,7 @@ def settled(rid: bytes, reply_verb: bytes, _index: int, outcome: Outcome) -> byt
 def called(
     rid: bytes, request: tuple[OperationVerb, Format], index: int, outcome: Outcome
 ) -> bytes:
-    """Answer a ``call`` of a verb that is an operation, in the format of its request."""
+    """TopLevelReply a ``call`` of a verb that is an operation, in the format of its request."""
     verb, fmt = request
     try:
         return answer(rid, fmt, index, verb.render(index, outcome, fmt))
@@ -96,8 +96,8 @@ def called(
 
 
 def answer(rid: bytes, fmt: Format, index: int, reply: Reply) -> bytes:
-    """Answer a ``call`` with its reply document, and set the log index in that document."""
-    if isinstance(reply, Answer):
+    """TopLevelReply a ``call`` with its reply document, and set the log index in that document."""
+    if isinstance(reply, TopLevelReply):
         reply.index = index
     return ok(rid, encode(reply, fmt))
 
@@ -106,7 +106,7 @@ async def long_answer(
     rid: bytes, fmt: Format, index: int, reply: Reply, unread: Holding
 ) -> list[bytes]:
     """Like :func:`answer`, but return the reply in pieces and add their size to ``unread``."""
-    if isinstance(reply, Answer):
+    if isinstance(reply, TopLevelReply):
         reply.index = index
     first, *others = await encoded(reply, fmt, unread)
     if not others:
@@ -116,23 +116,23 @@ async def long_answer(
 
 
 def authed(rid: bytes) -> bytes:
-    """Answer an ``auth``."""
+    """TopLevelReply an ``auth``."""
     return b"%b authed\n" % rid
 
 
 def ok(rid: bytes, body: bytes) -> bytes:
-    """Answer with a body."""
+    """TopLevelReply with a body."""
     return b"%b ok %d %b\n" % (rid, len(body), body)
 
 
 def fail(rid: bytes, fmt: Format, refusal: Refusal) -> bytes:
-    """Answer a ``call`` that was refused, failed, or is of unknown outcome."""
+    """TopLevelReply a ``call`` that was refused, failed, or is of unknown outcome."""
     body = encode(refusal.problem(), fmt)
     return b"%b fail %b %d %b\n" % (rid, refusal.code.encode(), len(body), body)
 
 
 def error(rid: bytes, refusal: Refusal) -> bytes:
-    """Answer a refused request other than ``call``, with the error code and a one-line message."""
+    """TopLevelReply a refused request other than ``call``, with the error code and a one-line message."""
     return error_line(rid, f"{refusal.code}: {refusal.detail}".encode(errors="replace"))
 
 

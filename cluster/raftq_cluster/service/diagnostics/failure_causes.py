@@ -82,7 +82,7 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
     shared.sort(key=_excess, reverse=True)
     reply = FailureReply(
         failure=failure_document(failure),
-        looked_at=len(failed),
+        sampled=len(failed),
         others=len(others),
         shared=shared[:MAX_TRAITS],
         before=await _changes_before(service, failure),

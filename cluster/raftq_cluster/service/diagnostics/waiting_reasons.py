@@ -249,7 +249,7 @@ async def _is_abandoned(
 
 def seen_at(worker: WorkerStatus) -> int:
     """Return when a worker ended, or else when it last asked for tasks."""
-    return worker.ended_at or worker.asked_at
+    return worker.ended_at or worker.last_seen_at
 
 
 async def _holds_tasks(service: ServiceApi, worker: WorkerStatus) -> bool:

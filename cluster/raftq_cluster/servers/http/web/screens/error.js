@@ -109,8 +109,8 @@ class OneError extends Screen {
               ? `No difference from the other tasks in ${group.origin} was found.`
               : `There are no other tasks in ${group.origin} to compare with.`}</p>`}
           <p class="note">${why.others > 0
-            ? `Compared: ${why.looked_at} of these with ${tasks(why.others)} in ${group.origin}.`
-            : `Looked at: ${why.looked_at} of these.`}</p>
+            ? `Compared: ${why.sampled} of these with ${tasks(why.others)} in ${group.origin}.`
+            : `Looked at: ${why.sampled} of these.`}</p>
         </aside>
       </div>`
   }

@@ -89,7 +89,7 @@ class Workers extends Screen {
     const held = Map.groupBy(longestFirst, ({ claimant }) => claimant)
     const lost = Map.groupBy(expired, ({ by }) => by)
     const asking = new Map(known.map((worker) => [worker.name, worker]))
-    const waiting = [...asking.values()].filter(({ asked_at: at, ended_at: end }) => !end && now() - at < WAITS_MS).map(({ name }) => name)
+    const waiting = [...asking.values()].filter(({ last_seen_at: at, ended_at: end }) => !end && now() - at < WAITS_MS).map(({ name }) => name)
     const isGone = (name) => asking.get(name)?.ended_at
     const all = [...new Set([...lost.keys(), ...held.keys(), ...waiting])].filter((name) => !isGone(name)).map((name) => ({
       name,

@@ -16,7 +16,7 @@ RETRY_BACKOFF: Final = Backoff(0.1, 5.0)
 _log = logging.getLogger("raftq.adapters")
 
 
-async def until_known(
+async def retry_until_resolved(
     clock: Clock, description: str, call: Callable[[str], Coroutine[Any, Any, R]]
 ) -> R:
     """Retry ``call`` until a node answers, and return its result.
@@ -35,12 +35,12 @@ async def until_known(
             return await call(key)
         except RaftqError as error:
             if not error.retryable:
-                if key and not error.decisive:  # the error says nothing about the earlier attempt
+                if key and not error.definitive:  # the error says nothing about the earlier attempt
                     detail = f"it is not known whether the call was done: {error}"
                     raise OutcomeUnknown(detail, idempotency_key=key) from error
                 raise
             if isinstance(error, OutcomeUnknown):
                 key = error.idempotency_key
             _log.warning("retrying %s: %s", description, error)
-        await clock.sleep(RETRY_BACKOFF.pause_s(tries))
+        await clock.sleep(RETRY_BACKOFF.delay_s(tries))
     raise AssertionError("unreachable: count() is infinite")

@@ -27,7 +27,7 @@ _LABEL_CHARS: Final = 10
 _LINE_CHARS: Final = 100  # longer values are spread over several lines; longer steps are truncated
 
 
-def task_card(task: "Task", reason: "Reason", now_ms: int) -> str:
+def task_details(task: "Task", reason: "Reason", now_ms: int) -> str:
     """Return the description of a task. ``reason`` says why it is not running; ``now_ms`` is the cluster's time."""
     return "\n".join(
         f"{label:<{_LABEL_CHARS}}{text}".rstrip() for label, text in _fields(task, reason, now_ms)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.adapters import until_known
+from raftq.adapters import retries
 from raftq.errors import DependencyError, OutcomeUnknown, RaftqError
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import SystemClock
@@ -13,13 +13,13 @@ from raftq.transport.clock import SystemClock
     ("second", "raised"),
     [(RaftqError(code="unauthenticated"), OutcomeUnknown), (DependencyError(), DependencyError)],
 )
-async def test_until_known_resolves_unknown_outcome_only_by_definitive_rejection(
+async def test_retry_until_resolved_resolves_unknown_outcome_only_by_definitive_rejection(
     monkeypatch, second, raised
 ):
-    monkeypatch.setattr(until_known, "RETRY_BACKOFF", Backoff(0, 0))
+    monkeypatch.setattr(retries, "RETRY_BACKOFF", Backoff(0, 0))
 
     async def call(key: str) -> None:
         raise second if key else OutcomeUnknown(idempotency_key="k")
 
     with pytest.raises(raised):
-        await until_known.until_known(SystemClock(), "a call", call)
+        await retries.retry_until_resolved(SystemClock(), "a call", call)

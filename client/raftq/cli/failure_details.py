@@ -27,7 +27,7 @@ _CHANGE_PHRASES: Final = {
 }
 
 
-def failure_card(explanation: "FailureReply", now_ms: int) -> str:
+def failure_details(explanation: "FailureReply", now_ms: int) -> str:
     """Format the explanation of an error as labelled lines. ``now_ms`` is the cluster's time."""
     return "\n".join(
         f"{name if number == 0 else '':<{_LABEL_CHARS}}{printable(line)}"
@@ -53,7 +53,7 @@ def _fields(explanation: "FailureReply", now_ms: int) -> Iterator[tuple[str, lis
         for trait in explanation.shared
         if trait.others_of or trait.kind not in {"value", "group"}
     ]
-    compared = f"the values of {explanation.looked_at} of them were compared with {explanation.others} that did not fail"
+    compared = f"the values of {explanation.sampled} of them were compared with {explanation.others} that did not fail"
     yield "shared", [*map(_describe_trait, traits), compared]
     selector = f"--error {quote(failure.error)}" if failure.error else "--all"
     yield "again", [command_line("raftq requeue", failure.queue, options=selector)]

@@ -26,7 +26,7 @@ NAMESPACE: Final = "/imported/gc=0"  # with gc=0, the cluster deletes a marker w
 # Client libraries of the sources. Their exceptions are reported as failures to read the source.
 DRIVERS: Final = {"amqp", "kombu", "psycopg", "pymysql", "redis", "rq"}
 
-_Outcome: TypeAlias = Literal["moved", "moved_earlier", "refused"]
+_Outcome: TypeAlias = Literal["imported", "already_imported", "refused"]
 
 
 class PendingTask(NamedTuple):
@@ -49,13 +49,13 @@ class _Entry(NamedTuple):
 
 
 @dataclass
-class MoveCounts:
-    """How many tasks were found for one queue, and how many of them were moved or refused."""
+class ImportCounts:
+    """How many tasks were found for one queue, and how many of them were imported or refused."""
 
     queue: str
     found: int = 0
-    moved: int = 0
-    moved_earlier: int = 0
+    imported: int = 0
+    already_imported: int = 0
     refused: int = 0
 
     def add(self, outcome: _Outcome) -> None:
@@ -78,10 +78,10 @@ def import_driver(module: str, package: str) -> Any:
         ) from error
 
 
-def move(
+def import_items(
     client: Client,
     items: Iterable[PendingTask | DocInsert],
-    counts: dict[str, MoveCounts],
+    counts: dict[str, ImportCounts],
     skipped: Counter[str],
     *,
     dry_run: bool = False,
@@ -92,11 +92,11 @@ def move(
     are also counted in ``skipped``, by reason. With ``dry_run``, the cluster checks the items but stores nothing.
 
     Raises:
-        RaftqError: the source cannot be read, or cannot delete a task that was moved.
+        RaftqError: the source cannot be read, or cannot delete a task that was imported.
     """
     for batch in batches(_read_entries(items), lambda entry: (entry.task or entry.doc).value):
         for entry, outcome in _insert_without_duplicates(client, batch, skipped, dry_run):
-            counts.setdefault(entry.destination, MoveCounts(entry.destination)).add(outcome)
+            counts.setdefault(entry.destination, ImportCounts(entry.destination)).add(outcome)
             if entry.delete_in_source is not None and outcome != "refused" and not dry_run:
                 with _translate_source_errors():
                     entry.delete_in_source()
@@ -127,7 +127,7 @@ def _translate_source_errors() -> Iterator[None]:
         if not isinstance(error, OSError) and type(error).__module__.split(".")[0] not in DRIVERS:
             raise
         raise RaftqError(
-            f"the old queue cannot be read or changed: {error}", code="not_read"
+            f"the old queue cannot be read or changed: {error}", code="source_error"
         ) from error
 
 
@@ -142,7 +142,7 @@ def _insert_without_duplicates(
     for entry, outcome in _insert(client, first_copies, skipped, dry_run):
         yield entry, outcome
         for duplicate in copies_by_doc[entry.doc.namespace, entry.doc.id][1:]:
-            yield duplicate, "refused" if outcome == "refused" else "moved_earlier"
+            yield duplicate, "refused" if outcome == "refused" else "already_imported"
 
 
 def _insert(
@@ -162,7 +162,7 @@ def _insert(
         )
     except (DependencyError, InvalidRequest, TooLarge) as error:
         if existing := _positions_of_existing_docs(error):
-            yield from ((batch[position], "moved_earlier") for position in sorted(existing))
+            yield from ((batch[position], "already_imported") for position in sorted(existing))
             if new := [entry for position, entry in enumerate(batch) if position not in existing]:
                 yield from _insert(client, new, skipped, dry_run)
         elif len(batch) == 1:
@@ -173,7 +173,7 @@ def _insert(
             yield from _insert(client, batch[:middle], skipped, dry_run)
             yield from _insert(client, batch[middle:], skipped, dry_run)
     else:
-        yield from ((entry, "moved") for entry in batch)
+        yield from ((entry, "imported") for entry in batch)
 
 
 def _positions_of_existing_docs(error: RaftqError) -> set[int]:

@@ -1,7 +1,7 @@
 """Choose the error that the caller gets when all attempts of a call have failed: the *verdict*. Pure.
 
 If an attempt may have changed something, the verdict is OutcomeUnknown, because the caller must not take the call for
-not done. The exception is a last error that proves that nothing was done (``_proves_not_done``). In all other cases the
+not done. The exception is a last error that proves that nothing was done (``_proves_not_applied``). In all other cases the
 verdict is the most informative error of all attempts:
 
 1. An attempt that has reached a node says more than one that could not connect.
@@ -45,14 +45,14 @@ class FailedAttempts:
         )
 
         # For the verdict.
-        self._maybe_done = False  # whether an attempt with this key may have been done
+        self._maybe_applied = False  # whether an attempt with this key may have been done
         self._best_error: RaftqError | None = None  # the most informative one so far
         self._other_cluster_note = ""  # why the call was not sent to another cluster, or ""
 
     def add_earlier_call(self, node: Node) -> None:
         """Record that the caller repeats the key of an earlier call, which ``node`` may have done."""
         self.first_node = node
-        self._maybe_done = True
+        self._maybe_applied = True
 
     def add(self, error: RaftqError, node: Node | None = None, position: int = 0) -> None:
         """Record a failed attempt at ``node``, which has this ``position`` in the URL."""
@@ -68,8 +68,8 @@ class FailedAttempts:
             self.first_node = self.first_node or node
         if self._best_error is None or _rank(error) >= _rank(self._best_error):
             self._best_error = error
-        self._maybe_done |= isinstance(error, OutcomeUnknown) or (
-            isinstance(error, ConnectionLost | ProtocolError) and error.maybe_done
+        self._maybe_applied |= isinstance(error, OutcomeUnknown) or (
+            isinstance(error, ConnectionLost | ProtocolError) and error.maybe_applied
         )
 
     def is_refused_by_cluster(self, node_count: int) -> bool:
@@ -88,14 +88,14 @@ class FailedAttempts:
                 return error
         return None
 
-    def verdict(self, last_error: RaftqError) -> RaftqError:
+    def final_error(self, last_error: RaftqError) -> RaftqError:
         """Return the error to raise. ``last_error`` is that of the last attempt, and has been added."""
         best = self._best_error or last_error
         if is_node_specific(best):
             best = self._error_of_accepting_node() or best
         # A skipped node of another cluster may be the reason why no attempt succeeded, so the verdict mentions it.
         note = f". {self._other_cluster_note}" if self._other_cluster_note else ""
-        if self._changes_state and self._maybe_done and not _proves_not_done(last_error):
+        if self._changes_state and self._maybe_applied and not _proves_not_applied(last_error):
             reason = best.detail if self._best_error else "an earlier call got no answer"
             unknown = OutcomeUnknown(
                 f"it is not known whether the call was done: {reason}{note}",
@@ -117,14 +117,14 @@ def _rank(error: RaftqError) -> tuple[bool, bool]:
 
 
 def _has_reached_node(error: RaftqError) -> bool:
-    """Return whether the request may have reached a node. A ConnectionLost says that in ``maybe_done``."""
-    return not isinstance(error, ConnectionLost) or error.maybe_done
+    """Return whether the request may have reached a node. A ConnectionLost says that in ``maybe_applied``."""
+    return not isinstance(error, ConnectionLost) or error.maybe_applied
 
 
-def _proves_not_done(error: RaftqError) -> bool:
+def _proves_not_applied(error: RaftqError) -> bool:
     """Return whether the error shows that no earlier attempt was done either."""
     # If the call removes or replaces a member, an earlier attempt may be the very reason why that member is not found.
-    return error.decisive and error.code != "member_not_found"
+    return error.definitive and error.code != "member_not_found"
 
 
 def is_node_specific(error: RaftqError) -> bool:

@@ -8,7 +8,7 @@ from functools import partial
 from taskiq import TaskiqMessage, TaskiqMiddleware
 
 
-class RunEnds(TaskiqMiddleware):
+class RunTracker(TaskiqMiddleware):
     """The broker's first middleware, which calls ``on_end`` with a run's tag (see ``deliveries``) when the run ends.
 
     Taskiq calls middlewares inside the asyncio task of a run. So a done callback on that task fires however the run
