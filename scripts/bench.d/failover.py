@@ -1,9 +1,9 @@
 """How long nothing is acknowledged when the leader dies or falls silent.
 
-usage: failover.py [--nodes N] [--times N] [--silent]
+usage: failover.py [--nodes N] [--times N] [--pause]
 
 A client inserts, one task after the other, through all nodes with retries, connected to the leader first. The
-leader is killed with -9, or stopped with SIGSTOP (``--silent``: its connections live and nothing comes), the time until the
+leader is killed with -9, or stopped with SIGSTOP (``--pause``: its connections live and nothing comes), the time until the
 next acknowledgement is taken, and the node comes back before the next round.
 """
 
@@ -31,7 +31,7 @@ def await_leader(cluster: LocalCluster) -> str:
             return cluster.leader()
 
 
-def one_round(cluster: LocalCluster, number: int, *, silent: bool) -> float:
+def one_round(cluster: LocalCluster, number: int, *, pause: bool) -> float:
     """Seconds until a client of the leader is answered again."""
     name = await_leader(cluster)
     leader = cluster[name]
@@ -39,13 +39,13 @@ def one_round(cluster: LocalCluster, number: int, *, silent: bool) -> float:
     with Client(cluster.text_url(name, *others)) as client:
         client.put(QUEUE, number)
         begin_s = time.perf_counter()
-        if silent:
+        if pause:
             cluster.pause(name)
         else:
             leader.kill()
         client.put(QUEUE, number)
         took_s = time.perf_counter() - begin_s
-    if silent:
+    if pause:
         cluster.resume(name)
     else:
         leader.start()
@@ -56,14 +56,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--times", type=int, default=20)
-    parser.add_argument("--silent", action="store_true")
+    parser.add_argument("--pause", action="store_true")
     given = parser.parse_args()
     with (
         tempfile.TemporaryDirectory(prefix="raftq-failover-") as folder,
         LocalCluster(Path(folder) / "data", given.nodes) as cluster,
     ):
-        took_s = [one_round(cluster, n, silent=given.silent) for n in range(given.times)]
-    what = "SIGSTOP" if given.silent else "kill -9"
+        took_s = [one_round(cluster, n, pause=given.pause) for n in range(given.times)]
+    what = "SIGSTOP" if given.pause else "kill -9"
     figure = {
         "name": f"{what} of the leader of {given.nodes} nodes, {given.times} times",
         "value": 1e3 * statistics.median(took_s),

@@ -53,7 +53,7 @@ def start_shards(folder: Path, stack: ExitStack) -> list[LocalCluster]:
     file.touch(0o600)
     file.write_text(
         f'secret = "{secrets.token_hex()}"\n'
-        f'[main]\nnodes = ["{main}"]\n[mail]\nnodes = ["{mail}"]\nwords = ["mail"]\n'
+        f'[main]\nnodes = ["{main}"]\n[mail]\nnodes = ["{mail}"]\nprefixes = ["mail"]\n'
     )
     return [
         stack.enter_context(

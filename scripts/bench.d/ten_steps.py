@@ -3,7 +3,7 @@
 usage: ten_steps.py LIBRARY KIND URL SECONDS CALLERS...
 
 Each caller starts the function, waits for its result, checks it, and starts the next one. The callers and the library's
-worker share this process. ``steps.py`` runs this file, with a Python that has the library.
+worker share this process. ``workflows.py`` runs this file, with a Python that has the library.
 """
 
 import asyncio

@@ -19,11 +19,11 @@ def without_settings() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith("RAFTQ_")}
 
 
-def first_line(process: "subprocess.Popen[bytes]", patience_s: float = START_S) -> str:
+def first_line(process: "subprocess.Popen[bytes]", timeout_s: float = START_S) -> str:
     """Read the first line of a child's stdout; what there is of it if the child ends or takes too long."""
     pipe = process.stdout
     assert pipe is not None
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     line = b""
     with selectors.DefaultSelector() as selector:
         selector.register(pipe, selectors.EVENT_READ)

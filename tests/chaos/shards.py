@@ -4,7 +4,7 @@
     mail    m3 m4 m5       keeps /mail; m3 runs two nodes
 
 The machines are network namespaces. The program kills the leader of ``mail`` and puts another node in its place. It
-moves a word there while the next leader is killed, and kills a majority. It says how long the clients had to wait, and whether
+moves a prefix there while the next leader is killed, and kills a majority. It says how long the clients had to wait, and whether
 a task was lost or done twice.
 """
 
@@ -141,7 +141,7 @@ class Shards:
         }
         self._folder, self._network = folder, network
         self._file = folder / "shards.toml"
-        self.write_file('words = ["mail"]')
+        self.write_file('prefixes = ["mail"]')
         self.processes: dict[str, NodeProcess] = {}
         for member in self.members.values():
             cluster = ",".join(f"{one.id}={one.at(PEER)}" for one in self.of(member.shard))
@@ -229,7 +229,7 @@ async def trial(network: Namespaces, folder: Path) -> bool:
 
 
 async def break_leaders(shards: Shards, checker: Checker, loads: Sequence[Load]) -> None:
-    """Kill the leader of ``mail``, and once more while it gets a word."""
+    """Kill the leader of ``mail``, and once more while it gets a prefix."""
     shop, mail, *moving = loads
     async with observed(loads):
         pass
@@ -248,7 +248,7 @@ async def break_leaders(shards: Shards, checker: Checker, loads: Sequence[Load])
 
     leader = await shards.leader("mail")
     async with observed(loads):
-        shards.write_file('words = ["mail", "sms"]\nwas = { sms = "main" }')
+        shards.write_file('prefixes = ["mail", "sms"]\nwas = { sms = "main" }')
         shards.processes[leader].kill()
     is_good = all(load.longest_s < GAP_S for load in moving)
     checker.says(

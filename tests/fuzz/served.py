@@ -22,7 +22,7 @@ from raftq_cluster.servers.connection_limits import ConnectionLimits
 from raftq_cluster.servers.http.application import Application
 from raftq_cluster.servers.http.connection import Connection as HttpConnection
 from raftq_cluster.servers.http.context import Context
-from raftq_cluster.servers.http.limits import Timeouts as HttpPatience
+from raftq_cluster.servers.http.limits import Timeouts as HttpTimeouts
 from raftq_cluster.servers.http.requests import BodyReader
 from raftq_cluster.servers.http.responses import Responses
 from raftq_cluster.servers.text.connection import AckedEnds, Connection
@@ -36,7 +36,7 @@ from tests.support.in_process.text_transport import FakeTransport
 MAX_TURNS = 300  # of the loop, until an answer must be there
 
 
-class Complaints(logging.Handler):
+class ErrorLog(logging.Handler):
     """Keeps what is logged as an error."""
 
     def __init__(self) -> None:
@@ -83,7 +83,7 @@ class Served:
 
     def open_http(self) -> None:
         """Make the HTTP server."""
-        timeouts, limits = HttpPatience(), self.service.limits
+        timeouts, limits = HttpTimeouts(), self.service.limits
         self._responses = responses = Responses("n1", lambda: self.service.status().index)
         self._http_guard = ConnectionLimits(10, timeouts)
         context = Context(
@@ -116,24 +116,24 @@ async def settle(transport: FakeTransport) -> None:
 
 
 @contextmanager
-def heeded() -> Iterator[None]:
+def no_errors_logged() -> Iterator[None]:
     """See in the end that nothing was logged as an error."""
-    complaints = Complaints()
+    error_log = ErrorLog()
     logger = logging.getLogger()
-    logger.addHandler(complaints)
+    logger.addHandler(error_log)
     try:
         with structlog.testing.capture_logs() as events:
             yield
     finally:
-        logger.removeHandler(complaints)
+        logger.removeHandler(error_log)
     loud = [str(event) for event in events if event["log_level"] in ("error", "critical")]
-    assert not complaints.heard + loud, complaints.heard + loud
+    assert not error_log.heard + loud, error_log.heard + loud
 
 
 @asynccontextmanager
 async def served(limits: Limits | None = None) -> AsyncIterator[Served]:
     """Serve, and see in the end that nothing was logged as an error."""
-    with heeded():
+    with no_errors_logged():
         node = Served(limits)
         await node.service.start()
         yield node
@@ -158,7 +158,7 @@ class Stage:
     def run(self, play: Coroutine[Any, Any, None]) -> None:
         """Play to a node with nothing in it, and see that nothing was logged as an error."""
         self.node.forget()
-        with heeded():
+        with no_errors_logged():
             self._runner.run(play)
 
     def close(self) -> None:

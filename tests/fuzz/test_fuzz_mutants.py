@@ -74,7 +74,7 @@ def _raising(function: Callable[..., Any], refused: type[Exception]) -> Callable
     return raises
 
 
-PLANTED: Final[dict[str, tuple[Any, str, Any]]] = {
+MUTANTS: Final[dict[str, tuple[Any, str, Any]]] = {
     "journal": (journal_recovery, "parse_record", _unchecked_record),
     "votes": (hard_state, "_parse_block", _unchecked_state),
     "identity": (data_dir, "_render", _rendered),
@@ -91,7 +91,7 @@ PLANTED: Final[dict[str, tuple[Any, str, Any]]] = {
         "_SHAPES",
         {kind: (shape[0], 0, []) for kind, shape in messages._SHAPES.items()},
     ),
-    "peer_questions": (msgspec, "DecodeError", ZeroDivisionError),
+    "peer_requests": (msgspec, "DecodeError", ZeroDivisionError),
     "peer_streams": (inbound, "read_hello", _raising(handshake.read_hello, PeerError)),
     "text_requests": (
         parser,
@@ -126,12 +126,12 @@ def _is_noticed(name: str) -> bool:
 
 
 def test_every_fuzz_target_has_mutant() -> None:
-    assert sorted(PLANTED) == sorted(NAMES)
+    assert sorted(MUTANTS) == sorted(NAMES)
 
 
 @pytest.mark.parametrize(
     ("name", "place", "word", "bug"),
-    [*((name, *planted) for name, planted in PLANTED.items()), *OTHERS],
+    [*((name, *planted) for name, planted in MUTANTS.items()), *OTHERS],
 )
 def test_fuzz_corpus_catches_mutant(
     monkeypatch: pytest.MonkeyPatch, name: str, place: Any, word: str, bug: Any

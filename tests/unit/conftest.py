@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 import pytest_asyncio
-from tests.support.client.workers import PATIENCE_S
+from tests.support.client.workers import WAIT_TIMEOUT_S
 
 from raftq import App, AsyncClient
 from raftq.testing import ManualClock, MemoryQueue
@@ -21,9 +21,9 @@ def _busy_machine() -> Iterator[None]:
     """Give up on no function in a thread, and on no handshake of peers, only because the machine is busy."""
     # Not with the fixture ``monkeypatch``, because scripts/e2e compiled leaves out every test that has it.
     with (
-        patch("raftq.testing.clock.THREADS_S", PATIENCE_S),
-        patch("raftq_cluster.backends.raft.transport.inbound.HANDSHAKE_S", PATIENCE_S),
-        patch("raftq_cluster.backends.raft.transport.outbound.CONNECT_S", PATIENCE_S),
+        patch("raftq.testing.clock.THREADS_S", WAIT_TIMEOUT_S),
+        patch("raftq_cluster.backends.raft.transport.inbound.HANDSHAKE_S", WAIT_TIMEOUT_S),
+        patch("raftq_cluster.backends.raft.transport.outbound.CONNECT_S", WAIT_TIMEOUT_S),
     ):
         yield
 

@@ -64,7 +64,7 @@ class ClusterReply(Reply):
     members: list[Member]
     banned: list[str] = field(default_factory=list)  # nodes that must not join
     shard: str | UnsetType = UNSET  # the shard of these nodes, if there are several shards
-    shards: dict[str, str] | UnsetType = UNSET  # each shard's words, as text for people
+    shards: dict[str, str] | UnsetType = UNSET  # each shard's prefixes, as text for people
     log_format: int = 1  # raised by ``UpgradeClusterRequest``
     # Problems of the answering node that an operator should fix soon.
     warnings: list[str] = field(default_factory=list)

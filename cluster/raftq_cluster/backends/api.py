@@ -25,7 +25,7 @@ from raftq_cluster.core.snapshots.snapshot import Record
 Sink: TypeAlias = Callable[[int, Sequence[Outcome]], None]
 """Called exactly once with ``(log index, one outcome per operation, in order)``. Must not raise."""
 
-HandedListener: TypeAlias = Callable[[int, int, Claim, Outcome], None]
+HandoffListener: TypeAlias = Callable[[int, int, Claim, Outcome], None]
 """Called with ``(log index, number, claim, outcome)`` when a waiting claim was carried out. Must not raise."""
 
 Ready: TypeAlias = Mapping[str, int]
@@ -57,11 +57,11 @@ class TaskRows(NamedTuple):
     next: str  # the cursor of the next page; "": there is none
 
 
-Question: TypeAlias = Query | TaskPage  # what ``Backend.read`` answers
+ReadRequest: TypeAlias = Query | TaskPage  # what ``Backend.read`` answers
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class ReadResult:
     """The answer to a query, and the log index that it reflects. The query decides the type of ``value``."""
 
     index: int
@@ -264,7 +264,7 @@ WarningsOf: TypeAlias = Callable[[], Sequence[str]]
 """Returns the current warnings of this node."""
 
 
-class Incoming(Protocol):
+class ImportSource(Protocol):
     """The exported state of another store, to be imported."""
 
     id: str  # id of the export file
@@ -324,7 +324,7 @@ class Backend(Protocol):
     def wait(self, number: int, claim: Claim) -> None:
         """Register a waiting claim, so that the backend can add it to a log entry that inserts a matching task.
 
-        The claim is then unregistered, and the ``on_handed`` listener gets its outcome. This is only an optimization,
+        The claim is then unregistered, and the ``on_handoff`` listener gets its outcome. This is only an optimization,
         which a backend may skip. ``number`` identifies the claim and is greater than 0.
         """
         ...
@@ -333,11 +333,11 @@ class Backend(Protocol):
         """Unregister a waiting claim. If it is already in a pending log entry, the listener still gets its outcome."""
         ...
 
-    def on_handed(self, listener: HandedListener) -> None:
+    def on_handoff(self, listener: HandoffListener) -> None:
         """Set the listener for the outcomes of waiting claims. Call this before ``start``."""
         ...
 
-    async def read(self, query: Question, *, stale: bool = False) -> Answer:
+    async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         """Answer a query. The read is linearizable, unless ``stale`` allows an answer from this node's own state.
 
         Raises:
@@ -418,7 +418,7 @@ class Backend(Protocol):
         """
         ...
 
-    async def import_state(self, incoming: Incoming) -> None:
+    async def import_state(self, incoming: ImportSource) -> None:
         """Import the exported state of another store, and return after its digest has been verified.
 
         A store that is not empty refuses the import, unless ``incoming.replaces`` is set. After an interrupted import

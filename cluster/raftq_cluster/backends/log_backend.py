@@ -14,14 +14,14 @@ from typing import Final
 from raftq_cluster.backends.api import (
     SAME,
     UNAVAILABLE,
-    Answer,
     BackendError,
     EventListener,
-    HandedListener,
-    Incoming,
+    HandoffListener,
+    ImportSource,
     Load,
     MemberDigest,
-    Question,
+    ReadRequest,
+    ReadResult,
     Ready,
     Sink,
     Verification,
@@ -63,7 +63,7 @@ class LogBackend(ABC):
         self._ready_listener: Callable[[Ready], None] | None = None
         self._event_listener: EventListener | None = None
         self._waiting_claims = WaitingClaims()
-        self._on_handed: HandedListener | None = None
+        self._on_handoff: HandoffListener | None = None
         self._is_tick_scheduled = False
 
     @abstractmethod
@@ -110,8 +110,8 @@ class LogBackend(ABC):
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
             for ((_process, number), claim), outcome in zip(taken, outcomes, strict=True):
-                if self._on_handed is not None:
-                    self._on_handed(index, number, claim, outcome)
+                if self._on_handoff is not None:
+                    self._on_handoff(index, number, claim, outcome)
 
         return [claim for _, claim in taken], on_outcomes
 
@@ -128,14 +128,14 @@ class LogBackend(ABC):
         if self._ready_listener is not None:
             self._ready_listener(Claimable(machine))
 
-    async def read(self, query: Question, *, stale: bool = False) -> Answer:
+    async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         """Answer a query. Unless ``stale`` is set, first log a tick if tasks are due, so that they become ready."""
         if not stale and self._machine.has_work_due(self._clock()):
             await self._tick()
         if not isinstance(query, Time):
             refuse_while_importing(self._machine)
         index = self._machine.index
-        return Answer(index, await self._pages.answer(self._machine, query, self.now_ms()))
+        return ReadResult(index, await self._pages.answer(self._machine, query, self.now_ms()))
 
     async def _tick(self) -> None:
         _, (outcome,) = await submitted(self.submit, [Tick()])
@@ -161,8 +161,8 @@ class LogBackend(ABC):
     def stop_waiting(self, number: int) -> None:
         self._waiting_claims.remove((_THIS_PROCESS, number))
 
-    def on_handed(self, listener: HandedListener) -> None:
-        self._on_handed = listener
+    def on_handoff(self, listener: HandoffListener) -> None:
+        self._on_handoff = listener
 
     def on_events(self, listener: EventListener) -> None:
         self._event_listener = listener
@@ -184,7 +184,7 @@ class LogBackend(ABC):
             for records in batches:
                 yield records
 
-    async def import_state(self, incoming: Incoming) -> None:
+    async def import_state(self, incoming: ImportSource) -> None:
         await import_state(self.submit, lambda: self._machine, incoming)
 
     async def abandon_import(self) -> None:

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raftq_cluster.backends.api import UNAVAILABLE, UNKNOWN, BackendError, Incoming
+from raftq_cluster.backends.api import UNAVAILABLE, UNKNOWN, BackendError, ImportSource
 from raftq_cluster.backends.sinks import Submit, submitted
 from raftq_cluster.core.handlers import state_import
 from raftq_cluster.core.machine import Machine
@@ -42,7 +42,7 @@ def refuse_while_importing(machine: Machine) -> None:
 
 
 async def import_state(
-    submit: Submit, get_machine: Callable[[], Machine], incoming: Incoming
+    submit: Submit, get_machine: Callable[[], Machine], incoming: ImportSource
 ) -> None:
     """Run a whole import; see :meth:`Backend.import_state`. ``get_machine`` returns the current state machine."""
     id_ = incoming.id

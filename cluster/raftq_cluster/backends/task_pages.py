@@ -15,7 +15,7 @@ from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftq_cluster.backends.api import Question, TaskPage, TaskRows
+from raftq_cluster.backends.api import ReadRequest, TaskPage, TaskRows
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.tables.queue import Task
@@ -77,12 +77,12 @@ class TaskPages:
         self._cache: dict[_Listing, _CachedListing] = {}
         self._timers: dict[_Listing, asyncio.TimerHandle] = {}  # each evicts one cached listing
 
-    async def answer(self, machine: Machine, question: Question, now_ms: int) -> Any:
+    async def answer(self, machine: Machine, request: ReadRequest, now_ms: int) -> Any:
         """Answer a query or a page request from the current state."""
-        if not isinstance(question, TaskPage):
-            return await _run_in_steps(machine.query_in_steps(question, now_ms))
-        cursor = _Cursor.parse(question.cursor)
-        listing = (question.query.queue, question.after)
+        if not isinstance(request, TaskPage):
+            return await _run_in_steps(machine.query_in_steps(request, now_ms))
+        cursor = _Cursor.parse(request.cursor)
+        listing = (request.query.queue, request.after)
         cached = self._cache.get(listing)
         is_first_page = cursor.last_seq == 0
         if is_first_page or cached is None or not cached.is_current(machine, cursor.start_index):
@@ -92,7 +92,7 @@ class TaskPages:
                 self._add_to_cache(listing, cached)
         if not cursor.start_index:
             cursor = cursor._replace(start_index=cached.as_of)
-        return _next_page(question, cached, cursor)
+        return _next_page(request, cached, cursor)
 
     def _add_to_cache(self, listing: _Listing, cached: _CachedListing) -> None:
         self._evict(listing)

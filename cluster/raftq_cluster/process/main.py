@@ -28,7 +28,7 @@ from raftq_cluster.process.systemd import READY, STOPPING, ServiceManager
 
 # With these thresholds, the garbage collector scans at most 40,000 young objects at a time, which takes 10 to 20 ms.
 # With a million tasks, the defaults cause pauses of 200 ms, and a large second threshold causes pauses of 350 ms
-# (scripts/bench.d/million.py). The third threshold all but turns off full collections, which scan every task.
+# (scripts/bench.d/large_state.py). The third threshold all but turns off full collections, which scan every task.
 _GC_THRESHOLDS: Final = (10_000, 3, 100_000)
 # A tenth of Python's default, so that the thread that syncs the log gets the GIL quickly from a busy event loop.
 _SWITCH_INTERVAL_S: Final = 0.000_5

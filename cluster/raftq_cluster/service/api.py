@@ -15,9 +15,9 @@ from typing import Any, Protocol
 
 from raftq.wire.export_file import AbandonReply, ImportReply
 from raftq_cluster.backends.api import (
-    Answer,
     MemberChange,
-    Question,
+    ReadRequest,
+    ReadResult,
     Sink,
     Status,
     Verification,
@@ -101,7 +101,7 @@ class ServiceApi(Protocol):
         """Return whether the cluster can commit a write now."""
         ...
 
-    async def read(self, query: Question, *, stale: bool = False) -> Answer:
+    async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         """Answer a query. With ``stale``, use this node's state without asking the leader."""
         ...
 

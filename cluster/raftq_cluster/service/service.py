@@ -18,12 +18,12 @@ from typing import Final, TypeVar
 
 from raftq.wire.export_file import AbandonReply, ImportReply
 from raftq_cluster.backends.api import (
-    Answer,
     Backend,
     BackendError,
     Load,
     MemberChange,
-    Question,
+    ReadRequest,
+    ReadResult,
     Sink,
     Status,
     Verification,
@@ -102,7 +102,7 @@ class Service:
 
     def register_callbacks(self) -> None:
         """Have the backend report the outcomes of waiting claims, and all events. :meth:`start` calls this."""
-        self._backend.on_handed(self._waiters.on_handed)
+        self._backend.on_handoff(self._waiters.on_handoff)
         self._backend.on_events(self._feed)
 
     def drain(self) -> None:
@@ -206,7 +206,9 @@ class Service:
 
     # --- queries and events -------------------------------------------------------------------
 
-    async def read(self, query: Question, *, stale: bool = False, owner: str = NO_TOKEN) -> Answer:
+    async def read(
+        self, query: ReadRequest, *, stale: bool = False, owner: str = NO_TOKEN
+    ) -> ReadResult:
         """Answer a query. Each owner can run only a few slow queries at a time; further ones wait.
 
         Raises:
@@ -459,7 +461,7 @@ class Service:
             on_outcomes(self._backend.status().index, ())
 
 
-def _takes_long(query: Question) -> bool:
+def _takes_long(query: ReadRequest) -> bool:
     """Return whether a query can hold the event loop for more than a fraction of a millisecond."""
     if isinstance(query, Tasks):
         return not 0 < len(query.ids) <= MAX_QUICK_READ_IDS

@@ -22,11 +22,11 @@ from raftq.wire.formats import Format
 from raftq_cluster.backends.api import (
     FIRST_PAGE,
     AddMember,
-    Answer,
     BanMember,
     MemberChange,
     PromoteMember,
     RaiseFormat,
+    ReadResult,
     RemoveMember,
     ReplaceMember,
     TaskPage,
@@ -205,7 +205,7 @@ def _one_task(id_: str, *, omit_values: bool) -> queries.Tasks:
     return queries.Tasks(queue="", claimant="", ids=(id_,), limit=1, omit_values=omit_values)
 
 
-def _only_row(answer: Answer, id_: str) -> TaskRow:
+def _only_row(answer: ReadResult, id_: str) -> TaskRow:
     if not answer.value:
         raise Refusal("task_not_found", f"there is no task {id_}", index=answer.index)
     row: TaskRow = answer.value[0]
@@ -214,7 +214,7 @@ def _only_row(answer: Answer, id_: str) -> TaskRow:
 
 async def _read_newer(
     service: ServiceApi, query: queries.Tasks, document: wire.TaskRequest
-) -> Answer:
+) -> ReadResult:
     """Read a task as soon as it has a newer version or is deleted, or when ``wait_ms`` has passed."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + document.wait_ms / 1_000

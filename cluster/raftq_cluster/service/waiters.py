@@ -9,7 +9,7 @@ Such a claim is a *waiter*. It is always in one of two states:
 An idle waiter gets a task in one of two ways:
 
 * *Handed over*: the backend knows the idle waiters, and puts the claim of one into the log entry that inserts a task.
-  This is the usual way. The outcome arrives in ``on_handed``.
+  This is the usual way. The outcome arrives in ``on_handoff``.
 * *Woken*: ``on_ready`` learns that n tasks have become ready, and submits the claims of the n oldest idle waiters.
   So a thousand workers do not all try for one task. If another client was faster, the waiter keeps its place.
 
@@ -203,7 +203,7 @@ class Waiters:
             self._wake_chosen(woken.values())
         self.ticks.schedule()
 
-    def on_handed(self, index: int, order: int, claim: op.Claim, outcome: Outcome) -> None:
+    def on_handoff(self, index: int, order: int, claim: op.Claim, outcome: Outcome) -> None:
         """Handle the outcome of a claim that the backend has put into the log entry that inserted a task."""
         waiter = self._by_queue.get(claim.queues[0], {}).get(order)
         if waiter is None:  # the wait has ended meanwhile
@@ -297,7 +297,7 @@ class Waiters:
         elif self._has_missed_arrival(waiter):
             self._submit_claims([waiter])
         else:
-            # From now on, the backend may claim a new task for this waiter (see ``on_handed``).
+            # From now on, the backend may claim a new task for this waiter (see ``on_handoff``).
             self._backend.wait(waiter.order, waiter.claim)
 
     def _wake_successors(self, woken_by: list[str], outcome: Outcome) -> None:

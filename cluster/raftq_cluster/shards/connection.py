@@ -21,7 +21,7 @@ from raftq_cluster.codec.errors import CodecError
 CHECK_S: Final = 1.0  # between two checks whether anything has been received
 # The connection is closed after this many checks without input. A healthy one carries a status request every second.
 MAX_SILENT_CHECKS: Final = 5
-MAX_BUFFERED_BYTES: Final = 64 * 2**20  # with a write buffer this full, ``has_room`` is false
+MAX_BUFFERED_BYTES: Final = 64 * 2**20  # with a write buffer this full, ``has_capacity`` is false
 _MALFORMED: Final = (CodecError, PeerError, LookupError, ValueError, TypeError, UnpackException)
 
 # The hook converts read-only mappings, such as the fields of a signed token.
@@ -89,7 +89,7 @@ class ShardConnection(asyncio.Protocol):
         return self._transport is not None and not self._transport.is_closing()
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the connection is open and its write buffer is below the limit."""
         if self._transport is None or self._transport.is_closing():
             return False

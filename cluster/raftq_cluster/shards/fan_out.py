@@ -39,19 +39,19 @@ async def claim(run_in: RunIn, claims: Mapping[str, op.Claim]) -> IndexedOutcome
     A shard that fails is skipped, so that it does not keep a worker from the tasks of the others. If that shard has
     leased a task without our knowing, the task is free again when its lease expires.
     """
-    answers = []
+    responses = []
     for shard, claim_there in claims.items():
         index, outcome = await run_in(shard, claim_there)
         if ends_claim(outcome):
             return index, outcome
-        answers.append((index, outcome))
+        responses.append((index, outcome))
     # An unknown outcome comes first, because that shard may have leased a task. Any other failure is reported only
     # if no shard could be searched.
-    return _preferred(answers, is_unknown, found_nothing, _is_refused)
+    return _preferred(responses, is_unknown, found_nothing, _is_refused)
 
 
-async def renew(run_in: RunIn, operation: Any, homes: Mapping[str, str]) -> IndexedOutcome:
-    """Renew each task in its shard. ``homes`` has that shard by id, and lacks the tasks that cannot be located now.
+async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -> IndexedOutcome:
+    """Renew each task in its shard. ``task_shards`` has that shard by id, and lacks the tasks that cannot be located now.
 
     A renewal gives a task a new version, which the client must learn. So if any shard has renewed its tasks, the
     outcome is ``Renewed``, even if another shard has refused or is unavailable. The tasks of that other shard, and
@@ -60,30 +60,30 @@ async def renew(run_in: RunIn, operation: Any, homes: Mapping[str, str]) -> Inde
     targets = op.unwrap(operation).targets
     by_shard = defaultdict[str, list[Any]](list)
     for id_, version in targets:
-        if id_ in homes:
-            by_shard[homes[id_]].append((id_, version))
+        if id_ in task_shards:
+            by_shard[task_shards[id_]].append((id_, version))
     if not by_shard:
         return 0, NotDone("unavailable", "no shard can answer")
-    answers = await asyncio.gather(
+    responses = await asyncio.gather(
         *[run_in(shard, with_field(operation, targets=some)) for shard, some in by_shard.items()]
     )
-    for index, outcome in answers:
+    for index, outcome in responses:
         if is_unknown(outcome):
             return index, outcome  # the client retries, and the other shards repeat their answers
-    done = [outcome for _, outcome in answers if isinstance(outcome, Renewed)]
+    done = [outcome for _, outcome in responses if isinstance(outcome, Renewed)]
     if not done:
-        return answers[0]
+        return responses[0]
     ids = [id_ for id_, _ in targets]
     renewed = in_order_of(ids, [outcome.renewed for outcome in done])
     lost = in_order_of(ids, [outcome.lost for outcome in done])
-    first_index, _ = answers[0]
+    first_index, _ = responses[0]
     return first_index, Renewed(tuple(renewed), tuple(lost))
 
 
 async def change_settings(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:
     """Change settings in all these shards. Report the first failure, although other shards may have succeeded."""
-    answers = await asyncio.gather(*[run_in(shard, operation) for shard in shards])
-    return _preferred(answers, lambda outcome: not isinstance(outcome, Done))
+    responses = await asyncio.gather(*[run_in(shard, operation) for shard in shards])
+    return _preferred(responses, lambda outcome: not isinstance(outcome, Done))
 
 
 async def try_each(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:
@@ -91,21 +91,23 @@ async def try_each(run_in: RunIn, operation: Any, shards: Iterable[str]) -> Inde
 
     The request can be a retry whose first attempt deleted the tasks. One shard then has the stored answer.
     """
-    answers = []
+    responses = []
     for shard in shards:
         index, outcome = await run_in(shard, operation)
         if not (_lacks_tasks(outcome) or _is_unavailable(outcome)):
             return index, outcome
-        answers.append((index, outcome))
+        responses.append((index, outcome))
     # Prefer "unavailable" to "the tasks are missing", because the unavailable shard may have them.
-    return _preferred(answers, _is_unavailable)
+    return _preferred(responses, _is_unavailable)
 
 
 def _preferred(
-    answers: Sequence[IndexedOutcome], *tests: Callable[[Outcome], bool]
+    responses: Sequence[IndexedOutcome], *tests: Callable[[Outcome], bool]
 ) -> IndexedOutcome:
     """Return an answer that passes the first test, or else the second, and so on; otherwise the first answer."""
-    return next((answer for test in tests for answer in answers if test(answer[1])), answers[0])
+    return next(
+        (response for test in tests for response in responses if test(response[1])), responses[0]
+    )
 
 
 def ends_claim(outcome: Outcome) -> bool:

@@ -14,7 +14,7 @@ import structlog
 
 from raftq.wire.formats import Format, decode, encode
 from raftq_cluster.auth.tokens import Principal
-from raftq_cluster.backends.api import Answer, Sink
+from raftq_cluster.backends.api import ReadResult, Sink
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
 from raftq_cluster.backends.raft.transport.api import MAX_FRAME_BYTES, PeerRequestError
 from raftq_cluster.backends.sinks import discard_outcomes
@@ -50,7 +50,7 @@ class Link:
     """The client side of the connection to one other shard. It reconnects by itself, and follows the leader."""
 
     def __init__(self, name: str, file: ShardFile, connect: Connect) -> None:
-        self.why_not = ""  # the error of the last failed connection attempt
+        self.last_error = ""  # the error of the last failed connection attempt
         self._status = ShardStatus()
         self._name = name
         self._file = file
@@ -70,7 +70,7 @@ class Link:
     def is_up(self) -> bool:
         """Whether the link can send requests, and has received the shard's status."""
         is_known = self._status != ShardStatus()
-        return is_known and self._current is not None and self._current.has_room
+        return is_known and self._current is not None and self._current.has_capacity
 
     def status(self) -> ShardStatus:
         """Return the status that the shard has reported last."""
@@ -121,10 +121,10 @@ class Link:
             self._connections.add(connection)
             self._current = connection
             self._address = address
-            self.why_not = ""
+            self.last_error = ""
             return
-        if why != self.why_not:
-            self.why_not = why
+        if why != self.last_error:
+            self.last_error = why
             _log.warning("a node of another shard is not connected", shard=self._name, why=why)
 
     def _on_lost(self, connection: ShardConnection) -> None:
@@ -161,7 +161,7 @@ class Link:
     def _send(self, kind: str, body: Any, sink: Sink, size: int = 1, *, waits: bool = False) -> int:
         """Send a request, and return its number. Only a read can be too large, which raises a ``Refusal``."""
         connection, number = self._current, next(self._numbers)
-        if connection is None or not connection.has_room:
+        if connection is None or not connection.has_capacity:
             why = f"no node of the shard {self._name} can be reached"
             sink(0, [NotDone("unavailable", why)] * size)
         elif connection.send(number, kind, body):
@@ -217,21 +217,21 @@ class Link:
         elif release := release_operations(claim, outcome):
             self.submit(release, discard_outcomes)
 
-    async def read(self, query: Any, *, stale: bool = False) -> Answer:
+    async def read(self, query: Any, *, stale: bool = False) -> ReadResult:
         """Answer a query of ``wire.QUERIES``. Raises as ``Service.read``."""
         index, rows = await self._request(wire.READ, (type(query).__name__, query, stale))
-        return Answer(index, list(map(wire.ROWS[type(query)]._make, rows)))
+        return ReadResult(index, list(map(wire.ROWS[type(query)]._make, rows)))
 
-    async def ask(
+    async def call(
         self, principal: Principal | None, verb: Verb, document: Any, fmt: Format
     ) -> Result:
         """Run a verb that is not an operation, with the permissions of a token. Raises as ``verbs.call``."""
         body = (verb.name, encode(document, fmt), fmt, principal)
-        index, reply = await self._request(wire.ASK, body, waits=verb.wait_ms(document) > 0)
+        index, reply = await self._request(wire.CALL, body, waits=verb.wait_ms(document) > 0)
         return index, decode(reply, verb.reply, fmt)
 
     async def _request(self, kind: str, body: Any, *, waits: bool = False) -> tuple[int, Any]:
-        """Send a ``READ`` or an ``ASK``, and return the log index and the answer."""
+        """Send a ``READ`` or an ``CALL``, and return the log index and the answer."""
         inbox = asyncio.Queue[Any]()  # unlike a future, it takes a reply after a cancellation too
         number = self._send(kind, body, lambda *reply: inbox.put_nowait(reply), waits=waits)
         try:

@@ -76,7 +76,7 @@ def _merge_task_replies(request: TasksRequest, replies: Sequence[TasksReply]) ->
     limit = None if is_paged else request.limit
     if request.queue:
         # The queue is moving. A cursor belongs to one shard, so the listing goes on only in the new shard, and shows no
-        # more than this first page of the old one (see ``VerbRouter._homes``).
+        # more than this first page of the old one (see ``VerbRouter._shards_for``).
         cursor = replies[0].next
     else:
         # The request names ids, which have no pages, or lists the tasks that wait for one task, which share its shard.

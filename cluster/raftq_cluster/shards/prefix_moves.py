@@ -9,7 +9,7 @@ always fails. If the old shard knows the idempotency key, it returns its stored 
 under that key, and so can never execute this insert. Only then does the router send the insert to the new shard.
 
 Docs, and tasks with integer ids, stay in the old shard while the word moves, because two shards cannot share them (see
-``Part.is_pinned``). ``Upkeep`` does the background work of a move: it copies settings and finds what is left behind.
+``Part.is_pinned``). ``Reconciler`` does the background work of a move: it copies settings and finds what is left behind.
 """
 
 import asyncio
@@ -25,24 +25,24 @@ from raftq_cluster.shards.link import Link
 from raftq_cluster.shards.routing_keys import with_field
 from raftq_cluster.shards.shard_file import ShardFile
 
-UPKEEP_S: Final = 60.0  # between two rounds of ``Upkeep``
+RECONCILE_S: Final = 60.0  # between two rounds of ``Reconciler``
 RETRY_S: Final = 1.0  # the pause after a round that has failed
 MAX_NAMES: Final = 10_000  # the most queues, and the most namespaces, that one check reads
 _MISSING_TASK: Final = op.Target(" ", 0)  # no task has this id, because ids have no spaces
 
 
-def closing_copy(operation: Any) -> Any:
+def fencing_copy(operation: Any) -> Any:
     """Return a copy of a modification that closes it: the copy fails, unless its key has a stored answer."""
     return with_field(operation, deletes=(*op.unwrap(operation).deletes, _MISSING_TASK))
 
 
-def is_closed(outcome: Outcome) -> bool:
-    """Return whether an outcome is a refusal, new or replayed, that names the added delete of a ``closing_copy``."""
+def is_fenced(outcome: Outcome) -> bool:
+    """Return whether an outcome is a refusal, new or replayed, that names the added delete of a ``fencing_copy``."""
     return any(part.id == _MISSING_TASK.id for part in getattr(outcome, "failed", ()))
 
 
-def answer_from_old_shard(outcome: Outcome) -> Outcome | None:
-    """Return the client's answer from the outcome of a ``closing_copy``, or None if the new shard must insert."""
+def outcome_from_old_shard(outcome: Outcome) -> Outcome | None:
+    """Return the client's answer from the outcome of a ``fencing_copy``, or None if the new shard must insert."""
     if not isinstance(outcome, Refused):  # the stored answer of an earlier attempt, or ``NotDone``
         return outcome
     if collisions := tuple([part for part in outcome.failed if part.part == INSERT]):
@@ -52,15 +52,15 @@ def answer_from_old_shard(outcome: Outcome) -> Outcome | None:
         # The old shard does not know the key, and has no room for keys. So the insert is not closed, but the old shard
         # refuses it too while it is full. If it gets room, a retry through a node with the old file can be a duplicate.
         return None
-    return None if is_closed(outcome) else outcome
+    return None if is_fenced(outcome) else outcome
 
 
-class Upkeep:
+class Reconciler:
     """Periodically copies the settings of queues that move to this shard, and looks for data that a move left here."""
 
     def __init__(self, service: Service, file: ShardFile, links: Mapping[str, Link]) -> None:
         self._service, self._file, self._links = service, file, links
-        self._stray = ""  # the last result of ``find_stray``
+        self._orphan = ""  # the last result of ``find_orphan``
         self._task: asyncio.Task[None] | None = None
 
     def restart(self) -> None:
@@ -76,24 +76,24 @@ class Upkeep:
     def warnings(self) -> list[str]:
         """Return a warning if this shard has data that belongs to another."""
         why = f"is still in the shard {self._file.own} and belongs to another, so nobody gets its tasks or docs"
-        return [f"{self._stray} {why}"] if self._stray else []
+        return [f"{self._orphan} {why}"] if self._orphan else []
 
     async def _run(self) -> None:
         while True:
             try:
-                self._stray = await find_stray(self._service, self._file)
+                self._orphan = await find_orphan(self._service, self._file)
                 await copy_settings(self._service, self._file, self._links)
-                await asyncio.sleep(UPKEEP_S)
+                await asyncio.sleep(RECONCILE_S)
             except Refusal:
                 await asyncio.sleep(RETRY_S)
 
 
-async def find_stray(service: Service, file: ShardFile) -> str:
+async def find_orphan(service: Service, file: ShardFile) -> str:
     """Return a queue or namespace in this shard that no request can reach any more, or "" if none is found."""
     names: list[str] = []
     for query in (queries.Queues, queries.Namespaces):
-        answer = await service.read(query((), (), MAX_NAMES), stale=True)
-        names += [row.name for row in answer.value]
+        response = await service.read(query((), (), MAX_NAMES), stale=True)
+        names += [row.name for row in response.value]
     return next((name for name in names if file.own not in file.owners(name)), "")
 
 

@@ -26,7 +26,7 @@ from raftq_cluster.service.service import Service
 from raftq_cluster.shards import fan_out, prefix_moves
 from raftq_cluster.shards.fan_out import IndexedOutcome
 from raftq_cluster.shards.link import Connect, Link
-from raftq_cluster.shards.placement import common_home, find_home, known_homes
+from raftq_cluster.shards.placement import common_shard, find_shard, known_shards
 from raftq_cluster.shards.routing_keys import parts_of, pattern_of
 from raftq_cluster.shards.shard_file import ShardFile
 from raftq_cluster.shards.task_locator import Locator
@@ -40,9 +40,9 @@ _log = structlog.get_logger(__name__)
 
 
 class _Routed(list[op.Operation]):
-    """Operations that all belong to the shard ``home``, so that ``submit`` need not find it again."""
+    """Operations that all belong to the shard ``shard``, so that ``submit`` need not find it again."""
 
-    home = ""
+    shard = ""
 
 
 class Router:
@@ -54,7 +54,7 @@ class Router:
         self._connect = connect
         self.links: dict[str, Link] = {}
         self.locator = Locator(own, file, self.shard)
-        self._upkeep = prefix_moves.Upkeep(own, file, self.links)
+        self._reconciler = prefix_moves.Reconciler(own, file, self.links)
         self._tasks: set[asyncio.Task[None]] = set()
         file.on_change = self._apply_file
         self._apply_file()
@@ -67,20 +67,20 @@ class Router:
         self.locator.seen.clear()
         # A queue may have moved to another shard. End the waiting claims, so that their clients retry and wait there.
         self.end_waits()
-        self._upkeep.restart()
+        self._reconciler.restart()
 
     async def stop(self) -> None:
         """Close the connections to all shards. Requests in flight there get an unknown outcome."""
-        self._upkeep.stop()
+        self._reconciler.stop()
         await asyncio.gather(*[link.stop() for link in self.links.values()])
 
-    def shard(self, home: str) -> Service | Link:
+    def shard(self, shard: str) -> Service | Link:
         """Return the service of a shard, or the link to it."""
-        return self._own if home == self.file.own else self.links[home]
+        return self._own if shard == self.file.own else self.links[shard]
 
-    def with_leader(self, homes: Collection[str]) -> Collection[str]:
+    def with_leader(self, shards: Collection[str]) -> Collection[str]:
         """Leave out the shards without a leader, which would answer only after seconds, unless none has one."""
-        return [home for home in homes if self.shard(home).status().leader] or homes
+        return [shard for shard in shards if self.shard(shard).status().leader] or shards
 
     def end_waits(self) -> None:
         """End the waits of this node's clients in all shards."""
@@ -90,21 +90,21 @@ class Router:
 
     def warnings(self) -> list[str]:
         """Return warnings about unreachable shards, and about data left here that belongs to another shard."""
-        return self._upkeep.warnings() + [
-            f"no node of the shard {name} can be reached, so its queues ({words}) cannot be used here: {self.links[name].why_not}"
-            for name, words in self.file.owned().items()
+        return self._reconciler.warnings() + [
+            f"no node of the shard {name} can be reached, so its queues ({prefixes}) cannot be used here: {self.links[name].last_error}"
+            for name, prefixes in self.file.owned().items()
             if name != self.file.own and not self.links[name].is_up
         ]
 
     # --- the fast path ----------------------------------------------------------------------------
 
-    def sink_for(self, home: str, sink: Sink) -> Sink:
-        """Wrap a sink for the outcomes of ``home``, to tell the locator where their tasks are and to report ``MOVED``."""
+    def sink_for(self, shard: str, sink: Sink) -> Sink:
+        """Wrap a sink for the outcomes of ``shard``, to tell the locator where their tasks are and to report ``MOVED``."""
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
-            self.locator.remember(home, outcomes)
+            self.locator.remember(shard, outcomes)
             if Refused in map(type, outcomes):
-                outcomes = [MOVED if prefix_moves.is_closed(item) else item for item in outcomes]
+                outcomes = [MOVED if prefix_moves.is_fenced(item) else item for item in outcomes]
             sink(index, outcomes)
 
         return on_outcomes
@@ -113,36 +113,36 @@ class Router:
         self, operations: list[op.Operation], tags: list[Any], *, is_one_queue: bool = False
     ) -> list[tuple[list[op.Operation], list[Any]]]:
         """Group operations and their tags by home (see ``service/api.py``). One without a known home stays alone."""
-        if home := common_home(
-            known_homes(self.locator, operations[:1] if is_one_queue else operations)
+        if shard := common_shard(
+            known_shards(self.locator, operations[:1] if is_one_queue else operations)
         ):
             routed = _Routed(operations)
-            routed.home = home
+            routed.shard = shard
             return [(routed, tags)]
         groups = defaultdict[object, tuple[list[Any], list[Any]]](lambda: ([], []))
-        for position, home in enumerate(known_homes(self.locator, operations)):
-            groups[home or position][0].append(operations[position])
-            groups[home or position][1].append(tags[position])
+        for position, shard in enumerate(known_shards(self.locator, operations)):
+            groups[shard or position][0].append(operations[position])
+            groups[shard or position][1].append(tags[position])
         return list(groups.values())
 
     def submit(self, operations: Sequence[op.Operation], sink: Sink) -> None:
         """Submit each operation to its shard. ``sink`` gets all outcomes together."""
         if isinstance(operations, _Routed):
-            self._submit_to(operations.home, operations, sink)
+            self._submit_to(operations.shard, operations, sink)
             return
-        homes = known_homes(self.locator, operations)
-        if home := common_home(homes):
-            self._submit_to(home, operations, sink)
+        shards = known_shards(self.locator, operations)
+        if shard := common_shard(shards):
+            self._submit_to(shard, operations, sink)
             return
-        joining = JoiningSink(len(homes), sink)
-        for position, (home, operation) in enumerate(zip(homes, operations, strict=True)):
-            if home:
-                self._submit_to(home, [operation], joining.sink_of(position))
+        joining = JoiningSink(len(shards), sink)
+        for position, (shard, operation) in enumerate(zip(shards, operations, strict=True)):
+            if shard:
+                self._submit_to(shard, [operation], joining.sink_of(position))
             else:
                 self.spawn(self._execute_into(joining.sink_of(position), operation))
 
-    def _submit_to(self, home: str, operations: Sequence[op.Operation], sink: Sink) -> None:
-        self.shard(home).submit(operations, self.sink_for(home, sink))
+    def _submit_to(self, shard: str, operations: Sequence[op.Operation], sink: Sink) -> None:
+        self.shard(shard).submit(operations, self.sink_for(shard, sink))
 
     # --- the slow path ----------------------------------------------------------------------------
 
@@ -169,10 +169,12 @@ class Router:
         # These four kinds can concern several shards.
         if kind == op.CLAIM:
             claims = fan_out.claims_by_shard(operation, self.file)
-            claims = {home: claims[home] for home in self.with_leader(claims)}
+            claims = {shard: claims[shard] for shard in self.with_leader(claims)}
             return await fan_out.claim(self.run_in, claims)
         if kind == op.RENEW:
-            return await fan_out.renew(self.run_in, operation, await self._renewal_homes(operation))
+            return await fan_out.renew(
+                self.run_in, operation, await self._renewal_shards(operation)
+            )
         if pattern := pattern_of(operation):  # a change of settings
             return await fan_out.change_settings(
                 self.run_in, operation, self.file.matching([pattern])
@@ -183,35 +185,35 @@ class Router:
                 link.submit([operation], discard_outcomes)
             return await self.run_in(self.file.own, operation)
         # Any other operation is atomic, so one shard must execute all of it.
-        if home := await find_home(self.locator, operation):
-            answer = await self._close_in_old_shards(home, operation)
-            return answer or await self.run_in(home, operation)
+        if shard := await find_shard(self.locator, operation):
+            response = await self._fence_in_old_shards(shard, operation)
+            return response or await self.run_in(shard, operation)
         leaders_first = dict.fromkeys([*self.with_leader(self.file.shards), *self.file.shards])
         return await fan_out.try_each(self.run_in, operation, leaders_first)
 
-    async def _renewal_homes(self, renewal: Any) -> dict[str, str]:
+    async def _renewal_shards(self, renewal: Any) -> dict[str, str]:
         """Return the shard for each id in a renewal. Leave out the tasks that may be in a shard that does not answer."""
         ids = [id_ for id_, _version in op.unwrap(renewal).targets]
-        homes, undecided = await self.locator.locate(ids)
+        shards, undecided = await self.locator.locate(ids)
         # A task that no shard has goes to this node's shard, which reports it as lost.
-        return {id_: homes.get(id_, self.file.own) for id_ in ids if id_ not in undecided}
+        return {id_: shards.get(id_, self.file.own) for id_ in ids if id_ not in undecided}
 
-    async def _close_in_old_shards(self, home: str, operation: Any) -> IndexedOutcome | None:
+    async def _fence_in_old_shards(self, shard: str, operation: Any) -> IndexedOutcome | None:
         """*Close* the inserts into moving queues: make sure that their old shards never execute them (see ``prefix_moves``).
 
-        Return None if ``home`` may now execute the operation. Otherwise return the answer for the client: what an old
+        Return None if ``shard`` may now execute the operation. Otherwise return the answer for the client: what an old
         shard has stored for an earlier attempt, or its refusal or failure.
         """
         queues = [part.name for part in parts_of(operation) if part.insert_position is not None]
-        for old in {self.file.old_owner(queue) for queue in queues} - {home}:
+        for old in {self.file.old_owner(queue) for queue in queues} - {shard}:
             # This bypasses ``sink_for``, which would turn the expected refusal into ``MOVED``.
-            closing = prefix_moves.closing_copy(operation)
-            index, (outcome,) = await submitted(self.shard(old).submit, [closing])
-            if (answer := prefix_moves.answer_from_old_shard(outcome)) is not None:
-                return index, answer
+            fencing = prefix_moves.fencing_copy(operation)
+            index, (outcome,) = await submitted(self.shard(old).submit, [fencing])
+            if (response := prefix_moves.outcome_from_old_shard(outcome)) is not None:
+                return index, response
         return None
 
-    async def run_in(self, home: str, operation: op.Operation) -> IndexedOutcome:
-        """Execute an operation in the shard ``home``."""
-        index, (outcome,) = await submitted(partial(self._submit_to, home), [operation])
+    async def run_in(self, shard: str, operation: op.Operation) -> IndexedOutcome:
+        """Execute an operation in the shard ``shard``."""
+        index, (outcome,) = await submitted(partial(self._submit_to, shard), [operation])
         return index, outcome

@@ -9,7 +9,7 @@ from raftq_cluster.service.refusals import Refusal
 T = TypeVar("T")
 
 
-async def answers_of(
+async def gather_responses(
     requests: Mapping[str, Awaitable[T]],
     *,
     is_partial: bool,
@@ -25,15 +25,15 @@ async def answers_of(
             ``task_not_found`` comes last, because a shard that has failed for another reason may have the task.
     """
     running = {asyncio.ensure_future(request): shard for shard, request in requests.items()}
-    answers: dict[str, T] = {}
+    responses: dict[str, T] = {}
     refusals: list[Refusal] = []
     try:
-        while running and not is_enough(answers.values()):
+        while running and not is_enough(responses.values()):
             done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             task = done.pop()
             shard = running.pop(task)
             try:
-                answers[shard] = task.result()
+                responses[shard] = task.result()
             except Refusal as refusal:
                 if refusal.code in ("invalid", "forbidden"):
                     raise
@@ -41,8 +41,8 @@ async def answers_of(
     finally:
         for task in running:
             task.cancel()
-    if not refusals or is_enough(answers.values()) or (is_partial and answers):
-        return {shard: answers[shard] for shard in requests if shard in answers}
+    if not refusals or is_enough(responses.values()) or (is_partial and responses):
+        return {shard: responses[shard] for shard in requests if shard in responses}
     raise next((refusal for refusal in refusals if refusal.code != "task_not_found"), refusals[0])
 
 

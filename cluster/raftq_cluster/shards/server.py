@@ -7,7 +7,7 @@ The forwarding node has authenticated the client. Who applies the client's permi
 - ``SUBMIT`` (operations): the forwarding node has checked them. If the permissions depend on where a task is, it has wrapped
   the operation in ``Restricted``, which the state machine checks.
 - ``READ`` (a query): the forwarding node has checked the query, and filters the rows.
-- ``ASK`` (a verb): the permissions come with the request, and this node applies them.
+- ``CALL`` (a verb): the permissions come with the request, and this node applies them.
 
 A claim that waits in several shards takes no task at first (see ``waiting_claims``). The other node submits it here with the
 flag ``only_watches``, and this node answers ``WOKEN`` when a task is ready. Only one waiter is woken for each task. So
@@ -90,9 +90,9 @@ class ShardServer:
         elif kind == wire.CANCEL:
             self._cancel(connection, number, is_gone=body)
         elif kind == wire.STATUS:
-            connection.send(number, wire.ANSWER, (_NO_INDEX, self._status()))
-        else:  # READ or ASK, which can take a while
-            task = asyncio.create_task(self._answer(connection, number, kind, body))
+            connection.send(number, wire.RESPONSE, (_NO_INDEX, self._status()))
+        else:  # READ or CALL, which can take a while
+            task = asyncio.create_task(self._respond(connection, number, kind, body))
             self._running[connection][number] = lambda **_: task.cancel()
 
     def _cancel(self, connection: ShardConnection, number: int, *, is_gone: bool) -> None:
@@ -121,7 +121,7 @@ class ShardServer:
         """Submit the encoded operations in ``segment``. With ``wait``, they are a single claim that waits for a task."""
         operations = wire.unpack_operations(segment)
         sink = partial(self._send_outcomes, connection, number)
-        if why := self._why_not(operations):
+        if why := self._refusal_reason(operations):
             sink(_NO_INDEX, [NotDone("unavailable", why)] * len(operations))
         elif wait is None:
             self._service.submit(operations, sink)
@@ -135,7 +135,7 @@ class ShardServer:
             if number in running:
                 running[number] = cancel
 
-    def _why_not(self, operations: Sequence[op.Operation]) -> str:
+    def _refusal_reason(self, operations: Sequence[op.Operation]) -> str:
         """Return why this shard cannot execute the operations now, or "". A retry by the client is routed afresh."""
         names = {part.name for item in operations for part in parts_of(item) if part.name}
         owns_all = all(self._file.own in self._file.owners(name) for name in names)
@@ -157,12 +157,14 @@ class ShardServer:
             # under its idempotency key. That answer omits the tasks' values, so it fits and causes no second abort.
             connection.abort()
 
-    async def _answer(self, connection: ShardConnection, number: int, kind: str, body: Any) -> None:
-        """Run a ``READ`` or an ``ASK``, and send its answer or refusal."""
+    async def _respond(
+        self, connection: ShardConnection, number: int, kind: str, body: Any
+    ) -> None:
+        """Run a ``READ`` or an ``CALL``, and send its answer or refusal."""
         try:
-            run: Any = {wire.READ: self._run_query, wire.ASK: self._call_verb}[kind]
-            answer = await run(*body)
-            if not connection.send(number, wire.ANSWER, answer):  # too large for one frame
+            run: Any = {wire.READ: self._run_query, wire.CALL: self._call_verb}[kind]
+            response = await run(*body)
+            if not connection.send(number, wire.RESPONSE, response):  # too large for one frame
                 raise Refusal("too_large", "the answer is too large: ask for less")  # noqa: TRY301
         except Exception as error:  # noqa: BLE001 - a bug in one answer must not lose the other answers
             refusal = error if isinstance(error, Refusal) else INTERNAL
@@ -174,10 +176,10 @@ class ShardServer:
             self._running.get(connection, {}).pop(number, None)
 
     async def _run_query(self, name: str, fields: Any, stale: bool) -> tuple[int, Any]:
-        answer = await self._service.read(wire.QUERIES[name]._make(fields), stale=stale)
+        response = await self._service.read(wire.QUERIES[name]._make(fields), stale=stale)
         if name in {"Tasks", "Docs"}:
-            check_listing(answer.value, self._service.limits)
-        return answer.index, answer.value
+            check_listing(response.value, self._service.limits)
+        return response.index, response.value
 
     async def _call_verb(
         self, name: str, data: bytes, fmt: Format, token: Sequence[Any] | None

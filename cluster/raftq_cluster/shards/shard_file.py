@@ -1,7 +1,7 @@
 """Read the shards file, which says which shard owns which queues and where its nodes are.
 
-A shard owns *words*. The first segment of a name is its word: ``/mail/out`` and ``mail`` both belong to the shard that
-owns ``mail``. One shard, the *default shard*, lists no words and owns everything else. A word is *moving* while the
+A shard owns *prefixes*. The first segment of a name is its prefix: ``/mail/out`` and ``mail`` both belong to the shard that
+owns ``mail``. One shard, the *default shard*, lists no prefixes and owns everything else. A prefix is *moving* while the
 file also names its old shard.
 
 All nodes have the same file, with the secret by which different shards trust each other; see ``docs/shards.md``.
@@ -24,7 +24,7 @@ MAX_FILE_BYTES: Final = 2**20
 MAX_SHARDS: Final = 32
 MIN_SECRET_BYTES: Final = 16  # shorter ones can be guessed
 MAX_NAMES: Final = 100_000  # the size of the cache that maps names to shards
-_WORD: Final = re.compile(r"[^/*\s]+")
+_PREFIX: Final = re.compile(r"[^/*\s]+")
 _ADDRESS: Final = re.compile(r"\S+:(?P<port>[1-9][0-9]{0,4})")
 _MAX_PORT: Final = 65_535
 
@@ -33,8 +33,8 @@ class Shard(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """One shard, as the file describes it."""
 
     nodes: tuple[str, ...]  # their ``--peer`` addresses; one reachable node is enough
-    words: tuple[str, ...] = ()
-    was: Mapping[str, str] = {}  # a word that is moving to this shard -> its old shard
+    prefixes: tuple[str, ...] = ()
+    was: Mapping[str, str] = {}  # a prefix that is moving to this shard -> its old shard
 
 
 class ShardFile(WatchedFiles):
@@ -45,8 +45,8 @@ class ShardFile(WatchedFiles):
     shards: Mapping[str, Shard]
     secret: bytes
     default_shard: str
-    home: Callable[[str], str]  # ``_home`` with a cache
-    _owners: Mapping[str, tuple[str, ...]]  # by word, see ``owners``
+    sole_owner: Callable[[str], str]  # ``_sole_owner`` with a cache
+    _owners: Mapping[str, tuple[str, ...]]  # by prefix, see ``owners``
 
     def __init__(self, path: Path, own: str) -> None:
         super().__init__(path)
@@ -56,13 +56,13 @@ class ShardFile(WatchedFiles):
 
     def owners(self, name: str) -> tuple[str, ...]:
         """Return the shard that owns a queue or namespace, followed by its old shard if the name is moving."""
-        return self._owners.get(_first_word(name), (self.default_shard,))
+        return self._owners.get(_first_segment(name), (self.default_shard,))
 
     def old_owner(self, name: str) -> str:
         """Return the shard that a name is moving from, or its owner if it is not moving."""
         return self.owners(name)[-1]
 
-    def _home(self, name: str) -> str:
+    def _sole_owner(self, name: str) -> str:
         """Return the shard that has all tasks of a queue, or "" while it is moving."""
         owners = self.owners(name)
         return owners[0] if len(owners) == 1 else ""
@@ -74,18 +74,22 @@ class ShardFile(WatchedFiles):
         """
         shards = set[str]()
         for pattern in (*patterns, *[f"{prefix}*" for prefix in prefixes]):
-            word = _first_word(pattern)
-            if word.endswith("*"):
-                words = [owned for owned in self._owners if owned.startswith(word[:-1])]
-                shards.update(*map(self.owners, words))
-                shards.add(self.default_shard)  # the prefix also matches words that no shard lists
+            segment = _first_segment(pattern)
+            if segment.endswith("*"):
+                matches = [owned for owned in self._owners if owned.startswith(segment[:-1])]
+                shards.update(*map(self.owners, matches))
+                shards.add(
+                    self.default_shard
+                )  # the prefix also matches prefixes that no shard lists
             else:
                 shards.update(self.owners(pattern))
         return shards or set(self.shards)
 
     def owned(self) -> dict[str, str]:
-        """Return the words of each shard, as text for display."""
-        return {name: ", ".join(shard.words) or "all others" for name, shard in self.shards.items()}
+        """Return the prefixes of each shard, as text for display."""
+        return {
+            name: ", ".join(shard.prefixes) or "all others" for name, shard in self.shards.items()
+        }
 
     def _read(self) -> None:
         (path,) = self._paths
@@ -105,12 +109,14 @@ class ShardFile(WatchedFiles):
             raise StartError(f"--shards: {path}: {why}")
         self.shards, self.secret = shards, secret
         self._owners = {
-            word: (name, shard.was[word]) if word in shard.was else (name,)
+            prefix: (name, shard.was[prefix]) if prefix in shard.was else (name,)
             for name, shard in shards.items()
-            for word in shard.words
+            for prefix in shard.prefixes
         }
-        self.home = lru_cache(MAX_NAMES)(self._home)  # a new cache, because owners may have changed
-        self.default_shard = next(name for name, shard in shards.items() if not shard.words)
+        self.sole_owner = lru_cache(MAX_NAMES)(
+            self._sole_owner
+        )  # a new cache, because owners may have changed
+        self.default_shard = next(name for name, shard in shards.items() if not shard.prefixes)
         self.on_change()
 
 
@@ -122,19 +128,21 @@ def _errors(own: str, secret: bytes, shards: Mapping[str, Shard]) -> Iterator[st
         yield f"there is no shard {own!r}, which --shard names"
     if len(shards) > MAX_SHARDS:
         yield f"{len(shards)} shards; there can be {MAX_SHARDS}"
-    if sum(not shard.words for shard in shards.values()) != 1:
-        yield "exactly one shard must have no words: it owns all others"
+    if sum(not shard.prefixes for shard in shards.values()) != 1:
+        yield "exactly one shard must have no prefixes: it owns all others"
     yield from (f"the shard {name} has no nodes" for name in shards if not shards[name].nodes)
-    owners = Counter(word for shard in shards.values() for word in shard.words)
-    yield from (f"several shards have the word {word}" for word in owners if owners[word] > 1)
-    for word in filterfalse(_WORD.fullmatch, owners):
-        yield f"{word!r} is not the first word of a name, such as mail"
+    owners = Counter(prefix for shard in shards.values() for prefix in shard.prefixes)
+    yield from (
+        f"several shards have the prefix {prefix}" for prefix in owners if owners[prefix] > 1
+    )
+    for prefix in filterfalse(_PREFIX.fullmatch, owners):
+        yield f"{prefix!r} is not the first segment of a name, such as mail"
     for name, shard in shards.items():
         for address in filterfalse(_is_address, shard.nodes):
             yield f"{address!r}, of the shard {name}, is not HOST:PORT"
-        for word, old in shard.was.items():
-            if word not in shard.words or old == name or old not in shards:
-                yield f"the shard {name} cannot have taken the word {word!r} from {old!r}"
+        for prefix, old in shard.was.items():
+            if prefix not in shard.prefixes or old == name or old not in shards:
+                yield f"the shard {name} cannot have taken the prefix {prefix!r} from {old!r}"
 
 
 def _is_address(text: str) -> bool:
@@ -142,5 +150,5 @@ def _is_address(text: str) -> bool:
     return match is not None and int(match["port"]) <= _MAX_PORT
 
 
-def _first_word(name: str) -> str:
+def _first_segment(name: str) -> str:
     return name.lstrip("/").partition("/")[0]

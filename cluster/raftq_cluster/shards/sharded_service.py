@@ -3,7 +3,7 @@
 Such a node has two services. ``own``, a plain ``Service``, works on this node's shard only. The ``Router`` and the
 ``ShardServer`` use it for requests that have reached their shard. ``ShardedService`` stands before it:
 
-- Operations go to the ``Router``, and claims that wait in several shards to ``WaitInShards``.
+- Operations go to the ``Router``, and claims that wait in several shards to ``CrossShardWait``.
 - Verbs that only read go to the ``VerbRouter``, which ``verbs.call`` finds in the attribute ``shards``.
 - The dialects read with queries instead of verbs. ``read`` sends those to the shards.
 """
@@ -11,19 +11,19 @@ Such a node has two services. ``own``, a plain ``Service``, works on this node's
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
-from raftq_cluster.backends.api import Answer, Question, Sink, Status
+from raftq_cluster.backends.api import ReadRequest, ReadResult, Sink, Status
 from raftq_cluster.core import queries
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Claimed, Outcome
 from raftq_cluster.service.quotas import NO_TOKEN
 from raftq_cluster.service.service import Service
 from raftq_cluster.shards.merging import merge_rows
-from raftq_cluster.shards.placement import known_homes
+from raftq_cluster.shards.placement import known_shards
 from raftq_cluster.shards.router import Router
-from raftq_cluster.shards.scatter_gather import answers_of, has_all
+from raftq_cluster.shards.scatter_gather import gather_responses, has_all
 from raftq_cluster.shards.server import ShardServer
 from raftq_cluster.shards.verb_router import VerbRouter
-from raftq_cluster.shards.waiting_claims import WaitInShards
+from raftq_cluster.shards.waiting_claims import CrossShardWait
 
 
 class ShardedService(Service):
@@ -58,16 +58,16 @@ class ShardedService(Service):
         # A stopping node refuses the claim. A claim that only watches for new tasks watches this node's shard.
         if self._stopping or only_watches:
             return super().claim(claim, wait_ms, sink, owner, only_watches=only_watches)
-        if home := known_homes(self._router.locator, [claim])[0]:  # "" if it needs several shards
-            sink = self._router.sink_for(home, sink)  # tells the locator where the tasks are
-            return self._router.shard(home).claim(claim, wait_ms, sink, owner)
-        return WaitInShards(self._router, claim, wait_ms, sink, owner).cancel
+        if shard := known_shards(self._router.locator, [claim])[0]:  # "" if it needs several shards
+            sink = self._router.sink_for(shard, sink)  # tells the locator where the tasks are
+            return self._router.shard(shard).claim(claim, wait_ms, sink, owner)
+        return CrossShardWait(self._router, claim, wait_ms, sink, owner).cancel
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
         if isinstance(outcome, Claimed) and outcome.tasks:
             # The locator remembers in which other shard it has seen a task. Any other task is in this node's shard.
-            home = self._router.locator.seen.get(outcome.tasks[0].id, self._router.file.own)
-            self._router.shard(home).give_back(claim, outcome)
+            shard = self._router.locator.seen.get(outcome.tasks[0].id, self._router.file.own)
+            self._router.shard(shard).give_back(claim, outcome)
 
     def cluster(self) -> Status:
         """Return the status with the shards, and with the default shard's cluster id, so that clients retry at any node."""
@@ -80,31 +80,33 @@ class ShardedService(Service):
         self._router.end_waits()
         self._server.drain()
 
-    async def read(self, query: Question, *, stale: bool = False, owner: str = NO_TOKEN) -> Answer:
+    async def read(
+        self, query: ReadRequest, *, stale: bool = False, owner: str = NO_TOKEN
+    ) -> ReadResult:
         """Run a dialect's query on the shards that it concerns, and merge the rows."""
         file = self._router.file
-        homes: Collection[str]
+        shards: Collection[str]
         ids: Sequence[str] = ()
         if isinstance(query, queries.Tasks):
             # A queue has two shards while it is moved from one to the other (see ``prefix_moves``).
-            homes = file.owners(query.queue) if query.queue else file.shards
+            shards = file.owners(query.queue) if query.queue else file.shards
             ids = query.ids
         elif isinstance(query, queries.Docs):  # docs are in one shard: in a move, the old one
-            homes = [file.old_owner(query.namespace)]
+            shards = [file.old_owner(query.namespace)]
         elif isinstance(query, queries.Queues | queries.Namespaces):
-            homes = file.matching(query.names, query.prefixes)
+            shards = file.matching(query.names, query.prefixes)
         else:
             return await super().read(query, stale=stale, owner=owner)
-        if list(homes) == [file.own]:
+        if list(shards) == [file.own]:
             return await super().read(query, stale=stale, owner=owner)
         # ``owner`` cannot be sent to another shard, so all shards count this read as one without a token.
         # A query by ids ends as soon as all are found. Any other query waits for all shards.
-        answers = await answers_of(
-            {home: self._router.shard(home).read(query, stale=stale) for home in homes},
+        responses = await gather_responses(
+            {shard: self._router.shard(shard).read(query, stale=stale) for shard in shards},
             is_partial=stale,
-            is_enough=lambda results: has_all(ids, (answer.value for answer in results)),
+            is_enough=lambda results: has_all(ids, (response.value for response in results)),
         )
-        lists = [answer.value for answer in answers.values()]
-        rows = merge_rows(query, lists) if len(homes) > 1 else lists[0]
+        lists = [response.value for response in responses.values()]
+        rows = merge_rows(query, lists) if len(shards) > 1 else lists[0]
         # Each shard has its own log, so no log index fits merged rows. They get that of the first shard.
-        return Answer(next(iter(answers.values())).index, rows[: query.limit])
+        return ReadResult(next(iter(responses.values())).index, rows[: query.limit])

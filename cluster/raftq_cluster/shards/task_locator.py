@@ -1,7 +1,7 @@
 """Find the shard that has a task, when a request names only the task's id. That shard is the task's *home*.
 
 Asking all shards (``locate``) always works, but is too slow for the usual request, in which a worker finishes the task
-that it has just claimed. So ``home_to_change`` and ``home_to_read`` first try three things that need no request:
+that it has just claimed. So ``shard_to_change`` and ``shard_to_read`` first try three things that need no request:
 
 1. The id can contain the queue, and the shards file gives a queue's shard. A job that was enqueued with a key has such
    an id: ``/shop/send_mail:welcome-7``. This fails while the queue moves between two shards (see ``prefix_moves``).
@@ -24,7 +24,7 @@ from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.shards.link import Link
-from raftq_cluster.shards.scatter_gather import answers_of
+from raftq_cluster.shards.scatter_gather import gather_responses
 from raftq_cluster.shards.shard_file import ShardFile
 
 MAX_SEEN: Final = 100_000  # tasks in the cache; when it is full, the older half is dropped
@@ -35,7 +35,7 @@ _WITH_TASKS: Final = frozenset({out.Claimed, out.ClaimReplayed, out.Modified, ou
 class Located(NamedTuple):
     """The result of a search for tasks. A task that is in neither field does not exist."""
 
-    homes: dict[str, str]  # id -> shard, for the tasks that were found
+    task_shards: dict[str, str]  # id -> shard, for the tasks that were found
     undecided: set[str]  # the ids that were not found while a shard could not answer
 
 
@@ -49,30 +49,30 @@ class Locator:
         self.file = file
         self._own, self._shard = own, shard
 
-    def home_to_change(self, id_: str) -> str:
+    def shard_to_change(self, id_: str) -> str:
         """Return the shard of a task that is to be changed, or "" if all shards must be asked."""
         if ":" in id_ and (queue := _queue_in(id_)):  # the first test saves a call
-            return self.file.home(queue)
+            return self.file.sole_owner(queue)
         # ``task_claims`` is how often this shard's task was claimed, or None if there is no such task.
         return self.seen.get(id_) or (self.file.own if self._own.task_claims(id_) else "")
 
-    def home_to_read(self, id_: str) -> str:
+    def shard_to_read(self, id_: str) -> str:
         """Return the shard of a task that is only read or waited for, or "" if all shards must be asked."""
         if queue := _queue_in(id_):
-            return self.file.home(queue)
+            return self.file.sole_owner(queue)
         exists_here = self._own.task_claims(id_) is not None
         return self.seen.get(id_) or (self.file.own if exists_here else "")
 
-    def remember(self, home: str, outcomes: Sequence[Any]) -> None:
-        """Update the cache with the tasks in outcomes of the shard ``home``."""
-        if home == self.file.own and not self.seen:
+    def remember(self, shard: str, outcomes: Sequence[Any]) -> None:
+        """Update the cache with the tasks in outcomes of the shard ``shard``."""
+        if shard == self.file.own and not self.seen:
             return
         ids = [row.id for outcome in outcomes if type(outcome) in _WITH_TASKS for row in outcome[0]]
-        if home == self.file.own:
+        if shard == self.file.own:
             for id_ in self.seen.keys() & ids:  # another shard has used the same id
                 del self.seen[id_]
         else:
-            self.seen.update(dict.fromkeys(ids, home))
+            self.seen.update(dict.fromkeys(ids, shard))
             if len(self.seen) > MAX_SEEN:
                 self.seen = dict(islice(self.seen.items(), MAX_SEEN // 2, None))
 
@@ -82,30 +82,30 @@ class Locator:
         Raises:
             Refusal: two shards have the same id, or a shard whose answer is needed is unavailable.
         """
-        guesses = {id_: self.home_to_read(id_) for id_ in awaited}
-        guesses |= {id_: self.home_to_change(id_) for id_ in to_change}
-        homes = {id_: home for id_, home in guesses.items() if home}
-        sought = tuple(id_ for id_ in guesses if id_ not in homes)
+        guesses = {id_: self.shard_to_read(id_) for id_ in awaited}
+        guesses |= {id_: self.shard_to_change(id_) for id_ in to_change}
+        task_shards = {id_: shard for id_, shard in guesses.items() if shard}
+        sought = tuple(id_ for id_ in guesses if id_ not in task_shards)
         if not sought:
-            return Located(homes, set())
+            return Located(task_shards, set())
         # An awaited task that is overlooked counts as ended, and its follower would start early.
         is_lax = not awaited
-        found, all_answered = await self._ask_all_shards(sought, stale=is_lax, is_partial=is_lax)
+        found, all_responded = await self._query_all_shards(sought, stale=is_lax, is_partial=is_lax)
         missing = tuple(id_ for id_ in sought if id_ not in found)
-        if missing and all_answered and is_lax:
+        if missing and all_responded and is_lax:
             # A stale state can lack a new task, whose worker would take it for lost. So ask for the current state,
             # unless a shard has no leader: waiting for one would hold up the renewal of the other tasks.
-            all_answered = all(self._shard(name).status().leader for name in self.file.shards)
-            if all_answered:
-                new, all_answered = await self._ask_all_shards(
+            all_responded = all(self._shard(name).status().leader for name in self.file.shards)
+            if all_responded:
+                new, all_responded = await self._query_all_shards(
                     missing, stale=False, is_partial=True
                 )
                 found |= new
         for id_, shards in found.items():
-            homes[id_] = self._choose(id_, shards, will_change=id_ in to_change)
-        return Located(homes, set() if all_answered else set(sought).difference(found))
+            task_shards[id_] = self._choose(id_, shards, will_change=id_ in to_change)
+        return Located(task_shards, set() if all_responded else set(sought).difference(found))
 
-    async def _ask_all_shards(
+    async def _query_all_shards(
         self, ids: tuple[str, ...], *, stale: bool, is_partial: bool
     ) -> tuple[dict[str, list[str]], bool]:
         """Return the shards that have each id, and whether all shards have answered.
@@ -114,12 +114,12 @@ class Locator:
         """
         query = queries.Tasks("", "", ids, len(ids), omit_values=True)
         reads = {name: self._shard(name).read(query, stale=stale) for name in self.file.shards}
-        answers = await answers_of(reads, is_partial=is_partial)
+        responses = await gather_responses(reads, is_partial=is_partial)
         found = defaultdict[str, list[str]](list)
-        for shard, answer in answers.items():
-            for id_, *_ in answer.value:
+        for shard, response in responses.items():
+            for id_, *_ in response.value:
                 found[id_].append(shard)
-        return found, len(answers) == len(reads)
+        return found, len(responses) == len(reads)
 
     def _choose(self, id_: str, shards: Sequence[str], *, will_change: bool) -> str:
         """Return which of the shards that have a task with this id is meant, or refuse the request."""

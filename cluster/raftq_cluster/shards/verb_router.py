@@ -4,7 +4,7 @@ Each of these shards, the request's *homes*, runs the whole verb itself, because
 It applies the permissions of the client's token. A queue that is *moving* has two homes: ``ShardFile.owners`` gives its new
 shard and then its old one (see ``prefix_moves``).
 
-To make a new verb work across shards, list it in ``wire.FORWARDED_VERBS``. Add a case to ``VerbRouter._homes`` unless
+To make a new verb work across shards, list it in ``wire.FORWARDED_VERBS``. Add a case to ``VerbRouter._shards_for`` unless
 all shards are to be asked. Then list it in ``_SINGLE_ITEM_VERBS``, or give it a rule in ``merging.merge_replies``.
 """
 
@@ -19,9 +19,9 @@ from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.verbs import OperationVerb, Result, Verb, call
 from raftq_cluster.shards.merging import merge_replies
-from raftq_cluster.shards.placement import find_home
+from raftq_cluster.shards.placement import find_shard
 from raftq_cluster.shards.router import Router
-from raftq_cluster.shards.scatter_gather import answers_of, has_all
+from raftq_cluster.shards.scatter_gather import gather_responses, has_all
 from raftq_cluster.shards.server import ShardServer
 from raftq_cluster.shards.wire import FORWARDED_VERBS
 
@@ -39,59 +39,61 @@ class VerbRouter:
 
     async def ask(self, client: ServiceApi, verb: Verb, document: Any, fmt: Format) -> Result:
         """Run a query verb or a dry run for a client of this node. Raises as ``verbs.call``."""
-        homes: Collection[str]
+        shards: Collection[str]
         if isinstance(verb, OperationVerb):  # a dry run goes where the operation would go
             operation = verb.build(client, document, fmt)
-            homes = [await find_home(self._router.locator, operation) or self._router.file.own]
+            shards = [await find_shard(self._router.locator, operation) or self._router.file.own]
         elif verb.name in FORWARDED_VERBS:
-            homes = self._homes(verb.name, document)
+            shards = self._shards_for(verb.name, document)
         else:  # it is about this node's shard, for example about its members
             return await verb.run(client, document, fmt)
         permissions = client.principal if isinstance(client, AuthorizedService) else None
-        requests = {home: self._ask_shard(home, permissions, verb, document, fmt) for home in homes}
+        requests = {
+            shard: self._call_shard(shard, permissions, verb, document, fmt) for shard in shards
+        }
         if len(requests) == 1:
             return await requests.popitem()[1]
         if verb.name in _SINGLE_ITEM_VERBS:
             return await _first_found(requests)
         return await self._merged(verb.name, document, requests)
 
-    def _homes(self, verb: str, document: Any) -> Collection[str]:
+    def _shards_for(self, verb: str, document: Any) -> Collection[str]:
         """Return the shards that can know the answer to a request."""
         file, locator = self._router.file, self._router.locator
-        homes: Collection[str]
+        shards: Collection[str]
         match verb:
             case "docs":  # docs stay in the old shard during a move
-                homes = [file.old_owner(document.namespace)]
+                shards = [file.old_owner(document.namespace)]
             case "tasks" if document.queue and document.cursor not in ("", FIRST_PAGE):
                 # While a queue moves, only the first page includes the tasks that are left in the old shard.
                 new_shard, *_ = file.owners(document.queue)
-                homes = [new_shard]
+                shards = [new_shard]
             case "tasks" | "failure" | "series" if document.queue:
-                homes = file.owners(document.queue)
+                shards = file.owners(document.queue)
             case "tasks" if document.after:  # those that wait for the task with this id
-                homes = self._homes_of_task(document.after)
+                shards = self._shards_of_task(document.after)
             case "task" | "reason" | "history":
-                homes = self._homes_of_task(document.id)
+                shards = self._shards_of_task(document.id)
             case "events":
                 # A cursor belongs to one shard, so ask only the first shard that an id or a prefix leads to.
-                named = [locator.home_to_read(id_) for id_ in document.id]
+                named = [locator.shard_to_read(id_) for id_ in document.id]
                 named += [file.owners(prefix)[0] for prefix in document.prefix]
-                homes = [next(filter(None, named), file.own)]
+                shards = [next(filter(None, named), file.own)]
             case _:  # all shards, unless the request selects names
-                homes = file.matching(
+                shards = file.matching(
                     getattr(document, "exact", ()), getattr(document, "prefix", ())
                 )
-        return homes
+        return shards
 
-    def _homes_of_task(self, id_: str) -> Collection[str]:
-        home = self._router.locator.home_to_read(id_)
-        return [home] if home else self._router.file.shards
+    def _shards_of_task(self, id_: str) -> Collection[str]:
+        shard = self._router.locator.shard_to_read(id_)
+        return [shard] if shard else self._router.file.shards
 
-    async def _ask_shard(
-        self, home: str, permissions: Principal | None, verb: Verb, document: Any, fmt: Format
+    async def _call_shard(
+        self, shard: str, permissions: Principal | None, verb: Verb, document: Any, fmt: Format
     ) -> Result:
-        if home != self._router.file.own:
-            return await self._router.links[home].ask(permissions, verb, document, fmt)
+        if shard != self._router.file.own:
+            return await self._router.links[shard].call(permissions, verb, document, fmt)
         return await call(self._server.service_for(permissions), verb, document, fmt)
 
     async def _merged(
@@ -102,26 +104,26 @@ class VerbRouter:
         # report an unreachable shard. Elsewhere a program would mistake a partial result for a complete one.
         is_partial = verb == "needs" or getattr(document, "consistency", "") == "stale"
         ids = document.id if verb == "tasks" else ()
-        answers: dict[str, Any] = await answers_of(
+        responses: dict[str, Any] = await gather_responses(
             requests,
             is_partial=is_partial,
             is_enough=lambda results: has_all(ids, (reply.tasks for _, reply in results)),
         )
-        for home, (_, reply) in answers.items():
-            if verb == "needs" and home != self._router.file.own:
+        for shard, (_, reply) in responses.items():
+            if verb == "needs" and shard != self._router.file.own:
                 for need in reply.needs:  # or it would be mistaken for a local problem
-                    need.what = f"Shard {home}: {need.what}"
-        indexes, replies = zip(*answers.values(), strict=True)
+                    need.what = f"Shard {shard}: {need.what}"
+        indexes, replies = zip(*responses.values(), strict=True)
         # Each shard has its own log, so no log index fits the merged reply. It gets that of the first shard.
         return indexes[0], merge_replies(verb, document, replies)
 
 
 async def _first_found(requests: Mapping[str, Awaitable[Result]]) -> Result:
     """Return the answer of a shard that has the task or failure. If none has, return an empty history, or raise."""
-    answers = await answers_of(
+    responses = await gather_responses(
         requests, is_partial=False, is_enough=lambda results: any(map(_is_found, results))
     )
-    results = list(answers.values())
+    results = list(responses.values())
     return next(filter(_is_found, results), results[0])
 
 

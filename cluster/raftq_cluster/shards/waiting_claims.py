@@ -31,7 +31,7 @@ RETRY_S: Final = 0.25  # the pause before a waiting claim retries an unavailable
 _NO_LEADER: Final = NotDone("unavailable", "the shard has no leader")
 
 
-class _Ask(NamedTuple):
+class _TryClaim(NamedTuple):
     """Claim in this shard."""
 
     shard: str
@@ -44,7 +44,7 @@ class _WatchEnded(NamedTuple):
     result: IndexedOutcome
 
 
-class WaitInShards:
+class CrossShardWait:
     """One waiting claim. The arguments are those of ``Service.claim``."""
 
     def __init__(self, router: Router, claim: Claim, wait_ms: int, sink: Sink, owner: str) -> None:
@@ -55,9 +55,9 @@ class WaitInShards:
         self._woken: set[str] = set()  # shards whose wake-up this claim holds
         self._failing: set[str] = set()  # shards that were unavailable; a timer retries each
         self._unknown: dict[str, Outcome] = {}  # by shard, if a claim there may have got a task
-        self._inbox = asyncio.Queue[_Ask | _WatchEnded | None]()  # None ends the wait
+        self._inbox = asyncio.Queue[_TryClaim | _WatchEnded | None]()  # None ends the wait
         for shard in self._claims:
-            self._inbox.put_nowait(_Ask(shard))
+            self._inbox.put_nowait(_TryClaim(shard))
         for shard in self._claims:
             self._watch(shard)
         self._loop = asyncio.get_running_loop()
@@ -94,7 +94,7 @@ class WaitInShards:
         self._watches.pop(shard, None)
         if outcomes[0] == WOKEN:
             self._woken.add(shard)
-            self._inbox.put_nowait(_Ask(shard))
+            self._inbox.put_nowait(_TryClaim(shard))
         else:
             self._inbox.put_nowait(_WatchEnded(shard, (index, outcomes[0])))
 
@@ -109,7 +109,7 @@ class WaitInShards:
     async def _wait(self) -> IndexedOutcome:
         """Handle one message after the other, until there is an answer for the client."""
         while (message := await self._inbox.get()) is not None and not self._is_cancelled:
-            if isinstance(message, _Ask):
+            if isinstance(message, _TryClaim):
                 index, outcome = await self._claim_in(message.shard)
                 if found_nothing(outcome):
                     continue  # the watch there reports the next task
@@ -126,7 +126,7 @@ class WaitInShards:
     def _retry_later(self, shard: str) -> None:
         if shard not in self._failing:
             self._failing.add(shard)
-            self._loop.call_later(RETRY_S, self._inbox.put_nowait, _Ask(shard))
+            self._loop.call_later(RETRY_S, self._inbox.put_nowait, _TryClaim(shard))
 
     async def _claim_in(self, shard: str) -> IndexedOutcome:
         """Watch a shard again, and claim there."""

@@ -29,7 +29,7 @@ SUBMIT: Final = "submit"
 # Answer a query. Body: (its name in ``QUERIES``, its fields, whether a stale answer will do).
 READ: Final = "read"
 # Run a verb. Body: (its name, document, JSON or MessagePack, the fields of the client's ``Principal`` or None).
-ASK: Final = "ask"
+CALL: Final = "call"
 # Cancel the waiting claim or the read that has this frame's number. Body: True if the server is to count the claim's
 # worker as ended. A request that was still running is answered with an empty claim, which for a read means "cancelled".
 CANCEL: Final = "end"
@@ -43,8 +43,8 @@ STATUS: Final = "status"
 
 DONE: Final = "done"  # answers SUBMIT: (log index, outcomes)
 PART: Final = "part"  # like DONE, with the first outcomes, if one frame is too small for all
-ANSWER: Final = "answer"  # answers READ, ASK or STATUS: (log index, the rows, reply or status)
-# Refuses READ or ASK: (log index, the refusal as an outcome, the name of the request's field that is wrong or "").
+RESPONSE: Final = "response"  # answers READ, CALL or STATUS: (log index, the rows, reply or status)
+# Refuses READ or CALL: (log index, the refusal as an outcome, the name of the request's field that is wrong or "").
 REFUSAL: Final = "refusal"
 LEAVING: Final = "leaving"  # unsolicited: this node is stopping, so use another one
 
@@ -125,4 +125,4 @@ def unpack_response(kind: str, index: int | None, content: Any, field: str = "")
         refusal = refusal_of(_unpack_outcome(*content), index)
         refusal.field = field
         return [refusal]
-    return [content] if kind == ANSWER else list(starmap(_unpack_outcome, content))
+    return [content] if kind == RESPONSE else list(starmap(_unpack_outcome, content))

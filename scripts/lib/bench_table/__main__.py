@@ -9,7 +9,7 @@ from pathlib import Path
 
 from bench_table.earlier import built, run_alternately
 from bench_table.programs import PROGRAMS
-from bench_table.rows import complaints, save, table
+from bench_table.rows import regressions, save, table
 from bench_table.running import BenchmarkFailedError, run
 
 NAMES = tuple(dict.fromkeys(program.name for program in PROGRAMS))
@@ -78,9 +78,9 @@ def main() -> int:
         print(f"\nThis version beside {given.beside}:", *ratios, sep="\n")
     if given.save:
         save(rows, given.save)
-    slow = complaints(rows, given.against, given.ratio) if given.against else []
-    for complaint in slow:
-        print(f"slower than the baseline allows: {complaint}", file=sys.stderr)
+    slow = regressions(rows, given.against, given.ratio) if given.against else []
+    for regression in slow:
+        print(f"slower than the baseline allows: {regression}", file=sys.stderr)
     return 1 if slow else 0
 
 

@@ -96,7 +96,7 @@ def save(rows: Iterable[Row], path: Path) -> None:
     path.write_text(json.dumps(medians, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
-def complaints(rows: Iterable[Row], path: Path, ratio: float) -> list[str]:
+def regressions(rows: Iterable[Row], path: Path, ratio: float) -> list[str]:
     """One sentence for each row that fell behind the baseline; rows that it has not pass."""
     baseline = msgspec.json.decode(path.read_bytes(), type=dict[str, float])
     return [

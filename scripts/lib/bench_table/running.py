@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from bench_table.programs import FILLING, FILLING_VALUE_BYTES, Needs, Program
+from bench_table.programs import FILLING, FILLING_VALUE_BYTES, Listener, Program
 from bench_table.rows import Figure, Row, Sample
 from local_cluster import LocalCluster
 
@@ -81,14 +81,14 @@ def _fill(program: Program, address: list[str], pids: list[int]) -> dict[str, li
 @contextmanager
 def _nodes(program: Program) -> Iterator[tuple[list[str], list[int]]]:
     """Give the arguments that lead to fresh nodes, and their process ids."""
-    if program.needs is Needs.NOTHING:
+    if program.listener is Listener.NONE:
         yield [], []
         return
     with (
         tempfile.TemporaryDirectory(prefix="raftq-bench-") as folder,
         LocalCluster(Path(folder) / "data", program.nodes) as cluster,
     ):
-        protocol = "text" if program.needs is Needs.TEXT else "http"
+        protocol = "text" if program.listener is Listener.TEXT else "http"
         yield cluster.addresses(protocol), [node.pid for node in cluster.nodes.values()]
 
 

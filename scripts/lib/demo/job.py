@@ -17,13 +17,13 @@ from typing import Final
 
 from demo.counting import Partial
 from demo.queues import DEAD_LETTERS, FILES, PARTIALS
-from demo.workers import WorkerProcess, Workforce
+from demo.workers import WorkerPool, WorkerProcess
 from raftq import AsyncClient, DependencyError, Insert, Task
 
 MAPPERS: Final = 3
 REDUCERS: Final = 2
-LOOK_S: Final = 0.1
-LOOKS_A_LINE: Final = 8
+POLL_S: Final = 0.1
+POLLS_PER_LINE: Final = 8
 TIME_LIMIT_S: Final = 150.0  # the library takes a tenth of it on two cores
 
 
@@ -77,22 +77,22 @@ async def run(
         begin_s = clock()
         await client.put_many(Insert(FILES, str(path)) for path in paths)
         say(f"{len(paths)} files in {FILES}; {MAPPERS} mappers and {REDUCERS} reducers start")
-        with Workforce(url, log_dir) as workforce:
-            mappers = [workforce.hire("mapper", f"mapper-{n + 1}") for n in range(MAPPERS)]
+        with WorkerPool(url, log_dir) as pool:
+            mappers = [pool.start("mapper", f"mapper-{n + 1}") for n in range(MAPPERS)]
             for n in range(REDUCERS):
-                workforce.hire("reducer", f"reducer-{n + 1}")
-            watch = Watch(client, workforce, len(paths), say)
-            await watch.until(lambda progress: progress.waiting <= len(paths) * 2 // 3)
-            abandoned = await kill_at_work(client, workforce, mappers[0])
+                pool.start("reducer", f"reducer-{n + 1}")
+            monitor = Monitor(client, pool, len(paths), say)
+            await monitor.until(lambda progress: progress.waiting <= len(paths) * 2 // 3)
+            abandoned = await kill_at_work(client, pool, mappers[0])
             say(
                 f"killed {mappers[0].name} (kill -9, process {mappers[0].pid}) with"
                 f" {len(abandoned)} claimed task: another worker gets it when its lease expires"
             )
-            workforce.hire("mapper", f"mapper-{MAPPERS + 1}")
+            pool.start("mapper", f"mapper-{MAPPERS + 1}")
             if disturb is not None:
-                await watch.until(lambda progress: progress.waiting <= len(paths) // 3)
+                await monitor.until(lambda progress: progress.waiting <= len(paths) // 3)
                 await disturb()
-            await watch.until(lambda progress: progress.is_done)
+            await monitor.until(lambda progress: progress.is_done)
             took_s = clock() - begin_s
         (last,) = await client.tasks(PARTIALS)
         return Finished(
@@ -103,26 +103,26 @@ async def run(
         )
 
 
-class Watch:
+class Monitor:
     """Looks at the queues every now and then, and says what has changed."""
 
     def __init__(
-        self, client: AsyncClient, workforce: Workforce, files: int, say: Callable[[str], None]
+        self, client: AsyncClient, pool: WorkerPool, files: int, say: Callable[[str], None]
     ) -> None:
         self._client = client
-        self._workforce = workforce
+        self._workforce = pool
         self._files = files
         self._say = say
 
     async def until(self, is_reached: Callable[[Progress], bool]) -> None:
         """Wait until the queues are as wanted; fails if a worker dies meanwhile."""
-        looks = 0
-        while not is_reached(progress := await look(self._client)):
+        polls = 0
+        while not is_reached(progress := await poll(self._client)):
             self._workforce.check()
-            if looks % LOOKS_A_LINE == 0:
+            if polls % POLLS_PER_LINE == 0:
                 self._say(self._describe(progress))
-            looks += 1
-            await asyncio.sleep(LOOK_S)
+            polls += 1
+            await asyncio.sleep(POLL_S)
         self._say(self._describe(progress))
 
     def _describe(self, progress: Progress) -> str:
@@ -133,7 +133,7 @@ class Watch:
         )
 
 
-async def look(client: AsyncClient) -> Progress:
+async def poll(client: AsyncClient) -> Progress:
     """Count what is in the queues: one answer, so one moment."""
     tasks = dict.fromkeys((FILES, PARTIALS, DEAD_LETTERS), 0)
     for queue in await client.queues(exact=list(tasks)):
@@ -143,9 +143,7 @@ async def look(client: AsyncClient) -> Progress:
     )
 
 
-async def kill_at_work(
-    client: AsyncClient, workforce: Workforce, worker: WorkerProcess
-) -> list[Task]:
+async def kill_at_work(client: AsyncClient, pool: WorkerPool, worker: WorkerProcess) -> list[Task]:
     """Kill a worker at a moment when it holds a task; give what it held.
 
     It is frozen first, so that it does not finish while we look, and resumed if it holds nothing.
@@ -154,11 +152,11 @@ async def kill_at_work(
     while True:
         worker.freeze()
         held = await still_held(client, worker)
-        if held or not (await look(client)).waiting:
-            workforce.kill(worker)
+        if held or not (await poll(client)).waiting:
+            pool.kill(worker)
             return held
         worker.thaw()
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
 async def still_held(client: AsyncClient, worker: WorkerProcess) -> list[Task]:

@@ -19,13 +19,13 @@ from raftq import AsyncClient, DependencyError, Insert, Task
 FAN_IN: Final = 16  # parts in one merge: 600 files take about 40 merges
 # How long to wait for more parts. Not the same for all: of two reducers that hold one part each, one
 # must give up first and leave its part to the other.
-PATIENCE_S: Final = (0.2, 0.6)
+WAIT_S: Final = (0.2, 0.6)
 
 
 async def collect(client: AsyncClient) -> list[Task]:
     """Claim partial results until there are enough, or no more come."""
     clock = asyncio.get_running_loop().time
-    end_s = clock() + random.uniform(*PATIENCE_S)
+    end_s = clock() + random.uniform(*WAIT_S)
     held: list[Task] = []
     while len(held) < FAN_IN and (left_s := end_s - clock()) > 0:
         held += await client.claim(
@@ -49,7 +49,7 @@ async def reduce(client: AsyncClient, held: list[Task]) -> None:
 async def give_back(client: AsyncClient, task: Task) -> None:
     """Let others have a part that found no other part, and let them have it first."""
     await client.modify(changes=[task.change(delay=0)])
-    await asyncio.sleep(PATIENCE_S[0])
+    await asyncio.sleep(WAIT_S[0])
 
 
 async def work(client: AsyncClient, stopping: asyncio.Event) -> None:

@@ -69,7 +69,7 @@ class WorkerProcess:
             self.kill()
 
 
-class Workforce:
+class WorkerPool:
     """All worker processes of a job; ends them when its ``with`` block ends."""
 
     def __init__(self, url: str, log_dir: Path) -> None:
@@ -77,7 +77,7 @@ class Workforce:
         self._log_dir = log_dir
         self._workers: list[WorkerProcess] = []
 
-    def hire(self, role: str, name: str) -> WorkerProcess:
+    def start(self, role: str, name: str) -> WorkerProcess:
         """Start a worker: role ``mapper`` or ``reducer``."""
         # Each worker begins at another node; it knows the others.
         scheme, _, addresses = self._url.partition("://")

@@ -14,13 +14,13 @@ def insert(id_: str, queue: str = "/a", *, delay_ms: int = 0) -> op.Modify:
     return modify(inserts=[op.Insert(queue, id_, op.DELAY, delay_ms)])
 
 
-class Handed:
+class Handoffs:
     """What waiting claims have got, by their numbers."""
 
     def __init__(self, subject: Subject) -> None:
         self.ids: dict[int, list[str]] = {}
         self.indexes: list[int] = []
-        subject.backend.on_handed(self._note)
+        subject.backend.on_handoff(self._note)
 
     def _note(self, index: int, number: int, claim: op.Claim, outcome: Outcome) -> None:
         assert isinstance(outcome, Claimed)
@@ -30,32 +30,32 @@ class Handed:
 
 
 async def test_wait_gets_task_in_entry_that_inserts_it(subject):
-    handed = Handed(subject)
+    handoffs = Handoffs(subject)
     for number in (1, 2, 3):
         subject.backend.wait(number, claim("/a", "/b", claimant=f"w{number}"))
     subject.backend.stop_waiting(1)
     subject.backend.stop_waiting(1)
     await subject.run(insert("x"), insert("y", "/other"), insert("z", delay_ms=5_000))
-    assert (handed.ids, handed.indexes) == ({2: ["x"]}, [subject.backend.status().index])
+    assert (handoffs.ids, handoffs.indexes) == ({2: ["x"]}, [subject.backend.status().index])
     await subject.run(insert("v", "/b"))
-    assert handed.ids == {2: ["x"], 3: ["v"]}
+    assert handoffs.ids == {2: ["x"], 3: ["v"]}
 
 
 async def test_wait_takes_new_tasks_up_to_its_limit(subject):
-    handed = Handed(subject)
+    handoffs = Handoffs(subject)
     subject.backend.wait(1, claim("/a", claimant="w1", limit=2))
     subject.backend.wait(2, claim("/a", claimant="w2"))
     subject.backend.wait(3, claim("/a", claimant="w3"))
     await subject.run(modify(inserts=[op.Insert("/a", id_) for id_ in "xyz"]))
-    assert {number: len(ids) for number, ids in handed.ids.items()} == {1: 2, 2: 1}
+    assert {number: len(ids) for number, ids in handoffs.ids.items()} == {1: 2, 2: 1}
 
 
 async def test_wait_respects_queue_settings(subject):
-    handed = Handed(subject)
+    handoffs = Handoffs(subject)
     await subject.run(change_settings("/a", max_running=1), insert("held"), claim("/a"))
     subject.backend.wait(1, claim("/a", claimant="w1"))
     await subject.run(insert("x"))
-    assert handed.ids == {1: []}  # it found nothing, and is to wait again
+    assert handoffs.ids == {1: []}  # it found nothing, and is to wait again
     subject.backend.wait(1, claim("/a", claimant="w1"))
     await subject.run(insert("y"))
-    assert handed.indexes == handed.indexes[:1]  # tasks wait there already: it was not tried
+    assert handoffs.indexes == handoffs.indexes[:1]  # tasks wait there already: it was not tried

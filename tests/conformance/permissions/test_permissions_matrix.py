@@ -143,7 +143,7 @@ RULES: Final = [
 PERMISSIONS: Final = [(frozenset({right}), False) for right in sorted(ALL)] + [
     (ALL - {right}, True) for right in sorted(ALL)
 ]
-FOR_STRANGERS: Final = {"ping", "help"}
+UNAUTHENTICATED: Final = {"ping", "help"}
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
@@ -204,7 +204,7 @@ async def test_verb_enforces_its_permission_rule(
         async def ask(place: str) -> str:
             return CHANGING.sub("", await ask_any(verb, placed(rule.request, place)))
 
-        assert verb in FOR_STRANGERS or re.search("unauthenticated|401", await ask("/x"))
+        assert verb in UNAUTHENTICATED or re.search("unauthenticated|401", await ask("/x"))
         for number, (permissions, everywhere) in enumerate(PERMISSIONS):
             place = f"/{number}"
             pattern = "*" if everywhere else f"{place}/*"

@@ -104,7 +104,7 @@ async def test_append_that_cannot_be_looked_up_is_outcome_unknown(
 ) -> None:
     async with node_over(behind(database, proxy)) as subject:
         keyed = insert("the-task")._replace(key="k", mark=b"m")
-        proxy.cut_after(b"the-task", for_good=True)
+        proxy.cut_after(b"the-task", permanently=True)
         sent = asyncio.ensure_future(subject.do(keyed))
         await until(lambda: proxy.cuts and not subject.backend.status().ready)
         with monkeypatch.context() as hasty:
@@ -128,7 +128,7 @@ async def test_stop_with_unknown_outcome_needs_no_database(
     database: Database, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with node_over(behind(database, proxy)) as subject:
-        proxy.cut_after(b"the-task", for_good=True)
+        proxy.cut_after(b"the-task", permanently=True)
         sent = asyncio.ensure_future(subject.do(insert("the-task")))
         await until(lambda: proxy.cuts)
         monkeypatch.setattr(backend, "REQUEST_TIMEOUT_S", 0.0)
@@ -186,7 +186,7 @@ async def test_node_reloads_after_log_was_compacted_past_it(
     monkeypatch.setattr(snapshots, "ENTRIES_KEPT", 0)
     async with node_over(database) as awake, node_over(behind(database, proxy)) as asleep:
         await asleep.do(insert("x"))
-        proxy.cut_after(b"sent-before", for_good=True)
+        proxy.cut_after(b"sent-before", permanently=True)
         sent = asyncio.ensure_future(asleep.do(insert("sent-before")))
         await until(lambda: proxy.cuts)
         new = asyncio.ensure_future(asleep.do(insert("new")))  # in the next entry
@@ -212,14 +212,14 @@ async def test_append_resent_after_lost_commits_is_not_applied_twice(
     load = snapshots.load
 
     async def load_and_arm(*arguments: Any) -> snapshots.LoadedState:
-        proxy.cut_after(b"the-task", for_good=True)
+        proxy.cut_after(b"the-task", permanently=True)
         return await load(*arguments)
 
     monkeypatch.setattr(snapshots, "ENTRIES_KEPT", 0)
     async with node_over(behind(database, proxy)) as asleep, person_at(database) as person:
         for number in range(20):
             await asleep.do(insert(f"lost{number}"))
-        proxy.cut_after(b"the-task", for_good=True)
+        proxy.cut_after(b"the-task", permanently=True)
         sent = asyncio.ensure_future(asleep.do(insert("the-task")))
         await until(lambda: proxy.cuts)
         await person.execute(f"DELETE FROM {database.schema}.log WHERE index > 1")

@@ -11,7 +11,7 @@ from typing import Final
 
 from raftq.transport.http import HttpChannel
 from raftq.transport.urls import Address
-from tests.fuzz.asking import ANSWERS, CALLS, ask, check_answered
+from tests.fuzz.client_calls import ANSWERS, CALLS, ask, check_answered
 from tests.fuzz.source import Source
 
 STATUSES: Final = (b"200 OK", b"200 OK", b"409 Conflict", b"503 x", b"500 x", b"301 x", b"100 Continue", b"204 x",

@@ -7,7 +7,7 @@ from typing import Final
 from raftq.transport.text import TextChannel, _Connection
 from raftq.transport.urls import Address
 from raftq.wire.text import CONNECTION_RID, FramingError, Reply, ReplyParser
-from tests.fuzz.asking import ANSWERS, CALLS, ask, check_answered
+from tests.fuzz.client_calls import ANSWERS, CALLS, ask, check_answered
 from tests.fuzz.source import Source
 from tests.support.in_process.text_transport import FakeTransport
 

@@ -44,7 +44,7 @@ class Host:
         self.trust: Trust = TrustAll(lambda: SECRET, uses_tls=False)
         self.callbacks: Any = self
         self.frames: list[bytes] = []
-        self.complaints: list[str] = []
+        self.error_log: list[str] = []
         self.shards: ShardAcceptor | None = None
         self.identified_as = ""
         self.has_left = False
@@ -89,7 +89,7 @@ class Host:
         self.has_left = True
 
     def log_refusal(self, peer: str, reason: str) -> None:
-        self.complaints.append(reason)
+        self.error_log.append(reason)
 
 
 def fuzz(data: bytes) -> None:
@@ -137,7 +137,7 @@ async def _accepted(source: Source) -> None:
         assert len(connection._reader._buffer) <= limit + LENGTH_BYTES + len(piece)
     for _ in range(3):
         await asyncio.sleep(0)
-    assert bool(host.complaints) <= transport.is_closing(), "it complains, and goes on"
+    assert bool(host.error_log) <= transport.is_closing(), "it complains, and goes on"
     transport.lose()
     assert host.has_left
 

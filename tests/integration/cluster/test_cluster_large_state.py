@@ -1,6 +1,6 @@
 """While a node joins, snapshots are taken and a node restarts, nobody's event loop is held by it.
 
-A small sister of ``scripts/bench.d/million.py``. What counts is the work that a loop did in one go, as the nodes
+A small sister of ``scripts/bench.d/large_state.py``. What counts is the work that a loop did in one go, as the nodes
 themselves report it: how long it took beside other tests on the machine says nothing.
 """
 

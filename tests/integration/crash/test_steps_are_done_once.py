@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import pytest
 from tests.support.apps import stepping_jobs
-from tests.support.apps.stepping_jobs import LOG_VARIABLE, broken_promises, flow
+from tests.support.apps.stepping_jobs import LOG_VARIABLE, flow, step_violations
 from tests.support.processes.cluster import WAIT_S, ClusterProcess, until
 from tests.support.processes.deployments import OF_THREE
 from tests.support.processes.node import REPOSITORY, child_environment
@@ -111,7 +111,7 @@ def test_step_has_one_result_despite_worker_and_leader_kills(tmp_path: Path, nod
             assert (total.result(timeout=WAIT_S), imported(tmp_path)) == (ROWS, ROWS)
             results = {number: job.result(timeout=WAIT_S) for number, job in enumerate(flows)}
     assert {result[-1] for result in results.values()} == {"yes"}
-    assert list(broken_promises(results, tmp_path / "seen")) == []
+    assert list(step_violations(results, tmp_path / "seen")) == []
 
 
 class Killing:
@@ -170,4 +170,4 @@ def test_step_has_one_result_with_leader_killed_at_each_write(
     ):
         result = asyncio.run(work(cluster))
     assert result[-1] == "yes"
-    assert list(broken_promises({0: result}, tmp_path / "seen")) == []
+    assert list(step_violations({0: result}, tmp_path / "seen")) == []

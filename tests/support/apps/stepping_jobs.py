@@ -47,7 +47,7 @@ def flow(number: int) -> list[str]:
     return [*results, job.wait_for("last")]
 
 
-def broken_promises(results: Mapping[int, list[str]], seen: Path) -> Iterator[str]:
+def step_violations(results: Mapping[int, list[str]], seen: Path) -> Iterator[str]:
     """Give a sentence for each step of which a function has ever got another result than the one in the job's result."""
     got: defaultdict[tuple[int, int], set[str]] = defaultdict(set)
     for line in seen.read_text("ascii").splitlines():

@@ -43,7 +43,7 @@ class ScriptedNode:
         self.calls: list[Call] = []
         self.connections = 0
         self.pings = 0
-        self.cluster_questions = 0  # answered without the script
+        self.cluster_requests = 0  # answered without the script
         self._pinged = asyncio.Condition()
         self.pongs = True  # whether it gives signs of life
         self.url = ""
@@ -64,7 +64,7 @@ class ScriptedNode:
                     writer.write(b"%d pong\n" % call.rid if self.pongs else b"")
                     continue
                 if call.verb == "cluster":
-                    self.cluster_questions += 1
+                    self.cluster_requests += 1
                     writer.write(reply_ok(call, cluster_document("c1")))
                     continue
                 self.calls.append(call)

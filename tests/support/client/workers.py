@@ -7,12 +7,12 @@ from typing import Any, Final
 
 from raftq import Modification, Task, Worker
 
-PATIENCE_S: Final = 60.0  # a loaded machine gets there well within it
+WAIT_TIMEOUT_S: Final = 60.0  # a loaded machine gets there well within it
 
 
 async def until(condition: Callable[[], object]) -> None:
     """Let the loop run until something is so."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0)
 
@@ -25,7 +25,7 @@ async def serving(worker: Worker) -> AsyncIterator["asyncio.Task[None]"]:
         await until(lambda: worker.state != "new" or running.done())
         yield running
         worker.stop_now()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             await running
     finally:
         running.cancel()

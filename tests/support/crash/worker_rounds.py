@@ -88,8 +88,8 @@ class WorkerRounds:
                 state = job.status().state
                 if state != "finished":
                     found.append(f"lost: job {number} is {state}")
-        found += stepping_jobs.broken_promises(results, self._steps)
-        return [*found, *self._judge_runs()]
+        found += stepping_jobs.step_violations(results, self._steps)
+        return [*found, *self._check_runs()]
 
     def summary(self) -> str:
         """Say what happened."""
@@ -163,7 +163,7 @@ class WorkerRounds:
         rows = map(str.split, self._runs.read_text().splitlines())
         return [Run(float(at), int(number), int(pid), how) for at, number, pid, how in rows]
 
-    def _judge_runs(self) -> Iterator[str]:
+    def _check_runs(self) -> Iterator[str]:
         first_runs: dict[int, Run] = {}
         for run in self._read_runs():
             if first_runs.setdefault(run.number, run) is run and run.how == "freeze":
@@ -176,9 +176,9 @@ class WorkerRounds:
         seconds = {int(run.began_at) for run in runs}
         for before, after in pairwise(runs):
             if before.number == after.number:
-                yield from self._judge_repeat(before, after, seconds)
+                yield from self._check_repeat(before, after, seconds)
 
-    def _judge_repeat(self, before: Run, after: Run, seconds: set[int]) -> Iterator[str]:
+    def _check_repeat(self, before: Run, after: Run, seconds: set[int]) -> Iterator[str]:
         """A job runs again only if its process was lost, or its lease, and then soon."""
         lost_at = self._lost_at.get(before.pid, math.inf)
         if lost_at < after.began_at:

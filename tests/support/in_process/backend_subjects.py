@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 from unittest.mock import patch
 
-from raftq_cluster.backends.api import Backend, Question
+from raftq_cluster.backends.api import Backend, ReadRequest
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.postgres.backend import PostgresBackend
 from raftq_cluster.backends.postgres.connections import Database
@@ -62,7 +62,7 @@ class Subject:
         (outcome,) = await self.run(operation)
         return outcome
 
-    async def ask(self, query: Question, *, stale: bool = False) -> Any:
+    async def ask(self, query: ReadRequest, *, stale: bool = False) -> Any:
         return (await self.backend.read(query, stale=stale)).value
 
     def pass_ms(self, ms: int) -> None:

@@ -14,14 +14,14 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
 from raftq_cluster.backends.api import (
-    Answer,
     BackendError,
     EventListener,
-    HandedListener,
-    Incoming,
+    HandoffListener,
+    ImportSource,
     Load,
     MemberChange,
-    Question,
+    ReadRequest,
+    ReadResult,
     Ready,
     Sink,
     Status,
@@ -108,14 +108,14 @@ class HeldBackend:
     def stop_waiting(self, number: int) -> None:
         self._memory.stop_waiting(number)
 
-    def on_handed(self, listener: HandedListener) -> None:
+    def on_handoff(self, listener: HandoffListener) -> None:
         def told(index: int, number: int, claim: op.Claim, outcome: Outcome) -> None:
             sink = self._held(lambda index, outcomes: listener(index, number, claim, *outcomes))
             sink(index, [outcome])
 
-        self._memory.on_handed(told)
+        self._memory.on_handoff(told)
 
-    async def read(self, query: Question, *, stale: bool = False) -> Answer:
+    async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         if self.read_failure is not None and not stale:
             raise self.read_failure
         return await self._memory.read(query, stale=stale)
@@ -156,7 +156,7 @@ class HeldBackend:
     def export(self, *, stale: bool = False) -> AsyncIterator[Sequence[Record]]:
         return self._memory.export(stale=stale)
 
-    async def import_state(self, incoming: Incoming) -> None:
+    async def import_state(self, incoming: ImportSource) -> None:
         await self._memory.import_state(incoming)
 
     async def abandon_import(self) -> None:

@@ -37,12 +37,12 @@ LONG_MS: Final = 60_000
 SECRET: Final = "of all shards, for tests"
 
 
-def file_text(words: dict[str, str]) -> str:
-    """Write the file of shards with these words; "" is the shard that owns all others."""
+def file_text(prefixes: dict[str, str]) -> str:
+    """Write the file of shards with these prefixes; "" is the shard that owns all others."""
     text = f'secret = "{SECRET}"\n'
-    for name, owned in words.items():
+    for name, owned in prefixes.items():
         text += f'[{name}]\nnodes = ["{name}:1"]\n'
-        text += f"words = {owned.split(', ')}\n" if owned else ""
+        text += f"prefixes = {owned.split(', ')}\n" if owned else ""
     return text
 
 
@@ -78,9 +78,9 @@ class JoinedShards:
         """Give a service that knows no other shards."""
         return self.nodes[name].own
 
-    def tell(self, name: str, was: str = "", **words: str) -> None:
-        """Give the node of a shard another file. ``was`` says where words of the last shard were before."""
-        text = file_text({"main": "", **words}) + (f"was = {{ {was} }}\n" if was else "")
+    def tell(self, name: str, was: str = "", **prefixes: str) -> None:
+        """Give the node of a shard another file. ``was`` says where prefixes of the last shard were before."""
+        text = file_text({"main": "", **prefixes}) + (f"was = {{ {was} }}\n" if was else "")
         (self._folder / f"{name}.toml").write_text(text)
         self.nodes[name].router.file.refresh(always=True)
 
@@ -113,17 +113,17 @@ class JoinedShards:
 
 @asynccontextmanager
 async def joined_shards(
-    clock: Callable[[], int] | None = None, **words: str
+    clock: Callable[[], int] | None = None, **prefixes: str
 ) -> AsyncIterator[JoinedShards]:
-    """Run ``main`` and shards that own these words."""
+    """Run ``main`` and shards that own these prefixes."""
     backends: dict[str, Backend] = {
         name: MemoryBackend(clock=clock, node_id=name) if clock else MemoryBackend(node_id=name)
-        for name in ("main", *words)
+        for name in ("main", *prefixes)
     }
     owns = {name: Service(backend) for name, backend in backends.items()}
     for own in owns.values():
         await own.start()
-    async with _joined(owns, {"main": "", **words}) as shards:
+    async with _joined(owns, {"main": "", **prefixes}) as shards:
         yield shards
     for own in owns.values():
         await own.stop()
@@ -144,12 +144,12 @@ async def asked_elsewhere(
 
 @asynccontextmanager
 async def _joined(
-    services: dict[str, Service], words: dict[str, str]
+    services: dict[str, Service], prefixes: dict[str, str]
 ) -> AsyncIterator[JoinedShards]:
     with TemporaryDirectory() as folder:
         shards = JoinedShards(folder)
         for name, own in services.items():
-            router = Router(own, shard_file(folder, name, file_text(words)), shards.connect)
+            router = Router(own, shard_file(folder, name, file_text(prefixes)), shards.connect)
             server = ShardServer(own, router.file)
             shards.nodes[name] = Node(ShardedService(own, router, server), own, server, router)
         try:

@@ -17,7 +17,7 @@ class CuttingProxy:
     def __init__(self, server_port: int) -> None:
         self._server_port = server_port
         self._word = b""
-        self._is_for_good = False
+        self._is_permanent = False
         self._writers: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self.cuts = 0
@@ -42,10 +42,10 @@ class CuttingProxy:
         port: int = self._listener.sockets[0].getsockname()[1]
         return port
 
-    def cut_after(self, word: bytes, *, for_good: bool = False) -> None:
-        """Hang up once, when the server answers a message that has this word; let nobody in again if ``for_good``."""
+    def cut_after(self, word: bytes, *, permanently: bool = False) -> None:
+        """Hang up once, when the server answers a message that has this word; let nobody in again if ``permanently``."""
         self._word = word
-        self._is_for_good = for_good
+        self._is_permanent = permanently
 
     def fall_silent(self) -> None:
         """Pass nothing on any more over the connections that there are, as a firewall that has forgotten them."""
@@ -105,7 +105,7 @@ class CuttingProxy:
         while piece := await reader.read(PIECE_BYTES):
             if is_armed.is_set():
                 self.cuts += 1
-                self.refuses = self._is_for_good
+                self.refuses = self._is_permanent
                 raise ConnectionResetError
             await self._pass(writer, piece)
         writer.transport.abort()

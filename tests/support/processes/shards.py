@@ -27,7 +27,7 @@ def asked_process(folder: Path, place: str) -> Iterator[NodeProcess]:
     file = folder / "shards.toml"
     file.touch(0o600)
     shards = "".join(f'[{name}]\nnodes = ["{peer}"]\n' for name, peer in peers.items())
-    file.write_text(f'secret = "{SECRET}"\n{shards}words = ["asked"]\n')
+    file.write_text(f'secret = "{SECRET}"\n{shards}prefixes = ["asked"]\n')
     main, asked = (
         NodeProcess(folder / name, "--shards", str(file), "--shard", name, "--peer", peer)
         for name, peer in peers.items()

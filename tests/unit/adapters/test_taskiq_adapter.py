@@ -10,7 +10,7 @@ import pytest_asyncio
 from taskiq import ScheduledTask, TaskiqMiddleware
 from taskiq.api import run_receiver_task
 from taskiq.scheduler.scheduler import TaskiqScheduler
-from tests.support.client.workers import PATIENCE_S, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, until
 
 import raftq
 from raftq.adapters import retries
@@ -69,7 +69,7 @@ async def seen(
     client: raftq.AsyncClient, queue: str, condition: Callable[[raftq.Task], bool]
 ) -> raftq.Task:
     """Wait until a task of a queue is like that."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         while True:
             for task in await client.tasks(queue):
                 if condition(task):
@@ -99,7 +99,7 @@ async def test_broker_dead_letters_unreadable_message(client, change):
         aside = await seen(client, "/taskiq/err", lambda _task: True)
         assert aside.err.startswith("this is not a Taskiq message: ")
         task = await one.find_task("double").kiq(4)
-        assert (await task.wait_result(timeout=PATIENCE_S)).return_value == 8
+        assert (await task.wait_result(timeout=WAIT_TIMEOUT_S)).return_value == 8
 
 
 async def test_broker_leaves_unknown_task_to_other_workers(cluster, client):
@@ -165,7 +165,7 @@ async def test_result_backend_reports_unstorable_result_as_error(client, value):
         return value
 
     async with working(one):
-        result = await (await odd.kiq()).wait_result(check_interval=0.01, timeout=PATIENCE_S)
+        result = await (await odd.kiq()).wait_result(check_interval=0.01, timeout=WAIT_TIMEOUT_S)
     with pytest.raises(ValueError, match="the task has run, but its result cannot be stored"):
         result.raise_for_error()
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from bench_table.rows import Figure, Row, Sample, complaints, save
+from bench_table.rows import Figure, Row, Sample, regressions, save
 
 
 def row(*values: float, name: str = "text", better: str = "higher") -> Row:
@@ -28,10 +28,10 @@ def test_falls_behind_compares_with_baseline_ratio(better: str, value: float, sl
     assert row(value, better=better).falls_behind(100, ratio=0.7) is slow
 
 
-def test_complaints_reports_only_regressions(
+def test_regressions_reports_only_regressions(
     tmp_path: Path,
 ) -> None:
     baseline = tmp_path / "baseline.json"
     save([row(100), row(100, name="µ")], baseline)
     now = [row(50), row(100, name="µ"), row(1, name="new")]
-    assert complaints(now, baseline, ratio=0.7) == ["text: 50 against 100"]
+    assert regressions(now, baseline, ratio=0.7) == ["text: 50 against 100"]

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftq_cluster.backends.api import Answer
+from raftq_cluster.backends.api import ReadResult
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused
@@ -50,7 +50,7 @@ class Troubled(Service):
         index, outcome = await super().wait_claim(claim, wait_ms)
         return index, outcome if trouble is None else trouble
 
-    async def read(self, query: Any, *, stale: bool = False) -> Answer:
+    async def read(self, query: Any, *, stale: bool = False) -> ReadResult:
         if self.trouble:
             self.trouble.pop()
             raise Refusal("unavailable", "no leader")
@@ -166,7 +166,7 @@ async def test_modify_success_is_not_reported_as_failure_after_leader_loss(
     inserts = [{"queue": "/q"}]
     (task,) = (await do(service, caller, "Modify", inserts=inserts))["inserted"]
 
-    async def nobody(*_: Any, **__: Any) -> Answer:
+    async def nobody(*_: Any, **__: Any) -> ReadResult:
         raise Refusal("unavailable", "no leader")
 
     monkeypatch.setattr(service, "read", nobody)

@@ -4,7 +4,7 @@ import asyncio
 import threading
 
 import pytest
-from tests.support.client.workers import PATIENCE_S, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
 
 import raftq
 from raftq import JobFailed, JobNotFound
@@ -24,7 +24,7 @@ class Index:
     def run(self, page: object) -> object:
         gate = self.gates[len(self.began)]
         self.began.append(page)
-        gate.wait(PATIENCE_S)
+        gate.wait(WAIT_TIMEOUT_S)
         self.ended.append(page)
         return page
 

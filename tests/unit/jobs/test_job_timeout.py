@@ -5,7 +5,7 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-from tests.support.client.workers import PATIENCE_S, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
 
 import raftq
 
@@ -21,7 +21,7 @@ class Place:
 
     def wait(self) -> None:
         self.visits += 1
-        self.go_on.wait(PATIENCE_S)
+        self.go_on.wait(WAIT_TIMEOUT_S)
 
 
 @pytest.mark.asyncio

@@ -40,7 +40,7 @@ def _listen(node) -> list[tuple[int, list[str]]]:
         assert isinstance(outcome, Claimed)
         got.append((number, [row.id for row in outcome.tasks]))
 
-    node.engine.claims.on_handed = note
+    node.engine.claims.on_handoff = note
     return got
 
 
@@ -66,7 +66,7 @@ async def test_shared_claim_gets_response_before_producer(handed):
     await group.settle()
     told = group.submit("n1", put("x"))
     seen = []
-    group["n1"].engine.claims.on_handed = lambda *_: seen.append(len(told.calls))
+    group["n1"].engine.claims.on_handoff = lambda *_: seen.append(len(told.calls))
     await group.settle()
     assert (seen, len(told.calls)) == ([0], 1)
     group.stop()
@@ -184,7 +184,7 @@ async def test_stop_releases_task_claimed_for_departed_client():
             [Modify(MODIFY, "", b"", claim.claimant, (), changes, (), ())], released
         )
 
-    node.backend.on_handed(release)
+    node.backend.on_handoff(release)
     node.backend.wait(1, take())
     node.backend.submit([put("x")], RecordingSink())
     await asyncio.sleep(0)  # its entry is on the way, with the claim

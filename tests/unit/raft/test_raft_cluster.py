@@ -447,7 +447,7 @@ async def test_follower_with_stalled_disk_rejects_clients_until_recovery(three):
     leader = await three.some_leader()
     follower = next(node_id for node_id in three.backends if node_id != leader)
     backend, told = three.backends[follower], []
-    backend.on_handed(lambda _index, _number, _claim, outcome: told.append(outcome))
+    backend.on_handoff(lambda _index, _number, _claim, outcome: told.append(outcome))
     backend.wait(1, take("idle"))
     three.stalled[follower] = []
     await three.do(leader, put("a"))

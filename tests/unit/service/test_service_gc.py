@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from tests.support.state_machine.task_table import START_MS, modify
 
-from raftq_cluster.backends.api import Answer, BackendError, Status
+from raftq_cluster.backends.api import BackendError, ReadResult, Status
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import NotDone
@@ -31,7 +31,7 @@ class Backend(MemoryBackend):
     def status(self) -> Status:
         return replace(super().status(), leader=self.leader)
 
-    async def read(self, query: Any, *, stale: bool = False) -> Answer:
+    async def read(self, query: Any, *, stale: bool = False) -> ReadResult:
         if self.error is not None:
             raise self.error
         return await super().read(query, stale=stale)

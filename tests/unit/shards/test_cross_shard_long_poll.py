@@ -40,15 +40,17 @@ def has_ended(shards, name):
 
 
 async def test_long_poll_claims_each_task_once_on_arrival_in_eight_shards():
-    words = {word: word for word in "abcdefg"}
-    names = ["main", *words]
-    async with joined_shards(**words) as shards:
+    prefixes = {prefix: prefix for prefix in "abcdefg"}
+    names = ["main", *prefixes]
+    async with joined_shards(**prefixes) as shards:
         waiting = await waiting_in(shards, names)
         for name in names:
             arrives(shards, name)
         tasks = list((await waiting)[1].tasks)
         while len(tasks) < len(names):
-            tasks.append(await claimed(shards["main"], "/shop", *[f"/{word}" for word in words]))
+            tasks.append(
+                await claimed(shards["main"], "/shop", *[f"/{prefix}" for prefix in prefixes])
+            )
         assert {task.id: task.claims for task in tasks} == dict.fromkeys(names, 1)
 
 

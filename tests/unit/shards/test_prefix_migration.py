@@ -1,4 +1,4 @@
-"""A word that moves to another shard while it is used: nothing is lost, done twice, or out of reach."""
+"""A prefix that moves to another shard while it is used: nothing is lost, done twice, or out of reach."""
 
 import asyncio
 from types import SimpleNamespace
@@ -156,7 +156,7 @@ async def test_prefix_move_does_not_restore_concurrently_deleted_settings():
         await do(shards.own("main"), configure("/sms/*", paused=True))
         move(shards)
         node = shards.nodes["mail"]
-        node.router._upkeep.stop()  # this test alone decides when settings are copied
+        node.router._reconciler.stop()  # this test alone decides when settings are copied
         await copy_settings(node.own, node.router.file, node.router.links)
 
         def deleting_after_each_read(service):

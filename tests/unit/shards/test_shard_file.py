@@ -11,7 +11,9 @@ TEXT = file_text({"main": "", "mail": "mail, sms"})
 
 def test_shard_file_assigns_owner_by_first_prefix(tmp_path):
     file = shard_file(tmp_path, "main", TEXT)
-    owners = {name: file.home(name) for name in ("/mail/out/err", "mail", "/sms", "/mailing", "x")}
+    owners = {
+        name: file.sole_owner(name) for name in ("/mail/out/err", "mail", "/sms", "/mailing", "x")
+    }
     assert owners == {
         "/mail/out/err": "mail",
         "mail": "mail",
@@ -49,14 +51,20 @@ def test_owners_returns_both_shards_for_moved_prefix(tmp_path):
         (TEXT.replace(SECRET, "short"), "secret of at least 16 characters"),
         (TEXT + "#" * MAX_FILE_BYTES, "it is larger than 1048576 bytes"),
         (TEXT.replace("[main]", "[other]"), "there is no shard 'main'"),
-        (TEXT.replace("'sms'", "'a/b'"), "'a/b' is not the first word of a name"),
-        (TEXT + '[more]\nnodes = ["h:1"]\n', "exactly one shard must have no words"),
-        (TEXT + '[more]\nnodes = ["h:1"]\nwords = ["sms"]\n', "several shards have the word sms"),
-        (TEXT + '[more]\nnodes = ["h"]\nwords = ["x"]\n', "'h', of the shard more, is not HOST:"),
+        (TEXT.replace("'sms'", "'a/b'"), "'a/b' is not the first segment of a name"),
+        (TEXT + '[more]\nnodes = ["h:1"]\n', "exactly one shard must have no prefixes"),
+        (
+            TEXT + '[more]\nnodes = ["h:1"]\nprefixes = ["sms"]\n',
+            "several shards have the prefix sms",
+        ),
+        (
+            TEXT + '[more]\nnodes = ["h"]\nprefixes = ["x"]\n',
+            "'h', of the shard more, is not HOST:",
+        ),
         (TEXT.replace("mail:1", "mail:65536"), "'mail:65536', of the shard mail, is not HOST:"),
-        (TEXT + '[more]\nnodes = []\nwords = ["x"]\n', "the shard more has no nodes"),
-        (TEXT + 'was = { sms = "none" }\n', "mail cannot have taken the word 'sms' from 'none'"),
-        (TEXT + "word = 1\n", "unknown field `word`"),
+        (TEXT + '[more]\nnodes = []\nprefixes = ["x"]\n', "the shard more has no nodes"),
+        (TEXT + 'was = { sms = "none" }\n', "mail cannot have taken the prefix 'sms' from 'none'"),
+        (TEXT + "prefix = 1\n", "unknown field `prefix`"),
         ("[main", "main.toml: "),
     ],
 )
@@ -70,12 +78,12 @@ def test_shard_file_rejects_file_readable_by_others(tmp_path):
     (tmp_path / "main.toml").chmod(0o644)
     file.refresh()
     assert "chmod 600" in file.failure
-    assert file.home("/mail") == "mail"
+    assert file.sole_owner("/mail") == "mail"
 
 
 def test_shard_file_refresh_loads_changes(tmp_path):
     file = shard_file(tmp_path, "main", TEXT)
-    assert file.home("/shop") == "main"
+    assert file.sole_owner("/shop") == "main"
     (tmp_path / "main.toml").write_text(TEXT.replace("'sms'", "'sms', 'shop'"))
     file.refresh()
-    assert (file.home("/shop"), file.failure) == ("mail", "")
+    assert (file.sole_owner("/shop"), file.failure) == ("mail", "")

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.support.client.workers import PATIENCE_S, Held, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, Held, serving, until
 from tests.support.processes.process_end import pidfd_open
 
 from raftq import Worker
@@ -91,7 +91,7 @@ async def test_worker_exits_when_thread_outlives_timeout(client, clock, pipe, mo
 
     def hang(_) -> None:
         started.set()
-        go_on.wait(PATIENCE_S)
+        go_on.wait(WAIT_TIMEOUT_S)
 
     await client.put("q")
     worker = Worker(client, "q", handler=hang, timeout=5.0)
@@ -147,7 +147,7 @@ async def test_poll_kills_leftover_processes_of_dead_worker(tmp_path, monkeypatc
     script = f"trap '' TERM; set -m; (sleep 600 & echo $! > {fifo}); kill -9 $$"
     process = WorkerProcess(["/bin/bash", "-c", script])
     orphan = pidfd_open(int(fifo.read_text()))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         while process.poll() is None:
             await asyncio.sleep(0)
         ended = asyncio.Event()

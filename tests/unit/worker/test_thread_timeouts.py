@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.support.client.workers import PATIENCE_S, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
 
 from raftq import Context, Insert, Modification, Snooze, Task, Worker
 from raftq.testing import ManualClock
@@ -29,7 +29,7 @@ class Blocking:
     def __call__(self, _task: Task, context: Context) -> Modification | None:
         self.contexts.append(context)
         try:
-            self.go_on.wait(PATIENCE_S)
+            self.go_on.wait(WAIT_TIMEOUT_S)
         except BaseException as error:
             self.errors.append(error)
             raise
@@ -162,7 +162,7 @@ async def test_shutdown_logs_and_abandons_stuck_function(
 
 @pytest.mark.asyncio
 async def test_shutdown_releases_task_after_finally_block(client, clock, monkeypatch):
-    monkeypatch.setattr(execution, "CANCEL_S", PATIENCE_S)
+    monkeypatch.setattr(execution, "CANCEL_S", WAIT_TIMEOUT_S)
     has_begun, cleans_up, go_on = threading.Event(), threading.Event(), threading.Event()
 
     def work(_: Task) -> None:
@@ -172,7 +172,7 @@ async def test_shutdown_releases_task_after_finally_block(client, clock, monkeyp
                 pass
         finally:
             cleans_up.set()
-            go_on.wait(PATIENCE_S)
+            go_on.wait(WAIT_TIMEOUT_S)
 
     await client.put("q", id="t")
     worker = Worker(client, "q", handler=work)
@@ -189,7 +189,7 @@ async def test_shutdown_releases_task_after_finally_block(client, clock, monkeyp
 
 @pytest.mark.asyncio
 async def test_shutdown_commits_function_that_returns(client, monkeypatch):
-    monkeypatch.setattr(execution, "CANCEL_S", PATIENCE_S)
+    monkeypatch.setattr(execution, "CANCEL_S", WAIT_TIMEOUT_S)
     handler = Swallowing()
     await client.put("q")
     worker = Worker(client, "q", handler=handler)

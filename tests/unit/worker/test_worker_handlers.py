@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.support.client.workers import PATIENCE_S
+from tests.support.client.workers import WAIT_TIMEOUT_S
 
 from raftq import Context, Task
 from raftq.testing import ManualClock
@@ -229,7 +229,7 @@ def test_context_wait_always_honors_timeout():
     with ThreadPoolExecutor(1) as pool:
         waits = pool.submit(lambda: any(context.lost.wait(0.000_001) for _ in range(10_000)))
         try:
-            assert waits.result(PATIENCE_S) is False
+            assert waits.result(WAIT_TIMEOUT_S) is False
         finally:
             context.lost.set()
 
@@ -254,7 +254,7 @@ def interrupted_at(step: int, function: Callable[[], object]) -> bool:
     gc.disable()  # otherwise the thread could free what other tests have left, and be interrupted there
     try:
         thread.start()
-        thread.join(PATIENCE_S)
+        thread.join(WAIT_TIMEOUT_S)
     finally:
         gc.enable()
     assert not thread.is_alive()
@@ -287,7 +287,7 @@ def test_context_lost_can_be_set_after_interrupt_at_any_point():
         was_interrupted = interrupted_at(step, lambda: context.lost.wait(0.000_001))  # noqa: B023 - called at once
         telling = threading.Thread(target=tell, args=(context,), daemon=True)
         telling.start()
-        telling.join(PATIENCE_S)
+        telling.join(WAIT_TIMEOUT_S)
         assert not telling.is_alive()
         assert context.lost.is_set()
         if not was_interrupted:
@@ -329,9 +329,9 @@ def test_interruptible_call_leaves_no_logging_lock_held() -> None:
 
     with ThreadPoolExecutor() as others:
         running = others.submit(call.run, function)
-        assert has_lock.wait(PATIENCE_S)
+        assert has_lock.wait(WAIT_TIMEOUT_S)
         call.interrupt(TimeoutError())
-        assert isinstance(running.exception(PATIENCE_S), TimeoutError)
+        assert isinstance(running.exception(WAIT_TIMEOUT_S), TimeoutError)
         assert handler.lock.acquire(blocking=False)
 
 

@@ -5,7 +5,7 @@ import contextlib
 import threading
 
 import pytest
-from tests.support.client.workers import PATIENCE_S, Held, serving, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, Held, serving, until
 
 import raftq
 from raftq import Context, FatalWorkerError, Insert, MisuseError, Task, Worker
@@ -169,7 +169,7 @@ async def test_drain_timeout_signals_stuck_thread_and_releases_task(
 
     def work(_: Task, context: Context) -> None:
         contexts.append(context)
-        go_on.wait(PATIENCE_S)
+        go_on.wait(WAIT_TIMEOUT_S)
 
     await other.put("q")
     worker = Worker(client, "q", handler=work, drain=20.0)
@@ -192,7 +192,7 @@ async def test_stop_now_does_not_wait_for_thread_of_lost_task(client, other, clo
 
     def work(_: Task, context: Context) -> None:
         contexts.append(context)
-        go_on.wait(PATIENCE_S)
+        go_on.wait(WAIT_TIMEOUT_S)
 
     await other.put("q")
     worker = Worker(client, "q", handler=work, lease=6)
@@ -314,7 +314,7 @@ def test_run_accepts_sync_client_and_stop_from_any_thread():
         thread.start()
         assert client.wait_empty("q", timeout=20)
         worker.stop()
-        thread.join(PATIENCE_S)
+        thread.join(WAIT_TIMEOUT_S)
         assert not thread.is_alive()
         worker.stop()  # once more harms nobody
         assert sorted(worked) == list(range(20))

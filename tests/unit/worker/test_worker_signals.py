@@ -6,7 +6,7 @@ import os
 import signal
 
 import pytest
-from tests.support.client.workers import PATIENCE_S, until
+from tests.support.client.workers import WAIT_TIMEOUT_S, until
 
 from raftq import Insert, Task, Worker
 from raftq.testing import MemoryQueue
@@ -81,7 +81,7 @@ def test_sigterm_ends_forked_child_but_not_worker():
             child = multiprocessing.get_context("fork").Process(target=signal.pause)
             child.start()
             child.terminate()
-            child.join(PATIENCE_S)
+            child.join(WAIT_TIMEOUT_S)
             codes.append(child.exitcode)
             if len(codes) == 2:
                 worker.stop()

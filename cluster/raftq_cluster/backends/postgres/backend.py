@@ -4,7 +4,7 @@ A node passes a batch of operations to the SQL function ``append``, which takes 
 and returns the entries that the node lacks. So a batch costs one round trip, and no node starves. Applications can also
 insert tasks by SQL. Those tasks wait in the table ``inbox`` until the next ``append`` moves them into the log.
 
-One loop, ``_run``, makes all round trips. ``Neighbours`` wakes it through ``refresh`` at least once a second. So an
+One loop, ``_run``, makes all round trips. ``Peers`` wakes it through ``refresh`` at least once a second. So an
 idle node sees the entries of others, a node that is behind goes on reading, and a database that is back is noticed.
 
 An import, such as that of the tasks in the tables of version 1, needs an empty state, and the state machine refuses
@@ -33,11 +33,11 @@ import structlog
 
 from raftq_cluster.backends.api import (
     UNAVAILABLE,
-    Answer,
     BackendError,
     MemberChange,
-    Question,
     RaiseFormat,
+    ReadRequest,
+    ReadResult,
     Sink,
     Status,
     WarningsOf,
@@ -47,7 +47,7 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.log_backend import LogBackend
 from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.postgres import log_connection, snapshots
-from raftq_cluster.backends.postgres.batches import NO_ANSWER, Batch, Proposal, next_batch
+from raftq_cluster.backends.postgres.batches import NO_RESPONSE, Batch, Proposal, next_batch
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
 from raftq_cluster.backends.postgres.log_connection import (
     INBOX,
@@ -60,7 +60,7 @@ from raftq_cluster.backends.postgres.log_connection import (
     UnusableLogError,
 )
 from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
-from raftq_cluster.backends.postgres.notifications import Neighbours
+from raftq_cluster.backends.postgres.notifications import Peers
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import without_password
@@ -97,8 +97,8 @@ class PostgresBackend(LogBackend):
         seed: int | None = None,
     ) -> None:
         self._reads_format = NEWEST  # the newest log format that this node can read
-        self._neighbours = Neighbours(database, node_id, NEWEST, self)
-        super().__init__(clock or self._database_ms, self._neighbours.name, seed)
+        self._peers = Peers(database, node_id, NEWEST, self)
+        super().__init__(clock or self._database_ms, self._peers.name, seed)
         self._test_clock = clock
         # The database's clock minus the monotonic clock. This machine's clock stands in until the first append.
         self._clock_offset_ms = time.time_ns() // 1_000_000 - _monotonic_ms()
@@ -139,7 +139,7 @@ class PostgresBackend(LogBackend):
             if not self._is_connected:
                 self._connection.close()
         self._is_running = True
-        loops = (self._run(), self._enforce_timeouts(), self._neighbours.run())
+        loops = (self._run(), self._enforce_timeouts(), self._peers.run())
         self._tasks = [asyncio.create_task(self._run_or_fail_node(loop)) for loop in loops]
         # Append an entry now, because only ``append`` notices that the tables were copied to another server, or that a
         # standby was promoted. It then repairs the inbox, or logs a ``PROMOTION``.
@@ -157,7 +157,7 @@ class PostgresBackend(LogBackend):
             task.cancel()
         await asyncio.wait(others)
         await self._snapshots.stop()
-        await self._neighbours.close()
+        await self._peers.close()
         self._connection.close()
 
     async def _run_or_fail_node(self, loop: Awaitable[None]) -> None:
@@ -191,18 +191,18 @@ class PostgresBackend(LogBackend):
         if not self._is_running:
             proposal.fail(index, UNAVAILABLE, _NOT_RUNNING)
         elif self._is_unreachable:
-            proposal.fail(index, UNAVAILABLE, NO_ANSWER)
+            proposal.fail(index, UNAVAILABLE, NO_RESPONSE)
         elif not operations:
             proposal.report(index, ())
         else:
             self._waiting.append(proposal)
             self._has_work.set()
 
-    async def read(self, query: Question, *, stale: bool = False) -> Answer:
+    async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         if not self._is_running:
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
         if not stale and (self._is_unreachable or not await self._wait_until_fresh()):
-            raise BackendError(UNAVAILABLE, NO_ANSWER)
+            raise BackendError(UNAVAILABLE, NO_RESPONSE)
         answer = await super().read(query, stale=stale)
         if self._has_failed:  # a poison entry may have half changed the state between two steps
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
@@ -242,7 +242,7 @@ class PostgresBackend(LogBackend):
             batch.fail_proposals(index)
             has_failed_any = True
         while self._waiting and self._waiting[0].submitted_s < before_s:
-            self._waiting.popleft().fail(index, UNAVAILABLE, NO_ANSWER)
+            self._waiting.popleft().fail(index, UNAVAILABLE, NO_RESPONSE)
             has_failed_any = True
         return has_failed_any
 
@@ -351,7 +351,7 @@ class PostgresBackend(LogBackend):
             if not was_sent:
                 batch.sent_after = None  # it certainly is not in the log
             raise
-        self._neighbours.note_appended()
+        self._peers.note_appended()
         return rows
 
     def _wake_readers(self, count: int, *, is_fresh: bool) -> None:
@@ -458,9 +458,9 @@ class PostgresBackend(LogBackend):
         self, http: str, text: str, workers: WorkersOf = list, warnings: WarningsOf = list
     ) -> None:
         """Publish this node's addresses, workers and warnings. They reach the database within a second."""
-        neighbours = self._neighbours
-        neighbours.http, neighbours.text, neighbours.workers = http, text, workers
-        neighbours.warnings = warnings
+        peers = self._peers
+        peers.http, peers.text, peers.workers = http, text, workers
+        peers.warnings = warnings
 
     def status(self) -> Status:
         """Return the status, with the other nodes as of a second ago. Every node reports itself as the leader."""
@@ -474,7 +474,7 @@ class PostgresBackend(LogBackend):
             leader=self._node_id if is_ready else "",
             index=index,
             ready=is_ready,
-            members=self._neighbours.members(),
+            members=self._peers.members(),
             log_format=self._machine.rules,
         )
 
@@ -485,14 +485,14 @@ class PostgresBackend(LogBackend):
             raise BackendError("change_refused", detail)
         if self._machine.rules >= self._reads_format:
             return
-        for other in self._neighbours.others:
+        for other in self._peers.others:
             if other.reads_format < self._reads_format:
                 raise BackendError("change_refused", too_old(other.name, self._reads_format))
         if (
-            not await self._neighbours.raise_format(self._reads_format)
+            not await self._peers.raise_format(self._reads_format)
             or not await self._wait_until_fresh()
         ):
-            raise BackendError(UNAVAILABLE, NO_ANSWER)
+            raise BackendError(UNAVAILABLE, NO_RESPONSE)
 
 
 def _monotonic_ms() -> int:

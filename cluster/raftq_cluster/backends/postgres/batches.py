@@ -14,7 +14,7 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import NotDone, Outcome
 
-NO_ANSWER: Final = "the database does not answer"
+NO_RESPONSE: Final = "the database does not answer"
 MAX_OPERATIONS: Final = 1_000  # soft limit per entry: about 10 ms of work
 MAX_BYTES: Final = 2**20  # a soft limit too
 
@@ -35,7 +35,7 @@ class Proposal(NamedTuple):
         """Give the outcomes to the sink. ``index`` is the last log index that this node has applied."""
         call_sink(self.sink, index, outcomes)
 
-    def fail(self, index: int, code: str, detail: str = NO_ANSWER) -> None:
+    def fail(self, index: int, code: str, detail: str = NO_RESPONSE) -> None:
         """Report the error ``code`` to the sink as the outcome of every operation. ``index`` is as in ``report``."""
         self.report(index, [NotDone(code, detail)] * len(self.operations))
 

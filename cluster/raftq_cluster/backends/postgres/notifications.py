@@ -29,7 +29,7 @@ POLL_S: Final = 0.05  # polling interval without notifications
 MEMBER_EXPIRY_S: Final = 60  # a node whose row has not been updated for this long counts as gone
 # A notification may be lost, so its commit need not wait for a disk or a standby.
 _NOTIFY: Final = "SELECT set_config('synchronous_commit', 'off', true), pg_notify($1, $2)"
-# Deletes the rows of nodes that are gone, writes this node's row, and returns the others with the fields of Neighbour.
+# Deletes the rows of nodes that are gone, writes this node's row, and returns the others with the fields of Peer.
 _UPDATE_MEMBERS: Final = """
 WITH gone AS (
     DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{expiry_s} s' AND session <> $1),
@@ -48,7 +48,7 @@ _decode_workers: Final = msgpack.Decoder(tuple[WorkerStatus, ...]).decode
 _log = structlog.get_logger(__name__)
 
 
-class Neighbour(NamedTuple):
+class Peer(NamedTuple):
     """A node that uses the schema, as its row in the table ``member`` describes it."""
 
     session: UUID
@@ -92,7 +92,7 @@ class Reader(Protocol):
         ...
 
 
-class Neighbours:
+class Peers:
     """Exchanges notifications and status with the other nodes that use the same schema.
 
     Args:
@@ -115,7 +115,7 @@ class Neighbours:
         self._has_appended = asyncio.Event()
         self._was_notified = asyncio.Event()
         self._last_failure = ""  # the last failure that was logged
-        self.others: Sequence[Neighbour] = ()  # as of the last heartbeat
+        self.others: Sequence[Peer] = ()  # as of the last heartbeat
         # What this node publishes in its row. ``PostgresBackend.advertise`` sets these.
         self.http = self.text = ""
         self.workers: WorkersOf = list
@@ -123,7 +123,7 @@ class Neighbours:
 
     def members(self) -> tuple[MemberStatus, ...]:
         """Return the status of all nodes. Each has the role "leader", because each accepts writes on its own."""
-        this_node = Neighbour(
+        this_node = Peer(
             session=self.session,
             name=self.name,
             http=self.http,
@@ -191,7 +191,7 @@ class Neighbours:
         sql = _UPDATE_MEMBERS.format(schema=database.schema, expiry_s=MEMBER_EXPIRY_S)
         rows = await fetch(connection, database, sql, *own_row)
         self.others = [
-            Neighbour._make(row)._replace(workers=_workers_of(row["workers"])) for row in rows
+            Peer._make(row)._replace(workers=_workers_of(row["workers"])) for row in rows
         ]
 
     async def _refresh_loop(self) -> None:

@@ -112,4 +112,4 @@ async def replace_log(connection: Any, database: Database, replayed: Replayed) -
         await connection.execute(f"DELETE FROM {schema}.snapshot")  # noqa: S608 - validated name
         records = machine.snapshot(snapshots.RECORDS)
         await snapshots.store(connection, schema, records, machine.rules, position)
-        await connection.execute(f"SELECT {schema}.cut($1, 0)", position.log_index)
+        await connection.execute(f"SELECT {schema}.compact($1, 0)", position.log_index)

@@ -132,7 +132,7 @@ class SnapshotWriter:
                 schema = self._database.schema
                 await store(connection, schema, snapshot, log_format, position)
                 await connection.execute(
-                    f"SELECT {schema}.cut($1, $2)", position.log_index, ENTRIES_KEPT
+                    f"SELECT {schema}.compact($1, $2)", position.log_index, ENTRIES_KEPT
                 )
                 self._latest_index = position.log_index
             self._last_write_s = time.monotonic() - began_s

@@ -17,14 +17,14 @@ from typing import Final
 
 from raftq_cluster.backends.api import (
     UNAVAILABLE,
-    Answer,
     BackendError,
     EventListener,
-    HandedListener,
-    Incoming,
+    HandoffListener,
+    ImportSource,
     Load,
     MemberChange,
-    Question,
+    ReadRequest,
+    ReadResult,
     Ready,
     Sink,
     Status,
@@ -88,7 +88,7 @@ class RaftBackend:
         self._awaiting_confirmation: dict[int, tuple[Sequence[Operation], Sink]] = {}
         self._environment = environment or NodeEnvironment()
         self._ready_listener: Callable[[Ready], None] | None = None
-        self._handed_listener: HandedListener | None = None
+        self._handoff_listener: HandoffListener | None = None
         self._pages = TaskPages()
         self._node: RaftNode | None = None
         self._is_stopped = False
@@ -99,8 +99,8 @@ class RaftBackend:
             self._directory, self._node_id, self._environment, self._on_fatal
         )
         self._node.applier.on_ready(self._ready_listener)
-        if self._handed_listener is not None:
-            self._node.engine.claims.on_handed = self._handed_listener
+        if self._handoff_listener is not None:
+            self._node.engine.claims.on_handoff = self._handoff_listener
 
     async def stop(self) -> None:
         """Finish the submitted operations and close the node. Idempotent."""
@@ -141,10 +141,10 @@ class RaftBackend:
         if self._node is not None:
             self._node.engine.claims.stop_waiting(number)
 
-    def on_handed(self, listener: HandedListener) -> None:
-        self._handed_listener = listener
+    def on_handoff(self, listener: HandoffListener) -> None:
+        self._handoff_listener = listener
         if self._node is not None:
-            self._node.engine.claims.on_handed = listener
+            self._node.engine.claims.on_handoff = listener
 
     def _respond_once_confirmed(
         self, node: RaftNode, operations: Sequence[Operation], sink: Sink
@@ -194,7 +194,7 @@ class RaftBackend:
             return None
         return node.applier.machine.answer_without_entry(operations, node.engine.now_ms())
 
-    async def read(self, query: Question, *, stale: bool = False) -> Answer:
+    async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         node = self._node
         if node is None:
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
@@ -215,7 +215,7 @@ class RaftBackend:
             value = await self._pages.answer(machine, query, node.engine.now_ms())
             # Meanwhile a snapshot may have replaced the state, or a poison entry may have half changed it.
             if machine is node.applier.machine and node.applier.poison is None:
-                return Answer(index, value)
+                return ReadResult(index, value)
         raise BackendError(UNAVAILABLE, str(node.applier.poison))
 
     async def _catch_up(self, node: RaftNode) -> None:
@@ -301,7 +301,7 @@ class RaftBackend:
             for records in portions:
                 yield records
 
-    async def import_state(self, incoming: Incoming) -> None:
+    async def import_state(self, incoming: ImportSource) -> None:
         await import_state(self.submit, self._machine, incoming)
 
     async def abandon_import(self) -> None:

@@ -226,7 +226,7 @@ def _write_shards(path: Path, layouts: list[NodeLayout]) -> None:
     """Write the shards file. The last shard owns the sample queue."""
     peers = {shard: [str(node.peer) for node in layouts if node.shard == shard] for shard in SHARDS}
     tables = "".join(f"[{shard}]\nnodes = {peers[shard]}\n" for shard in SHARDS)
-    tables += f'words = ["{messages.QUEUE}"]\n'  # a line of the last table
+    tables += f'prefixes = ["{messages.QUEUE}"]\n'  # a line of the last table
     path.touch(0o600)
     path.write_text(f'secret = "{token_hex()}"\n{tables}')
 

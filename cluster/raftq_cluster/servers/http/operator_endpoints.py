@@ -13,7 +13,7 @@ from aiohttp import web
 from msgspec import json
 
 from raftq.wire.diagnosis import Need
-from raftq_cluster.backends.api import Answer
+from raftq_cluster.backends.api import ReadResult
 from raftq_cluster.core.queries import LargestQueues, Query, Time
 from raftq_cluster.observability.metrics import Reading, Sweeps
 from raftq_cluster.servers.http.authentication import authenticate
@@ -106,12 +106,12 @@ async def _read_needs(context: Context) -> list[Need]:
         return []
 
 
-async def _read_or_default(context: Context, query: Query, default: object) -> Answer:
+async def _read_or_default(context: Context, query: Query, default: object) -> ReadResult:
     try:
         async with asyncio.timeout(METRICS_WAIT_S):
             return await context.service.read(query, stale=True)
     except (Refusal, TimeoutError):  # an import is unfinished, or the database does not answer
-        return Answer(context.service.status().index, default)
+        return ReadResult(context.service.status().index, default)
 
 
 async def token(

@@ -14,7 +14,7 @@ from raftq_cluster.auth.issuer import NoAnswerError
 from raftq_cluster.auth.signed_tokens import TokenRefusedError
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.auth.tokens import Principal, grant_texts
-from raftq_cluster.backends.api import Question
+from raftq_cluster.backends.api import ReadRequest
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE
@@ -163,7 +163,7 @@ class Unauthenticated(AuthorizedService):
         del operation
         return Refused(UNAUTHENTICATED, _MISSING_DETAIL)
 
-    async def read(self, query: Question, *, stale: bool = False) -> NoReturn:
+    async def read(self, query: ReadRequest, *, stale: bool = False) -> NoReturn:
         del query, stale
         raise self._refusal()
 

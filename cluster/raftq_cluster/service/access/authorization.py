@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 from raftq.wire.export_file import AbandonReply, ImportReply
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import (
-    Answer,
     MemberChange,
-    Question,
+    ReadRequest,
+    ReadResult,
     Sink,
     Status,
     TaskPage,
@@ -189,7 +189,7 @@ class AuthorizedService:
 
     # --- queries and events -------------------------------------------------------------------
 
-    async def read(self, query: Question, *, stale: bool = False) -> Answer:
+    async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         """Answer a query, leaving out what the token may not read.
 
         Raises:
@@ -216,7 +216,7 @@ class AuthorizedService:
                 self._require_for(query)
         return await self._read(query, stale=stale)
 
-    def _require_for(self, query: Question) -> None:
+    def _require_for(self, query: ReadRequest) -> None:
         match query:
             case queries.Docs():
                 self._require(permissions.READ, query.namespace)
@@ -227,7 +227,7 @@ class AuthorizedService:
             case _:
                 self._require(permissions.ADMIN, EVERYWHERE)
 
-    async def _read_tasks(self, query: queries.Tasks, *, stale: bool) -> Answer:
+    async def _read_tasks(self, query: queries.Tasks, *, stale: bool) -> ReadResult:
         if covers(self._grants, permissions.READ, EVERYWHERE):
             return await self._read(query, stale=stale)
         if query.queue:
@@ -238,9 +238,9 @@ class AuthorizedService:
         everything = query._replace(limit=max(query.limit, len(query.ids)))
         answer = await self._read(everything, stale=stale)
         rows = [row for row in answer.value if allows(self._grants, permissions.READ, row.queue)]
-        return Answer(answer.index, rows[: query.limit])
+        return ReadResult(answer.index, rows[: query.limit])
 
-    async def _read_page(self, page: TaskPage, *, stale: bool) -> Answer:
+    async def _read_page(self, page: TaskPage, *, stale: bool) -> ReadResult:
         if page.query.queue:
             self._require(permissions.READ, page.query.queue)
         rows: list[TaskRow] = []
@@ -252,33 +252,33 @@ class AuthorizedService:
                 row for row in listing.rows if allows(self._grants, permissions.READ, row.queue)
             ]
             if page.query.queue or not listing.next or len(rows) == page.query.limit:
-                return Answer(answer.index, listing._replace(rows=rows))
+                return ReadResult(answer.index, listing._replace(rows=rows))
             page = page._replace(cursor=listing.next)
             stale = True  # the first read was as fresh as requested, so later reads can be local
 
     async def _read_names(
         self, query: queries.Queues | queries.LargestQueues | queries.Namespaces, *, stale: bool
-    ) -> Answer:
+    ) -> ReadResult:
         """List the queues or namespaces that the token may read."""
         # The three kinds of query have the same fields, so each can be narrowed as a ``Queues``.
         narrowed = readable(queries.Queues(*query), self._grants)
         if narrowed is None:
             nothing: Any = (QueueTotals(), []) if isinstance(query, queries.LargestQueues) else []
-            return Answer((await self._read(queries.Time(), stale=stale)).index, nothing)
+            return ReadResult((await self._read(queries.Time(), stale=stale)).index, nothing)
         return await self._read(type(query)(*narrowed), stale=stale)
 
-    async def _read_settings(self, query: queries.AllSettings, *, stale: bool) -> Answer:
+    async def _read_settings(self, query: queries.AllSettings, *, stale: bool) -> ReadResult:
         answer = await self._read(query, stale=stale)
         # An admin must see the settings to change them.
         either = permissions.READ | permissions.ADMIN
         rows = [row for row in answer.value if overlaps(self._grants, either, row.pattern)]
-        return Answer(answer.index, rows)
+        return ReadResult(answer.index, rows)
 
-    async def _read_dry_run(self, query: queries.DryRun, *, stale: bool) -> Answer:
+    async def _read_dry_run(self, query: queries.DryRun, *, stale: bool) -> ReadResult:
         """Check permissions as for a real run: for inserts and docs here, for existing tasks in the state machine."""
         checked = self.checked(query.modify)
         if isinstance(checked, Refused):
-            return Answer(self._service.status().index, checked)
+            return ReadResult(self._service.status().index, checked)
         return await self._read(query._replace(grants=self._grants), stale=stale)
 
     def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:

@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias
 
 from raftq_cluster.auth.policy_agent import Need, PolicyAgent
 from raftq_cluster.auth.tokens import Principal
-from raftq_cluster.backends.api import Answer, Question, Sink, TaskPage, WorkerStatus
+from raftq_cluster.backends.api import ReadRequest, ReadResult, Sink, TaskPage, WorkerStatus
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
@@ -109,7 +109,7 @@ class PolicyService(AuthorizedService):
             if not wait_ms or outcome != NO_TASKS:
                 return index, outcome
 
-    async def read(self, query: Question, *, stale: bool = False) -> Answer:
+    async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         reader = await self._service_for(query)
         answer = await reader.read(query, stale=stale)
         self._last_reader = reader
@@ -141,7 +141,7 @@ class PolicyService(AuthorizedService):
         except Refusal as refusal:
             return Refused(refusal.code, refusal.detail)
 
-    async def _service_for(self, *requests: Operation | Question) -> AuthorizedService:
+    async def _service_for(self, *requests: Operation | ReadRequest) -> AuthorizedService:
         """Return a service with the token's permissions, plus those that the agent grants for these requests.
 
         The agent is told one claimant, that of the last request. So pass several requests only if the others have no

@@ -79,7 +79,7 @@ EXCEPTION WHEN OTHERS THEN
 END $$;
 
 -- Tasks that were committed since. No row is read twice, so rows that vacuum cannot remove yet cost nothing.
-CREATE FUNCTION raftq.news(taken pg_snapshot) RETURNS SETOF raftq.inbox LANGUAGE sql STABLE AS $$
+CREATE FUNCTION raftq.pending_tasks(taken pg_snapshot) RETURNS SETOF raftq.inbox LANGUAGE sql STABLE AS $$
     SELECT i.* FROM raftq.inbox i WHERE i.xid >= pg_snapshot_xmax(taken)
     UNION ALL
     SELECT i.* FROM pg_snapshot_xip(taken) AS was_open (xid) JOIN raftq.inbox i ON i.xid = was_open.xid
@@ -139,7 +139,7 @@ BEGIN
     SELECT l.index, l.id, l.taken, l.holds_inbox INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
     IF last.holds_inbox IS NOT TRUE
             AND EXISTS (SELECT FROM raftq.inbox i WHERE i.xid >= pg_snapshot_xmin(coalesce(last.taken, '1:1:')))
-            AND EXISTS (SELECT FROM raftq.news(coalesce(last.taken, '1:1:'))) THEN
+            AND EXISTS (SELECT FROM raftq.pending_tasks(coalesce(last.taken, '1:1:'))) THEN
         RETURN QUERY SELECT after, after_id, 0::bigint, 0::bigint, 3::smallint, 0::smallint, ''::bytea;
     END IF;
     IF (last.index, last.id) IS DISTINCT FROM (after, after_id) THEN
@@ -164,7 +164,7 @@ DECLARE
     last raftq.log;
     v_timeline bigint;
     v_now pg_snapshot;
-    v_may_have_news boolean;
+    v_may_have_tasks boolean;
     v_is_known boolean;
 BEGIN
     PERFORM pg_advisory_xact_lock(hashtextextended('raftq.log', 0));
@@ -213,8 +213,8 @@ BEGIN
     IF NOT last.holds_inbox THEN
         -- A quick look, which also finds some rows that are in the log already. It is of the same moment as the snapshot.
         SELECT EXISTS (SELECT FROM raftq.inbox i WHERE i.xid >= pg_snapshot_xmin(last.taken)), pg_current_snapshot()
-            INTO v_may_have_news, v_now;
-        IF v_may_have_news THEN  -- some 4 MB an entry, or 1,000 tasks
+            INTO v_may_have_tasks, v_now;
+        IF v_may_have_tasks THEN  -- some 4 MB an entry, or 1,000 tasks
             INSERT INTO raftq.log
             SELECT last.index + row_number() OVER (ORDER BY p.part), last.at, last.timeline, last.server, 1, last.format, false,
                 gen_random_uuid(), pg_current_snapshot(), p.tasks
@@ -222,7 +222,7 @@ BEGIN
                 SELECT n.part, string_agg(n.task, '' ORDER BY n.at, n.id) AS tasks
                 FROM (
                     SELECT i.*, (sum(octet_length(i.task) + 4000) OVER (ORDER BY i.at, i.id) - octet_length(i.task) - 4000) / 4000000 AS part
-                    FROM raftq.news(last.taken) i) n
+                    FROM raftq.pending_tasks(last.taken) i) n
                 GROUP BY n.part) p;
             SELECT l.* INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
         ELSE
@@ -248,7 +248,7 @@ CREATE FUNCTION raftq.raise_format(new_format integer) RETURNS void LANGUAGE sql
 $$;
 
 -- Deletes what a new snapshot makes superfluous. The last entries before it stay, for nodes that are a little late.
-CREATE FUNCTION raftq.cut(snapshot_index bigint, entries_kept bigint) RETURNS void LANGUAGE sql VOLATILE AS $$
+CREATE FUNCTION raftq.compact(snapshot_index bigint, entries_kept bigint) RETURNS void LANGUAGE sql VOLATILE AS $$
     DELETE FROM raftq.inbox i USING raftq.log l
         WHERE l.index = snapshot_index AND i.server = l.server AND i.xid < pg_snapshot_xmin(l.taken);
     DELETE FROM raftq.log l WHERE l.index < snapshot_index - entries_kept;

@@ -5,7 +5,7 @@ For example, a worker waits at node B, and a task is inserted at the leader A:
     B    wait               sends the claim to A, in a ``ClaimWaits`` message
     A    on_claim_waits     stores it among the waiting claims of all nodes
     A    take_claims_for    adds it to the entry that inserts the task
-    B    pop_applied        finds it in that entry, and *hands* the outcome to the service (``on_handed``)
+    B    pop_applied        finds it in that entry, and *hands* the outcome to the service (``on_handoff``)
 
 This is only an optimization (see ``backends/waiting_claims``), so the leader's view may be wrong. If the leader lacks a
 claim, B submits that claim itself when it sees the task. If the leader has a claim that no longer waits, the service at
@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from raftq_cluster.backends.api import UNKNOWN, HandedListener
+from raftq_cluster.backends.api import UNKNOWN, HandoffListener
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.log_entries import Origin
 from raftq_cluster.backends.raft.messages import ClaimWaits, Message
@@ -57,7 +57,7 @@ class ClaimSharing:
         self._local_claims: dict[int, Claim] = {}  # by number
         self._is_announced = False  # whether all of them were sent to the leader of ``_term``
         self.has_ever_waited = False  # read by ``RaftBackend.stop``
-        self.on_handed: HandedListener = _ignore_outcome  # gets each claim's outcome
+        self.on_handoff: HandoffListener = _ignore_outcome  # gets each claim's outcome
         # The claims of all nodes, while this node leads.
         self._all_claims = WaitingClaims()
         self._node_of = {process: ""}  # process id -> node id; "" is this node
@@ -79,7 +79,7 @@ class ClaimSharing:
         """End this node's waiting claims. Their outcome is unknown, because the leader may have logged them already."""
         for number, claim in list(self._local_claims.items()):
             self.stop_waiting(number)
-            self.on_handed(self._applier.index, number, claim, NotDone(UNKNOWN, reason))
+            self.on_handoff(self._applier.index, number, claim, NotDone(UNKNOWN, reason))
 
     def pop_applied(self, origin: Origin, data: bytes) -> Proposal | None:
         """Forget a claim whose entry is being applied. If it waited at this node, return a proposal for its outcome."""
@@ -99,7 +99,7 @@ class ClaimSharing:
     def _deliver_outcome(
         self, number: int, claim: Claim, index: int, outcomes: Sequence[Outcome]
     ) -> None:
-        self.on_handed(index, number, claim, outcomes[0])
+        self.on_handoff(index, number, claim, outcomes[0])
 
     def update_leadership(self) -> None:
         """Start afresh in a new term, and announce this node's claims if the leader lacks them. Called in each round."""
@@ -180,4 +180,4 @@ class ClaimSharing:
 
 
 def _ignore_outcome(_index: int, _number: int, _claim: Claim, _outcome: Outcome) -> None:
-    """Do nothing: the default until the service sets ``on_handed``."""
+    """Do nothing: the default until the service sets ``on_handoff``."""

@@ -1,9 +1,9 @@
 """Whether a large export or import holds anybody up, and how long it takes.
 
-usage: moving.py [--tasks N] [--nodes N]
+usage: export_import.py [--tasks N] [--nodes N]
 
 Fills a node, exports it, and imports the file into a cluster, while each node is pinged. The figures are the slowest answers to a ping and
-the time taken; see ``million.py`` for what a slow ping means. On standard error, a line for each node and phase.
+the time taken; see ``large_state.py`` for what a slow ping means. On standard error, a line for each node and phase.
 """
 
 import argparse
@@ -19,8 +19,8 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 
-from million import LATE, run
-from probing import Probe, Stream
+from large_state import LATE, run
+from probe import Probe, Stream
 
 from local_cluster import LocalCluster
 

@@ -1,6 +1,6 @@
 """Whether a large state holds anybody up: a node joins, snapshots are taken, a node restarts.
 
-usage: million.py [--tasks N] [--nodes N]
+usage: large_state.py [--tasks N] [--nodes N]
 
 Fills a cluster, and then measures at each node that takes no part how long it takes to answer a ping while a new
 node joins, while all nodes take a snapshot, and while a follower is restarted. The figures are the slowest
@@ -22,7 +22,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 
-from probing import Probe
+from probe import Probe
 
 from local_cluster import LocalCluster
 

@@ -1,6 +1,6 @@
 """How long a node takes to answer a ping, all the time, and what comes of a light load beside it.
 
-Part of ``million.py``. A ping waits for nothing but the node's event loop, so its slowest answer is the longest
+Part of ``large_state.py``. A ping waits for nothing but the node's event loop, so its slowest answer is the longest
 time that something held the loop (or that the machine had no processor for it).
 """
 
@@ -14,14 +14,14 @@ from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 PING_EVERY_S: Final = 0.01
 CYCLE_EVERY_S: Final = 0.05
-PATIENCE_S: Final = 30.0
+TIMEOUT_S: Final = 30.0
 QUEUE: Final = "/bench/probe"
 
 
 Stream: TypeAlias = io.BufferedRWPair
 
 
-class Answer(NamedTuple):
+class Ping(NamedTuple):
     """One ping: when it was sent, and how long its answer took."""
 
     at_s: float
@@ -32,8 +32,8 @@ class Probe:
     """Pings one node, and puts, claims and deletes a task there some times a second."""
 
     def __init__(self, address: str) -> None:
-        self.pings: list[Answer] = []
-        self.cycles: list[Answer] = []
+        self.pings: list[Ping] = []
+        self.cycles: list[Ping] = []
         self.errors: list[str] = []
         host, _, port = address.rpartition(":")
         self._address = (host, int(port))
@@ -56,19 +56,19 @@ class Probe:
         for thread in self._threads:
             thread.join()
 
-    def worst(self, answers: list[Answer], since_s: float) -> float:
+    def worst(self, pings: list[Ping], since_s: float) -> float:
         """Seconds of the slowest answer to what was sent since then."""
-        return max((took_s for at_s, took_s in answers if at_s >= since_s), default=0.0)
+        return max((took_s for at_s, took_s in pings if at_s >= since_s), default=0.0)
 
-    def _run(self, work: Callable[[Stream], None], every_s: float, into: list[Answer]) -> None:
+    def _run(self, work: Callable[[Stream], None], every_s: float, into: list[Ping]) -> None:
         try:
-            with socket.create_connection(self._address, timeout=PATIENCE_S) as connection:
+            with socket.create_connection(self._address, timeout=TIMEOUT_S) as connection:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 stream = connection.makefile("rwb")
                 while not self._over.wait(every_s):
                     began_s = time.monotonic()
                     work(stream)
-                    into.append(Answer(began_s, time.monotonic() - began_s))
+                    into.append(Ping(began_s, time.monotonic() - began_s))
         except OSError as error:
             self.errors.append(f"{self._address}: {error!r}")
 
@@ -93,5 +93,5 @@ def _call(stream: Stream, verb: str, document: dict[str, Any]) -> dict[str, Any]
     _rid, word, *rest = stream.readline().split(b" ", 3)
     if word != b"ok":
         raise ConnectionError(f"the node answered {word!r} {rest!r}")
-    answer: dict[str, Any] = json.loads(rest[1])
-    return answer
+    ping: dict[str, Any] = json.loads(rest[1])
+    return ping

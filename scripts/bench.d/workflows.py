@@ -1,6 +1,6 @@
 """A function of ten steps in raftq, DBOS and Temporal, in turns: steps a second, with one caller and with 50.
 
-usage: steps.py [--rounds N] [--seconds S]
+usage: workflows.py [--rounds N] [--seconds S]
 
 raftq has one node and DBOS has a PostgreSQL; both sync before each answer. Temporal has its dev server with a file, which is
 not its server for production. The first call installs the libraries, and Temporal's server with ``micromamba``.

@@ -1,6 +1,6 @@
 """What a cluster does in a large case, as a share of what it does in the small one.
 
-usage: cliffs.py [--rounds N] [--only WORD]
+usage: scaling.py [--rounds N] [--only WORD]
 
 There is a cluster for each of the two, and their clients take turns. ``text_client.py`` keeps 64 cycles under way, or 8 with
 large values. All nodes run on this machine, so a cluster of five has less CPU time for each node than one of three.

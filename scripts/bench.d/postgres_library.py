@@ -1,6 +1,6 @@
 """Jobs through another queue over PostgreSQL, by its own producer and worker: insert, claim, delete.
 
-usage: postgres_peer.py pgqueuer|procrastinate DSN JOBS
+usage: postgres_library.py pgqueuer|procrastinate DSN JOBS
 
 Run by ``postgres.py`` in an environment of its own, which has that queue. A process inserts jobs one by one over many
 connections, another one works them off as they come; the time is from the first insertion to the last job's end. Both queues

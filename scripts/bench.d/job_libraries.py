@@ -1,6 +1,6 @@
 """Empty jobs through the workers of raftq and of other libraries, in turns: how many a second, and how long one enqueue takes.
 
-usage: peers.py [--rounds N] [--scale X]
+usage: job_libraries.py [--rounds N] [--scale X]
 
 Each library uses its own worker with two processes. raftq has one node, which syncs before each answer. The others have one
 Redis, which syncs once a second, as most people run it. They are installed in an environment of their own at the first

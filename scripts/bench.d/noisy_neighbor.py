@@ -1,6 +1,6 @@
 """How long a client waits beside another one that asks for as much as it can.
 
-usage: greedy_client.py [--seconds S] [--only WORD]
+usage: noisy_neighbor.py [--seconds S] [--only WORD]
 
 A node with tokens serves two clients. The honest one inserts, claims and deletes one task after the other. The greedy one
 has a token of its own, and keeps 16 requests under way on each of 16 connections. Each figure is the 95th percentile of
