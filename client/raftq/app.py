@@ -17,20 +17,20 @@ from raftq.client.async_client import FIRST, AsyncClient
 from raftq.client.sync_client import Client, arun_on, run_on
 from raftq.errors import InvalidRequest, NotFound, TooLarge
 from raftq.jobs.batch import Batch
+from raftq.jobs.config import JobConfig, check_limits, exceptions_of, schedule_of
 from raftq.jobs.definition import InMemory
 from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction, id_from_url
 from raftq.jobs.handler import Middleware, is_async_middleware
 from raftq.jobs.handles import Job, job_not_found
-from raftq.jobs.job_state import MAX_QUEUE_OF_JOBS_BYTES, State
+from raftq.jobs.job_state import MAX_JOB_QUEUE_BYTES, State
 from raftq.jobs.listing import page_of_jobs, queues_for_state
 from raftq.jobs.migration_hints import (
     APP_EQUIVALENTS,
     JOB_OPTION_EQUIVALENTS,
-    HintsForeignNames,
+    MigrationHints,
     reject_unknown_options,
 )
 from raftq.jobs.resources import AsyncResource, Resource
-from raftq.jobs.rules import JobRules, check_limits, exceptions_of, schedule_of
 from raftq.jobs.scheduling.schedule import Schedule
 from raftq.jobs.scheduling.scheduler import schedules_queue
 from raftq.jobs.serialization.arguments import decode_custom, encode_custom
@@ -73,7 +73,7 @@ class _Decorator:
         return self._make(function)
 
 
-class App(HintsForeignNames):
+class App(MigrationHints):
     """A group of jobs: functions that workers run later.
 
         app = raftq.App("/shop")
@@ -93,7 +93,7 @@ class App(HintsForeignNames):
     """
 
     _kind: ClassVar[str] = "an App"
-    _foreign_names = APP_EQUIVALENTS
+    _equivalents = APP_EQUIVALENTS
 
     def __init__(
         self,
@@ -229,7 +229,7 @@ class App(HintsForeignNames):
         queue = self._new_queue(function, name or getattr(function, "__name__", ""))
         check_limits(queue, (max_running, max_running_per_group), (rate, rate_per_group), order)
         function_class = AsyncFunction if is_async_function(function) else SyncFunction
-        rules = JobRules(
+        config = JobConfig(
             attempts=attempts,
             backoff_s=None if backoff is None else duration_s(backoff),
             retry_on=exceptions_of(retry_on),
@@ -244,10 +244,10 @@ class App(HintsForeignNames):
             schedule=schedule_of(schedule, timezone),
             is_external=external,
         )
-        job_function: JobFunction[..., Any] = function_class(self, function, queue, rules)
+        job_function: JobFunction[..., Any] = function_class(self, function, queue, config)
         if keep is not None:  # otherwise results are dropped, so any type will do
             job_function.arguments.check_result()
-        if rules.schedule is not None:
+        if config.schedule is not None:
             _check_needs_no_arguments(job_function)
         self.functions[queue] = job_function
         return job_function
@@ -263,8 +263,8 @@ class App(HintsForeignNames):
             )
         if queue in self.functions and not is_at_prompt:
             raise ValueError(f"there are two jobs {queue}: give one of them another name=")
-        if len(queue.encode()) > MAX_QUEUE_OF_JOBS_BYTES:
-            raise ValueError(f"{queue} is longer than {MAX_QUEUE_OF_JOBS_BYTES} bytes")
+        if len(queue.encode()) > MAX_JOB_QUEUE_BYTES:
+            raise ValueError(f"{queue} is longer than {MAX_JOB_QUEUE_BYTES} bytes")
         return queue
 
     def middleware(self, function: Middleware, /) -> Middleware:

@@ -3,7 +3,7 @@
 import asyncio
 
 import raftq
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 app = raftq.App("/agents")
 
@@ -27,7 +27,7 @@ async def answer(question: str) -> str | None:
 
 
 def test_answer_finishes_after_approval():
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         job = answer.enqueue("Where is my parcel?")
         jobs.advance("1h")
         job.send("approval", True)

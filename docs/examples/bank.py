@@ -3,7 +3,7 @@
 import sys
 
 import raftq
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 app = raftq.App("/bank")
 ACCOUNTS = "/bank/accounts"
@@ -15,7 +15,7 @@ def transfer(payer: str, payee: str, cents: int) -> None:
     if source.value < cents:
         raise raftq.Reject(f"{payer} has {source.value} cents, not {cents}")
     changes = [source.change(value=source.value - cents), target.change(value=target.value + cents)]
-    raftq.current_job().also(raftq.Modification(doc_changes=changes))
+    raftq.current_job().modify_on_success(raftq.Modification(doc_changes=changes))
 
 
 def open_account(name: str, cents: int) -> None:
@@ -27,7 +27,7 @@ def balances() -> dict[str, int]:
 
 
 def test_transfer_pays_an_order_once():
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         open_account("ada", 5_000)
         open_account("bob", 0)
         for _ in range(2):

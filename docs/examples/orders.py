@@ -1,7 +1,7 @@
 """Send orders to an API that limits its callers."""
 
 import raftq
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 app = raftq.App("/orders")
 sent = []
@@ -26,7 +26,7 @@ def push_all(customer: str, orders: range) -> None:
 
 
 def test_push_all_does_not_starve_small_customers():
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         push_all("ada", range(100))
         push_all("bob", range(1))
         jobs.advance()

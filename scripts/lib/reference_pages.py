@@ -90,7 +90,7 @@ whose name begins with `a`. [Jobs](../jobs.md), [workers](../worker.md) and
 _METHODS: Final = {
     "App": "job batch find jobs middleware resource worker inline",
     "Job": "result status cancel requeue send finish",
-    "CurrentJob": "note then also step sleep map wait_for unique_id created is_cancelled is_final is_worker_stopping",
+    "CurrentJob": "progress then modify_on_success step sleep map wait_for unique_id created is_cancelled is_final is_worker_stopping",
     "AsyncClient": "put put_many claim renew modify delete release retry dead_letter requeue move peek task tasks"
     " page queues wait_empty configure settings events history series durations docs claim_docs namespaces time close",
     "Worker": "handler run serve stop stop_now stop_when_done",

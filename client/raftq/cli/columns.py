@@ -314,9 +314,9 @@ _JOB_DETAIL_COLUMNS: Final = (
     Column("claimed_at", "RUNNING FOR", _running_for, right=True, only_if_any=True),
     _number_column("attempt", "ATTEMPTS", spare=True),
     Column(
-        "note",
-        "NOTE",
-        _document_field(job_document, "note"),
+        "progress",
+        "PROGRESS",
+        _document_field(job_document, "progress"),
         min_chars=8,
         only_if_any=True,
         spare=True,

@@ -82,7 +82,7 @@ def _base64(value: bytes) -> str:
 
 
 def job_document(task: "Task") -> Document:
-    """Describe a job, with its function, its named arguments and its progress note."""
+    """Describe a job, with its function, its named arguments and its progress."""
     from raftq.jobs.job_state import header_of
     from raftq.jobs.listing import queue_of_function
 
@@ -91,7 +91,7 @@ def job_document(task: "Task") -> Document:
         "function": queue_of_function(task.queue),
         "arguments": _arguments_of(task),
         "attempt": task.attempt,
-        "note": header_of(task).get("note"),
+        "progress": header_of(task).get("progress"),
         "created": rfc3339(task.created),
         **_fields(task, ("claimed_at", "err")),
     }

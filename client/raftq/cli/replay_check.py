@@ -14,7 +14,7 @@ from raftq.cli.invocation import Invocation
 from raftq.cli.job_search import functions_under, pages_of
 from raftq.cli.user_code import client_for_apps, load_apps
 from raftq.jobs.functions import JobFunction
-from raftq.jobs.workflows.replay import why_cannot_continue
+from raftq.jobs.workflows.replay import replay_mismatch
 
 
 class QueueReplay(NamedTuple):
@@ -50,6 +50,6 @@ def _replay_queue(
         jobs += 1
         if function is None:
             cannot_continue[task.id] = "the code has no such function"
-        elif why := why_cannot_continue(function, task):
+        elif why := replay_mismatch(function, task):
             cannot_continue[task.id] = why
     return QueueReplay(queue, jobs, cannot_continue)

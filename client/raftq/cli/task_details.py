@@ -9,7 +9,7 @@ from raftq.cli.times import local_clock
 from raftq.jobs.job_state import (
     CANCELLED,
     DONE_SUFFIX,
-    NOTE,
+    PROGRESS,
     RESULT,
     STEPS,
     header_of,
@@ -78,8 +78,8 @@ def _ended_job_fields(task: "Task", header: dict[str, Any]) -> Iterator[tuple[st
 def _progress_fields(
     header: dict[str, Any], now_ms: int, *, is_running: bool
 ) -> Iterator[tuple[str, str]]:
-    if (note := header.get(NOTE)) is not None:
-        yield "note", _indent(_format_value(note))
+    if (progress := header.get(PROGRESS)) is not None:
+        yield "progress", _indent(_format_value(progress))
     if steps := header.get(STEPS):
         yield "steps", _indent("\n".join(_step_lines(steps, now_ms)))
         if is_running:

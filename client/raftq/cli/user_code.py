@@ -104,7 +104,7 @@ def _common_nodes(apps: "Sequence[App]", invocation: Invocation) -> "str | Clien
     path_by_nodes = {
         _nodes_of(app, invocation): app.path
         for app in apps
-        if not all(function.rules.is_external for function in app.functions.values())
+        if not all(function.config.is_external for function in app.functions.values())
     }
     if len(path_by_nodes) > 1:
         paths = " and ".join(path_by_nodes.values())

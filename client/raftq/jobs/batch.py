@@ -96,9 +96,9 @@ current_batch: Final = ContextVar[Batch | None]("raftq_batch", default=None)
 
 
 class PartialEnqueueError(RaftqError):
-    """Some jobs of a batch are enqueued, or may be, and the others are not. Do not repeat the batch: call ``enqueue_rest``.
+    """Some jobs of a batch are enqueued, or may be, and the others are not. Do not repeat the batch: call ``enqueue_remaining``.
 
-    ``rest`` lists the jobs that are not enqueued. It includes those of the failed request, even if its outcome is
+    ``remaining`` lists the jobs that are not enqueued. It includes those of the failed request, even if its outcome is
     unknown.
     """
 
@@ -112,16 +112,16 @@ class PartialEnqueueError(RaftqError):
             else f"Some of {unsent.total:,} jobs may be"
         )
         super().__init__(
-            f"{state} enqueued, and then a request has failed: {error.detail}. To enqueue the others, call enqueue_rest() of"
+            f"{state} enqueued, and then a request has failed: {error.detail}. To enqueue the others, call enqueue_remaining() of"
             " this error"
         )
-        self.rest = unsent.jobs
+        self.remaining = unsent.jobs
         self._unsent = unsent
 
-    def enqueue_rest(self) -> None:
+    def enqueue_remaining(self) -> None:
         """Enqueue the other jobs. If this fails, you can call it again.
 
-        A job that is always refused, such as one that is too large, blocks the jobs behind it in ``rest``.
+        A job that is always refused, such as one that is too large, blocks the jobs behind it in ``remaining``.
 
         If the outcome of the failed request is unknown, call this within five minutes. Then no job is enqueued twice,
         except one whose ``key`` was in use: for that job, this is like calling ``enqueue`` again. After five minutes,
@@ -132,8 +132,8 @@ class PartialEnqueueError(RaftqError):
         """
         self._unsent.send()
 
-    async def aenqueue_rest(self) -> None:
-        """The same as :meth:`enqueue_rest`, for ``async`` programs."""
+    async def aenqueue_remaining(self) -> None:
+        """The same as :meth:`enqueue_remaining`, for ``async`` programs."""
         await self._unsent.asend()
 
 

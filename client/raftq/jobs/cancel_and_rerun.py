@@ -6,10 +6,10 @@ job with the same ``key=`` could run at the same time. So another client only wr
 result. A request names a run by its *number*, which is ``task.claims``. For a job in its third run:
 
 - ``{CANCELLED: True}``: stop the function, then move the job to the done queue or delete it.
-- ``{AGAIN: 3}``: let the function return, then make the job ready again, or due at ``RUN_AT`` if that is set.
-- ``{AGAIN: 3, STOP: 3}``: the same, but stop the function. The job was cancelled first, and then enqueued or requeued.
+- ``{RERUN: 3}``: let the function return, then make the job ready again, or due at ``RUN_AT`` if that is set.
+- ``{RERUN: 3, STOP: 3}``: the same, but stop the function. The job was cancelled first, and then enqueued or requeued.
 
-If the worker dies, the next run has the number 4. It ignores ``AGAIN`` and ``STOP``, and so is itself the rerun.
+If the worker dies, the next run has the number 4. It ignores ``RERUN`` and ``STOP``, and so is itself the rerun.
 
 Each renewal by the worker changes the task's version, so :func:`change_held` retries after a conflict.
 """
@@ -23,29 +23,29 @@ from msgspec import UNSET
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError
 from raftq.jobs.job_state import (
-    AGAIN,
-    BEGIN_BY,
     CANCELLED,
+    GENERATION,
+    INCOMPATIBLE_SINCE,
     KEEP_MS,
-    LIFE,
-    NOTE,
+    PROGRESS,
+    RERUN,
     RESULT,
     RESULT_ZONES,
     RUN_AT,
+    START_DEADLINE,
     STEPS,
     STOP,
     TEMPORARY_FIELDS,
-    UNFIT_SINCE,
     header_of,
     header_of_value,
+    is_done,
     is_held,
-    is_over,
     move_to_done,
     with_header,
     without_fields,
 )
 from raftq.model.tasks import Change, Task
-from raftq.worker.settlements import Replacement
+from raftq.worker.completions import Replacement
 
 MAX_TRIES: Final = 50  # how often a change is tried if it conflicts with other clients' changes
 RETRY_PAUSE_S: Final = 0.02  # the pause between two tries
@@ -57,24 +57,24 @@ Decision: TypeAlias = Change | Literal["delete"] | None
 def cancel_running(task: Task) -> Change:
     """Return the change that cancels a running job. The job keeps its queue and its lease."""
     # If the worker dies, the next one must not run the job, even if its release does not know CANCELLED. Every release
-    # cancels a job that has not begun by BEGIN_BY, and a job with the field UNFIT_SINCE counts as not begun (``has_begun``).
-    fields = {CANCELLED: True, BEGIN_BY: 0, UNFIT_SINCE: 0}
+    # cancels a job that has not begun by START_DEADLINE, and a job with the field INCOMPATIBLE_SINCE counts as not begun (``has_started``).
+    fields = {CANCELLED: True, START_DEADLINE: 0, INCOMPATIBLE_SINCE: 0}
     header = without_fields(header_of(task), *TEMPORARY_FIELDS) | fields
     return task.change(value=with_header(task.value, header))
 
 
 def request_rerun(task: Task, value: object, at: int | None = None) -> Change | None:
     """Return the change that makes a running job run again with ``value``; None if just that is requested already."""
-    header = header_of_value(value) | {AGAIN: task.claims}
+    header = header_of_value(value) | {RERUN: task.claims}
     before = header_of(task)
     # The new header replaces the old one, but a run that was cancelled must stay cancelled.
     if before.get(CANCELLED) or before.get(STOP) == task.claims:
         header[STOP] = task.claims
     if at is not None:
         header[RUN_AT] = at
-    # LIFE counts the enqueues that have reused the task, so it differs even between equal requests.
-    stored = with_header(task.value, without_fields(before, LIFE))
-    wanted = with_header(value, without_fields(header, LIFE))
+    # GENERATION counts the enqueues that have reused the task, so it differs even between equal requests.
+    stored = with_header(task.value, without_fields(before, GENERATION))
+    wanted = with_header(value, without_fields(header, GENERATION))
     if wanted == stored:
         return None
     return task.change(value=with_header(value, header), attempt=0, err="")
@@ -90,7 +90,7 @@ def replacement(task: Task, queue: str, keep_ms: int | None) -> Replacement | No
         keep_ms = header.get(KEEP_MS, keep_ms)
         change = None if keep_ms is None else move_to_done(task, queue, keep_ms)
         return Replacement(change=change, is_cancelled=True)
-    if header.get(AGAIN) != task.claims:
+    if header.get(RERUN) != task.claims:
         return None
     at = header.get(RUN_AT)
     change = task.change(
@@ -111,14 +111,14 @@ def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Ch
     resumes after its last stored step, a finished or cancelled job starts from the beginning, and others are left alone.
     If a worker holds the job, the change is only a request to that worker.
     """
-    was_over = is_over(task, queue)
+    was_done = is_done(task, queue)
     waits_for_retry = task.err and not task.claimant
-    has_stopped = task.queue != queue or was_over or waits_for_retry
+    has_stopped = task.queue != queue or was_done or waits_for_retry
     if step is None and not has_stopped:
         return None
     value = task.value
     if isinstance(value, dict):  # another program may have inserted any value
-        value = with_header(value, _requeued_header(task, step, was_over=was_over))
+        value = with_header(value, _requeued_header(task, step, was_done=was_done))
     if is_held(task, queue, now_ms):
         return request_rerun(task, value)
     # Leave out an unchanged value, because only a token with the permission ``change`` may write a value with steps.
@@ -127,12 +127,12 @@ def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Ch
     return task.change(queue=queue, delay=0, value=value, attempt=0, err="")
 
 
-def _requeued_header(task: Task, step: int | None, *, was_over: bool) -> dict[str, Any]:
+def _requeued_header(task: Task, step: int | None, *, was_done: bool) -> dict[str, Any]:
     """Return the header without what earlier runs have left in it, except the steps that are not to be repeated."""
-    header = without_fields(header_of(task), BEGIN_BY, *TEMPORARY_FIELDS)
-    if was_over:
-        header = without_fields(header, RESULT, RESULT_ZONES, CANCELLED, NOTE)
-    if STEPS in header and (was_over or step is not None):
+    header = without_fields(header_of(task), START_DEADLINE, *TEMPORARY_FIELDS)
+    if was_done:
+        header = without_fields(header, RESULT, RESULT_ZONES, CANCELLED, PROGRESS)
+    if STEPS in header and (was_done or step is not None):
         first_repeated = max(step or 1, 1)
         header[STEPS] = header[STEPS][: first_repeated - 1]
     return header

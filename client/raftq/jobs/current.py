@@ -11,7 +11,7 @@ from raftq.jobs import job_state
 from raftq.jobs.definition import active_run
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handles import Job
-from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, HintsForeignNames
+from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import encode
 from raftq.jobs.workflows.steps import Steps
@@ -21,14 +21,14 @@ from raftq.wire.durations import Duration
 P = ParamSpec("P")
 R = TypeVar("R")
 
-MAX_NOTE_BYTES: Final = 300  # as JSON; a full node refuses to grow a value by much more
+MAX_PROGRESS_BYTES: Final = 300  # as JSON; a full node refuses to grow a value by much more
 
 
-class CurrentJob(HintsForeignNames):
+class CurrentJob(MigrationHints):
     """The job that runs now, from :func:`current_job`."""
 
     _kind: ClassVar[str] = "the current job"
-    _foreign_names: ClassVar[Equivalents] = CURRENT_JOB_EQUIVALENTS
+    _equivalents: ClassVar[Equivalents] = CURRENT_JOB_EQUIVALENTS
 
     def __init__(self, state: RunState, steps: Steps) -> None:
         self.id = state.id
@@ -67,26 +67,28 @@ class CurrentJob(HintsForeignNames):
         return job_state.unique_id(self.task)
 
     @property
-    def note(self) -> Any:
-        """The job's progress: a number, a text, or other JSON of up to 300 bytes. None if there is no note.
+    def progress(self) -> Any:
+        """The job's progress: a number, a text, or other JSON of up to 300 bytes. None if there is no progress.
 
-        You can set it as often as you like. Others see the last note of each second, in
-        ``job.status().note`` and ``raftq get``. If the job runs again, it starts with the last
-        note.
+        You can set it as often as you like. Others see the last progress of each second, in
+        ``job.status().progress`` and ``raftq get``. If the job runs again, it starts with the last
+        progress.
 
         Raises:
-            TypeError: the note cannot be expressed in JSON.
-            ValueError: the note has more than 300 bytes. Use docs for more.
+            TypeError: the progress cannot be expressed in JSON.
+            ValueError: the progress has more than 300 bytes. Use docs for more.
         """
-        return self.header.get(job_state.NOTE)
+        return self.header.get(job_state.PROGRESS)
 
-    @note.setter
-    def note(self, note: object) -> None:
-        encoded = encode(note, "note")
+    @progress.setter
+    def progress(self, progress: object) -> None:
+        encoded = encode(progress, "progress")
         size_bytes = len(msgspec.json.encode(encoded))
-        if size_bytes > MAX_NOTE_BYTES:
-            raise ValueError(f"the note has {size_bytes} bytes; it may have {MAX_NOTE_BYTES}")
-        self.store(job_state.NOTE, encoded)
+        if size_bytes > MAX_PROGRESS_BYTES:
+            raise ValueError(
+                f"the progress has {size_bytes} bytes; it may have {MAX_PROGRESS_BYTES}"
+            )
+        self.store(job_state.PROGRESS, encoded)
 
     @property
     def trace_context(self) -> dict[str, str]:
@@ -193,16 +195,16 @@ class CurrentJob(HintsForeignNames):
             self._state.add_follow_up(job, insert)
         return job
 
-    def also(self, parts: Modification) -> None:
+    def modify_on_success(self, modification: Modification) -> None:
         """Change tasks or docs atomically with the end of this job. Raises ``Reject`` like :meth:`then`."""
-        self._state.add_modification(parts)
+        self._state.add_modification(modification)
 
     # --- for adapters ---------------------------------------------------------------------------
 
     def store(self, name: str, value: object) -> None:
         """Store a field in the job's header, where the next run finds it. For adapters.
 
-        Let the field grow by less than 100 bytes, because the note may take 300 of the 400 bytes by which
+        Let the field grow by less than 100 bytes, because the progress may take 300 of the 400 bytes by which
         ``Context.change_value`` can grow a value on a full node.
         """
         self._state.store(name, value)

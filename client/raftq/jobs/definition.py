@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from raftq.client.sync_client import Client
-from raftq.jobs.rules import JobRules
+from raftq.jobs.config import JobConfig
 from raftq.jobs.serialization.arguments import Arguments
 from raftq.model.tasks import Insert
 
@@ -59,7 +59,7 @@ class JobDefinition(Protocol):
     name: str
     queue: str
     dead_letter_queue: str
-    rules: JobRules
+    config: JobConfig
     arguments: Arguments
 
     def keep_ms(self) -> int | None: ...

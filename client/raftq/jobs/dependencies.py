@@ -62,9 +62,9 @@ def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Head
     if owner is None:  # the job belongs to another app
         # A handle needs a function with the job's queue. This stand-in is never registered or run. Its class comes from
         # ``type``, because importing ``JobFunction`` would be a cycle.
-        rules = replace(function.rules, keep_ms=None, schedule=None, is_external=True)
+        config = replace(function.config, keep_ms=None, schedule=None, is_external=True)
         function_class: Any = type(function)
-        owner = function_class(function.app, function.function, queue, rules)
+        owner = function_class(function.app, function.function, queue, config)
     (result_type,) = get_args(type_) or (Any,)
     header = ended[document[JOB]]
     zones = header.get(job_state.RESULT_ZONES)

@@ -30,7 +30,7 @@ MAX_TRIES: Final = 50
 POLL_S: Final = 0.5  # how often ``send_follow_up`` checks whether the old job has stopped
 
 
-class OldJobStillRuns(DependencyError):  # noqa: N818 - named like the other errors of the client
+class OldJobStillRunning(DependencyError):  # noqa: N818 - named like the other errors of the client
     """The new job has ``after=``, which cannot be set on the task of the old job while a worker holds it."""
 
 
@@ -57,7 +57,7 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
         is_held = job_state.is_held(old, job.function.queue, now_ms)
         # Then the old job was cancelled, because ``prepare`` refuses ``rerun=True`` together with ``after=``.
         if is_held and _has_after_option(insert):
-            raise OldJobStillRuns(
+            raise OldJobStillRunning(
                 f"{job} is not enqueued: it has after=, and the cancelled job with its key is still running; try again later"
             )
         with suppress(DependencyError):  # the old job has changed meanwhile, so start over
@@ -74,14 +74,14 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
 
 
 async def send_follow_up(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
-    """Send a *follow-up*, a job from ``current_job().then(…)``. Wait instead of raising ``OldJobStillRuns``.
+    """Send a *follow-up*, a job from ``current_job().then(…)``. Wait instead of raising ``OldJobStillRunning``.
 
     The job that has called ``then`` has succeeded by now, and an error would make it run again.
     """
     while True:
         try:
             return await send(client, job, insert)
-        except OldJobStillRuns:
+        except OldJobStillRunning:
             await client.clock.sleep(POLL_S)
 
 
@@ -157,7 +157,7 @@ def reuse_for_new_job(old: Task, insert: Insert) -> Change:
 
 
 def _value_for_reuse(old: Task, insert: Insert) -> dict[str, Any]:
-    """Return the new job's value. ``LIFE`` counts the reuses of the task, so that each job has its own ``unique_id``."""
-    life = job_state.header_of(old).get(job_state.LIFE, 0) + 1
-    header = job_state.header_of_value(insert.value) | {job_state.LIFE: life}
+    """Return the new job's value. ``GENERATION`` counts the reuses of the task, so that each job has its own ``unique_id``."""
+    generation = job_state.header_of(old).get(job_state.GENERATION, 0) + 1
+    header = job_state.header_of_value(insert.value) | {job_state.GENERATION: generation}
     return job_state.with_header(insert.value, header)

@@ -27,6 +27,7 @@ from raftq.client.sync_client import arun_on, call_on
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.batch import current_batch
+from raftq.jobs.config import JobConfig
 from raftq.jobs.definition import JobApp, active_run, inline_runner
 from raftq.jobs.dependencies import JOB, is_job, reference
 from raftq.jobs.enqueue import send
@@ -35,10 +36,9 @@ from raftq.jobs.migration_hints import (
     CALL_OPTION_EQUIVALENTS,
     FUNCTION_EQUIVALENTS,
     Equivalents,
-    HintsForeignNames,
+    MigrationHints,
     reject_unknown_options,
 )
-from raftq.jobs.rules import JobRules
 from raftq.jobs.serialization.arguments import HEADER, Arguments, decode_custom, encode_custom
 from raftq.model.tasks import Insert, dead_letter_queue
 from raftq.postgres import insert as insert_in_transaction
@@ -79,23 +79,23 @@ class _Options(TypedDict, total=False):
     connection: Any
 
 
-class JobFunction(HintsForeignNames, Generic[P, R_co]):
+class JobFunction(MigrationHints, Generic[P, R_co]):
     """A function that workers can run as a job. ``enqueue`` takes the same arguments as the function."""
 
     _kind: ClassVar[str] = "a job function"
-    _foreign_names: ClassVar[Equivalents] = FUNCTION_EQUIVALENTS
+    _equivalents: ClassVar[Equivalents] = FUNCTION_EQUIVALENTS
     __qualname__: str
     __wrapped__: Callable[..., Any]
 
     def __init__(
-        self, app: JobApp, function: Callable[..., Any], queue: str, rules: JobRules
+        self, app: JobApp, function: Callable[..., Any], queue: str, config: JobConfig
     ) -> None:
         update_wrapper(self, function)  # type: ignore[arg-type] # the subclasses are callable
         self.app = app
         self.function = function
         self.queue = queue
         self.dead_letter_queue = dead_letter_queue(queue)
-        self.rules = rules
+        self.config = config
         self.arguments = Arguments(function)
         self.name = queue.rpartition("/")[2]
         self._options: _Options = {}  # set by options(), for the jobs that this copy enqueues
@@ -313,7 +313,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         """Raise ValueError if ``rerun=True`` conflicts with other options."""
         if self._options.get("key") is None:
             raise ValueError("rerun= is for jobs with a key=")
-        if self.rules.is_external:
+        if self.config.is_external:
             raise ValueError("rerun= is for jobs that workers of raftq run")
         if is_blocked or self._options.get("connection") is not None:
             raise ValueError(
@@ -322,10 +322,10 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
 
     def keep_ms(self) -> int | None:
         """Return how long a job with these options is kept when it has finished; None if it is deleted at once."""
-        return self._options.get("keep_ms", self.rules.keep_ms)
+        return self._options.get("keep_ms", self.config.keep_ms)
 
     def _expires_ms(self) -> int:
-        return self._options.get("expires_ms") or self.rules.expires_ms or 0
+        return self._options.get("expires_ms") or self.config.expires_ms or 0
 
     def _expiry(self) -> dict[str, Any]:
         """Return the insert's fields that make the cluster cancel the job if no worker starts it in time."""
@@ -347,7 +347,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         if expires_ms and not is_blocked:  # the due time of a blocked job is not known yet
             delay_s = options.get("delay_s", 0)
             due_ms = options.get("at_ms") or self.app.client.clock.time_ms() + duration_ms(delay_s)
-            header[job_state.BEGIN_BY] = due_ms + expires_ms
+            header[job_state.START_DEADLINE] = due_ms + expires_ms
         return header
 
     # --- keys and ids ---------------------------------------------------------------------------

@@ -40,9 +40,9 @@ from raftq.jobs.cancel_and_rerun import DELETE, RETRY_PAUSE_S, Decision, change_
 from raftq.jobs.definition import JobDefinition, active_run, inline_runner
 from raftq.jobs.job_state import State
 from raftq.jobs.listing import queues_for_state
-from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, HintsForeignNames
+from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.workflows import signals
-from raftq.jobs.workflows.children import cancel_parts
+from raftq.jobs.workflows.children import cancel_children
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration, duration_s, format_duration
 from raftq.worker.exceptions import Reject
@@ -66,14 +66,14 @@ class Status:
     """A snapshot of a job's state."""
 
     state: State
-    why: str
+    reason: str
     """A sentence that says why the job is not running; "" while it runs and when it is over."""
     attempt: int
     """The number of failed runs since the job was enqueued or requeued."""
     error: str
     """The error of the last failed run, with its traceback."""
-    note: Any
-    """The progress that the function has set with ``current_job().note``, or None."""
+    progress: Any
+    """The progress that the function has set with ``current_job().progress``, or None."""
 
 
 def _hide_client(method: Any) -> None:
@@ -131,11 +131,11 @@ async def job_not_found(
     return JobNotFound(default)
 
 
-class Job(HintsForeignNames, Generic[R_co]):
+class Job(MigrationHints, Generic[R_co]):
     """A job that was enqueued. To get it in another process, use its key: ``send_mail.job(key)``."""
 
     _kind: ClassVar[str] = "a job"
-    _foreign_names: ClassVar[Equivalents] = HANDLE_EQUIVALENTS
+    _equivalents: ClassVar[Equivalents] = HANDLE_EQUIVALENTS
 
     def __init__(
         self,
@@ -169,7 +169,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         timeout_s = duration_s(timeout)
         if (in_memory := self.function.app.in_memory) is not None:
             timeout_s = min(timeout_s, in_memory.max_wait_s)
-        task = await self._wait_until_over(client, timeout_s)
+        task = await self._wait_until_done(client, timeout_s)
         return self._decode_result(job_state.header_of(task))
 
     async def _status(self, client: AsyncClient) -> Status:
@@ -186,17 +186,19 @@ class Job(HintsForeignNames, Generic[R_co]):
             ) from None
         now_ms = await client.time()
         state = job_state.state_of(task, self.function.queue, now_ms)
-        why = ""
+        reason = ""
         if state == "cancelled" and task.queue == self.function.queue:
-            why = "it was cancelled, and its function has not ended yet"
-        elif state == "waiting" and self.function.rules.is_external:
-            why = "a person or another program has to finish it"
+            reason = "it was cancelled, and its function has not ended yet"
+        elif state == "waiting" and self.function.config.is_external:
+            reason = "a person or another program has to finish it"
         elif state not in {"running", "finished", "cancelled"}:
             with suppress(NotFound):  # the job has just ended
-                reason = await client.reason(self.id)
-                why = "" if reason.code in {"running", "ended"} else reason.text
-        note = job_state.header_of(task).get(job_state.NOTE)
-        return Status(state=state, why=why, attempt=task.attempt, error=task.err, note=note)
+                waiting = await client.reason(self.id)
+                reason = "" if waiting.code in {"running", "ended"} else waiting.text
+        progress = job_state.header_of(task).get(job_state.PROGRESS)
+        return Status(
+            state=state, reason=reason, attempt=task.attempt, error=task.err, progress=progress
+        )
 
     async def _cancel(self, client: AsyncClient) -> bool:
         """Cancel the job, also while it runs. Return False if it was over.
@@ -230,7 +232,7 @@ class Job(HintsForeignNames, Generic[R_co]):
             lambda task: cancel_and_rerun.requeued(task, queue, now_ms, step),
         )
         if before is not None and step is not None:
-            await cancel_parts(client, before, step)
+            await cancel_children(client, before, step)
 
     async def _send(self, client: AsyncClient, name: str, value: object = True) -> bool:
         """Answer a question that the job asks now or later. Return False if it is already answered or the job is over.
@@ -258,7 +260,7 @@ class Job(HintsForeignNames, Generic[R_co]):
     arequeue = _awaitable(_requeue)
     requeue = _blocking(_requeue)
 
-    async def _wait_until_over(self, client: AsyncClient, timeout_s: float) -> Task:
+    async def _wait_until_done(self, client: AsyncClient, timeout_s: float) -> Task:
         """Return the job's task once the job is over. Raise the errors of :meth:`result`."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         task = None
@@ -283,11 +285,11 @@ class Job(HintsForeignNames, Generic[R_co]):
         if task.queue == self.function.dead_letter_queue:
             raise JobFailed(task.err)
         header = job_state.header_of(task)
-        if header.get(job_state.KEEP_MS, self.function.rules.keep_ms) is None:
+        if header.get(job_state.KEEP_MS, self.function.config.keep_ms) is None:
             raise JobNotFound(f"the result of {self} is not kept; {KEEP_HINT}")
-        is_over = job_state.is_over(task, self.function.queue)
-        _check_may_wait(self, is_over=is_over)
-        return not is_over
+        is_done = job_state.is_done(task, self.function.queue)
+        _check_may_wait(self, is_done=is_done)
+        return not is_done
 
     def _decode_result(self, header: Mapping[str, Any]) -> R_co:
         if header.get(job_state.CANCELLED):
@@ -315,20 +317,20 @@ class Job(HintsForeignNames, Generic[R_co]):
 
     async def _timeout_error(self, client: AsyncClient, last_seen: Task | None) -> TimeoutError:
         """Return a TimeoutError that says what the job is waiting for, and what its last error was."""
-        why = "no node has answered"
+        reason = "no node has answered"
         if last_seen is not None:
             try:
                 status = await self._status(client)
                 if status.state in {"finished", "cancelled"}:
                     return TimeoutError(f"{self} has ended just after the timeout")
-                why = status.why or "it runs"
+                reason = status.reason or "it runs"
                 if error_line := status.error.partition("\n")[0]:
-                    why += f"; last error: {error_line}"
+                    reason += f"; last error: {error_line}"
             except JobNotFound:  # the job has ended meanwhile
                 raise
             except RaftqError as error:
-                why = str(error)
-        return TimeoutError(f"{self} is not over yet: {why}")
+                reason = str(error)
+        return TimeoutError(f"{self} is not over yet: {reason}")
 
     async def _fetch_task(self, client: AsyncClient, **wait_options: Any) -> Task:
         """Read the job's task. Raise ``JobNotFound`` if there is none, or if the id is that of an unrelated task."""
@@ -343,14 +345,14 @@ class Job(HintsForeignNames, Generic[R_co]):
     def _missing_error(self) -> JobNotFound:
         """Return the error for a job that has no task, with the likely reason."""
         if self.is_in_batch:
-            why = "the jobs of a batch are enqueued at the end of its block, unless that raises an exception"
-        elif self.function.rules.keep_ms is None:
-            why = f"it is over, or was never enqueued; {KEEP_HINT}"
+            reason = "the jobs of a batch are enqueued at the end of its block, unless that raises an exception"
+        elif self.function.config.keep_ms is None:
+            reason = f"it is over, or was never enqueued; {KEEP_HINT}"
         else:
-            why = "no such job is waiting, running or kept"
+            reason = "no such job is waiting, running or kept"
         if _KEY_LIKE_AN_ID.search(self.id):
-            why += f". To find a job by its id, write {self.function.name}.job(id=…)"
-        return JobNotFound(f"there is no {self}: {why}")
+            reason += f". To find a job by its id, write {self.function.name}.job(id=…)"
+        return JobNotFound(f"there is no {self}: {reason}")
 
     async def _end(self, client: AsyncClient, header: dict[str, object]) -> bool:
         """Cancel or finish the job: keep it with these header fields, or delete it. Return False if it was over."""
@@ -359,14 +361,14 @@ class Job(HintsForeignNames, Generic[R_co]):
         now_ms = await client.time() if is_cancelling else 0
         # To cancel a running job, set a mark in its header: the worker sees it, stops the function and ends the job.
         # The program that holds an external job would not see the mark, so such a job is ended here, as by ``finish``.
-        leaves_end_to_worker = is_cancelling and not self.function.rules.is_external
+        leaves_end_to_worker = is_cancelling and not self.function.config.is_external
 
         def decide(task: Task) -> Decision:
-            if job_state.is_over(task, queue):
+            if job_state.is_done(task, queue):
                 return None
             if leaves_end_to_worker and job_state.is_held(task, queue, now_ms):
                 return cancel_and_rerun.cancel_running(task)
-            keep_ms = job_state.header_of(task).get(job_state.KEEP_MS, self.function.rules.keep_ms)
+            keep_ms = job_state.header_of(task).get(job_state.KEEP_MS, self.function.config.keep_ms)
             if keep_ms is None:
                 return DELETE
             return job_state.move_to_done(task, queue, keep_ms, **header)
@@ -376,14 +378,14 @@ class Job(HintsForeignNames, Generic[R_co]):
         except JobNotFound:
             return False
         if is_cancelling and ended is not None:
-            await cancel_parts(client, ended)
+            await cancel_children(client, ended)
         return ended is not None
 
 
-def _check_may_wait(job: Job[Any], *, is_over: bool) -> None:
+def _check_may_wait(job: Job[Any], *, is_done: bool) -> None:
     """Refuse to wait for a job inside another job, because waiting jobs could fill all worker slots and deadlock.
 
-    A job may only read the result of a job that has ended (``is_over``) and that someone else has enqueued. If it could
+    A job may only read the result of a job that has ended (``is_done``) and that someone else has enqueued. If it could
     read that of a job which it has just enqueued, the error would depend on which of the two is faster.
 
     Raises:
@@ -395,7 +397,7 @@ def _check_may_wait(job: Job[Any], *, is_over: bool) -> None:
     current = run.state()
     # If ``is_new`` is false, the enqueue has only found someone else's job with the same key.
     is_own_job = job.is_new and job.id in current.enqueued
-    if is_own_job or not is_over:
+    if is_own_job or not is_done:
         raise Reject(
             f"the job {current.name} cannot wait for {job}, because it would occupy a slot that the other job may need:"
             f" pass {job.function.name}.enqueue(…) as an argument to the job that needs its result,"

@@ -10,9 +10,9 @@ The task's value holds the arguments by name, and the *header* with raftq's own 
 may have the value ``{"to": "ada", "#": {"result": 7}}``.
 
 A job with ``expires=`` has a *start deadline*: unless it has begun by then, it is cancelled. The cluster does that
-by the task's ``expires_ms``. Where it cannot, the worker that claims the job does it, by ``BEGIN_BY`` in the header.
-A job is *unfit* if its arguments or steps do not match a worker's code (:mod:`raftq.jobs.changed_code`). A claim that
-only finds it unfit is no beginning, so the deadline still applies.
+by the task's ``expires_ms``. Where it cannot, the worker that claims the job does it, by ``START_DEADLINE`` in the header.
+A job is *incompatible* if its arguments or steps do not match a worker's code (:mod:`raftq.jobs.incompatible`). A claim that
+only finds it incompatible is no beginning, so the deadline still applies.
 """
 
 from collections.abc import Mapping
@@ -31,22 +31,24 @@ State: TypeAlias = Literal[
 
 # The cluster deletes a task in a gc=0 queue at its arrival time, which is set to the end of the job's keep time.
 DONE_SUFFIX: Final = "/done/gc=0"
-MAX_QUEUE_OF_JOBS_BYTES: Final = MAX_QUEUE_BYTES - len(DONE_SUFFIX)
+MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(DONE_SUFFIX)
 # Follows a function's queue in the queues of its questions. ``raftq_cluster.core.patterns`` has the same text.
-QUESTION: Final = "/ask="
+SIGNAL_INFIX: Final = "/ask="
 _UNIQUE_BYTES: Final = 16
 
 # Header fields that are set when the job is enqueued.
 KEEP_MS: Final = "keep_ms"  # overrides the ``keep`` of the function
 JOBS: Final = "jobs"  # the ids of the jobs among the arguments
-BEGIN_BY: Final = "begin_by"  # start deadline, in ms since the epoch by the enqueuer's clock
+START_DEADLINE: Final = (
+    "start_deadline"  # start deadline, in ms since the epoch by the enqueuer's clock
+)
 # Jobs with the same ``key=`` have the same task id, and a later one may reuse the task (:mod:`raftq.jobs.enqueue`).
-LIFE: Final = "life"  # how many earlier jobs have used this task
+GENERATION: Final = "generation"  # how many earlier jobs have used this task
 # The W3C trace context of the program that enqueued the job, if it traces its jobs.
 TRACE_CONTEXT: Final = ("traceparent", "tracestate")
 
 # Header fields with the job's progress and outcome.
-NOTE: Final = "note"  # the progress note
+PROGRESS: Final = "progress"
 STEPS: Final = "steps"  # the results of the steps that are done
 RESULT: Final = "result"
 RESULT_ZONES: Final = "result_zones"  # zone names, because JSON stores only UTC offsets
@@ -54,13 +56,13 @@ CANCELLED: Final = "cancelled"
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
 # The exception is EXPIRED_LEASES, which a run that writes its progress sets anew (``base_value``).
-EXPIRED_LEASES: Final = "silent_ends"  # the count that ``expired_leases`` saves across such writes
-UNFIT_SINCE: Final = "unfit_since"  # in ms since the epoch
+EXPIRED_LEASES: Final = "crashes"  # the count that ``expired_leases`` saves across such writes
+INCOMPATIBLE_SINCE: Final = "incompatible_since"  # in ms since the epoch
 # A request to run a running job again (:mod:`raftq.jobs.cancel_and_rerun`).
-AGAIN: Final = "again"  # the number (``task.claims``) of the run after which the job runs again
+RERUN: Final = "rerun"  # the number (``task.claims``) of the run after which the job runs again
 STOP: Final = "stop"  # the same number, if that run has to be stopped first
 RUN_AT: Final = "run_at"  # when the job runs again, in ms since the epoch
-TEMPORARY_FIELDS: Final = (EXPIRED_LEASES, UNFIT_SINCE, AGAIN, STOP, RUN_AT)
+TEMPORARY_FIELDS: Final = (EXPIRED_LEASES, INCOMPATIBLE_SINCE, RERUN, STOP, RUN_AT)
 
 
 # --- the state of a job -------------------------------------------------------------------------
@@ -87,7 +89,7 @@ def state_of(task: Task, queue: str, now_ms: int) -> State:
     return "running" if task.claimant and task.version else "scheduled"
 
 
-def is_over(task: Task, queue: str) -> bool:
+def is_done(task: Task, queue: str) -> bool:
     """Return whether a job has finished or was cancelled. A failed job is not over: it may be requeued."""
     return task.queue == done_queue(queue) or bool(header_of(task).get(CANCELLED))
 
@@ -99,18 +101,18 @@ def is_held(task: Task, queue: str, now_ms: int) -> bool:
 
 
 def has_failed(task: Task) -> bool:
-    """Return whether a job has the error of a failed run. Being unfit does not count as a failure."""
+    """Return whether a job has the error of a failed run. Being incompatible does not count as a failure."""
     return bool(task.err) and not task.err.endswith(OTHER_CODE_SUFFIX)
 
 
-def has_begun(task: Task) -> bool:
-    """Return whether a job that was just claimed has begun earlier. While it is marked as unfit, always return False."""
-    return task.claims > 1 and UNFIT_SINCE not in header_of(task)
+def has_started(task: Task) -> bool:
+    """Return whether a job that was just claimed has begun earlier. While it is marked as incompatible, always return False."""
+    return task.claims > 1 and INCOMPATIBLE_SINCE not in header_of(task)
 
 
 def unique_id(task: Task) -> str:
     """Return an id that is the same for all runs of a job, and different for the next job with the same ``key=``."""
-    text = f"{task.id}\n{task.created}\n{header_of(task).get(LIFE, 0)}"
+    text = f"{task.id}\n{task.created}\n{header_of(task).get(GENERATION, 0)}"
     return blake2b(text.encode(), digest_size=_UNIQUE_BYTES).hexdigest()
 
 
@@ -188,22 +190,22 @@ def move_to_done(task: Task, queue: str, keep_ms: int, **header: object) -> Chan
 def failed_value(task: Task) -> object:
     """Return the value for a failed job, without start deadline and temporary fields; UNSET if it can stay as it is."""
     header = header_of(task)
-    if header.keys().isdisjoint({BEGIN_BY, *TEMPORARY_FIELDS}):
+    if header.keys().isdisjoint({START_DEADLINE, *TEMPORARY_FIELDS}):
         return UNSET
-    return {**task.value, HEADER: without_fields(header, BEGIN_BY, *TEMPORARY_FIELDS)}
+    return {**task.value, HEADER: without_fields(header, START_DEADLINE, *TEMPORARY_FIELDS)}
 
 
-def unfit_ms(task: Task) -> int:
-    """Return for how long a job has been unfit. ``task`` must be the task as it was claimed."""
-    since_ms: int = header_of(task).get(UNFIT_SINCE, task.modified)
+def incompatible_ms(task: Task) -> int:
+    """Return for how long a job has been incompatible. ``task`` must be the task as it was claimed."""
+    since_ms: int = header_of(task).get(INCOMPATIBLE_SINCE, task.modified)
     return task.modified - since_ms
 
 
-def unfit_value(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the value for a job that is unfit for this worker. ``fields`` has the header fields that this run set."""
+def incompatible_value(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the value for a job that is incompatible for this worker. ``fields`` has the header fields that this run set."""
     header = header_of(task)
-    # A job that began before it became unfit has met its start deadline. ``has_begun`` will no longer show that.
-    if has_begun(task):
-        header = without_fields(header, BEGIN_BY)
-    since_ms = header.get(UNFIT_SINCE, task.modified)
-    return {**task.value, HEADER: {**header, UNFIT_SINCE: since_ms, **fields}}
+    # A job that began before it became incompatible has met its start deadline. ``has_started`` will no longer show that.
+    if has_started(task):
+        header = without_fields(header, START_DEADLINE)
+    since_ms = header.get(INCOMPATIBLE_SINCE, task.modified)
+    return {**task.value, HEADER: {**header, INCOMPATIBLE_SINCE: since_ms, **fields}}

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, get_args
 from msgspec import UNSET
 
 from raftq.client.async_client import FIRST, PAGE_TASKS, AsyncClient
-from raftq.jobs.job_state import CANCELLED, DONE_SUFFIX, QUESTION, State, done_queue, header_of
+from raftq.jobs.job_state import CANCELLED, DONE_SUFFIX, SIGNAL_INFIX, State, done_queue, header_of
 from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, Task, dead_letter_queue
 from raftq.wire.documents import TaskState
 from raftq.wire.queues import Queue
@@ -116,7 +116,7 @@ def count_jobs(queues: Iterable[Queue], known: Iterable[str] = ()) -> list[JobCo
         return counts.setdefault(name, JobCounts(name))
 
     for queue in queues:
-        if QUESTION in queue.name:
+        if SIGNAL_INFIX in queue.name:
             continue
         entry = entry_for(queue_of_function(queue.name))
         if queue.name.endswith(DONE_SUFFIX):

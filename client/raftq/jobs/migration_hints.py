@@ -89,7 +89,7 @@ FUNCTION_EQUIVALENTS: Final = _split_keys(
 HANDLE_EQUIVALENTS: Final = _split_keys(
     {
         "get get_result wait wait_result join return_value latest_result": "result(timeout=…)",
-        "meta info": "status().note",
+        "meta info": "status().progress",
         "state get_status ready successful is_finished is_failed is_ready": "status().state",
         "traceback exc_info": "status().error",
         "revoke abort delete": "cancel()",
@@ -114,7 +114,7 @@ CURRENT_JOB_EQUIVALENTS: Final = _split_keys(
         "request": "the job itself: id, attempt",
         "retry": "raise raftq.RetryError(…)",
         "retries": "attempt",
-        "meta update_state save_meta": "note",
+        "meta update_state save_meta": "progress",
         "is_aborted revoked": "is_cancelled",
         "run run_step execute_activity call_activity checkpoint": "step(function, …)",
         "start_child_workflow call_sub_orchestrator": "map(FUNCTION, items)",
@@ -126,19 +126,19 @@ CURRENT_JOB_EQUIVALENTS: Final = _split_keys(
 """The equivalents for attributes of ``current_job()``."""
 
 
-class HintsForeignNames:
+class MigrationHints:
     """An object that explains raftq's name if you use an attribute with another library's name.
 
     Type checkers do not know these attributes and report them as errors.
     """
 
     _kind: ClassVar[str]  # what the error message calls the object
-    _foreign_names: ClassVar[Equivalents]
+    _equivalents: ClassVar[Equivalents]
 
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            equivalent = self._foreign_names.get(name)
+            equivalent = self._equivalents.get(name)
             hint = f": in raftq it is {equivalent}" if equivalent else ""
             raise AttributeError(f"{self._kind} has no {name}{hint}", name=name, obj=self)
 

@@ -1,6 +1,6 @@
 """What a run has changed about its job so far. ``CurrentJob`` is the public view of this state.
 
-A run changes its job in two ways. Header fields, such as the note and the steps, are written while the function runs.
+A run changes its job in two ways. Header fields, such as the progress and the steps, are written while the function runs.
 Follow-ups and other changes are only collected, and become part of the *final commit*, which finishes the job.
 ``FinalCommitSize`` rejects changes that exceed one request as they are added, while the function can still react.
 """
@@ -17,10 +17,10 @@ from raftq.client.calls import change_document, insert_document
 from raftq.client.sync_client import arun_on
 from raftq.errors import DependencyError
 from raftq.jobs import job_state
+from raftq.jobs.config import JobConfig
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.enqueue import reuse_for_new_job, send_follow_up
 from raftq.jobs.handles import Job
-from raftq.jobs.rules import JobRules
 from raftq.jobs.serialization.arguments import HEADER
 from raftq.model.docs import add_docs
 from raftq.model.tasks import Change, Insert, Modification, Task, versions_of
@@ -28,12 +28,12 @@ from raftq.model.values import MAX_VALUE_BYTES
 from raftq.transport.failover import MAX_BODY_BYTES
 from raftq.wire import formats
 from raftq.wire.documents import ModifyRequest
+from raftq.worker.completions import with_lists
 from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
 from raftq.worker.handlers import Context, HandlerFunction
-from raftq.worker.settlements import with_lists
 
 # These limits leave room for the job's own task with its result, and for the rest of the request.
-MAX_ADDED_PARTS: Final = MAX_PARTS - 1
+MAX_ADDED_OPERATIONS: Final = MAX_PARTS - 1
 MAX_ADDED_BYTES: Final = MAX_BODY_BYTES - MAX_VALUE_BYTES - 4096
 
 
@@ -41,42 +41,44 @@ class FinalCommitSize:
     """The size of a job's final commit, apart from the change of its own task."""
 
     def __init__(self) -> None:
-        self._parts = 0
+        self._operations = 0
         self._bytes = 0
 
-    def add(self, parts: Modification) -> None:
+    def add(self, modification: Modification) -> None:
         """Add a modification to the total.
 
         Raises:
             ValueError: the total would exceed a limit, or a value is too large.
             InvalidRequest: a value cannot be written as JSON.
         """
-        count = self._parts + sum(len(getattr(parts, field.name)) for field in fields(parts))
-        size_bytes = self._bytes + _size_of(parts)
-        if count > MAX_ADDED_PARTS or size_bytes > MAX_ADDED_BYTES:
+        count = self._operations + sum(
+            len(getattr(modification, field.name)) for field in fields(modification)
+        )
+        size_bytes = self._bytes + _size_of(modification)
+        if count > MAX_ADDED_OPERATIONS or size_bytes > MAX_ADDED_BYTES:
             raise ValueError(
-                f"at its end, a job can enqueue or change {MAX_ADDED_PARTS} others at most, of {MAX_ADDED_BYTES / 2**20:.0f} MiB together:"
+                f"at its end, a job can enqueue or change {MAX_ADDED_OPERATIONS} others at most, of {MAX_ADDED_BYTES / 2**20:.0f} MiB together:"
                 " enqueue a few jobs that enqueue the others"
             )
-        self._parts, self._bytes = count, size_bytes
+        self._operations, self._bytes = count, size_bytes
 
 
-def _size_of(parts: Modification) -> int:
+def _size_of(modification: Modification) -> int:
     """Return the size of a modification in a request, in bytes."""
     request = ModifyRequest(
-        inserts=[insert_document(insert, MAX_VALUE_BYTES) for insert in parts.inserts],
-        changes=[change_document(change, MAX_VALUE_BYTES) for change in parts.changes],
-        deletes=versions_of(parts.deletes),
-        depends=versions_of(parts.depends),
+        inserts=[insert_document(insert, MAX_VALUE_BYTES) for insert in modification.inserts],
+        changes=[change_document(change, MAX_VALUE_BYTES) for change in modification.changes],
+        deletes=versions_of(modification.deletes),
+        depends=versions_of(modification.depends),
     )
     add_docs(
         request,
         MAX_VALUE_BYTES,
-        parts.doc_inserts,
-        parts.doc_changes,
-        parts.doc_deletes,
-        parts.doc_depends,
-        parts.doc_leases,
+        modification.doc_inserts,
+        modification.doc_changes,
+        modification.doc_deletes,
+        modification.doc_depends,
+        modification.doc_leases,
     )
     return len(formats.encode(request, "json"))
 
@@ -97,19 +99,19 @@ class RunState:
         self.enqueued: set[str] = set()  # the ids of the jobs that this run has enqueued
         self._function = function
         self._base_value: dict[str, Any] | None = None  # caches ``job_state.base_value``
-        # For the final commit: what ``then`` and ``also`` have collected, and its size.
+        # For the final commit: what ``then`` and ``modify_on_success`` have collected, and its size.
         self._follow_ups: list[tuple[Job[Any], Insert]] = []
         self._modifications: list[Modification] = []
         self._size = FinalCommitSize()
 
-    def is_final(self, error: BaseException, *others: JobRules) -> bool:
+    def is_final(self, error: BaseException, *others: JobConfig) -> bool:
         """Return whether the job is dead-lettered after this error."""
         reason = only_error(error)
         if isinstance(reason, Snooze | StopWorker | FatalWorkerError):
             return False
-        # A step that calls a job function passes that function's rules as ``others``.
-        all_rules = (self._function.rules, *others)
-        return any(rules.is_final(reason, self.attempt) for rules in all_rules)
+        # A step that calls a job function passes that function's config as ``others``.
+        configs = (self._function.config, *others)
+        return any(config.is_final(reason, self.attempt) for config in configs)
 
     def store(self, name: str, value: object) -> None:
         """Set a header field, and let the worker write it."""
@@ -134,11 +136,11 @@ class RunState:
         self._add_to_size(Modification(inserts=[insert]))
         self._follow_ups.append((job, insert))
 
-    def add_modification(self, parts: Modification) -> None:
+    def add_modification(self, modification: Modification) -> None:
         """Add other changes to the final commit. Raise ``Reject`` if it would be too large."""
-        parts = with_lists(parts)
-        self._add_to_size(parts)
-        self._modifications.append(parts)
+        modification = with_lists(modification)
+        self._add_to_size(modification)
+        self._modifications.append(modification)
 
     def _add_to_size(self, modification: Modification) -> None:
         """Refuse now what the node would refuse when the work is done."""

@@ -1,6 +1,6 @@
 """The stages of one run of a job, before and after its function. :mod:`raftq.jobs.handler` puts them in order.
 
-1. ``commit_instead`` ends the run at once if the job has expired, or is not due yet.
+1. ``early_commit`` ends the run at once if the job has expired, or is not due yet.
 2. ``decode_arguments`` decodes the arguments.
 3. The function runs inside ``with run``. Only then can it have steps.
 4. ``set_result`` encodes the result. If that sets ``is_large``, ``check_result_size`` asks the node about its limit.
@@ -19,10 +19,10 @@ from typing import Any, Final
 from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, RaftqError, TooLarge
 from raftq.jobs import job_state
-from raftq.jobs.changed_code import unfit_error
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.dependencies import Headers, is_job, referred_job
 from raftq.jobs.functions import JobFunction
+from raftq.jobs.incompatible import incompatible_error
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.workflows.steps import Steps, current_caller
@@ -45,9 +45,9 @@ class Run:
         self._context = context
         self._header = job_state.header_of(task)
         # How long the finished job is kept with its result. None means that it is deleted, and the result dropped.
-        self._keep_ms: Any = self._header.get(job_state.KEEP_MS, function.rules.keep_ms)
+        self._keep_ms: Any = self._header.get(job_state.KEEP_MS, function.config.keep_ms)
         self._caller: object = None  # the asyncio task or thread that is in the function now
-        self._made: list[tuple[RunState, Steps, CurrentJob]] = []  # see ``_objects``
+        self._created: list[tuple[RunState, Steps, CurrentJob]] = []  # see ``_objects``
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
         self.parent_ids: Any = self._header.get(job_state.JOBS)
         """The ids of the *parents*, or None: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
@@ -71,15 +71,15 @@ class Run:
         Threads that the function has started can call this too. If two create the objects at once, both append them and
         then use the first ones, so no lock is needed.
         """
-        if not self._made:
+        if not self._created:
             state = RunState(self._function, self._task, self._context, self._header)
             steps = Steps(self._function, self._task, self._context, self._header)
             if self._caller is not None:  # ``__enter__`` has found no steps to open
                 steps.open(state, self._caller)
-            self._made.append((state, steps, CurrentJob(state, steps)))
-        return self._made[0]
+            self._created.append((state, steps, CurrentJob(state, steps)))
+        return self._created[0]
 
-    def commit_instead(self) -> Modification | None:
+    def early_commit(self) -> Modification | None:
         """Return what to commit instead of running the job, or None if it should run now."""
         # ``options(rerun=True, delay=…)`` on a running job stores when its next run is due. Usually the worker of the
         # running job then delays the task. If that worker has died, this claim comes too early.
@@ -95,8 +95,8 @@ class Run:
         makes such a job look as if it had never begun and missed its deadline.
         """
         function, task = self._function, self._task
-        begin_by_ms = self._header.get(job_state.BEGIN_BY)
-        if begin_by_ms is None or job_state.has_begun(task) or task.modified <= begin_by_ms:
+        deadline_ms = self._header.get(job_state.START_DEADLINE)
+        if deadline_ms is None or job_state.has_started(task) or task.modified <= deadline_ms:
             return None
         if job_state.CANCELLED not in self._header:
             _log.warning(
@@ -111,15 +111,15 @@ class Run:
     def decode_arguments(self, parents: Headers) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and keyword arguments. ``parents`` has the headers, and so the results, of the parents.
 
-        If the arguments do not fit this worker's code, the job is marked as unfit, and waits for another worker
-        (:mod:`raftq.jobs.changed_code`). If they fit, such a mark is removed.
+        If the arguments do not fit this worker's code, the job is marked as incompatible, and waits for another worker
+        (:mod:`raftq.jobs.incompatible`). If they fit, such a mark is removed.
         """
         function = self._function
         try:
             arguments = function.arguments.decode(self._task.value, partial(self._decode, parents))
         except TypeError as error:
-            raise unfit_error(self.state(), function, error) from error
-        if job_state.UNFIT_SINCE in self._header:  # ``base_value`` leaves this field out
+            raise incompatible_error(self.state(), function, error) from error
+        if job_state.INCOMPATIBLE_SINCE in self._header:  # ``base_value`` leaves this field out
             self._context.change_value(job_state.base_value(self._task))
         return arguments
 
@@ -132,18 +132,18 @@ class Run:
     def __enter__(self) -> None:
         """Allow steps."""
         self._caller = current_caller(self._function)
-        if self._made:
+        if self._created:
             self._steps().open(self.state(), self._caller)
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
         """Allow no more steps. If a step has ended the run, suppress the error: ``set_result`` raises the reason."""
         # Keeping an asyncio task here would be a reference cycle: it has the error, whose traceback has this object.
         self._caller = None
-        return bool(self._made) and self._steps().close(error)
+        return bool(self._created) and self._steps().close(error)
 
     def set_result(self, result: object) -> None:
         """Check and encode the function's result. This runs inside the middlewares, so that they see an error."""
-        if self._made:
+        if self._created:
             self._steps().raise_end_reason()
         if result is not None and isinstance(result, _LAZY_TYPES):
             raise TypeError(
@@ -176,7 +176,7 @@ class Run:
     def final_commit(self) -> Modification | None:
         """Return the commit of a successful run. None tells the worker just to delete the task."""
         kept = None if self._keep_ms is None else self._move_to_done(self._keep_ms)
-        if kept is None and not self._made:
+        if kept is None and not self._created:
             return None
         return self.state().final_commit(kept)
 

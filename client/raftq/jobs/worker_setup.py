@@ -16,7 +16,7 @@ from raftq.jobs import cancel_and_rerun, job_state
 from raftq.jobs.definition import JobApp, JobDefinition
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
-from raftq.jobs.scheduling.deploy_sync import SchedulesAndLimits
+from raftq.jobs.scheduling.deploy_sync import DeploySync
 from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedules_queue
 from raftq.worker.handlers import Handler
 from raftq.worker.worker import Worker
@@ -57,12 +57,12 @@ def worker_of(
     worker = Worker(client or apps[0].client, *queues, *schedule_queues, **options)
     for queue in schedule_queues:
         worker.handle(queue, schedules.run_due, attempts=0)  # retry a schedule without limit
-    schedules_and_limits = SchedulesAndLimits(all_functions, schedules)
-    worker.at_start = schedules_and_limits.write
-    worker.background = schedules_and_limits.keep_updated
+    deploy_sync = DeploySync(all_functions, schedules)
+    worker.on_start = deploy_sync.write
+    worker.background = deploy_sync.keep_updated
     for app, function in runnable:
         handler = handler_of(function, app.middlewares)
-        handle_jobs(worker, function, handler, function.rules.backoff_s)
+        handle_jobs(worker, function, handler, function.config.backoff_s)
     return worker
 
 
@@ -72,27 +72,27 @@ def runnable_functions(apps: Sequence[WorkerApp]) -> list[tuple[WorkerApp, JobFu
         (app, function)
         for app in apps
         for function in app.functions.values()
-        if not function.rules.is_external
+        if not function.config.is_external
     ]
 
 
 def handle_jobs(
     worker: Worker, function: JobDefinition, handler: Handler, backoff_s: float | None
 ) -> None:
-    """Register the handler and the retry rules of a function with a worker."""
+    """Register the handler and the retry config of a function with a worker."""
     # The worker calls ``failed_value``, ``expired_leases`` and ``replacement`` with the job's task.
     worker.handle(
         function.queue,
         handler,
-        attempts=function.rules.attempts,
+        attempts=function.config.attempts,
         backoff=backoff_s,
-        retry_on=function.rules.retry_on,
+        retry_on=function.config.retry_on,
         failed_value=job_state.failed_value,
         expired_leases=job_state.expired_leases,
         replacement=partial(
-            cancel_and_rerun.replacement, queue=function.queue, keep_ms=function.rules.keep_ms
+            cancel_and_rerun.replacement, queue=function.queue, keep_ms=function.config.keep_ms
         ),
-        timeout=function.rules.timeout_s,
+        timeout=function.config.timeout_s,
     )
 
 

@@ -12,13 +12,13 @@ from typing import Final
 
 from raftq.supervisor.log_files import reopen_log_files_soon
 from raftq.supervisor.policy import CHECK_INTERVAL_S
-from raftq.supervisor.source_changes import Sources
-from raftq.supervisor.supervisor import LEAVING, STARTING, WORKING
+from raftq.supervisor.source_changes import SourceWatcher
+from raftq.supervisor.supervisor import DRAINING, STARTING, WORKING
 from raftq.worker import Worker
 from raftq.worker.signals import install_signal_handlers
 
 # The heartbeat for each state of a worker; the default is WORKING.
-HEARTBEATS: Final = {"new": STARTING, "draining": LEAVING}
+HEARTBEATS: Final = {"new": STARTING, "draining": DRAINING}
 # The heartbeat interval during startup. It is short, because the other workers start only after the first one is up.
 START_CHECK_INTERVAL_S: Final = 0.1
 # The worker is replaced if a handler that should have stopped is still running at this many checks in a row.
@@ -42,7 +42,7 @@ class SupervisedWorker:
     def __init__(self, pipe: int, *, max_memory_bytes: int = 0, reload: bool = False) -> None:
         self._pipe = pipe
         self._max_memory_bytes = max_memory_bytes
-        self._sources = Sources() if reload else None
+        self._sources = SourceWatcher() if reload else None
         self._worker: Worker | None = None
         self._stopped = threading.Event()
         self._stuck_checks = 0
@@ -97,7 +97,7 @@ class SupervisedWorker:
         No heartbeat is sent while a handler blocks the event loop past its timeout, so the worker then counts as
         frozen.
         """
-        if not any(run.is_overtime() for run in worker.active_runs):
+        if not any(run.is_past_deadline() for run in worker.active_runs):
             os.write(self._pipe, HEARTBEATS.get(worker.state, WORKING))
         if self._sources is not None and self._sources.have_changed():
             _log.info("a source file has changed: restarting")

@@ -10,44 +10,46 @@ from raftq.transport.backoff import Backoff
 
 CHECK_INTERVAL_S: Final = 1.0  # the interval of heartbeats, and of the supervisor's checks
 # The longest wait for a worker's first heartbeat; enough for Python to start on a very busy machine.
-START_S: Final = 120.0
-MIN_SILENCE_S: Final = 5.0  # callers give a ``SilenceTimer`` the lease, but at least this
-HAND_BACK_S: Final = 7.0  # how long a worker may take to release its tasks; its own limit is 5 s
+START_TIMEOUT_S: Final = 120.0
+MIN_HEARTBEAT_TIMEOUT_S: Final = (
+    5.0  # callers give a ``HeartbeatTimer`` the lease, but at least this
+)
+RELEASE_S: Final = 7.0  # how long a worker may take to release its tasks; its own limit is 5 s
 ABORT_S: Final = 2.0  # between SIGABRT and SIGKILL, to let the worker dump its stacks
 HEALTHY_S: Final = 10.0  # a worker that ran for longer than this resets the restart backoff
 RESTART: Final = Backoff(0.5, 10.0)
 
 
-class Ending(IntEnum):
+class StopMode(IntEnum):
     """How a worker is stopped. Higher values are more forceful."""
 
     NONE = 0
-    FINISH = 1  # finish the running tasks, within the drain time
-    HAND_BACK = 2  # release the running tasks at once
+    DRAIN = 1  # finish the running tasks, within the drain time
+    RELEASE = 2  # release the running tasks at once
     ABORT = 3
 
 
 class SignalEscalation:
-    """The signals that stop one worker: SIGUSR1 for ``FINISH`` or SIGQUIT for ``HAND_BACK``, then SIGABRT and SIGKILL."""
+    """The signals that stop one worker: SIGUSR1 for ``DRAIN`` or SIGQUIT for ``RELEASE``, then SIGABRT and SIGKILL."""
 
     def __init__(self, drain_s: float) -> None:
-        self.ending = Ending.NONE
+        self.mode = StopMode.NONE
         self._drain_s = drain_s
         self._steps: list[tuple[float, Signals]] = []
 
-    def begin(self, ending: Ending, now: float) -> None:
-        """Replace the planned signals by those of ``ending``, unless the same or a more forceful ending has begun."""
-        if ending <= self.ending:
+    def begin(self, mode: StopMode, now: float) -> None:
+        """Replace the planned signals by those of ``mode``, unless the same or a more forceful mode has begun."""
+        if mode <= self.mode:
             return
-        self.ending = ending
+        self.mode = mode
         grace_s = 0.0
         self._steps = []
-        if ending is Ending.FINISH:
+        if mode is StopMode.DRAIN:
             self._steps = [(now, Signals.SIGUSR1)]
-            grace_s = self._drain_s + HAND_BACK_S
-        elif ending is Ending.HAND_BACK:
+            grace_s = self._drain_s + RELEASE_S
+        elif mode is StopMode.RELEASE:
             self._steps = [(now, Signals.SIGQUIT)]
-            grace_s = HAND_BACK_S
+            grace_s = RELEASE_S
         abort_at = now + grace_s
         self._steps += [(abort_at, Signals.SIGABRT), (abort_at + ABORT_S, Signals.SIGKILL)]
 
@@ -61,7 +63,7 @@ class SignalEscalation:
             yield number
 
 
-class SilenceTimer:
+class HeartbeatTimer:
     """Measures how long a worker has sent no heartbeat.
 
     At most two seconds count between two checks by the supervisor. So if the whole machine is overloaded or was
@@ -82,7 +84,7 @@ class SilenceTimer:
         else:
             self.seconds += min(now - self._checked_at, 2 * CHECK_INTERVAL_S)
         self._checked_at = now
-        return self.seconds > (self._limit_s if self._has_started else START_S)
+        return self.seconds > (self._limit_s if self._has_started else START_TIMEOUT_S)
 
 
 class RestartBackoff:

@@ -17,7 +17,7 @@ from raftq.supervisor import orphan_guard
 PIPE_VARIABLE: Final = "RAFTQ_SUPERVISOR_PIPE"
 # A stand-in heartbeat for a worker that has exited, while the processes that it left behind are being ended.
 # Without it, the supervisor would take the worker for frozen.
-ENDING: Final = b"e"
+CLEANING_UP: Final = b"e"
 _READ_BYTES: Final = 4096
 
 
@@ -53,10 +53,10 @@ class WorkerProcess:
         # Set once the worker has exited: when the processes that it has left behind get SIGKILL.
         self._kill_at: float | None = None
 
-    def beats(self) -> bytes:
+    def read_heartbeats(self) -> bytes:
         """Return the heartbeats that have arrived since the last call."""
         if self._kill_at is not None:
-            return ENDING
+            return CLEANING_UP
         try:
             return os.read(self._read_end, _READ_BYTES)
         except BlockingIOError:

@@ -1,7 +1,7 @@
 """How ``raftq work`` reacts to signals, with and without a supervisor.
 
-Each signal maps to an *action* and an :class:`Ending`. The action ``stop`` exits, ``restart`` restarts the workers, and
-``replace`` also restarts the ``raftq work`` process itself. The ending says whether running tasks are finished or
+Each signal maps to an *action* and an :class:`StopMode`. The action ``stop`` exits, ``restart`` restarts the workers, and
+``replace`` also restarts the ``raftq work`` process itself. The mode says whether running tasks are finished or
 released. SIGUSR2 has no action, and only reopens the log files. ``docs/worker.md`` has the table for users.
 
 With ``--processes``, :func:`supervise` is the main loop, and passes signals to a :class:`SignalledSupervisor`. Without
@@ -20,39 +20,39 @@ from functools import partial
 from signal import Signals
 from typing import Final, Literal, NoReturn
 
+from raftq.supervisor.command_line import change_directory, process_command, working_directory
 from raftq.supervisor.log_files import reopen_log_files_soon
-from raftq.supervisor.own_command import change_folder, process_command, working_folder
-from raftq.supervisor.policy import CHECK_INTERVAL_S, MIN_SILENCE_S, Ending
+from raftq.supervisor.policy import CHECK_INTERVAL_S, MIN_HEARTBEAT_TIMEOUT_S, StopMode
 from raftq.supervisor.processes import WorkerProcess, reap_orphans
 from raftq.supervisor.supervisor import Supervisor
 from raftq.worker import Worker
 from raftq.worker.signals import SAME_REQUEST_S, install_signal_handlers
 
 Action = Literal["stop", "restart", "replace"]
-Actions = dict[Signals, tuple[Action, Ending]]
+Actions = dict[Signals, tuple[Action, StopMode]]
 
 _STOP_SIGNALS: Final = frozenset({Signals.SIGTERM, Signals.SIGINT})
 _ACTIONS: Final[Actions] = {
-    Signals.SIGTERM: ("stop", Ending.FINISH),
-    Signals.SIGINT: ("stop", Ending.FINISH),
-    Signals.SIGQUIT: ("stop", Ending.HAND_BACK),
-    Signals.SIGUSR1: ("restart", Ending.FINISH),
-    Signals.SIGHUP: ("restart", Ending.HAND_BACK),
-    Signals.SIGWINCH: ("replace", Ending.FINISH),
+    Signals.SIGTERM: ("stop", StopMode.DRAIN),
+    Signals.SIGINT: ("stop", StopMode.DRAIN),
+    Signals.SIGQUIT: ("stop", StopMode.RELEASE),
+    Signals.SIGUSR1: ("restart", StopMode.DRAIN),
+    Signals.SIGHUP: ("restart", StopMode.RELEASE),
+    Signals.SIGWINCH: ("replace", StopMode.DRAIN),
 }
 if "SIGPWR" in Signals.__members__:  # macOS has none
-    _ACTIONS[Signals.SIGPWR] = ("replace", Ending.HAND_BACK)
+    _ACTIONS[Signals.SIGPWR] = ("replace", StopMode.RELEASE)
 
 
 def actions(*, has_terminal: bool) -> Actions:
-    """Return the action and ending for each signal.
+    """Return the action and mode for each signal.
 
     A terminal sends SIGWINCH when it is resized and SIGHUP when it is closed. So with a terminal, SIGWINCH is ignored
     and SIGHUP stops the workers.
     """
     if not has_terminal:
         return _ACTIONS
-    changed = {**_ACTIONS, Signals.SIGHUP: ("stop", Ending.HAND_BACK)}
+    changed = {**_ACTIONS, Signals.SIGHUP: ("stop", StopMode.RELEASE)}
     del changed[Signals.SIGWINCH]
     return changed
 
@@ -80,20 +80,20 @@ class SignalledSupervisor:
         if number == Signals.SIGUSR2:
             self._supervisor.reopen_logs()
             return
-        action, ending = self.actions[Signals(number)]
+        action, mode = self.actions[Signals(number)]
         if action == "restart":
-            self._supervisor.restart(ending, now)
+            self._supervisor.restart(mode, now)
             return
         if number in _STOP_SIGNALS:
             if now < self._ignore_stop_until:  # the same request has arrived twice
                 return
             self._ignore_stop_until = now + SAME_REQUEST_S
             if self._is_stop_requested:  # a second request to stop releases the running tasks
-                ending = Ending.HAND_BACK
+                mode = StopMode.RELEASE
         self._is_stop_requested = self._is_stop_requested or action == "stop"
         # The action is "stop" or "replace". If both were requested, in either order, "stop" wins.
         self.should_reexec = not self._is_stop_requested
-        self._supervisor.stop(ending, now)
+        self._supervisor.stop(mode, now)
 
 
 class SignalledWorker:
@@ -102,7 +102,7 @@ class SignalledWorker:
     has_supervisor: Final = False  # ``SupervisedWorker`` has True here
 
     def __init__(self) -> None:
-        self._folder = working_folder()  # saved now, because a job may change directory
+        self._directory = working_directory()  # saved now, because a job may change directory
         self._requested: set[Action] = set()
 
     @property
@@ -115,8 +115,8 @@ class SignalledWorker:
     ) -> None:
         """Run a worker until it stops. Its exceptions propagate."""
         handlers: dict[int, Callable[[], object]] = {
-            number: partial(self._on_signal, worker, action, ending)
-            for number, (action, ending) in process_actions().items()
+            number: partial(self._on_signal, worker, action, mode)
+            for number, (action, mode) in process_actions().items()
             if number not in _STOP_SIGNALS  # the worker handles these itself
         }
         install_signal_handlers(handlers | {Signals.SIGUSR2: reopen_log_files_soon})
@@ -130,11 +130,11 @@ class SignalledWorker:
         with suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
-        reexec(self._folder)
+        reexec(self._directory)
 
-    def _on_signal(self, worker: Worker, action: Action, ending: Ending) -> None:
+    def _on_signal(self, worker: Worker, action: Action, mode: StopMode) -> None:
         self._requested.add(action)
-        if ending is Ending.FINISH:
+        if mode is StopMode.DRAIN:
             worker.stop()
         else:
             worker.stop_now()
@@ -142,10 +142,10 @@ class SignalledWorker:
 
 def supervise(count: int, *, drain_s: float, lease_s: float) -> int:
     """Run this command line in ``count`` worker processes until they are stopped. Return the exit code."""
-    command, folder = process_command(), working_folder()
+    command, directory = process_command(), working_directory()
 
     def start() -> WorkerProcess:
-        change_folder(folder)
+        change_directory(directory)
         return WorkerProcess(command)
 
     # A worker that was frozen for a whole lease has already lost its tasks, so killing it loses nothing.
@@ -153,7 +153,7 @@ def supervise(count: int, *, drain_s: float, lease_s: float) -> int:
         start,
         count=count,
         drain_s=drain_s,
-        silence_s=max(MIN_SILENCE_S, lease_s),
+        heartbeat_timeout_s=max(MIN_HEARTBEAT_TIMEOUT_S, lease_s),
     )
     signalled = SignalledSupervisor(supervisor, process_actions())
     # Block the signals and fetch them with sigtimedwait, so that no handler can interrupt the supervisor. macOS has
@@ -163,23 +163,23 @@ def supervise(count: int, *, drain_s: float, lease_s: float) -> int:
     while True:
         supervisor.check(time.monotonic())
         reap_orphans({worker.process.pid for worker in supervisor.workers})
-        if supervisor.is_over:
+        if supervisor.is_stopped:
             break
         received = signal.sigtimedwait({*handled, Signals.SIGCHLD}, CHECK_INTERVAL_S)
         if received is not None and received.si_signo in handled:
             signalled.on_signal(received.si_signo, time.monotonic())
     if signalled.should_reexec:
-        reexec(folder)
+        reexec(directory)
     return supervisor.exit_code
 
 
-def reexec(folder: str) -> NoReturn:
+def reexec(directory: str) -> NoReturn:
     """Replace this program by a new run of its command line (``execv``).
 
     The signals of ``raftq work`` are blocked first, so that they stay pending until the new program handles them.
     SIGTERM and SIGINT are left as they are, which under :func:`supervise` is blocked too.
     """
-    change_folder(folder)
+    change_directory(directory)
     atexit._run_exitfuncs()  # noqa: SLF001 - execv would skip the exit hooks
     sys.stdout.flush()
     signal.pthread_sigmask(signal.SIG_BLOCK, {Signals.SIGUSR2, *_ACTIONS} - _STOP_SIGNALS)

@@ -7,16 +7,16 @@ import traceback
 from pathlib import Path
 
 
-class Sources:
+class SourceWatcher:
     """The source files of all loaded modules, without those of Python and of installed packages."""
 
     def __init__(self) -> None:
         self._began_ns = time.time_ns()
         self._mtimes_ns: dict[str, int] = {}
         self._traceback_files: set[str] = set()
-        # "data" is the whole prefix, such as the virtualenv's folder, which may also contain the user's sources.
+        # "data" is the whole prefix, such as the virtualenv's directory, which may also contain the user's sources.
         paths = sysconfig.get_paths()
-        self._library_folders = tuple(f"{paths[name]}/" for name in paths.keys() - {"data"})
+        self._library_directories = tuple(f"{paths[name]}/" for name in paths.keys() - {"data"})
 
     def add_traceback_files(self, error: BaseException) -> None:
         """Also watch the files in an error's traceback, because a module that failed to import is not loaded."""
@@ -43,7 +43,7 @@ class Sources:
         return {
             path
             for path in loaded | self._traceback_files
-            if path and not path.startswith(self._library_folders)
+            if path and not path.startswith(self._library_directories)
         }
 
     def _has_changed(self, path: str) -> bool:

@@ -11,20 +11,20 @@ import signal
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from raftq.supervisor.policy import Ending, RestartBackoff, SignalEscalation, SilenceTimer
+from raftq.supervisor.policy import HeartbeatTimer, RestartBackoff, SignalEscalation, StopMode
 
 STARTING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
 WORKING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks
 # The heartbeat of a worker that only finishes its last tasks. It contains WORKING because it also proves that the
 # worker has started: a worker can begin to drain before it has sent a WORKING heartbeat.
-LEAVING: Final = WORKING + b"l"
+DRAINING: Final = WORKING + b"l"
 # Exit codes that a restart cannot fix: a wrong command line, and a refused token or certificate (docs/cli.md).
 FATAL_EXIT_CODES: Final = frozenset({2, 6})
 # The most workers in one slot. Otherwise tasks that never end would fill the memory with draining processes.
 MAX_SLOT_WORKERS: Final = 2
 # Once the first worker has been up for this time, the command line is known to be right. A fatal exit code then no longer
 # stops the supervisor.
-PROVEN_S: Final = 10.0
+STARTUP_WINDOW_S: Final = 10.0
 
 _log = logging.getLogger("raftq.supervisor")
 
@@ -34,7 +34,7 @@ class Process(Protocol):
 
     pid: int
 
-    def beats(self) -> bytes:
+    def read_heartbeats(self) -> bytes:
         """Return the heartbeats that have arrived since the last call."""
         ...
 
@@ -50,50 +50,52 @@ class Process(Protocol):
 class WatchedWorker:
     """One worker process from its start to its end."""
 
-    def __init__(self, process: Process, drain_s: float, silence_s: float, now: float) -> None:
+    def __init__(
+        self, process: Process, drain_s: float, heartbeat_timeout_s: float, now: float
+    ) -> None:
         self.process = process
         self.started_at = now
         self.has_started = False  # true from its first WORKING heartbeat on
-        self.is_leaving = False  # true once it drains, or was told to stop
+        self.is_draining = False  # true once it drains, or was told to stop
         self._escalation = SignalEscalation(drain_s)
-        self._silence = SilenceTimer(silence_s, now)
+        self._heartbeat_timer = HeartbeatTimer(heartbeat_timeout_s, now)
 
     @property
     def is_claiming(self) -> bool:
         """Whether the worker claims tasks now."""
-        return self.has_started and not self.is_leaving
+        return self.has_started and not self.is_draining
 
     def check(self, now: float) -> int | None:
         """Read the heartbeats and send due signals. Return the exit code, or None while the worker runs."""
-        beats = self.process.beats()
+        beats = self.process.read_heartbeats()
         self.has_started = self.has_started or WORKING in beats
-        self.is_leaving = self.is_leaving or LEAVING in beats
+        self.is_draining = self.is_draining or DRAINING in beats
         code = self.process.poll()
         if code is not None:
             return code
-        is_frozen = self._silence.check(now, has_heartbeat=bool(beats))
-        if is_frozen and self._escalation.ending < Ending.ABORT:
-            silent_s = self._silence.seconds
+        is_frozen = self._heartbeat_timer.check(now, has_heartbeat=bool(beats))
+        if is_frozen and self._escalation.mode < StopMode.ABORT:
+            silent_s = self._heartbeat_timer.seconds
             _log.error("process %d is frozen: silent for %.0f s", self.process.pid, silent_s)
-            self._escalation.begin(Ending.ABORT, now)
+            self._escalation.begin(StopMode.ABORT, now)
         self._send_due_signals(now)
         return None
 
-    def stop(self, ending: Ending, now: float) -> None:
-        """Start stopping the worker in the way that ``ending`` says."""
-        self.is_leaving = True
-        self._escalation.begin(ending, now)
+    def stop(self, mode: StopMode, now: float) -> None:
+        """Start stopping the worker in the way that ``mode`` says."""
+        self.is_draining = True
+        self._escalation.begin(mode, now)
         self._send_due_signals(now)
 
     def has_failed(self, code: int) -> bool:
         """Return whether the worker has failed. If it was asked to stop, any exit code is fine."""
-        was_asked_to_stop = self._escalation.ending in {Ending.FINISH, Ending.HAND_BACK}
+        was_asked_to_stop = self._escalation.mode in {StopMode.DRAIN, StopMode.RELEASE}
         return code != 0 and not was_asked_to_stop
 
     def _send_due_signals(self, now: float) -> None:
         for number in self._escalation.pop_due(now):
             if number == signal.SIGABRT:
-                _log.error("ending process %d; thread stacks follow", self.process.pid)
+                _log.error("aborting process %d; thread stacks follow", self.process.pid)
             self.process.signal(number)
 
 
@@ -108,7 +110,7 @@ class Slot:
 
     def needs_worker(self, now: float) -> bool:
         """Return whether a new worker should be started in this slot now."""
-        is_free = all(worker.is_leaving or worker is self.outdated for worker in self.workers)
+        is_free = all(worker.is_draining or worker is self.outdated for worker in self.workers)
         return is_free and len(self.workers) < MAX_SLOT_WORKERS and now >= self.restarts.next_at
 
     def stop_outdated(self, now: float) -> None:
@@ -117,7 +119,7 @@ class Slot:
             worker.is_claiming and worker is not self.outdated for worker in self.workers
         )
         if self.outdated is not None and has_successor:
-            self.outdated.stop(Ending.FINISH, now)
+            self.outdated.stop(StopMode.DRAIN, now)
             self.outdated = None
 
     def plan_successor(self, worker: WatchedWorker, code: int, now: float) -> None:
@@ -147,16 +149,21 @@ class Supervisor:
         start: starts a worker process; can raise OSError.
         count: the number of workers.
         drain_s: how long a worker can continue with its tasks when it must stop.
-        silence_s: a worker that is silent for longer counts as frozen.
+        heartbeat_timeout_s: a worker that is silent for longer counts as frozen.
     """
 
     def __init__(
-        self, start: Callable[[], Process], *, count: int, drain_s: float, silence_s: float
+        self,
+        start: Callable[[], Process],
+        *,
+        count: int,
+        drain_s: float,
+        heartbeat_timeout_s: float,
     ) -> None:
         self.exit_code = 0
         self._start = start
         self._drain_s = drain_s
-        self._silence_s = silence_s
+        self._heartbeat_timeout_s = heartbeat_timeout_s
         self._slots = [Slot() for _ in range(count)]
         self._is_stopping = False
         self._working_since: float | None = None
@@ -167,7 +174,7 @@ class Supervisor:
         return [worker for slot in self._slots for worker in slot.workers]
 
     @property
-    def is_over(self) -> bool:
+    def is_stopped(self) -> bool:
         """Whether the supervisor was stopped and all workers have exited."""
         return self._is_stopping and not self.workers
 
@@ -187,21 +194,21 @@ class Supervisor:
             if not self._is_stopping and slot.needs_worker(now):
                 self._start_worker(slot, now)
 
-    def stop(self, ending: Ending, now: float) -> None:
+    def stop(self, mode: StopMode, now: float) -> None:
         """Stop all workers without replacing them."""
         self._is_stopping = True
         for worker in self.workers:
-            worker.stop(ending, now)
+            worker.stop(mode, now)
 
-    def restart(self, ending: Ending, now: float) -> None:
-        """Replace all workers. With ``Ending.FINISH``, each one keeps working until its successor claims tasks."""
+    def restart(self, mode: StopMode, now: float) -> None:
+        """Replace all workers. With ``StopMode.DRAIN``, each one keeps working until its successor claims tasks."""
         for slot in self._slots:
             slot.restarts.next_at = now
             claiming = [worker for worker in slot.workers if worker.is_claiming]
-            slot.outdated = claiming[0] if claiming and ending is Ending.FINISH else None
+            slot.outdated = claiming[0] if claiming and mode is StopMode.DRAIN else None
             for worker in slot.workers:
                 if worker is not slot.outdated:
-                    worker.stop(ending, now)
+                    worker.stop(mode, now)
 
     def reopen_logs(self) -> None:
         """Make the workers reopen their log files. Workers that are still starting are skipped."""
@@ -216,18 +223,22 @@ class Supervisor:
             pause_s = slot.restarts.record_exit(0.0, now, has_failed=True)
             _log.error("cannot start a process, next try in %.1f s: %s", pause_s, error)
         else:
-            slot.workers.append(WatchedWorker(process, self._drain_s, self._silence_s, now))
+            slot.workers.append(
+                WatchedWorker(process, self._drain_s, self._heartbeat_timeout_s, now)
+            )
 
     def _on_exit(self, slot: Slot, worker: WatchedWorker, code: int, now: float) -> None:
         """Remove an exited worker. Stop everything if the command line seems wrong, otherwise plan a replacement."""
         slot.workers.remove(worker)
         if worker is slot.outdated:
             slot.outdated = None
-        is_proven = self._working_since is not None and now - self._working_since > PROVEN_S
+        is_past_startup = (
+            self._working_since is not None and now - self._working_since > STARTUP_WINDOW_S
+        )
         # During a restart, new code that cannot be loaded must not stop the workers with the old code.
         is_restarting = any(other.outdated is not None for other in self._slots)
-        if code in FATAL_EXIT_CODES and not is_proven and not is_restarting:
+        if code in FATAL_EXIT_CODES and not is_past_startup and not is_restarting:
             self.exit_code = code
-            self.stop(Ending.HAND_BACK, now)
+            self.stop(StopMode.RELEASE, now)
         elif not self._is_stopping:
             slot.plan_successor(worker, code, now)

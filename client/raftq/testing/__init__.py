@@ -5,11 +5,11 @@
     client.put("/mail/out", {"to": "ada@example.org"})
     queue.clock.jump(30_000)           # a lease ends
 
-``AppInMemory`` runs the jobs of an app in the same way. ``MemoryQueue`` is a real node without disk and servers.
+``InMemoryApp`` runs the jobs of an app in the same way. ``MemoryQueue`` is a real node without disk and servers.
 """
 
 from raftq.testing.clock import ManualClock
-from raftq.testing.jobs import AppInMemory
+from raftq.testing.jobs import InMemoryApp
 from raftq.testing.memory import MemoryQueue
 
-__all__ = ["AppInMemory", "ManualClock", "MemoryQueue"]
+__all__ = ["InMemoryApp", "ManualClock", "MemoryQueue"]

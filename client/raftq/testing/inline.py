@@ -1,4 +1,4 @@
-"""``app.inline()``: an :class:`AppInMemory` that runs a worker after each call that can make a job ready.
+"""``app.inline()``: an :class:`InMemoryApp` that runs a worker after each call that can make a job ready.
 
 The worker is a real one, so jobs are retried and dead-lettered as in production, but without backoff. The clock stands
 still, and schedules and limits are not stored.
@@ -23,9 +23,9 @@ from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.handler import handler_of
 from raftq.jobs.worker_setup import WorkerApp, handle_jobs, runnable_functions
 from raftq.model.tasks import Task
-from raftq.testing.jobs import AppInMemory
+from raftq.testing.jobs import InMemoryApp
 from raftq.transport.clock import SYSTEM_CLOCK
-from raftq.worker.exceptions import OtherCodeNeeded, Snooze, only_error
+from raftq.worker.exceptions import IncompatibleCode, Snooze, only_error
 from raftq.worker.handlers import Context, Handler, uses_context_call
 from raftq.worker.interrupts import FunctionStopped
 from raftq.worker.worker import Worker
@@ -55,7 +55,7 @@ def inlined(app: WorkerApp) -> Iterator[None]:
             _open.remove(jobs)
 
 
-class InlineJobs(AppInMemory):
+class InlineJobs(InMemoryApp):
     """Runs one worker at a time. A job that is enqueued meanwhile, for example by another job, is left to that worker."""
 
     _idle_wait_s = 0.0
@@ -134,7 +134,7 @@ class InlineJobs(AppInMemory):
             worker = Worker(client, *queues, clock=SYSTEM_CLOCK)
             for app, function in runnable:
                 # Without a limit on attempts, the backoff is what ends the retries.
-                backoff_s = 0 if function.rules.attempts else function.rules.backoff_s
+                backoff_s = 0 if function.config.attempts else function.config.backoff_s
                 handle_jobs(worker, function, self._handler(app, function, calls), backoff_s)
             async with self._serving(worker) as serving:
                 idle = asyncio.create_task(self._wait_until_idle(client, worker))
@@ -168,7 +168,7 @@ class InlineJobs(AppInMemory):
             yield
         except BaseException as error:
             reason = only_error(error)
-            if isinstance(reason, OtherCodeNeeded):  # a test has no worker with other code
+            if isinstance(reason, IncompatibleCode):  # a test has no worker with other code
                 self._errors[task.id] = reason.__cause__ or TypeError(str(reason))
             elif not isinstance(reason, Snooze | FunctionStopped | asyncio.CancelledError):
                 self._errors[task.id] = error

@@ -28,13 +28,13 @@ PAUSE_S: Final = (
 )
 LOOP_TURNS_PER_CHECK: Final = 40  # most jobs have ended by then
 # Limits the wait for a job's result outside of advance(), in real time, because no job runs then.
-PATIENCE_S: Final = 1.0
+IDLE_TIMEOUT_S: Final = 1.0
 
 
-class AppInMemory:
+class InMemoryApp:
     """Keeps the jobs of one or several apps in memory during a ``with`` block.
 
-        with AppInMemory(shop.app) as jobs:
+        with InMemoryApp(shop.app) as jobs:
             remind.options(delay="3d").enqueue("ada@example.org")
             jobs.advance("3d")
 
@@ -46,7 +46,7 @@ class AppInMemory:
         now: the start time of the clock, rounded down to 10 ms; a naive datetime is local time. Default: the real time.
     """
 
-    _idle_wait_s = PATIENCE_S
+    _idle_wait_s = IDLE_TIMEOUT_S
 
     def __init__(self, app: WorkerApp, *others: WorkerApp, now: datetime | None = None) -> None:
         now_ms = SYSTEM_CLOCK.time_ms() if now is None else round(now.timestamp() * 1_000)

@@ -23,7 +23,7 @@ ClockT = TypeVar("ClockT", bound=Clock)
 class _Fault(NamedTuple):
     verb: str
     error: RaftqError
-    after_doing: bool
+    after_applying: bool
 
 
 class MemoryQueue(Generic[ClockT]):
@@ -53,18 +53,18 @@ class MemoryQueue(Generic[ClockT]):
         """Return a new async client. By default it gets a unique claimant name."""
         return AsyncClient(claimant=claimant, transport=_MemoryTransport(self), clock=self.clock)
 
-    def fail_next(self, verb: str, error: RaftqError, *, after_doing: bool = False) -> None:
+    def fail_next(self, verb: str, error: RaftqError, *, after_applying: bool = False) -> None:
         """Make the next call of ``verb`` (claim, modify, renew, …) raise ``error``.
 
-        With ``after_doing``, the call takes effect before it raises. If you queue several errors, each call raises one.
+        With ``after_applying``, the call takes effect before it raises. If you queue several errors, each call raises one.
         Call this only while no two threads make calls at the same time, because the list of errors has no lock.
         """
-        self._faults.append(_Fault(verb, error, after_doing))
+        self._faults.append(_Fault(verb, error, after_applying))
 
     async def call(self, verb: str, document: Document) -> tuple[int, Reply]:
         """Run a request on the node, and return the log index and the reply, or raise a queued error."""
         fault = self._pop_fault(verb)
-        if fault is not None and not fault.after_doing:
+        if fault is not None and not fault.after_applying:
             raise fault.error
         answer = await self._node.call(verb, document)
         if fault is not None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftq.testing.clock import ManualClock
-from raftq.testing.jobs import AppInMemory
+from raftq.testing.jobs import InMemoryApp
 from raftq.testing.memory import MemoryQueue
 
 
@@ -18,14 +18,14 @@ def raftq_queue() -> MemoryQueue[ManualClock]:
 
 
 @pytest.fixture
-def raftq_jobs() -> Iterator[Callable[..., AppInMemory]]:
+def raftq_jobs() -> Iterator[Callable[..., InMemoryApp]]:
     """Keep the jobs of one or several apps in memory during the test.
 
-    Call it with the arguments of ``AppInMemory``: ``jobs = raftq_jobs(app)``, and then ``jobs.advance("3d")``.
+    Call it with the arguments of ``InMemoryApp``: ``jobs = raftq_jobs(app)``, and then ``jobs.advance("3d")``.
     """
     with ExitStack() as stack:
 
-        def enter(*apps: Any, **options: Any) -> AppInMemory:
-            return stack.enter_context(AppInMemory(*apps, **options))
+        def enter(*apps: Any, **options: Any) -> InMemoryApp:
+            return stack.enter_context(InMemoryApp(*apps, **options))
 
         yield enter

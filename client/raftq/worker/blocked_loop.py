@@ -23,7 +23,7 @@ OVERDUE: Final = 5 / 8
 _log = logging.getLogger("raftq.worker")
 
 
-class BlockedLoopRescue:
+class FallbackRenewer:
     """A thread that watches the leases of one worker. Create it in the worker's event loop.
 
     ``open_client`` returns another client with the worker's claimant name, because the worker's own client needs the
@@ -50,17 +50,17 @@ class BlockedLoopRescue:
         while not self._stopped.wait(pause_s):
             if not self._leases.overdue(OVERDUE) or self._is_loop_responsive(pause_s / 2):
                 continue
-            rescued = self._leases.begin_rescue(OVERDUE)
-            if not rescued:  # the event loop has renewed them in the meantime
+            taken = self._leases.begin_fallback(OVERDUE)
+            if not taken:  # the event loop has renewed them in the meantime
                 continue
             renewed: list[Task] = []
             try:
-                renewed = asyncio.run(self._renew(rescued))
+                renewed = asyncio.run(self._renew(taken))
             except (RaftqError, TimeoutError) as error:
-                _log.warning("renewal of %d leases from a thread failed: %r", len(rescued), error)
+                _log.warning("renewal of %d leases from a thread failed: %r", len(taken), error)
             finally:
-                self._leases.end_rescue(rescued, renewed)
-                self._call_in_loop(self._leases.resume_after_rescue)
+                self._leases.end_fallback(taken, renewed)
+                self._call_in_loop(self._leases.resume_after_fallback)
 
     def _is_loop_responsive(self, timeout_s: float) -> bool:
         """Return whether the event loop runs a callback in time. True for a closed loop, which needs no help."""

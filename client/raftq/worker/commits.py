@@ -20,7 +20,7 @@ from raftq.model.tasks import Change, Insert, Modification, Target, Task
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
-from raftq.worker.settlements import Parts
+from raftq.worker.completions import Operations
 from raftq.worker.stats import WorkerStats
 
 # The most commits that are merged into one request. If all of them only delete their tasks, the limit is MAX_PARTS.
@@ -40,12 +40,15 @@ _log = logging.getLogger("raftq.worker")
 class _Commit:
     """The arguments of one call of ``Committer.submit``."""
 
-    __slots__ = ("lease_ends_s", "on_outcome", "parts")
+    __slots__ = ("lease_ends_s", "on_outcome", "operations")
 
     def __init__(
-        self, parts: Parts, on_outcome: Callable[[Exception | None], None], lease_ends_s: float
+        self,
+        operations: Operations,
+        on_outcome: Callable[[Exception | None], None],
+        lease_ends_s: float,
     ) -> None:
-        self.parts = parts
+        self.operations = operations
         self.on_outcome = on_outcome
         self.lease_ends_s = lease_ends_s
 
@@ -53,17 +56,17 @@ class _Commit:
 class Committer:
     """Commits modifications. It repeats a commit until its outcome is known, and never applies it twice."""
 
-    def __init__(self, client: AsyncClient, clock: Clock, counts: WorkerStats) -> None:
+    def __init__(self, client: AsyncClient, clock: Clock, stats: WorkerStats) -> None:
         self._client = client
         self._clock = clock
-        self._counts = counts
+        self._stats = stats
         self._waiting: list[_Commit] = []
         self._is_sending = False
         self._running: set[asyncio.Task[None]] = set()
 
     def submit(
         self,
-        parts: Parts,
+        operations: Operations,
         on_outcome: Callable[[Exception | None], None],
         lease_ends_s: float = math.inf,
     ) -> None:
@@ -72,8 +75,8 @@ class Committer:
         ``on_outcome`` is called later in the event loop: with None on success, or with the error if the commit has
         definitely failed. While a queue is full, the commit is retried for a third of the time until ``lease_ends_s``.
         """
-        commit = _Commit(parts, on_outcome, lease_ends_s)
-        if isinstance(parts, Modification) and any(_unmergeable_fields(parts)):
+        commit = _Commit(operations, on_outcome, lease_ends_s)
+        if isinstance(operations, Modification) and any(_unmergeable_fields(operations)):
             self._spawn(self._send([commit]))
             return
         self._waiting.append(commit)
@@ -92,7 +95,7 @@ class Committer:
             await asyncio.sleep(0)  # let the worker prepare its next claim, to share one write
             while self._waiting:
                 batch = self._waiting[:MAX_PARTS]
-                if any(isinstance(commit.parts, Modification) for commit in batch):
+                if any(isinstance(commit.operations, Modification) for commit in batch):
                     batch = batch[:MAX_MERGED_COMMITS]
                 del self._waiting[: len(batch)]
                 await self._send(batch)
@@ -118,20 +121,22 @@ class Committer:
         1. The outcome is unknown, or an earlier one was and the error is retryable: repeat the same request with the
            same key, without a limit, because it may have been done.
         2. The request is merged: send each of its commits separately.
-        3. The error is retryable: repeat the request; for a full queue only until ``room_deadline_s``.
+        3. The error is retryable: repeat the request; for a full queue only until ``full_queue_deadline_s``.
         4. Otherwise report the error.
         """
         key = ""  # set after an unknown outcome; all further attempts must use it
         tries = 0
         is_merged = len(commits) > 1
         now_s = self._clock.monotonic()
-        room_deadline_s = now_s + (commits[0].lease_ends_s - now_s) * FULL_QUEUE_LEASE_FRACTION
+        full_queue_deadline_s = (
+            now_s + (commits[0].lease_ends_s - now_s) * FULL_QUEUE_LEASE_FRACTION
+        )
         while isinstance(error, OutcomeUnknown) or (
             (key or not is_merged) and _is_retryable(error)
         ):
             if isinstance(error, OutcomeUnknown):
                 key = error.idempotency_key
-            self._counts.repeated_commits += 1
+            self._stats.commit_retries += 1
             _log.warning("the commit of %d tasks failed, trying again: %s", len(commits), error)
             await self._clock.sleep(RETRY.delay_s(tries))
             tries += 1
@@ -141,7 +146,7 @@ class Committer:
                 return
             error = failure
             is_full = isinstance(error, Overloaded) and error.code == "store_full"
-            if is_full and not key and self._clock.monotonic() >= room_deadline_s:
+            if is_full and not key and self._clock.monotonic() >= full_queue_deadline_s:
                 break
         if is_merged:
             await asyncio.gather(*[self._send([commit]) for commit in commits])
@@ -168,20 +173,22 @@ def _is_retryable(error: Exception) -> bool:
 
 
 def _merge(commits: Sequence[_Commit]) -> Modification:
-    """Return one modification with the parts of all commits. Only a single commit may have docs or depends."""
+    """Return one modification with the operations of all commits. Only a single commit may have docs or depends."""
     inserts: list[Insert] = []
     changes: list[Change] = []
     deletes: list[Task | Target] = []
     for commit in commits:
-        parts = commit.parts
-        if not isinstance(parts, Modification):
-            deletes.append(parts)  # a bare Target: the usual commit, which only deletes its task
+        operations = commit.operations
+        if not isinstance(operations, Modification):
+            deletes.append(
+                operations
+            )  # a bare Target: the usual commit, which only deletes its task
         elif len(commits) == 1:
-            return parts
+            return operations
         else:
-            inserts += parts.inserts
-            changes += parts.changes
-            deletes += parts.deletes
+            inserts += operations.inserts
+            changes += operations.changes
+            deletes += operations.deletes
     return Modification(inserts=inserts, changes=changes, deletes=deletes)
 
 

@@ -1,6 +1,6 @@
 """The exceptions with which a handler says what becomes of its task. ``docs/worker.md`` has examples.
 
-``Waits`` and ``OtherCodeNeeded`` are internal: only ``raftq.jobs`` raises them. ``only_error`` finds any of these
+``WaitForTasks`` and ``IncompatibleCode`` are internal: only ``raftq.jobs`` raises them. ``only_error`` finds any of these
 exceptions inside an exception group.
 """
 
@@ -15,28 +15,30 @@ from raftq.wire.durations import Duration, duration_ms
 class RetryError(Exception):
     """Raise this to run the task again later. It counts as a failure, and the message is stored in the task.
 
-    ``delay`` is the time until the retry (default: by the worker's ``backoff``). ``then_stop`` also stops the worker.
+    ``delay`` is the time until the retry (default: by the worker's ``backoff``). ``stop_worker`` also stops the worker.
     A task that has used up the worker's ``attempts`` moves to the dead-letter queue instead.
     """
 
     def __init__(
-        self, err: str = "", *, delay: Duration | None = None, then_stop: bool = False
+        self, err: str = "", *, delay: Duration | None = None, stop_worker: bool = False
     ) -> None:
         super().__init__(err)
         self.delay_ms = None if delay is None else duration_ms(delay)
-        self.then_stop = then_stop
+        self.stop_worker = stop_worker
 
 
 class Reject(Exception):  # noqa: N818 - an order, not an error
     """Raise this to move the task or job to the dead-letter queue at once, or to ``queue``.
 
-    It counts as a failure, and the message is stored as the task's error. ``then_stop`` also stops the worker.
+    It counts as a failure, and the message is stored as the task's error. ``stop_worker`` also stops the worker.
     """
 
-    def __init__(self, err: str = "", *, queue: str | None = None, then_stop: bool = False) -> None:
+    def __init__(
+        self, err: str = "", *, queue: str | None = None, stop_worker: bool = False
+    ) -> None:
         super().__init__(err)
         self.queue = queue
-        self.then_stop = then_stop
+        self.stop_worker = stop_worker
 
 
 class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
@@ -50,7 +52,7 @@ class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
         self.delay_ms = duration_ms(delay)
 
 
-class Waits(Snooze):
+class WaitForTasks(Snooze):
     """The job waits for other tasks. The worker releases the job, and inserts the tasks ``inserts`` in the same commit.
 
     ``after`` has the ids of the tasks to wait for. Once they have ended, the job runs again with the delay ``delay_ms``.
@@ -63,7 +65,7 @@ class Waits(Snooze):
         self.after, self.inserts, self.delay_ms = after, inserts, delay_ms
 
 
-class OtherCodeNeeded(Snooze):
+class IncompatibleCode(Snooze):
     """This worker's version of the code cannot run the task, but that of another worker may. No failure is counted.
 
     ``value`` is stored as the task's value, and ``err`` as its error. ``err`` must end with ``OTHER_CODE_SUFFIX`` from

@@ -4,10 +4,10 @@ A *run* (:class:`TaskRun`) goes through these phases. It can skip some, for exam
 
     unstarted    it waits for a free slot of the worker
     working      the handler runs
-    cut_short    the lease is lost or the drain is over, and the handler has CANCEL_S to end
-    committing   a ``Settlement`` is sent; if it fails on another task or a doc, the run is "working" once more, with
+    aborting    the lease is lost or the drain is over, and the handler has CANCEL_S to end
+    committing   a ``Completion`` is sent; if it fails on another task or a doc, the run is "working" once more, with
                  a *dependency handler*: the user's ``on_dependency``, or raftq's own ``Context.on_id_conflict``
-    settled      it will commit nothing more
+    finalized      it will commit nothing more
 
 The *drain* is the time that a stopping worker gives its handlers. Four events make the worker *interrupt* a handler.
 They decide what is committed; the first line that applies wins:
@@ -40,18 +40,18 @@ from raftq.errors import DependencyError, Overloaded
 from raftq.model.tasks import Task
 from raftq.transport.clock import Clock
 from raftq.worker.commits import Committer
+from raftq.worker.completions import Completion, Replacement, postpone, release
 from raftq.worker.contexts import TaskContexts
 from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker, only_error
 from raftq.worker.handlers import HandlerFunction
 from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
 from raftq.worker.leases import LeaseRenewer
 from raftq.worker.logs import DoneLog, TaskLog
-from raftq.worker.queue_rules import QueueRules
-from raftq.worker.settlements import Replacement, Settlement, postpone, release
+from raftq.worker.queue_config import QueueConfig
 from raftq.worker.stats import WorkerStats
 from raftq.worker.threads import DaemonThreads
 
-# The most settlements that a run tries to commit: that of the handler, that of on_dependency, and one for the error.
+# The most completions that a run tries to commit: that of the handler, that of on_dependency, and one for the error.
 MAX_COMMITS: Final = 3
 # How long to wait for a handler to end after its lease is lost or the drain is over.
 CANCEL_S: Final = 1.0
@@ -60,7 +60,7 @@ STUCK_S: Final = 10.0
 # The delay before a task runs again if a full queue has refused its commit. Other tasks may make room meanwhile.
 FULL_QUEUE_DELAY_MS: Final = 1_000
 
-Phase = Literal["unstarted", "working", "cut_short", "committing", "settled"]
+Phase = Literal["unstarted", "working", "aborting", "committing", "finalized"]
 _Interruption = Literal["timeout", "task_cancelled", "lease_end"]
 
 
@@ -83,20 +83,20 @@ class WorkerServices:
     commits: Committer
     leases: LeaseRenewer
     threads: DaemonThreads
-    counts: WorkerStats
+    stats: WorkerStats
     clock: Clock
     done_log: DoneLog
     contexts: TaskContexts
-    rules: Callable[[str], QueueRules]
+    config: Callable[[str], QueueConfig]
     """Returns the handler and the rules of a queue."""
     on_dependency: HandlerFunction | None
     """The user's *dependency handler*, which is called if a commit fails on another task or a doc."""
     notify: Callable[[], None]
-    """Tells the worker that a run is committing, is settled, or has got stuck."""
+    """Tells the worker that a run is committing, is finalized, or has got stuck."""
     on_stop: Callable[[Exception | None], None]
     """Stops the worker: as a handler has asked, or with an error, which is a FatalWorkerError or a bug in raftq."""
     on_ended: Callable[["TaskRun"], None]
-    """Frees the slot of a run that is settled, and whose handler has ended or is given up. Idempotent."""
+    """Frees the slot of a run that is finalized, and whose handler has ended or is given up. Idempotent."""
 
 
 class TaskRun:
@@ -112,10 +112,10 @@ class TaskRun:
         self.phase: Phase = "unstarted"
         self.allows_next_claim = False  # the handler has ended, and the commit is on its way
         self._services = services
-        self._rules = services.rules(task.queue)
+        self._config = services.config(task.queue)
         # The function that runs now: the handler, or later the dependency handler. ``_start`` sets these fields.
         self._deadline_s = math.inf
-        self._handler = self._rules.handler
+        self._handler = self._config.handler
         self._work: asyncio.Future[Any] | None = None  # the handler's result; None before it starts
         self._call: InterruptibleCall | None = None  # interrupts a ``def`` handler in its thread
         self._interrupted_by: _Interruption | None = None
@@ -123,21 +123,21 @@ class TaskRun:
         self._timer: asyncio.Future[None] | None = None  # first for the timeout, then for STUCK_S
         # What to commit, and the progress of the commit.
         self._replacement: Replacement | None = None
-        if self._rules.replacement is not None:
+        if self._config.replacement is not None:
             self.lease.on_task_changed = self._on_task_changed
         self._waiting: asyncio.Future[None] | None = None  # what ``_wait_for`` awaits
         self._commit_attempts = 0
         self._has_called_on_dependency = False
 
-    def is_overtime(self) -> bool:
+    def is_past_deadline(self) -> bool:
         """Return whether the handler has timed out but the event loop is too blocked to notice. Thread-safe."""
         return self._services.clock.monotonic() > self._deadline_s
 
     def delays_shutdown(self) -> bool:
-        """Return whether a stopping worker waits for this run: until it is settled, but not for a stuck handler."""
-        if self.phase == "working" and self.lease.ending is None:
+        """Return whether a stopping worker waits for this run: until it is finalized, but not for a stuck handler."""
+        if self.phase == "working" and self.lease.end_reason is None:
             return not self._is_stuck
-        return self.phase != "settled"
+        return self.phase != "finalized"
 
     def begin(self) -> None:
         """Start the handler, unless the task is lost, has a replacement, or has failed too often."""
@@ -152,21 +152,21 @@ class TaskRun:
         for future in (self._work, self._waiting):
             if future is not None:
                 future.cancel()
-        if self.phase != "settled":
-            self._settle()
+        if self.phase != "finalized":
+            self._finalize()
         self._services.on_ended(self)
 
     def _run_step(self, step: Callable[..., None], *arguments: object) -> None:
         """Call the next step of the run. An error in it stops the worker, because the run would never end otherwise."""
-        if self.phase == "settled":
+        if self.phase == "finalized":
             return
         try:
             step(*arguments)
         except Exception as error:  # noqa: BLE001 - FatalWorkerError or a bug; the worker raises it
             if isinstance(error, FatalWorkerError):
-                self._services.counts.abandoned += 1
+                self._services.stats.abandoned += 1
             self._services.on_stop(error)
-            self._settle()
+            self._finalize()
 
     def _wait_for(self, waiting: Coroutine[Any, Any, None], then: Callable[[], None]) -> None:
         """Await ``waiting`` in the background, and then call the step ``then``."""
@@ -179,13 +179,13 @@ class TaskRun:
 
         self._waiting.add_done_callback(on_done)
 
-    def _settle(self) -> None:
-        """Mark the run as settled, and stop renewing its lease."""
-        self._leave_work_phase("settled")
+    def _finalize(self) -> None:
+        """Mark the run as finalized, and stop renewing its lease."""
+        self._leave_work_phase("finalized")
         self.lease.on_task_changed = None  # this cycle would keep an exception in ``_work`` alive
         self._services.leases.drop(self.lease)
         self._services.notify()
-        if self._work is None or self._work.done() or self.lease.ending == "drain":
+        if self._work is None or self._work.done() or self.lease.end_reason == "drain":
             self._services.on_ended(self)
         else:  # the handler still runs, and occupies a slot until it ends
             self._work.add_done_callback(lambda _work: self._services.on_ended(self))
@@ -193,17 +193,17 @@ class TaskRun:
     # --- work ---------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        if self.lease.ending == "lost":  # while the run waited for a slot
-            # Deferred, because settling begins the next run: many lost runs in a row would overflow the stack.
-            asyncio.get_running_loop().call_soon(self._run_step, self._settle_as_lost)
+        if self.lease.end_reason == "lost":  # while the run waited for a slot
+            # Deferred, because finalizing begins the next run: many lost runs in a row would overflow the stack.
+            asyncio.get_running_loop().call_soon(self._run_step, self._finalize_as_lost)
             return
-        settlement = self._rules.policy.before_work(self.lease.task)
+        completion = self._config.policy.before_work(self.lease.task)
         if self._replacement is not None:  # the task was changed between its claim and its start
             self._commit_replacement()
-        elif settlement is None:
+        elif completion is None:
             self._start(self._handler, self.lease.context)
         else:
-            self._commit(settlement)
+            self._commit(completion)
 
     def _start(self, function: HandlerFunction, second_argument: object) -> None:
         """Start the handler or the dependency handler."""
@@ -224,17 +224,17 @@ class TaskRun:
                 name=f"{context.task.queue} {context.task.id}",
             )
         except Exception as error:  # noqa: BLE001 - a call with the wrong arguments fails before there is a coroutine
-            self._commit(self._rules.policy.retry_or_move(self.lease.task, error))
+            self._commit(self._config.policy.retry_or_move(self.lease.task, error))
             return
         self._work.add_done_callback(self._on_work_done)
         # raftq's own dependency handler has no timeout, because a job that has succeeded would then run again.
-        if self._rules.timeout_s is not None and function is not context.on_id_conflict:
-            self._deadline_s = self._services.clock.monotonic() + self._rules.timeout_s
-            self._timer = asyncio.ensure_future(self._services.clock.sleep(self._rules.timeout_s))
+        if self._config.timeout_s is not None and function is not context.on_id_conflict:
+            self._deadline_s = self._services.clock.monotonic() + self._config.timeout_s
+            self._timer = asyncio.ensure_future(self._services.clock.sleep(self._config.timeout_s))
             self._timer.add_done_callback(self._on_timeout)
         self.phase = "working"
         self.lease.on_end = self._on_lease_end
-        if self.lease.ending is not None:
+        if self.lease.end_reason is not None:
             self._on_lease_end()
 
     def _leave_work_phase(self, next_phase: Phase) -> None:
@@ -249,14 +249,14 @@ class TaskRun:
             self._timer.cancel()
 
     def _on_timeout(self, timer: asyncio.Future[None]) -> None:
-        assert self._rules.timeout_s is not None
+        assert self._config.timeout_s is not None
         if not timer.cancelled():
-            self._interrupt("timeout", WorkTimeoutError(self._rules.timeout_s))
+            self._interrupt("timeout", WorkTimeoutError(self._config.timeout_s))
 
     def _on_task_changed(self, task: Task) -> None:
         """React to another client's change of the task. If the task was cancelled, interrupt the handler."""
-        assert self._rules.replacement is not None
-        self._replacement = self._rules.replacement(task)
+        assert self._config.replacement is not None
+        self._replacement = self._config.replacement(task)
         self.lease.is_replaced = self._replacement is not None
         if self._replacement is not None and self._replacement.is_cancelled:
             self._interrupt("task_cancelled", FunctionStopped("the task was cancelled"))
@@ -298,15 +298,15 @@ class TaskRun:
 
     def _on_lease_end(self) -> None:
         # Deferred, because the caller may be iterating over the leases.
-        asyncio.get_running_loop().call_soon(self._run_step, self._cut_work_short)
+        asyncio.get_running_loop().call_soon(self._run_step, self._abort_work)
 
-    def _cut_work_short(self) -> None:
+    def _abort_work(self) -> None:
         """Interrupt the handler, because the lease is lost or the drain is over, and wait for it only briefly."""
         work = self._work
         assert work is not None
         if work.done() or self.phase != "working":
             return  # the handler has ended first, which is left to ``_on_work_done``
-        self._leave_work_phase("cut_short")
+        self._leave_work_phase("aborting")
         self._interrupt("lease_end", FunctionStopped("the task is not held any more"))
         self._wait_for(self._wait_for_interrupted(work), partial(self._commit_work, work))
 
@@ -322,27 +322,27 @@ class TaskRun:
 
     def _commit_work(self, work: asyncio.Future[Any]) -> None:
         """Choose what to commit, by the table at the top of this module. The last branch includes the timeout."""
-        was_cut_short = self.phase == "cut_short"  # by the drain, unless the lease is lost
+        was_aborted = self.phase == "aborting"  # by the drain, unless the lease is lost
         self._leave_work_phase("committing")
-        if self.lease.ending == "lost":
+        if self.lease.end_reason == "lost":
             _ignore_result(work)
-            self._settle_as_lost()
+            self._finalize_as_lost()
         elif self._replacement is not None and self._replacement.is_cancelled:
             _ignore_result(work)
             self._commit_replacement()
-        elif was_cut_short:
-            self._commit(self._settlement_after_drain(work))
+        elif was_aborted:
+            self._commit(self._completion_after_drain(work))
         else:
-            self._commit(self._settlement_of_result(work))
+            self._commit(self._completion_of_result(work))
 
-    def _settlement_after_drain(self, work: asyncio.Future[Any]) -> Settlement:
+    def _completion_after_drain(self, work: asyncio.Future[Any]) -> Completion:
         """Return what to commit for a handler that the end of the drain has interrupted. It may still be running."""
         task = self.lease.newest_task()
         has_returned = work.done() and not work.cancelled() and work.exception() is None
         if has_returned and not self._has_noticed_interruption():
-            return self._rules.policy.after_result(task, work.result())
+            return self._config.policy.after_result(task, work.result())
         if self._interrupted_by != "lease_end":  # an earlier interruption, which is a failure
-            return self._rules.policy.retry_or_move(task, self._interruption_error())
+            return self._config.policy.retry_or_move(task, self._interruption_error())
         return release(task)
 
     def _has_noticed_interruption(self) -> bool:
@@ -352,11 +352,11 @@ class TaskRun:
         """
         return self._handler.is_async or self.lease.context.lost.was_seen
 
-    def _settlement_of_result(self, work: asyncio.Future[Any]) -> Settlement:
+    def _completion_of_result(self, work: asyncio.Future[Any]) -> Completion:
         """Return what to commit for the handler's result or exception. Raises a FatalWorkerError from the handler."""
         task = self.lease.newest_task()
         if work.cancelled():  # the handler has raised CancelledError
-            return self._rules.policy.retry_or_move(task, self._interruption_error())
+            return self._config.policy.retry_or_move(task, self._interruption_error())
         error = work.exception()
         if error is not None:
             error = only_error(error)
@@ -364,40 +364,40 @@ class TaskRun:
         if may_have_skipped_work and (error is None or isinstance(error, Snooze)):
             error = self._interruption_error()
         if error is None:
-            return self._rules.policy.after_result(task, work.result())
+            return self._config.policy.after_result(task, work.result())
         if isinstance(error, FatalWorkerError):
             raise error
         if isinstance(error, StopWorker):
-            return release(task, then_stop=True)
+            return release(task, stop_worker=True)
         if isinstance(error, Snooze):
             return postpone(task, error)
         if self._interrupted_by:  # retry even if the error is not in retry_on
-            return self._rules.policy.retry_or_move(task, error)
-        return self._rules.policy.after_raise(task, error)
+            return self._config.policy.retry_or_move(task, error)
+        return self._config.policy.after_raise(task, error)
 
     def _interruption_error(self) -> Exception:
         """Return the error to record for a handler that did not finish, but has raised no error of its own."""
         if self._interrupted_by != "timeout":
             return HandlerCancelledError()
-        assert self._rules.timeout_s is not None
-        return WorkTimeoutError(self._rules.timeout_s)
+        assert self._config.timeout_s is not None
+        return WorkTimeoutError(self._config.timeout_s)
 
     # --- commit -------------------------------------------------------------------------------
 
-    def _commit(self, settlement: Settlement) -> None:
+    def _commit(self, completion: Completion) -> None:
         """Send the commit as soon as no renewal is in progress. Give up after ``MAX_COMMITS`` attempts."""
         self.phase = "committing"
         self._commit_attempts += 1
         if self._commit_attempts > MAX_COMMITS:
             text = "task %s cannot be committed; its lease will expire"
             self._log(logging.ERROR, text, self.lease.task.id)
-            self._services.counts.abandoned += 1
-            self._settle()
+            self._services.stats.abandoned += 1
+            self._finalize()
         elif self._services.leases.try_freeze(self.lease):
-            self._send(settlement)
+            self._send(completion)
         else:
             self._wait_for(
-                self._services.leases.freeze(self.lease), partial(self._send, settlement)
+                self._services.leases.freeze(self.lease), partial(self._send, completion)
             )
 
     def _commit_replacement(self) -> None:
@@ -406,46 +406,46 @@ class TaskRun:
         # withdrawn its request by then, with another change of the task.
         self._commit(release(self.lease.task))
 
-    def _send(self, settlement: Settlement) -> None:
-        """Submit the settlement for the task's current version. The lease must be frozen."""
-        if self.lease.ending == "lost":
-            self._settle_as_lost()
+    def _send(self, completion: Completion) -> None:
+        """Submit the completion for the task's current version. The lease must be frozen."""
+        if self.lease.end_reason == "lost":
+            self._finalize_as_lost()
             return
         task, value = self.lease.task, self.lease.unwritten_value()
         if self._replacement is not None:
-            settlement = settlement.replaced_by(self._replacement, task.id)
+            completion = completion.replaced_by(self._replacement, task.id)
         try:
-            parts = settlement.for_version(task.version, task.id, value)
+            operations = completion.for_version(task.version, task.id, value)
         except Exception as error:  # noqa: BLE001 - the handler's lists may hold anything
-            self._on_commit_outcome(settlement, error)
+            self._on_commit_outcome(completion, error)
             return
-        on_outcome = partial(self._run_step, self._on_commit_outcome, settlement)
-        self._services.commits.submit(parts, on_outcome, self.lease.expires_at)
+        on_outcome = partial(self._run_step, self._on_commit_outcome, completion)
+        self._services.commits.submit(operations, on_outcome, self.lease.expires_at)
         # An interrupted handler that still runs keeps its slot, so the worker must not claim another task for it.
-        if (self._work is None or self._work.done()) and not settlement.then_stop:
+        if (self._work is None or self._work.done()) and not completion.stop_worker:
             self.allows_next_claim = True
             self._services.notify()
 
-    def _on_commit_outcome(self, settlement: Settlement, error: Exception | None) -> None:
+    def _on_commit_outcome(self, completion: Completion, error: Exception | None) -> None:
         """Count a successful commit, or choose the next step after a failed one."""
         if error is not None:
-            self._on_commit_error(settlement, error)
+            self._on_commit_error(completion, error)
             return
-        counts = self._services.counts
-        setattr(counts, settlement.kind, getattr(counts, settlement.kind) + 1)
-        if settlement.kind == "done":
+        stats = self._services.stats
+        setattr(stats, completion.kind, getattr(stats, completion.kind) + 1)
+        if completion.kind == "done":
             self._services.done_log.add(self._log, self.lease.held_since)
         else:
             took_s = self._services.clock.monotonic() - self.lease.held_since
-            self._log.committed(settlement, took_s)
-        if settlement.then_stop:
+            self._log.committed(completion, took_s)
+        if completion.stop_worker:
             self._services.on_stop(None)
-        self._settle()
+        self._finalize()
 
-    def _on_commit_error(self, settlement: Settlement, error: Exception) -> None:
+    def _on_commit_error(self, completion: Completion, error: Exception) -> None:
         """Choose the next step after a failed commit. If a queue is full, the task is released to run again later."""
         if isinstance(error, DependencyError) and self._concerns_own_task(error):
-            self._on_own_task_conflict(settlement, error)
+            self._on_own_task_conflict(completion, error)
         elif isinstance(error, DependencyError):
             self._call_on_dependency(error)
         elif isinstance(error, Overloaded):  # ``store_full``; the committer retries the other kind
@@ -454,24 +454,24 @@ class TaskRun:
         else:  # a refusal, or an error such as TypeError from encoding the handler's result
             text = "the commit of task %s was refused: %s"
             self._log(logging.WARNING, text, self.lease.task.id, error)
-            self._commit(self._rules.policy.give_up(self.lease.task, error))
+            self._commit(self._config.policy.give_up(self.lease.task, error))
 
-    def _on_own_task_conflict(self, settlement: Settlement, error: DependencyError) -> None:
+    def _on_own_task_conflict(self, completion: Completion, error: DependencyError) -> None:
         """Give the task up as lost, unless its queue has a ``replacement`` rule: then read it and commit again.
 
         These repeats do not count towards ``MAX_COMMITS``, because each needs another change by another client.
         """
-        if self._rules.replacement is None or self.lease.ending == "lost":
+        if self._config.replacement is None or self.lease.end_reason == "lost":
             text = "task %s was lost before its commit: %s"
             self._log(logging.WARNING, text, self.lease.task.id, error)
-            self._settle_as_lost()
+            self._finalize_as_lost()
         else:
             reading = self._services.leases.read_again([self.lease])
-            self._wait_for(reading, partial(self._send, settlement))
+            self._wait_for(reading, partial(self._send, completion))
 
-    def _settle_as_lost(self) -> None:
-        self._services.counts.lost += 1
-        self._settle()
+    def _finalize_as_lost(self) -> None:
+        self._services.stats.lost += 1
+        self._finalize()
 
     def _concerns_own_task(self, error: DependencyError) -> bool:
         """Return whether the commit failed on the run's own task, as opposed to a doc with the same id."""
@@ -484,7 +484,7 @@ class TaskRun:
         if all(part.part == "insert" for part in error.failed):  # ids of new tasks are taken
             on_dependency = self.lease.context.on_id_conflict or on_dependency
         if on_dependency is None or self._has_called_on_dependency:
-            self._commit(self._rules.policy.retry_or_move(self.lease.task, error))
+            self._commit(self._config.policy.retry_or_move(self.lease.task, error))
             return
         self._has_called_on_dependency = True
         self.allows_next_claim = False

@@ -1,7 +1,7 @@
 """Start a handler, and connect it with the worker while it runs.
 
 :class:`HandlerFunction` starts a handler, which can be ``async def`` or not, and takes one parameter or two.
-:class:`Context` is the second argument: through it, the worker tells the handler to stop (:class:`Lost`), and the
+:class:`Context` is the second argument: through it, the worker tells the handler to stop (:class:`StopFlag`), and the
 handler sets new values for its task. :mod:`raftq.worker.leases` explains how these are written.
 """
 
@@ -30,7 +30,7 @@ Stored: TypeAlias = Callable[[BaseException | None], object]
 _USES_CONTEXT_CALL: Final = "uses_context_call"
 
 
-class Lost:
+class StopFlag:
     """Tells the threads of a handler that it should stop. Use it like a ``threading.Event``.
 
     A real ``Event`` has a lock. A thread that is interrupted right after acquiring that lock never releases it, and the
@@ -87,7 +87,7 @@ class Context:
         "_is_writer_woken",
         "_wake_writer",
         "call",
-        "is_over",
+        "is_closed",
         "is_worker_stopping",
         "latest_value",
         "lost",
@@ -98,7 +98,7 @@ class Context:
 
     def __init__(self, task: Task, wake_writer: Callable[[], object] | None = None) -> None:
         self.task = task  # as it was claimed; renewals do not update it
-        self.lost = Lost()
+        self.lost = StopFlag()
         self.is_worker_stopping = False
 
         # For handlers that raftq itself provides, such as the one that runs jobs.
@@ -111,11 +111,11 @@ class Context:
         """
 
         # New values of the task, on their way to the *writer*: the write loop in :mod:`raftq.worker.leases`.
-        # They need no lock, because handlers only append to ``stores``, and until ``is_over`` only the writer removes.
+        # They need no lock, because handlers only append to ``stores``, and until ``is_closed`` only the writer removes.
         self.latest_value: object = UNSET  # the last value passed to change_value or store_value
         self.stores: list[Stored] = []
         """Callbacks that wait until the value is written."""
-        self.is_over = False
+        self.is_closed = False
         """Whether the worker has stopped writing values, because it no longer holds the task."""
         self._wake_writer = wake_writer
         self._is_writer_woken = False
@@ -142,7 +142,7 @@ class Context:
         # Set the value before the append, because the writer reads ``stores`` first.
         self.latest_value = value
         self.stores.append(on_stored)
-        if self.is_over:
+        if self.is_closed:
             self.fail_stores()
         elif self._wake_writer is not None:
             self._wake_writer()
@@ -151,7 +151,7 @@ class Context:
 
     def resolve_stores(self, count: int, error: BaseException | None = None) -> None:
         """Remove the first ``count`` store callbacks, and call them with the outcome of the write."""
-        if self.is_over:
+        if self.is_closed:
             return  # ``fail_stores`` has already answered these callbacks, and answers all later ones
         answered = self.stores[:count]
         del self.stores[:count]
@@ -160,7 +160,7 @@ class Context:
 
     def fail_stores(self) -> None:
         """Fail all current and future store callbacks, because the worker writes no more values for this task."""
-        self.is_over = True
+        self.is_closed = True
         while self.stores:
             try:
                 on_stored = self.stores.pop(0)

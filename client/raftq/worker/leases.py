@@ -5,10 +5,10 @@ use a task at a time:
 
     a renewal   once half of any lease has passed, for all leases of which a third has passed
     a write     of a value that the running handler has set, such as its progress
-    a rescue    a renewal by another thread, while a handler blocks the event loop (:mod:`raftq.worker.blocked_loop`)
+    a fallback    a renewal by another thread, while a handler blocks the event loop (:mod:`raftq.worker.blocked_loop`)
     the commit  which first *freezes* the lease: it waits for the other three, and keeps them from starting
 
-The one exception is that a rescue cannot wait for a request of the blocked event loop. Then both may get a new version,
+The one exception is that a fallback cannot wait for a request of the blocked event loop. Then both may get a new version,
 and the higher one counts.
 
 For example, a task is claimed for 30 s at version 1. After 15 s, a renewal makes that version 2. If the handler returns
@@ -55,7 +55,7 @@ MAX_BATCH: Final = 1_000  # the most tasks that a node accepts in one renewal
 RETRY: Final = Backoff(0.05, 1.0)
 
 # "lost": the worker no longer holds the task. "drain": the worker stops, and the time for finishing tasks is over.
-Ending = Literal["lost", "drain"]
+EndReason = Literal["lost", "drain"]
 _Request = Callable[[str], Awaitable[Renewed]]  # sends a renewal or write with an idempotency key
 
 _LOSS_REASONS: Final = {
@@ -73,17 +73,17 @@ _log = logging.getLogger("raftq.worker")
 
 
 class Lease:
-    """One claimed task. ``task`` is its newest version. ``ending`` says why its handler must stop early."""
+    """One claimed task. ``task`` is its newest version. ``end_reason`` says why its handler must stop early."""
 
     __slots__ = (
         "context",
-        "ending",
+        "end_reason",
         "expires_at",
         "granted_s",
         "held_since",
         "is_frozen",
+        "is_in_fallback",
         "is_in_request",
-        "is_in_rescue",
         "is_replaced",
         "next_store_at",
         "on_end",
@@ -96,7 +96,7 @@ class Lease:
     def __init__(self, task: Task, now: float, wake_writer: Callable[[], object]) -> None:
         self.task = task
         self.context = Context(task, wake_writer)
-        self.ending: Ending | None = None
+        self.end_reason: EndReason | None = None
 
         # The length of the lease at the claim or the last renewal, and times by the worker's monotonic clock.
         self.granted_s = max(0.001, (task.at - task.modified) / 1_000)
@@ -106,7 +106,7 @@ class Lease:
         # Who uses the task. If nobody does, the lease is *idle*.
         self.is_frozen = False  # a commit waits or is in progress
         self.is_in_request = False  # a renewal or a write is in progress
-        self.is_in_rescue = False  # the rescue thread is renewing the lease
+        self.is_in_fallback = False  # the fallback thread is renewing the lease
 
         # Set by ``ValueWrites``.
         self.written: object = UNSET  # the last value from the handler that was written or refused
@@ -120,10 +120,10 @@ class Lease:
         self.is_replaced = False
         """Whether another client has cancelled the task or replaced its value. If so, no more values are written."""
 
-    def end(self, ending: Ending) -> None:
+    def end(self, end_reason: EndReason) -> None:
         """Tell the handler to stop early. Only the first call has an effect."""
-        if self.ending is None:
-            self.ending = ending
+        if self.end_reason is None:
+            self.end_reason = end_reason
             self.context.lost.set()
             self.context.fail_stores()
             if self.on_end is not None:
@@ -131,7 +131,7 @@ class Lease:
 
     def is_idle(self) -> bool:
         """Return whether a renewal or a write may start now."""
-        return not (self.is_frozen or self.is_in_request or self.is_in_rescue or self.ending)
+        return not (self.is_frozen or self.is_in_request or self.is_in_fallback or self.end_reason)
 
     def due_at(self, fraction: float) -> float:
         """Return the time at which ``fraction`` of the lease has passed."""
@@ -160,19 +160,19 @@ class LeaseRenewer:
     """Renews the leases of one worker, and writes the values that its handlers set."""
 
     def __init__(
-        self, client: AsyncClient, lease_s: float, clock: Clock, counts: WorkerStats
+        self, client: AsyncClient, lease_s: float, clock: Clock, stats: WorkerStats
     ) -> None:
         self._client = client
         self._lease_s = lease_s
         self._clock = clock
-        self._counts = counts
+        self._stats = stats
         self._leases: dict[str, Lease] = {}  # by task id
-        self._request_done = asyncio.Event()  # wakes ``freeze`` after a renewal, write or rescue
+        self._request_done = asyncio.Event()  # wakes ``freeze`` after a renewal, write or fallback
 
-        # The rescue thread.
-        self._rescue_began_s = 0.0
+        # The fallback thread.
+        self._fallback_began_s = 0.0
         self._lock = threading.Lock()
-        """Keeps ``begin_rescue`` from taking a lease that is being frozen, and two ``_extend`` from overlapping."""
+        """Keeps ``begin_fallback`` from taking a lease that is being frozen, and two ``_extend`` from overlapping."""
 
         # The two loops sleep on these alarms.
         self._renewal_alarm = Alarm(clock)
@@ -205,13 +205,13 @@ class LeaseRenewer:
         """Freeze a lease without waiting. Return False if a renewal is in progress: then await ``freeze``."""
         with self._lock:
             lease.is_frozen = True
-            return not (lease.is_in_request or lease.is_in_rescue)
+            return not (lease.is_in_request or lease.is_in_fallback)
 
     async def freeze(self, lease: Lease) -> None:
         """Pause the renewals of a task, and wait for a renewal in progress, so that its version stays the same."""
         with self._lock:
             lease.is_frozen = True
-        while lease.is_in_request or lease.is_in_rescue:
+        while lease.is_in_request or lease.is_in_fallback:
             self._request_done.clear()
             await self._request_done.wait()
 
@@ -220,41 +220,41 @@ class LeaseRenewer:
         lease.is_frozen = False
         self._wake_for_idle([lease])
 
-    # --- rescue -------------------------------------------------------------------------------
+    # --- fallback -------------------------------------------------------------------------------
 
     def overdue(self, fraction: float) -> list[Lease]:
-        """Return the leases that a rescue may take: those that have used up ``fraction`` of their time."""
+        """Return the leases that a fallback may take: those that have used up ``fraction`` of their time."""
         now = self._clock.monotonic()
         return [
             lease
             for lease in list(self._leases.values())
-            if not lease.is_frozen and lease.ending is None and lease.due_at(fraction) <= now
+            if not lease.is_frozen and lease.end_reason is None and lease.due_at(fraction) <= now
         ]
 
-    def begin_rescue(self, fraction: float) -> list[Lease]:
-        """Hand the overdue leases over to the rescue thread, and return them. Called in that thread."""
+    def begin_fallback(self, fraction: float) -> list[Lease]:
+        """Hand the overdue leases over to the fallback thread, and return them. Called in that thread."""
         with self._lock:
-            self._rescue_began_s = self._clock.monotonic()
+            self._fallback_began_s = self._clock.monotonic()
             overdue = self.overdue(fraction)
             for lease in overdue:
-                lease.is_in_rescue = True
+                lease.is_in_fallback = True
         return overdue
 
-    def end_rescue(self, rescued: list[Lease], renewed: list[Task]) -> None:
-        """Hand leases back to the event loop, with their renewed versions. Called in the rescue thread."""
+    def end_fallback(self, taken: list[Lease], renewed: list[Task]) -> None:
+        """Hand leases back to the event loop, with their renewed versions. Called in the fallback thread."""
         tasks = {task.id: task for task in renewed}
         with self._lock:
-            for lease in rescued:
+            for lease in taken:
                 if task := tasks.get(lease.task.id):
-                    # Count from the start of the rescue, because in a busy process the response may be read late.
-                    self._extend(lease, task, self._rescue_began_s)
-                lease.is_in_rescue = False
+                    # Count from the start of the fallback, because in a busy process the response may be read late.
+                    self._extend(lease, task, self._fallback_began_s)
+                lease.is_in_fallback = False
 
-    def resume_after_rescue(self) -> None:
-        """Resume after a rescue. Called in the event loop."""
+    def resume_after_fallback(self) -> None:
+        """Resume after a fallback. Called in the event loop."""
         for lease in self:
-            # A rescue reads the tasks before it renews them, so any of them may now show another client's change.
-            if lease.on_task_changed is not None and lease.ending is None:
+            # A fallback reads the tasks before it renews them, so any of them may now show another client's change.
+            if lease.on_task_changed is not None and lease.end_reason is None:
                 lease.on_task_changed(lease.task)
         self._request_done.set()
         self._wake_for_idle(self)
@@ -388,8 +388,8 @@ class LeaseRenewer:
         changed = []
         for lost in reply.lost:
             lease = leases[lost.id]
-            if lease.is_in_rescue or lease.task.version != sent_versions[lost.id]:
-                continue  # a rescue may have caused the conflict; if not, the next renewal reports it again
+            if lease.is_in_fallback or lease.task.version != sent_versions[lost.id]:
+                continue  # a fallback may have caused the conflict; if not, the next renewal reports it again
             if lost.reason == "version" and lease.on_task_changed is not None:
                 changed.append(lease)
             else:
@@ -440,7 +440,7 @@ class LeaseRenewer:
                     raise
                 if isinstance(error, OutcomeUnknown):
                     key = error.idempotency_key
-                self._counts.failed_renewals += 1  # writes and reads count as renewals here
+                self._stats.failed_renewals += 1  # writes and reads count as renewals here
                 _log.warning("renewal of %d leases failed, trying again: %s", count, error)
                 await self._clock.sleep(RETRY.delay_s(tries))
                 tries += 1
@@ -448,7 +448,7 @@ class LeaseRenewer:
                     began_s = self._clock.monotonic()
 
     def _mark_lost(self, lease: Lease, reason: str) -> None:
-        if lease.ending is None:
+        if lease.end_reason is None:
             task, cause = lease.task, _LOSS_REASONS[reason]
             _log.warning(
                 "task %s of %s was %s: its handler has to stop", task.id, task.queue, cause
@@ -456,11 +456,11 @@ class LeaseRenewer:
             lease.end("lost")
 
     def _extend(self, lease: Lease, task: Task, began_s: float) -> None:
-        """Record a renewed version, unless the rescue thread or the event loop has already recorded a newer one."""
+        """Record a renewed version, unless the fallback thread or the event loop has already recorded a newer one."""
         if task.version > lease.task.version:
             lease.task = task
             lease.expires_at = began_s + _remaining_s(task)
-            self._counts.renewed += 1
+            self._stats.renewed += 1
 
 
 def _remaining_s(task: Task) -> float:

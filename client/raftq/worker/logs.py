@@ -14,9 +14,9 @@ from raftq.model.tasks import Change, Task
 from raftq.transport.clock import Clock
 from raftq.wire.log_stream import non_blocking
 from raftq.wire.printable import printable
+from raftq.worker.completions import Completion
 from raftq.worker.contexts import run_in_copy
 from raftq.worker.error_text import frames_of, headline, own_message
-from raftq.worker.settlements import Settlement
 
 # The most "done" lines per second. More would cost as much time as the tasks themselves.
 LINES_PER_S: Final = 100
@@ -54,35 +54,35 @@ class TaskLog:
                 stacklevel=4,  # skips run_in_copy, this method, and its caller: mostly a helper in this module
             )
 
-    def committed(self, settlement: Settlement, took_s: float) -> None:
+    def committed(self, completion: Completion, took_s: float) -> None:
         """Log a successful commit that has retried, released or cancelled the task, or moved it after an error."""
         name = f"task {self.task.id} of {self.task.queue}"
-        if settlement.kind == "lost":  # ``Settlement.replaced_by`` counts a cancelled task as lost
+        if completion.kind == "lost":  # ``Completion.replaced_by`` counts a cancelled task as lost
             text = "%s was cancelled, and its function has ended"
             self(logging.INFO, text, name, seconds=took_s)
             return
-        change = next(part for part in settlement.modification.changes if part.id == self.task.id)
-        if settlement.kind == "released":
+        change = next(part for part in completion.modification.changes if part.id == self.task.id)
+        if completion.kind == "released":
             self._log_release(name, change, took_s)
         else:
-            self._log_failure(settlement, name, change)
+            self._log_failure(completion, name, change)
 
     def _log_release(self, name: str, change: Change, took_s: float) -> None:
         pause_s = (change.delay_ms or 0) / 1_000
-        if change.err:  # the handler has raised OtherCodeNeeded
+        if change.err:  # the handler has raised IncompatibleCode
             text = "%s cannot run here; next try in %g s: %s"
             self(logging.WARNING, text, name, pause_s, printable(change.err))
-        elif change.after:  # it has raised Waits
+        elif change.after:  # it has raised WaitForTasks
             text = "%s waits for other jobs or an answer, after %.3f s"
             self(logging.INFO, text, name, took_s, seconds=took_s)
         else:
             text = "%s released after %.3f s; it can run again in %g s"
             self(logging.INFO, text, name, took_s, pause_s, seconds=took_s)
 
-    def _log_failure(self, settlement: Settlement, name: str, change: Change) -> None:
+    def _log_failure(self, completion: Completion, name: str, change: Change) -> None:
         """Log a failure. ``exc_info`` is passed because Sentry would otherwise group all failures by their format."""
-        error = settlement.error
-        is_retried = settlement.kind == "retried"
+        error = completion.error
+        is_retried = completion.kind == "retried"
         why, exc_info = printable(change.err or ""), None  # the text that is stored in the task
         if error is not None and (frames := frames_of(error)):
             why = printable(headline(error))

@@ -4,7 +4,7 @@ For example, with ``attempts=3`` a task whose handler always raises is retried t
 (``Backoff``). The third failure moves it to its dead-letter queue. A task that crashes its workers cannot report a failure, so
 ``before_work`` counts its expired leases instead.
 
-Each decision is a ``Settlement``, which the caller commits. ``docs/worker.md`` has the rules for users.
+Each decision is a ``Completion``, which the caller commits. ``docs/worker.md`` has the rules for users.
 """
 
 import logging
@@ -17,9 +17,9 @@ from raftq.errors import InvalidRequest
 from raftq.model.tasks import Modification, Task
 from raftq.model.tasks import dead_letter_queue as default_dead_letter_queue
 from raftq.transport.backoff import Backoff
+from raftq.worker.completions import DONE, Completion, with_lists
 from raftq.worker.error_text import format_error, truncate
 from raftq.worker.exceptions import Reject, RetryError
-from raftq.worker.settlements import DONE, Settlement, with_lists
 
 _log = logging.getLogger("raftq.worker")
 
@@ -56,13 +56,13 @@ class RetryPolicy:
         if not all(isinstance(number, int | float) for number in numbers):
             raise TypeError("attempts and max_expired_leases are numbers")
 
-    def after_result(self, task: Task, result: object) -> Settlement:
+    def after_result(self, task: Task, result: object) -> Completion:
         """Return what to commit after the handler has returned ``result``."""
         if result is None:
             return DONE
         if isinstance(result, Modification):
             try:
-                return Settlement(kind="done", modification=with_lists(result))
+                return Completion(kind="done", modification=with_lists(result))
             except Exception as error:  # noqa: BLE001 - a field is not iterable, or a generator raises
                 return self.after_raise(task, error)
         kind = type(result).__name__
@@ -71,40 +71,42 @@ class RetryPolicy:
         )
         return self.give_up(task, invalid)
 
-    def after_raise(self, task: Task, error: BaseException) -> Settlement:
+    def after_raise(self, task: Task, error: BaseException) -> Completion:
         """Return what to commit after the handler has raised any error but Snooze, StopWorker or FatalWorkerError."""
         if isinstance(error, (RetryError, Reject, *self.retry_on)):
             return self.retry_or_move(task, error)
         return self.give_up(task, error)
 
-    def give_up(self, task: Task, error: BaseException) -> Settlement:
+    def give_up(self, task: Task, error: BaseException) -> Completion:
         """Move a task to its dead-letter queue at once, because a retry would repeat the work and fail in the same way."""
         queue, err = self._dead_letter_queue_for(task), format_error(error)
         return self.move(task, queue, err, attempt=task.attempt + 1, error=error)
 
-    def retry_or_move(self, task: Task, error: BaseException) -> Settlement:
+    def retry_or_move(self, task: Task, error: BaseException) -> Completion:
         """Return what to commit after a failed run or commit: a retry, or a move to another queue."""
         err = format_error(error)
         attempt = task.attempt + 1
         if isinstance(error, Reject):
             queue = error.queue or self._dead_letter_queue_for(task)
             return self.move(
-                task, queue, err, then_stop=error.then_stop, attempt=attempt, error=error
+                task, queue, err, stop_worker=error.stop_worker, attempt=attempt, error=error
             )
         delay_ms = error.delay_ms if isinstance(error, RetryError) else None
-        then_stop = isinstance(error, RetryError) and error.then_stop
+        stop_worker = isinstance(error, RetryError) and error.stop_worker
         is_last_attempt = 0 < self.attempts <= attempt
         if is_last_attempt:
             queue = self._dead_letter_queue_for(task)
-            return self.move(task, queue, err, then_stop=then_stop, attempt=attempt, error=error)
+            return self.move(
+                task, queue, err, stop_worker=stop_worker, attempt=attempt, error=error
+            )
         pause_s = self.backoff.delay_s(task.attempt) if delay_ms is None else delay_ms / 1_000
         change = task.change(delay=pause_s, attempt=attempt, err=err, value=self.failed_value(task))
         modification = Modification(changes=[change])
-        return Settlement(
-            kind="retried", modification=modification, then_stop=then_stop, error=error
+        return Completion(
+            kind="retried", modification=modification, stop_worker=stop_worker, error=error
         )
 
-    def before_work(self, task: Task) -> Settlement | None:
+    def before_work(self, task: Task) -> Completion | None:
         """Return a move to the dead-letter queue if the task seems to crash its workers, or None if it may run."""
         expired_leases = self.expired_leases(task)
         if not self.max_expired_leases or expired_leases < self.max_expired_leases:
@@ -123,15 +125,17 @@ class RetryPolicy:
         queue: str,
         err: str,
         *,
-        then_stop: bool = False,
+        stop_worker: bool = False,
         attempt: int | None = None,
         error: BaseException | None = None,
-    ) -> Settlement:
+    ) -> Completion:
         """Move a task to ``queue`` with the error ``err``, ready at once. ``attempt=None`` counts no failure."""
         value = self.failed_value(task)
         change = task.change(queue=queue, delay=0, attempt=attempt, err=err, value=value)
         modification = Modification(changes=[change])
-        return Settlement(kind="moved", modification=modification, then_stop=then_stop, error=error)
+        return Completion(
+            kind="moved", modification=modification, stop_worker=stop_worker, error=error
+        )
 
     def _dead_letter_queue_for(self, task: Task) -> str:
         """Return the task's dead-letter queue. If the user's function raises, fall back to the default dead-letter queue."""

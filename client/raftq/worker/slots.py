@@ -34,7 +34,7 @@ class Slots:
         self._begin_runs()
         self.notify()
 
-    def room(self) -> int:
+    def capacity(self) -> int:
         """Return how many tasks to claim: one for each slot that is free, or whose run is committing."""
         return self._concurrency - len([run for run in self.runs if not run.allows_next_claim])
 

@@ -11,7 +11,7 @@ class WorkerStats:
     renewed: int = 0
     failed_claims: int = 0  # claim requests that returned an error
     failed_renewals: int = 0
-    repeated_commits: int = 0
+    commit_retries: int = 0
 
     done: int = 0  # deleted, or changed as the handler said
     retried: int = 0

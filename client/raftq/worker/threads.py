@@ -7,7 +7,7 @@ A thread is *idle*, *seeking* (about to look into the queue), or running a call.
 or woken, and after each call. While any thread is seeking, a new call needs no wake-up.
 
 The threads are daemon threads, unlike those of ``concurrent.futures``. So a handler that hangs cannot keep the process
-from ending after its task has been released.
+from end_reason after its task has been released.
 """
 
 import asyncio

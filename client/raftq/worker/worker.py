@@ -1,11 +1,11 @@
 """The worker: claims as many tasks as it can start, and gives back the unfinished ones when it stops.
 
-:mod:`raftq.worker.execution` handles each task, as a *run*. A run is *settled* when its task is committed or lost, and
+:mod:`raftq.worker.execution` handles each task, as a *run*. A run is *finalized* when its task is committed or lost, and
 has *ended* when its handler has ended too. The worker claims the next task as soon as a commit is on its way, but
 starts it only when the run has ended. A stopping worker first *drains*: it lets its runs finish.
 
 Two loops run beside the claims. ``log_outages`` probes the cluster, because claims wait and are retried, and would show
-an outage only after most of a minute. ``show_presence`` keeps a claim with the limit 0 waiting while the worker is full.
+an outage only after most of a minute. ``keep_presence`` keeps a claim with the limit 0 waiting while the worker is full.
 The node detects a dead worker by the broken connection of a waiting claim; otherwise it would wait for the leases to expire.
 """
 
@@ -26,16 +26,16 @@ from raftq.transport.backoff import Backoff
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import Duration, duration_s
-from raftq.worker.blocked_loop import BlockedLoopRescue
+from raftq.worker.blocked_loop import FallbackRenewer
 from raftq.worker.commits import Committer
+from raftq.worker.completions import Replacement
 from raftq.worker.contexts import TaskContexts
 from raftq.worker.execution import TaskRun, WorkerServices
 from raftq.worker.handlers import DependencyHandler, Handler, wrap_handler
 from raftq.worker.leases import LeaseRenewer
 from raftq.worker.logs import DoneLog, abbreviate_queues, logging_to_stderr
-from raftq.worker.queue_rules import QueueRules
+from raftq.worker.queue_config import QueueConfig
 from raftq.worker.retry_policy import RetryPolicy, dead_letter_queue_of
-from raftq.worker.settlements import Replacement
 from raftq.worker.signals import call_on_stop_signals, restoring_signal_handlers
 from raftq.worker.slots import Slots
 from raftq.worker.stats import WorkerStats
@@ -58,7 +58,7 @@ RECONNECT: Final = Backoff(0.1, 5.0)  # the pauses between failed claims
 State = Literal["new", "running", "retrying", "draining", "stopped"]
 
 PROBE_INTERVAL_S: Final = 9.0  # the shortest pause between a response and the next probe
-SILENCE_S: Final = 5  # a probe unanswered for this long is an outage; an election is shorter
+PROBE_TIMEOUT_S: Final = 5  # a probe unanswered for this long is an outage; an election is shorter
 RETRY_PAUSE_S: Final = 1.0  # the pause before a failed probe is repeated
 
 PRESENCE_WAIT_S: Final = 60  # how long one claim waits, and the pause after an error
@@ -104,7 +104,7 @@ class Worker:
 
     is_interrupted = False  # whether the worker has received SIGTERM or SIGINT
     last_error: RaftqError | None = None  # why the last claim failed, if it did
-    at_start: Callable[[AsyncClient], Awaitable[None]] | None = None
+    on_start: Callable[[AsyncClient], Awaitable[None]] | None = None
     """An optional hook, which is awaited before the first claim and again after each failed claim."""
     background: Callable[[AsyncClient, Clock], Coroutine[Any, Any, None]] | None = None
     """An optional background coroutine, which starts with the worker and is cancelled when it stops."""
@@ -128,7 +128,7 @@ class Worker:
     ) -> None:
         _check_arguments(queues, concurrency)
         self.queues = queues
-        self.counts = WorkerStats()
+        self.stats = WorkerStats()
         self.state: State = "new"
         self._client = client
         self._clock = clock
@@ -145,7 +145,9 @@ class Worker:
             backoff=Backoff(duration_s(backoff), MAX_RETRY_S),
             dead_letter_queue=dead_letter_queue_of(dead_letter_queue),
         )
-        self._rules: dict[str, QueueRules] = {}  # by queue: from ``handle``, or the defaults above
+        self._configs: dict[
+            str, QueueConfig
+        ] = {}  # by queue: from ``handle``, or the defaults above
         # Stopping. Other threads set these events through the loop.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop_claiming = asyncio.Event()  # ``stop_when_done``: handlers finish at their pace
@@ -154,7 +156,7 @@ class Worker:
         self._fatal_error: Exception | None = None  # what ``serve`` raises when it has stopped
         # Claims and runs.
         self._slots = Slots(concurrency)
-        self._is_full = asyncio.Event()  # set while the worker has no room to claim a task
+        self._is_full = asyncio.Event()  # set while the worker has no capacity to claim a task
         self._has_claimed = self._is_authenticated = False  # see ``_is_fatal``
 
     def handler(self, function: HandlerT) -> HandlerT:
@@ -197,9 +199,9 @@ class Worker:
             "failed_value": failed_value,
             "expired_leases": expired_leases,
         }
-        rules: dict[str, Any] = {name: rule for name, rule in overrides.items() if rule is not None}
-        policy = replace(self._policy, retry_on=retry_on, **rules)
-        self._rules[queue] = QueueRules(
+        given: dict[str, Any] = {name: new for name, new in overrides.items() if new is not None}
+        policy = replace(self._policy, retry_on=retry_on, **given)
+        self._configs[queue] = QueueConfig(
             handler=wrap_handler(handler),
             policy=policy,
             timeout_s=None if timeout is None else duration_s(timeout),
@@ -252,7 +254,7 @@ class Worker:
 
         Cancelling this coroutine has the same effect as :meth:`stop_now`.
         """
-        if self._handler is None and set(self.queues) - self._rules.keys():
+        if self._handler is None and set(self.queues) - self._configs.keys():
             raise InvalidRequest("a worker needs a handler")
         if self.state != "new":
             raise InvalidRequest("a worker can run only once; create a new one")
@@ -268,8 +270,8 @@ class Worker:
             services = self._create_services(client, threads)
             if not isinstance(source, AsyncClient):
                 open_second = partial(_open_client, source, client.claimant)
-                rescue = BlockedLoopRescue(services.leases, self._lease_s, open_second)
-                stack.callback(rescue.stop)
+                fallback = FallbackRenewer(services.leases, self._lease_s, open_second)
+                stack.callback(fallback.stop)
             try:
                 await self._serve(services)
             finally:
@@ -280,27 +282,27 @@ class Worker:
 
     # --- internals ----------------------------------------------------------------------------
 
-    def _rules_of(self, queue: str) -> QueueRules:
-        rules = self._rules.get(queue)
-        if rules is None:
+    def _config_of(self, queue: str) -> QueueConfig:
+        config = self._configs.get(queue)
+        if config is None:
             assert self._handler is not None
-            rules = self._rules[queue] = QueueRules(
+            config = self._configs[queue] = QueueConfig(
                 handler=self._handler, policy=self._policy, timeout_s=self._timeout_s
             )
-        return rules
+        return config
 
     def _create_services(self, client: AsyncClient, threads: DaemonThreads) -> WorkerServices:
         clock = self._clock or client.clock
         return WorkerServices(
             client=client,
-            commits=Committer(client, clock, self.counts),
-            leases=LeaseRenewer(client, self._lease_s, clock, self.counts),
+            commits=Committer(client, clock, self.stats),
+            leases=LeaseRenewer(client, self._lease_s, clock, self.stats),
             threads=threads,
-            counts=self.counts,
+            stats=self.stats,
             clock=clock,
             done_log=DoneLog(clock),
             contexts=TaskContexts(),
-            rules=self._rules_of,
+            config=self._config_of,
             on_dependency=self._on_dependency,
             notify=self._slots.notify,
             on_stop=self._stop_after,
@@ -311,7 +313,7 @@ class Worker:
         client, clock = services.client, services.clock
         _log.info("working on %s, %d at once", abbreviate_queues(self.queues), self._concurrency)
         async with asyncio.TaskGroup() as group:
-            presence = show_presence(client, self.queues, self._is_full, clock)
+            presence = keep_presence(client, self.queues, self._is_full, clock)
             claims = self._claim_forever(services)
             claiming = [group.create_task(claims), group.create_task(presence)]
             # These loops keep running during the drain.
@@ -329,7 +331,7 @@ class Worker:
             for task in loop_tasks:
                 task.cancel()
         services.done_log.log_omitted()
-        _log.info("stopped: %s", self.counts)
+        _log.info("stopped: %s", self.stats)
 
     async def _shut_down(
         self, claiming: list[asyncio.Task[None]], services: WorkerServices
@@ -348,18 +350,18 @@ class Worker:
         self._is_authenticated = True
 
     async def _claim_forever(self, services: WorkerServices) -> None:
-        """Claim whenever there is room, and retry failed claims. Return after ``max_tasks`` or a fatal error."""
+        """Claim whenever there is capacity, and retry failed claims. Return after ``max_tasks`` or a fatal error."""
         failures = 0
         self.state = "running"
-        start_hook = self.at_start
+        start_hook = self.on_start
         while True:
-            room = self._slots.room()
+            capacity = self._slots.capacity()
             if self._max_tasks:
-                room = min(room, self._max_tasks - self.counts.claimed)
-                if self.counts.claimed == self._max_tasks and self._slots.are_all_started():
+                capacity = min(capacity, self._max_tasks - self.stats.claimed)
+                if self.stats.claimed == self._max_tasks and self._slots.are_all_started():
                     self.stop_when_done()
                     return
-            if room <= 0:
+            if capacity <= 0:
                 self._is_full.set()
                 await self._slots.wait_for_change()
                 self._is_full.clear()
@@ -369,13 +371,13 @@ class Worker:
                     await start_hook(services.client)
                     start_hook = None
                 tasks = await services.client.claim(
-                    *self.queues, lease=self._lease_s, wait=WAIT_S, limit=room
+                    *self.queues, lease=self._lease_s, wait=WAIT_S, limit=capacity
                 )
             except RaftqError as error:
                 self._on_claim_error(error)
                 if self._is_fatal(error):
                     return
-                start_hook = self.at_start  # the cluster may come back without its data
+                start_hook = self.on_start  # the cluster may come back without its data
                 await services.clock.sleep(RECONNECT.delay_s(failures))
                 failures += 1
                 continue
@@ -384,7 +386,7 @@ class Worker:
             failures = 0
             self.state, self.last_error = "running", None
             self._has_claimed = True
-            self.counts.claimed += len(tasks)
+            self.stats.claimed += len(tasks)
             self._slots.add(services, tasks)
 
     def _is_fatal(self, error: RaftqError) -> bool:
@@ -400,7 +402,7 @@ class Worker:
         return error.definitive or error.code == "misuse"
 
     def _on_claim_error(self, error: RaftqError) -> None:
-        self.counts.failed_claims += 1
+        self.stats.failed_claims += 1
         self.last_error = error
         if self._is_fatal(error):
             _log.error("cannot claim, stopping: %s", error)
@@ -424,13 +426,13 @@ class Worker:
             run.lease.context.is_worker_stopping = True
         await self._wait_for_runs(services.clock.sleep(self._drain_s), self._drain_over.wait())
         for run in self.active_runs:
-            if run.phase == "settled":
+            if run.phase == "finalized":
                 run.abandon()  # only its handler still runs: stop waiting for it
             else:
                 run.lease.end("drain")
         await self._wait_for_runs(services.clock.sleep(GRACE_S))
         for run in self.active_runs:
-            if run.phase != "settled":
+            if run.phase != "finalized":
                 _log.warning(
                     "no node has confirmed the end of task %s: it runs again when its lease is over",
                     run.lease.task.id,
@@ -438,7 +440,7 @@ class Worker:
             run.abandon()
 
     async def _wait_for_runs(self, *limits: Coroutine[Any, Any, object]) -> None:
-        """Wait until each run is settled or its interrupted handler is stuck, or until one of ``limits`` completes."""
+        """Wait until each run is finalized or its interrupted handler is stuck, or until one of ``limits`` completes."""
         waits = {
             asyncio.ensure_future(wait) for wait in (self._until_no_run_delays_shutdown(), *limits)
         }
@@ -500,7 +502,7 @@ async def log_outages(
         probe = asyncio.create_task(_probe(client, on_success, clock))
         try:
             # Sleep one second at a time, so that a handler that blocks the event loop does not look like an outage.
-            for _ in range(SILENCE_S):
+            for _ in range(PROBE_TIMEOUT_S):
                 if not probe.done():
                     await clock.sleep(1.0)
             if not probe.done() and not is_outage:
@@ -531,7 +533,7 @@ async def _probe(client: AsyncClient, on_success: Callable[[], None], clock: Clo
             return True
 
 
-async def show_presence(
+async def keep_presence(
     client: AsyncClient, queues: Sequence[str], is_full: asyncio.Event, clock: Clock
 ) -> NoReturn:
     """Keep a claim of no tasks waiting whenever ``is_full`` is set. Runs until it is cancelled."""

@@ -75,7 +75,7 @@ async def test_retry_error_counts_attempt_and_keeps_error(client, cluster, other
     await other.put("q", {"keep": "me"})
     worker = worker_of(client, cluster, work, attempts=max_attempts)
     async with serving(worker):
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
     (task,) = await other.tasks("q")
     assert (task.attempt, task.err, task.claimant) == (1, "no route to host", "")
     assert (task.claims, task.value) == (1, {"keep": "me"})
@@ -90,7 +90,7 @@ async def test_last_attempt_dead_letters_task(client, cluster, other):
     await other.put("q", 1)
     worker = worker_of(client, cluster, work, attempts=1)
     async with serving(worker):
-        await until(lambda: worker.counts.moved)
+        await until(lambda: worker.stats.moved)
     assert await other.tasks("q") == []
     (task,) = await other.claim("q/err")  # ready at once
     assert (task.attempt, task.err, task.value) == (1, "again", 1)
@@ -107,9 +107,9 @@ async def test_move_error_dead_letters_task_after_renewal(client, cluster, other
         await until(lambda: handler.started)
         for done in range(renewals):
             await cluster.pass_time(3_000)
-            await until(lambda: worker.counts.renewed == done + 1)  # noqa: B023 - called at once
+            await until(lambda: worker.stats.renewed == done + 1)  # noqa: B023 - called at once
         handler.go_on.set()
-        await until(lambda: worker.counts.moved)
+        await until(lambda: worker.stats.moved)
     (task,) = await other.claim("q/err")
     assert (task.err, task.attempt, task.version) == ("poison", 1, 3 + renewals)
 
@@ -135,10 +135,10 @@ async def test_worker_renews_6_second_lease_three_times_in_10_seconds(client, cl
         await until(lambda: handler.started)
         for second in range(1, 11):
             await cluster.pass_time(1_000)
-            await until(lambda: worker.counts.renewed == second // 3)  # noqa: B023 - called at once
+            await until(lambda: worker.stats.renewed == second // 3)  # noqa: B023 - called at once
         assert (await other.task("t")).version == 1 + 3
         handler.go_on.set()
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
     assert await other.tasks("q") == []
 
 
@@ -159,7 +159,7 @@ async def test_failed_depend_calls_on_dependency(client, cluster, other):
         await until(lambda: handler.started)
         await other.delete(needed)
         handler.go_on.set()
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
     assert asked == [("t", ["needed"])]
     assert [task.value for task in await other.tasks("out")] == ["second choice"]
     assert await other.tasks("q") == []
@@ -175,7 +175,7 @@ async def test_failed_depend_without_on_dependency_retries_task(client, cluster,
         await until(lambda: handler.started)
         await other.delete(await other.task("needed"))
         handler.go_on.set()
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
     task = await other.task("t")
     assert task.attempt == 1
     assert "depend needed: missing" in task.err
@@ -198,7 +198,7 @@ async def test_lost_claim_cancels_handler_without_on_dependency(client, cluster,
         (held,) = handler.started
         await client.delete(held)  # the same claimant may
         await cluster.pass_time(3_000)
-        await until(lambda: worker.counts.lost)
+        await until(lambda: worker.stats.lost)
     assert handler.cancelled == [held]
     assert asked == []
     assert await other.queues() == []
@@ -216,7 +216,7 @@ async def test_worker_does_not_commit_task_taken_by_other(client, cluster, other
         await until(lambda: handler.started)
         await client.delete(handler.started[0])
         handler.go_on.set()
-        await until(lambda: worker.counts.lost)
+        await until(lambda: worker.stats.lost)
     assert await other.queues() == []
     assert asked == []
 
@@ -229,7 +229,7 @@ async def test_worker_commits_modification_with_task_deletion(client, cluster, o
     await other.put_many(Insert("q", n) for n in range(5))
     worker = worker_of(client, cluster, work, concurrency=5)
     async with serving(worker):
-        await until(lambda: worker.counts.done == 5)
+        await until(lambda: worker.stats.done == 5)
     assert sorted(task.value for task in await other.tasks("out")) == [0, 2, 4, 6, 8]
     assert await other.tasks("q") == []
 
@@ -242,7 +242,7 @@ async def test_worker_runs_sync_handler_in_threads(client, cluster, other):
     await other.put_many(Insert("q", n) for n in range(5))
     worker = worker_of(client, cluster, work, concurrency=2)
     async with serving(worker):
-        await until(lambda: worker.counts.done == 5)
+        await until(lambda: worker.stats.done == 5)
     assert sorted(task.value for task in await other.tasks("out")) == list(range(5))
 
 
@@ -261,7 +261,7 @@ async def test_worker_commits_docs_with_task(client, cluster, other):
     await other.put_many(Insert("q", n) for n in range(1, 5))
     worker = worker_of(client, cluster, add)
     async with serving(worker):
-        await until(lambda: worker.counts.done == 4)
+        await until(lambda: worker.stats.done == 4)
     (total,) = await other.docs("/sums")
     assert (total.value, total.claimant) == (10, "")
     assert sorted(doc.value for doc in await other.docs("/log")) == [1, 2, 3, 4]
@@ -285,8 +285,8 @@ async def test_doc_conflict_calls_on_dependency(client, cluster, other):
 
     worker = worker_of(client, cluster, work, on_dependency=decide)
     async with serving(worker):
-        await until(lambda: worker.counts.done or worker.counts.lost)
-    assert worker.counts.done == 1
+        await until(lambda: worker.stats.done or worker.stats.lost)
+    assert worker.stats.done == 1
     assert [(part.part, part.id, part.reason) for part in told[0].failed] == [
         ("doc_delete", "same", "version")
     ]

@@ -102,7 +102,7 @@ async def check_ticks(cluster: ClusterProcess) -> None:
             await restart_leader(cluster)
     client = app.client
     jobs = await arun_on(client, lambda client: client.tasks(tick.queue, limit=10_000))
-    due = [job.value["#"]["begin_by"] for job in jobs]
+    due = [job.value["#"]["start_deadline"] for job in jobs]
     assert len(due) == len(set(due)) >= 15
     assert {ms % 100 for ms in due} == {0}
 

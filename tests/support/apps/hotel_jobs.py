@@ -209,8 +209,8 @@ def press_button(guest: str, is_allowed: bool) -> None:
 def paint(rooms: int) -> int:
     """Say how far it is, and stop if nobody wants it any more. Two at a time, in all workers."""
     job = raftq.current_job()
-    for room in range(job.note or 0, rooms):
-        job.note = room + 1
+    for room in range(job.progress or 0, rooms):
+        job.progress = room + 1
         if room == 3 and not job.attempt:
             raise OSError("out of paint")
     return rooms
@@ -219,7 +219,7 @@ def paint(rooms: int) -> int:
 def show(job: Job[Any]) -> str:
     """Write a line for a page that shows how a job stands."""
     status = job.status()
-    return f"{status.state}: {status.note or status.why}"
+    return f"{status.state}: {status.progress or status.reason}"
 
 
 # --- around each run ------------------------------------------------------------------------------

@@ -79,7 +79,7 @@ def test_store_result_drops_oversized_arguments(backend):
 def test_store_result_retries_through_outage(backend, cluster, clock):
     for _ in range(3):
         cluster.fail_next("modify", raftq.Unavailable("no leader"))
-    cluster.fail_next("modify", raftq.OutcomeUnknown(idempotency_key="k"), after_doing=True)
+    cluster.fail_next("modify", raftq.OutcomeUnknown(idempotency_key="k"), after_applying=True)
     one = backend()
     one._client.clock.sleep = pass_at_once
     one.store_result("t", 1, states.SUCCESS)

@@ -181,7 +181,7 @@ def test_publish_raises_operational_error_when_not_sent(connection, cluster):
 
 def test_publish_does_not_resend_on_unknown_outcome(connection, cluster, client):
     unknown = raftq.OutcomeUnknown(idempotency_key="k")
-    cluster.fail_next("modify", unknown, after_doing=True)
+    cluster.fail_next("modify", unknown, after_applying=True)
     with pytest.raises(raftq.OutcomeUnknown):
         connection.Producer().publish("hello", routing_key="jobs", retry=True)
     assert len(client.peek("/celery/jobs")) == 1

@@ -62,7 +62,7 @@ async def test_deliveries_retry_finish_until_outcome_is_known(deliveries, client
     await client.put("q")
     tag = deliveries.hold((await client.claim("q", lease=LEASE_MS / 1_000))[0])
     cluster.fail_next("modify", raftq.Unavailable("no leader"))
-    cluster.fail_next("modify", raftq.OutcomeUnknown(idempotency_key="k"), after_doing=True)
+    cluster.fail_next("modify", raftq.OutcomeUnknown(idempotency_key="k"), after_applying=True)
     deliveries.finish(tag)
     await cluster.clock.advance(10_000)
     await deliveries.wait_settled()

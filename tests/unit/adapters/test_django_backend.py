@@ -32,10 +32,10 @@ from django_tasks.signals import task_finished, task_started
 import raftq
 from raftq.django import RaftqBackend
 from raftq.django.backend import MAX_WORKER_CHARS, RUNS
-from raftq.jobs.current import MAX_NOTE_BYTES
-from raftq.jobs.job_state import NOTE, base_value
+from raftq.jobs.current import MAX_PROGRESS_BYTES
+from raftq.jobs.job_state import PROGRESS, base_value
 from raftq.model.values import encode_value
-from raftq.testing.jobs import AppInMemory
+from raftq.testing.jobs import InMemoryApp
 from raftq_cluster.core.handlers.growth import CHANGE_BYTES_FREE
 
 HERE = sys.modules[__name__]
@@ -71,13 +71,13 @@ async def thread_of_orm() -> int:
 
 
 @pytest.fixture
-def jobs() -> Iterator[AppInMemory]:
+def jobs() -> Iterator[InMemoryApp]:
     seen.clear()
-    with AppInMemory(task_backends["default"].app) as jobs:
+    with InMemoryApp(task_backends["default"].app) as jobs:
         yield jobs
 
 
-def test_enqueue_passes_task_the_arguments_shown_in_result(jobs: AppInMemory) -> None:
+def test_enqueue_passes_task_the_arguments_shown_in_result(jobs: InMemoryApp) -> None:
     result = echo.enqueue({1: (2,)}, name="Ada")
     assert (result.status, result.args) == (TaskResultStatus.READY, [{"1": [2]}])
     jobs.advance()
@@ -98,7 +98,7 @@ def test_get_result_equals_enqueue_result_despite_clock_skew(
     assert echo.get_result(result.id) == result
 
 
-def test_async_tasks_share_worker_event_loop(jobs: AppInMemory) -> None:
+def test_async_tasks_share_worker_event_loop(jobs: InMemoryApp) -> None:
     results = [loop_and_attempt.enqueue() for _ in range(3)]
     jobs.advance()
     assert len(seen) == 3
@@ -106,7 +106,7 @@ def test_async_tasks_share_worker_event_loop(jobs: AppInMemory) -> None:
     assert [loop_and_attempt.get_result(result.id).return_value for result in results] == [1, 1, 1]
 
 
-def test_failing_task_is_retried_then_dead_lettered(jobs: AppInMemory) -> None:
+def test_failing_task_is_retried_then_dead_lettered(jobs: InMemoryApp) -> None:
     told: list[Any] = []
 
     def hear(task_result: Any, **_: Any) -> None:
@@ -129,7 +129,7 @@ def test_failing_task_is_retried_then_dead_lettered(jobs: AppInMemory) -> None:
     assert [task.id for task in jobs.queue.client().tasks("/site/mails/err")] == [result.id]
 
 
-def test_raising_signal_receiver_does_not_fail_task(jobs: AppInMemory) -> None:
+def test_raising_signal_receiver_does_not_fail_task(jobs: InMemoryApp) -> None:
     def refuse(**_: Any) -> None:
         raise ValueError("the dashboard is away")
 
@@ -144,7 +144,7 @@ def test_raising_signal_receiver_does_not_fail_task(jobs: AppInMemory) -> None:
 
 
 def test_unknown_task_waits_for_other_code(
-    jobs: AppInMemory, monkeypatch: pytest.MonkeyPatch
+    jobs: InMemoryApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     result = echo.enqueue()
     with monkeypatch.context() as old_code:
@@ -157,7 +157,7 @@ def test_unknown_task_waits_for_other_code(
     assert (result.status, result.attempts) == (TaskResultStatus.SUCCESSFUL, 1)
 
 
-def test_task_with_non_json_result_runs_once(jobs: AppInMemory) -> None:
+def test_task_with_non_json_result_runs_once(jobs: InMemoryApp) -> None:
     result = give_a_set.enqueue()
     jobs.advance("1h")
     result.refresh()
@@ -202,7 +202,7 @@ def test_first_run_note_of_maximum_size_fits_full_store() -> None:
     )
     run = (10**13 - 1, "w" * MAX_WORKER_CHARS)
     value = base_value(job)
-    value["#"] |= {NOTE: "x" * (MAX_NOTE_BYTES - 2), RUNS: [run]}
+    value["#"] |= {PROGRESS: "x" * (MAX_PROGRESS_BYTES - 2), RUNS: [run]}
     assert len(msgspec.json.encode(value)) - len(job.value_json) <= CHANGE_BYTES_FREE
 
 
@@ -217,7 +217,7 @@ def put_off() -> None:
 
 
 def test_result_keeps_first_start_time_across_many_runs(
-    jobs: AppInMemory, monkeypatch: pytest.MonkeyPatch
+    jobs: InMemoryApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftq.django.backend.MAX_RUNS", 2)
     first_ms = jobs.queue.clock.time_ms()

@@ -8,7 +8,7 @@ import pytest
 from tests.support.client.raftq_command import Opened, Ran, invoke
 
 from raftq import App, current_job
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 app = App("/shop")
 
@@ -32,8 +32,8 @@ async def agent(number: int) -> None:
 
 
 @pytest.fixture
-def jobs() -> Iterator[AppInMemory]:
-    with AppInMemory(app) as jobs:
+def jobs() -> Iterator[InMemoryApp]:
+    with InMemoryApp(app) as jobs:
         order.enqueue(7)
         agent.enqueue(8)
         jobs.advance()
@@ -64,7 +64,7 @@ async def agent(number: int) -> None:
 
 
 @pytest.fixture
-def check(jobs: AppInMemory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def check(jobs: InMemoryApp, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "new_shop", raising=False)

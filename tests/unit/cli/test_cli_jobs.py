@@ -10,7 +10,7 @@ from tests.support.client.raftq_command import Opened, Ran, invoke
 
 from raftq import App, AsyncClient, Client, DependencyError, Insert, Job
 from raftq.jobs.workflows import signals
-from raftq.jobs.workflows.children import part_ids
+from raftq.jobs.workflows.children import child_ids
 from raftq.testing import ManualClock, MemoryQueue
 
 
@@ -155,7 +155,7 @@ def test_requeue_step_reruns_finished_job_from_step(queue, client):
 @pytest.mark.parametrize("words", [["--all"], []])
 def test_cancel_also_cancels_child_jobs(queue, client, words):
     steps = [{"call": "map(pack, [1])", "parts": "ab", "count": 2, "until": 9}]
-    part, _ = part_ids("ab", 2)
+    part, _ = child_ids("ab", 2)
     client.modify(inserts=[Insert("/shop/pack", id=part)])
     value = {"#": {"steps": steps}}
     job = client.modify(inserts=[Insert("/shop/order", value, after=[part])]).inserted[0]

@@ -9,7 +9,7 @@ from tests.support.client.raftq_command import Opened, Ran, invoke, queue
 from tests.support.client.recording_client import RecordingClient
 
 from raftq import App, Schedule
-from raftq.testing import AppInMemory, ManualClock, MemoryQueue
+from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 from raftq.testing.clock import START_MS
 from raftq.wire.diagnosis import Worker
 
@@ -25,7 +25,7 @@ def report(month: int = 0) -> None:
 @pytest.fixture
 def jobs():
     ran.clear()
-    with AppInMemory(app, now=datetime(2023, 11, 14, 22, 13, 20, tzinfo=UTC)) as jobs:
+    with InMemoryApp(app, now=datetime(2023, 11, 14, 22, 13, 20, tzinfo=UTC)) as jobs:
         yield jobs
 
 
@@ -95,8 +95,8 @@ def test_schedules_pause_names_unknown_schedule(jobs):
 
 def test_schedules_marks_schedule_removed_from_code(jobs, monkeypatch):
     jobs.advance()
-    rules = replace(report.rules, schedule=None)
-    monkeypatch.setattr(report, "rules", rules)
+    config = replace(report.config, schedule=None)
+    monkeypatch.setattr(report, "config", config)
     for _ in range(6):  # until no worker with the old code answers
         jobs.advance("1m")
     assert "its code has no schedule any more" in run(jobs.queue, "-o", "table").out

@@ -87,7 +87,7 @@ async def test_fail_next_fails_before_or_after_applying_call():
     queue = MemoryQueue()
     client = queue.async_client()
     queue.fail_next("modify", raftq.Unavailable("first"))
-    queue.fail_next("modify", raftq.OutcomeUnknown("second"), after_doing=True)
+    queue.fail_next("modify", raftq.OutcomeUnknown("second"), after_applying=True)
     with pytest.raises(raftq.Unavailable, match="first"):
         await client.put("q", 1)
     assert await client.queues() == []
@@ -171,15 +171,15 @@ async def test_memory_queue_allows_freeing_waiting_claim_during_other_call():
 
 
 @pytest.mark.slow
-def test_app_in_memory_imports_no_server_dependencies():
+def test_in_memory_app_imports_no_server_dependencies():
     program = """
 import sys
 import raftq
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 app = raftq.App("/shop")
 add = app.job(name="add", keep="1h")(lambda: 3)
-with AppInMemory(app) as jobs:
+with InMemoryApp(app) as jobs:
     job = add.enqueue()
     jobs.advance()
     assert job.result() == 3

@@ -8,7 +8,7 @@ import pytest
 
 import raftq
 from raftq import App
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 
 @pytest.mark.asyncio
@@ -60,7 +60,7 @@ def test_middleware_cannot_swallow_system_exit(is_async):
         leave()
 
     function = other.job(attempts=1, keep="1h")(aleave if is_async else leave)
-    with AppInMemory(other) as jobs:
+    with InMemoryApp(other) as jobs:
         job = function.enqueue()
         jobs.advance()
         assert job.status().state == "failed"

@@ -23,7 +23,7 @@ from raftq import (
     Unavailable,
 )
 from raftq.app import adopt_client
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 app = App("/batches")
 runs: list[str] = []
@@ -35,15 +35,15 @@ def note(text: str) -> None:
 
 
 @pytest.fixture
-def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[AppInMemory]:
+def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemoryApp]:
     monkeypatch.setattr("raftq.jobs.batch.MAX_JOBS", 10)  # of one request
     runs.clear()
-    with AppInMemory(app) as running:
+    with InMemoryApp(app) as running:
         yield running
 
 
 @pytest.mark.asyncio
-async def test_batch_does_not_capture_enqueue_from_task_outliving_it(jobs: AppInMemory) -> None:
+async def test_batch_does_not_capture_enqueue_from_task_outliving_it(jobs: InMemoryApp) -> None:
     is_over = asyncio.Event()
 
     async def later() -> None:
@@ -59,7 +59,7 @@ async def test_batch_does_not_capture_enqueue_from_task_outliving_it(jobs: AppIn
     assert sorted(runs) == ["in time", "late"]
 
 
-def test_status_inside_batch_says_job_is_not_yet_enqueued(jobs: AppInMemory) -> None:
+def test_status_inside_batch_says_job_is_not_yet_enqueued(jobs: InMemoryApp) -> None:
     with app.batch():
         job = note.enqueue("soon")
         with pytest.raises(JobNotFound, match="are enqueued at the end of its block"):
@@ -67,7 +67,7 @@ def test_status_inside_batch_says_job_is_not_yet_enqueued(jobs: AppInMemory) -> 
     assert job.status().state == "waiting"
 
 
-def test_batch_reuse_sends_only_new_jobs(jobs: AppInMemory) -> None:
+def test_batch_reuse_sends_only_new_jobs(jobs: InMemoryApp) -> None:
     batch = app.batch()
     for text in ("one", "two"):
         with batch:
@@ -76,7 +76,7 @@ def test_batch_reuse_sends_only_new_jobs(jobs: AppInMemory) -> None:
     assert runs == ["one", "two"]
 
 
-def test_options_can_be_chained(jobs: AppInMemory) -> None:
+def test_options_can_be_chained(jobs: InMemoryApp) -> None:
     later = note.options(delay="1h", priority=3)
     later.options(key="a").enqueue("in an hour")
     later.options(delay="2h").enqueue("in two hours")
@@ -92,7 +92,7 @@ def test_options_can_be_chained(jobs: AppInMemory) -> None:
     assert sorted(runs) == ["at a time", "in an hour", "in two hours"]
 
 
-def test_batch_keeps_first_job_of_duplicate_key(jobs: AppInMemory) -> None:
+def test_batch_keeps_first_job_of_duplicate_key(jobs: InMemoryApp) -> None:
     keyed = note.options(key="a")
     with app.batch():
         made = [keyed.enqueue("first"), note.enqueue("other"), keyed.enqueue("second")]
@@ -112,7 +112,7 @@ def test_batch_accepts_dependent_jobs_of_other_apps(number: int) -> None:
     def publish(picture: Job[str]) -> str:
         return picture.result()
 
-    with AppInMemory(*apps) as running:
+    with InMemoryApp(*apps) as running:
         with apps[number].batch():
             page = publish.enqueue(shrink.enqueue("cat"))
             running.advance()  # a worker that is faster than the batch
@@ -120,10 +120,10 @@ def test_batch_accepts_dependent_jobs_of_other_apps(number: int) -> None:
         assert page.result() == "small cat"
 
 
-def test_batch_skips_jobs_for_other_cluster(jobs: AppInMemory) -> None:
+def test_batch_skips_jobs_for_other_cluster(jobs: InMemoryApp) -> None:
     other = App("/other")
     send = other.job(note.function)
-    with AppInMemory(other) as elsewhere, app.batch(), other.batch():
+    with InMemoryApp(other) as elsewhere, app.batch(), other.batch():
         note.enqueue("here")
         send.enqueue("there")
         assert elsewhere.queue.client().queues() == jobs.queue.client().queues() == []
@@ -150,22 +150,22 @@ def enqueue(count: int) -> None:
 
 
 def test_batch_raises_partly_enqueued_and_can_enqueue_rest(
-    jobs: AppInMemory,
+    jobs: InMemoryApp,
 ) -> None:
     app.client.configure(note.queue, max_tasks=11)
     with pytest.raises(PartialEnqueueError, match=r"^10 of 12 jobs .* max_tasks is 11") as partly:
         enqueue(12)
-    assert len(partly.value.rest) == 2
+    assert len(partly.value.remaining) == 2
     with pytest.raises(PartialEnqueueError, match=r"^10 of 12 jobs"):
-        partly.value.enqueue_rest()
+        partly.value.enqueue_remaining()
     jobs.advance()
-    partly.value.enqueue_rest()
+    partly.value.enqueue_remaining()
     jobs.advance()
     assert sorted(map(int, runs)) == list(range(12))
 
 
 @pytest.mark.asyncio
-async def test_aenqueue_rest_completes_partial_batch(jobs: AppInMemory) -> None:
+async def test_aenqueue_rest_completes_partial_batch(jobs: InMemoryApp) -> None:
     app.client.configure(note.queue, max_tasks=10)
 
     async def aenqueue() -> None:
@@ -176,12 +176,12 @@ async def test_aenqueue_rest_completes_partial_batch(jobs: AppInMemory) -> None:
     with pytest.raises(PartialEnqueueError) as partly:
         await aenqueue()
     app.client.configure(note.queue)
-    await partly.value.aenqueue_rest()
+    await partly.value.aenqueue_remaining()
     (queue,) = app.client.queues(exact=note.queue)
     assert queue.tasks == 11
 
 
-def test_batch_raises_original_error_if_nothing_was_enqueued(jobs: AppInMemory) -> None:
+def test_batch_raises_original_error_if_nothing_was_enqueued(jobs: InMemoryApp) -> None:
     jobs.queue.fail_next("modify", Unavailable())
     with pytest.raises(Unavailable):
         enqueue(12)
@@ -194,7 +194,7 @@ def test_batch_raises_original_error_if_nothing_was_enqueued(jobs: AppInMemory) 
     [(1, "^Some of 12 jobs may be enqueued"), (2, "^10 of 12 jobs are enqueued")],
 )
 def test_enqueue_rest_does_not_duplicate_jobs_of_unknown_outcome(
-    jobs: AppInMemory, monkeypatch: pytest.MonkeyPatch, lost: int, says: str
+    jobs: InMemoryApp, monkeypatch: pytest.MonkeyPatch, lost: int, says: str
 ) -> None:
     modify, calls = AsyncClient.modify, count(1)
 
@@ -210,29 +210,29 @@ def test_enqueue_rest_does_not_duplicate_jobs_of_unknown_outcome(
         with pytest.raises(PartialEnqueueError, match=says) as partly:
             enqueue(12)
     jobs.advance()  # the jobs are gone, and only the key can tell that they were there
-    partly.value.enqueue_rest()
+    partly.value.enqueue_remaining()
     jobs.advance()
     assert len(runs) == 12
 
 
 def test_enqueue_rest_after_unknown_outcome_keeps_raising_partly_enqueued(
-    jobs: AppInMemory,
+    jobs: InMemoryApp,
 ) -> None:
     jobs.queue.fail_next("modify", OutcomeUnknown(idempotency_key="k"))
     with pytest.raises(PartialEnqueueError) as partly:
         enqueue(12)
     jobs.queue.fail_next("modify", Unavailable())
     with pytest.raises(PartialEnqueueError):
-        partly.value.enqueue_rest()
+        partly.value.enqueue_remaining()
 
 
-def test_batch_of_one_request_raises_outcome_unknown(jobs: AppInMemory) -> None:
+def test_batch_of_one_request_raises_outcome_unknown(jobs: InMemoryApp) -> None:
     jobs.queue.fail_next("modify", OutcomeUnknown(idempotency_key="k"))
     with pytest.raises(OutcomeUnknown):
         enqueue(10)
 
 
-def test_batch_over_queue_capacity_raises_too_large(jobs: AppInMemory) -> None:
+def test_batch_over_queue_capacity_raises_too_large(jobs: InMemoryApp) -> None:
     full = Overloaded(f"the limit max_tasks is 5 for the queue {note.queue}", code="store_full")
     full.limit, full.limit_name = 5, "max_tasks"
     jobs.queue.fail_next("modify", full)

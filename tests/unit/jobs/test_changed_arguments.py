@@ -33,7 +33,7 @@ class New:
             self.sent.append(f"{to}: {subject}")
             if subject == "later" and len(self.sent) == 1:
                 raise Snooze("2h")
-            current_job().note = "sent"
+            current_job().progress = "sent"
 
         self.mail = mail
 
@@ -52,7 +52,7 @@ async def test_incompatible_job_waits_for_new_worker(old, new, client, clock):
         status = await job.astatus()
     assert (status.state, status.attempt) == ("scheduled", 0)
     assert status.error.startswith("unknown argument subject; expected one of: to")
-    assert status.why.startswith("it waits for a worker whose code it fits; the next try is in ")
+    assert status.reason.startswith("it waits for a worker whose code it fits; the next try is in ")
     async with serving(new.app.worker(client=client)):
         await clock.advance(60_000)
     assert new.sent == ["ada: hi"]
@@ -65,9 +65,9 @@ async def test_incompatible_job_backs_off_up_to_a_minute(old, new, client, clock
     worker = old.worker(client=client)
     async with serving(worker):
         await clock.advance(3_500)
-        assert worker.counts.released == 3
+        assert worker.stats.released == 3
         await clock.advance(600_000)
-        assert worker.counts.released < 20
+        assert worker.stats.released < 20
 
 
 @pytest.mark.slow
@@ -92,10 +92,10 @@ async def test_incompatible_job_deadline_resets_after_function_starts(old, new, 
     newer = new.app.worker(client=client)
     async with serving(newer):
         await clock.advance(60_000)
-        await until(lambda: newer.counts.released)
-    assert "unfit_since" not in header_of(await client.task(job.id))
+        await until(lambda: newer.stats.released)
+    assert "incompatible_since" not in header_of(await client.task(job.id))
     status = await job.astatus()
-    assert (status.error, status.why[:12]) == ("", "it is due in")
+    assert (status.error, status.reason[:12]) == ("", "it is due in")
     async with serving(old.worker(client=client)):
         await clock.advance(2 * HOUR_MS + 60_000)
         assert (await job.astatus()).state == "scheduled"

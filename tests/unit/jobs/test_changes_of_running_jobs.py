@@ -60,7 +60,7 @@ async def test_cancel_keeps_concurrency_slot_until_function_returns(app, client,
         index.gates[0].set()
         await until(lambda: index.began == [1, 2])
         index.gates[1].set()
-        await until(lambda: first.counts.done + second.counts.done == 1)
+        await until(lambda: first.stats.done + second.stats.done == 1)
         if keep is None:
             with pytest.raises(JobNotFound):
                 await job.astatus()
@@ -104,7 +104,7 @@ async def test_cancelled_job_does_not_run_after_worker_crash(app, client, clock)
         await job.acancel()
         await clock.advance(60_000)
     async with serving(worker := app.worker(client=client)):
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
     assert index.began == []
 
 
@@ -128,7 +128,7 @@ async def test_rerun_runs_once_more_after_current_run(app, client):
         index.gates[0].set()
         await until(lambda: index.began == ["old", "newest"])
         index.gates[1].set()
-        await until(lambda: worker.counts.done == 2)
+        await until(lambda: worker.stats.done == 2)
         assert await client.queues(exact="/shop/reindex") == []
 
 
@@ -148,7 +148,7 @@ async def test_rerun_uses_latest_arguments_after_crash(app, client, clock):
         await save("new")
         await clock.advance(60_000)
     async with serving(worker := app.worker(client=client)):
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
     assert index.ended == ["new"]
     assert await client.queues(exact="/shop/reindex") == []
 
@@ -198,10 +198,10 @@ async def test_reverted_cancellation_runs_job_again(app, client, clock, limit):
         await client.modify(changes=[task.change(value={"order": 2})], claimant=task.claimant)
         await clock.advance(20_000)
         may_end.set()
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
         assert "HandlerCancelledError" in (await client.task(job.id)).err
         await clock.advance(2_000)
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
         assert began == [1, 2]
 
 
@@ -217,9 +217,9 @@ async def test_enqueue_during_backoff_runs_job_immediately(app, client, clock):
 
     async with serving(worker := app.worker(client=client)):
         await fetch.options(key="a").aenqueue(1)
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
         assert (await fetch.options(key="a").aenqueue(2)).is_new
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
         assert tried == [1, 2]
 
 
@@ -240,7 +240,7 @@ async def test_rerun_starts_immediately_when_current_run_fails(app, client):
         await save(2)
         index.gates[0].set()
         index.gates[1].set()
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
         assert index.ended == [1, 2]
 
 
@@ -250,9 +250,9 @@ async def test_progress_note_does_not_overwrite_concurrent_change(app, client, c
 
     @app.job
     def reindex(page: str) -> None:
-        raftq.current_job().note = "begun"
+        raftq.current_job().progress = "begun"
         index.run(page)
-        raftq.current_job().note = "done"
+        raftq.current_job().progress = "done"
 
     async with serving(worker := app.worker(client=client)):
         save = reindex.options(key="7", rerun=True).aenqueue
@@ -263,7 +263,7 @@ async def test_progress_note_does_not_overwrite_concurrent_change(app, client, c
         await clock.advance(20_000)
         for gate in index.gates:
             gate.set()
-        await until(lambda: worker.counts.done == 2)
+        await until(lambda: worker.stats.done == 2)
         assert index.ended == ["old", "new"]
 
 
@@ -350,6 +350,6 @@ async def test_follow_up_job_waits_for_cancelled_job_with_same_key(app, client, 
     monkeypatch.setattr("raftq.jobs.enqueue.POLL_S", 0, raising=False)
     parent = await order.aenqueue()
     async with serving(worker := app.worker()):
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
     assert (await parent.astatus()).state == "finished"
     assert (await job.astatus()).state == "blocked"

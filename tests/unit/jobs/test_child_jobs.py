@@ -10,7 +10,7 @@ from tests.support.client.raftq_command import Opened, invoke
 from raftq import App, AsyncClient, Insert, JobFailed, Reject, current_job
 from raftq.jobs import job_state
 from raftq.jobs.workflows import children, steps
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 app = App("/shop")
 packed: list[int] = []
@@ -18,11 +18,11 @@ broken: set[int] = set()
 
 
 @pytest.fixture
-def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[AppInMemory]:
+def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemoryApp]:
     monkeypatch.setattr(children, "MAX_IDS_PER_REQUEST", 2)
     packed.clear()
     broken.clear()
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         yield jobs
 
 
@@ -133,7 +133,7 @@ def test_requeue_during_map_runs_each_child_once(jobs, step, is_command):
 def test_cancel_stops_children_enqueued_concurrently(jobs, monkeypatch):
     job, modify = order.enqueue(1), AsyncClient.modify
     step = {"call": "map", "parts": "ab", "count": 1, "until": 9}
-    part = Insert(pack.queue, {"item": 1}, id=children.part_ids("ab", 1)[0])
+    part = Insert(pack.queue, {"item": 1}, id=children.child_ids("ab", 1)[0])
 
     async def too_late(client, **given):
         monkeypatch.setattr(AsyncClient, "modify", modify)
@@ -150,24 +150,24 @@ def test_cancel_stops_children_enqueued_concurrently(jobs, monkeypatch):
 @pytest.mark.parametrize("was_claimed", [False, True])
 def test_cancel_stops_child_claimed_or_renewed_concurrently(jobs, monkeypatch, was_claimed):
     app.client.configure("/shop/pack", paused=True)
-    job, read_parts = order.enqueue(1), children.read_parts
+    job, read_children = order.enqueue(1), children.read_children
     jobs.advance()
 
     async def then_a_worker_acts(client, ids):
-        monkeypatch.setattr(children, "read_parts", read_parts)
-        read = await read_parts(client, ids)
+        monkeypatch.setattr(children, "read_children", read_children)
+        read = await read_children(client, ids)
         (part,) = read.values()
         if was_claimed:
             await client.modify(changes=[part.change(lease="1m")])
-            read = await read_parts(client, ids)
+            read = await read_children(client, ids)
             (part,) = read.values()
         await client.modify(changes=[part.change(lease="1m")])
         return read
 
-    monkeypatch.setattr(children, "read_parts", then_a_worker_acts)
+    monkeypatch.setattr(children, "read_children", then_a_worker_acts)
     assert job.cancel()
     (part,) = app.client.tasks("/shop/pack")
-    assert job_state.is_over(part, "/shop/pack")
+    assert job_state.is_done(part, "/shop/pack")
 
 
 @app.job

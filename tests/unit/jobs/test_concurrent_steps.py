@@ -8,7 +8,7 @@ from threading import Event
 import pytest
 
 from raftq import App, Snooze, current_job
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 app = App("/agents")
 ran: list[str] = []
@@ -16,10 +16,10 @@ broken: list[str] = []
 
 
 @pytest.fixture
-def jobs() -> Iterator[AppInMemory]:
+def jobs() -> Iterator[InMemoryApp]:
     ran.clear()
     broken.clear()
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         yield jobs
 
 

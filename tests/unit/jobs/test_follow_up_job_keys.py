@@ -6,7 +6,7 @@ import pytest
 
 import raftq
 from raftq import App, current_job
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 app = App("/keys")
 runs: list[str] = []
@@ -43,31 +43,33 @@ async def look_and_tell(times: int) -> int:
 @app.job(attempts=1)
 def audit() -> None:
     current_job().then(index.options(key="ada"), "ada")
-    current_job().also(raftq.Modification(inserts=[raftq.Insert("/audit", id="only-once")]))
+    current_job().modify_on_success(
+        raftq.Modification(inserts=[raftq.Insert("/audit", id="only-once")])
+    )
 
 
 @pytest.fixture
-def jobs() -> Iterator[AppInMemory]:
+def jobs() -> Iterator[InMemoryApp]:
     runs.clear()
-    with AppInMemory(app) as running:
+    with InMemoryApp(app) as running:
         yield running
 
 
-def test_follow_up_with_same_key_runs_once_for_all_parents(jobs: AppInMemory) -> None:
+def test_follow_up_with_same_key_runs_once_for_all_parents(jobs: InMemoryApp) -> None:
     for _ in range(3):
         change.enqueue("ada")
     jobs.advance("1h")
     assert sorted(runs) == ["change ada"] * 3 + ["index ada"]
 
 
-def test_follow_up_reruns_permanently_failed_job_with_its_key(jobs: AppInMemory) -> None:
+def test_follow_up_reruns_permanently_failed_job_with_its_key(jobs: InMemoryApp) -> None:
     for _ in range(2):
         change.enqueue("odd")
         jobs.advance("1h")
     assert runs == ["change odd", "index odd"] * 2
 
 
-def test_job_can_enqueue_itself_by_own_key(jobs: AppInMemory) -> None:
+def test_job_can_enqueue_itself_by_own_key(jobs: InMemoryApp) -> None:
     assert look.options(key="look").enqueue(3).is_new
     jobs.advance("1h")
     assert runs == ["look 3", "look 2"]
@@ -76,7 +78,7 @@ def test_job_can_enqueue_itself_by_own_key(jobs: AppInMemory) -> None:
 
 
 def test_follow_up_reruns_retained_job_and_keeps_last_result(
-    jobs: AppInMemory,
+    jobs: InMemoryApp,
 ) -> None:
     job = look_and_tell.options(key="look").enqueue(2)
     jobs.advance()
@@ -84,7 +86,7 @@ def test_follow_up_reruns_retained_job_and_keeps_last_result(
     assert job.result() == 1
 
 
-def test_follow_up_raw_insert_with_taken_id_fails_job(jobs: AppInMemory) -> None:
+def test_follow_up_raw_insert_with_taken_id_fails_job(jobs: InMemoryApp) -> None:
     app.client.put("/audit", id="only-once")
     audit.enqueue()
     jobs.advance()
@@ -107,9 +109,11 @@ def test_enqueue_inside_job_raises_early_at_request_limit() -> None:
             except raftq.Reject:
                 break
         with pytest.raises(raftq.Reject, match="999 others"):
-            current_job().also(raftq.Modification(inserts=[raftq.Insert("/a", 1)] * 999))
+            current_job().modify_on_success(
+                raftq.Modification(inserts=[raftq.Insert("/a", 1)] * 999)
+            )
 
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         for text in ("short", "x" * 500_000):
             enqueued.append(0)
             newsletter.enqueue(1_001, text)
@@ -131,7 +135,7 @@ def test_follow_up_with_own_key_waits_for_dependencies() -> None:
             other = current_job().then(fetch.options(delay="1h"))
             current_job().then(poll.options(key="a", after=[other]), False)
 
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         poll.options(key="a").enqueue(True)
         jobs.advance("2h")
     assert ran == ["poll", "fetch", "poll"]
@@ -152,7 +156,7 @@ def test_follow_up_accepts_job_retained_by_option() -> None:
     def relay(fetched: raftq.Job[int]) -> None:
         current_job().then(show, fetched)
 
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         relay.enqueue(fetch.options(keep="1h").enqueue())
         jobs.advance()
     assert results == [7]

@@ -21,7 +21,7 @@ ran: list[object] = []
 @app.job(keep="1h")
 def add(first: int, second: int = 0) -> int:
     ran.append(first)
-    current_job().note = "adding"
+    current_job().progress = "adding"
     return first + second
 
 
@@ -61,7 +61,7 @@ def inline() -> Any:
 def test_inline_job_is_finished_after_enqueue() -> None:
     job = add.enqueue(1)
     status = job.status()
-    assert (status.state, status.why, status.note) == ("finished", "", "adding")
+    assert (status.state, status.reason, status.progress) == ("finished", "", "adding")
     assert not job.cancel()
     assert not job.finish(3)
     assert [found.id for found in app.jobs("finished")] == [job.id]

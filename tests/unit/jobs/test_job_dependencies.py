@@ -64,7 +64,7 @@ async def test_job_receives_results_of_job_arguments() -> None:
     cleaning = await clean_up.aenqueue(job)
     status = await job.astatus()
     assert status.state == "blocked"
-    assert status.why == f"it waits for the end of {pictures[0].id}, and of 1 other"
+    assert status.reason == f"it waits for the end of {pictures[0].id}, and of 1 other"
     await clock.advance(60_000)
     await until(lambda: len(published) == 2)
     assert published == [("Holiday", [Path("a.small.png"), Path("b.small.png")]), 2]
@@ -88,7 +88,7 @@ async def test_dependent_waits_until_failed_dependency_is_rerun() -> None:
     text = await thumbnail.options(key="cover").aenqueue(Path("cover.txt"))
     job = await publish.aenqueue([text])
     await clock.advance(0)
-    assert (await job.astatus()).why.endswith(f"{text.id}, which has failed for good")
+    assert (await job.astatus()).reason.endswith(f"{text.id}, which has failed for good")
     await thumbnail.options(key="cover").aenqueue(Path("cover.png"))
     await clock.advance(0)
     assert await job.aresult() == 1
@@ -264,7 +264,7 @@ async def test_worker_retries_writing_limits_and_schedules_after_outage() -> Non
                 raise failures.pop()
             return await claim(*queues, **options)
 
-        worker.at_start = write
+        worker.on_start = write
         client.claim = claim_or_fail  # type: ignore[method-assign] # the first one fails
         running = asyncio.create_task(worker.serve())
         await clock.advance(10_000)

@@ -18,7 +18,7 @@ from raftq import (
     RaftqError,
 )
 from raftq.jobs import job_state
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 from raftq.wire.diagnosis import Reason
 
 NODE_IS_DOWN = "connection refused"
@@ -54,9 +54,9 @@ def test_status_of_external_job_does_not_ask_for_worker() -> None:
     @app.job(external=True)
     def approve(order: int) -> bool: ...  # type: ignore[empty-body]
 
-    with AppInMemory(app):
-        assert approve.enqueue(7).status().why == "a person or another program has to finish it"
-        assert approve.options(delay="1h").enqueue(7).status().why.startswith("it is due in")
+    with InMemoryApp(app):
+        assert approve.enqueue(7).status().reason == "a person or another program has to finish it"
+        assert approve.options(delay="1h").enqueue(7).status().reason.startswith("it is due in")
 
 
 def test_status_has_no_wait_reason_if_job_ends_during_lookup(monkeypatch) -> None:
@@ -64,11 +64,11 @@ def test_status_has_no_wait_reason_if_job_ends_during_lookup(monkeypatch) -> Non
     report = app.job(print)
     ended = AsyncMock(return_value=Reason(code="ended", text="it has ended, and is kept"))
     monkeypatch.setattr(AsyncClient, "reason", ended)
-    with AppInMemory(app):
+    with InMemoryApp(app):
         job = report.enqueue(7)
-        assert (job.status().state, job.status().why) == ("waiting", "")
+        assert (job.status().state, job.status().reason) == ("waiting", "")
         app.client.claim(report.queue)
-        assert (job.status().state, job.status().why) == ("running", "")
+        assert (job.status().state, job.status().reason) == ("running", "")
 
 
 def test_result_reflects_external_job_finished_by_task_move() -> None:
@@ -78,7 +78,7 @@ def test_result_reflects_external_job_finished_by_task_move() -> None:
     @app.job(external=True, keep="1h")
     def resize(width: int) -> str: ...  # type: ignore[empty-body]
 
-    with AppInMemory(app):
+    with InMemoryApp(app):
         done, failed = resize.enqueue(320), resize.enqueue(0)
         for task in app.client.claim("/shop/resize", limit=2):
             if task.id == done.id:
@@ -114,7 +114,7 @@ def test_result_raises_not_found_if_job_is_gone_at_timeout(
         return await find(client, id_, **options)
 
     app = App("/shop")
-    with AppInMemory(app):
+    with InMemoryApp(app):
         job = app.job(keep="1h")(print).options(delay="1h").enqueue()
         monkeypatch.setattr(AsyncClient, "task", task)
         with pytest.raises(JobNotFound):
@@ -135,7 +135,7 @@ def test_result_with_zero_timeout_returns_available_result(monkeypatch: pytest.M
         return await find(client, id_, **options)
 
     app = App("/shop")
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         job = app.job(name="count", keep="1h")(lambda: 7).enqueue()
         jobs.advance()
         monkeypatch.setattr(AsyncClient, "task", over_a_network)
@@ -153,7 +153,7 @@ def test_result_timeout_reports_job_that_just_ended(monkeypatch: pytest.MonkeyPa
         return found
 
     app = App("/shop")
-    with AppInMemory(app):
+    with InMemoryApp(app):
         job = app.job(keep="1h")(print).enqueue()
         monkeypatch.setattr(AsyncClient, "task", task)
         with pytest.raises(TimeoutError, match="has ended just after the timeout"):

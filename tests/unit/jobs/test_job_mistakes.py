@@ -14,15 +14,15 @@ import pytest
 
 import raftq
 from raftq import App, JobFailed
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 runs: list[object] = []
 
 
 @pytest.fixture
-def jobs() -> Iterator[AppInMemory]:
+def jobs() -> Iterator[InMemoryApp]:
     runs.clear()
-    with AppInMemory(app) as running:
+    with InMemoryApp(app) as running:
         yield running
 
 
@@ -78,14 +78,14 @@ async def orders_from_a_group(order: str) -> None:
     ("function", "kind"), [(awaited_by_nobody, "coroutine"), (yields, "generator")]
 )
 def test_job_fails_if_function_returns_unstarted_generator_or_awaitable(
-    jobs: AppInMemory, function: Any, kind: str
+    jobs: InMemoryApp, function: Any, kind: str
 ) -> None:
     job = function.options(key="job").enqueue()
     jobs.advance()
     assert f"returned a {kind}, and nothing runs that" in job.status().error
 
 
-def test_job_with_unserializable_result_is_not_retried(jobs: AppInMemory) -> None:
+def test_job_with_unserializable_result_is_not_retried(jobs: InMemoryApp) -> None:
     job = returns_an_object.enqueue()
     jobs.advance("1d")
     assert runs == ["ran"]
@@ -93,7 +93,7 @@ def test_job_with_unserializable_result_is_not_retried(jobs: AppInMemory) -> Non
         job.result()
 
 
-def test_job_with_incompatible_arguments_uses_no_attempt(jobs: AppInMemory) -> None:
+def test_job_with_incompatible_arguments_uses_no_attempt(jobs: InMemoryApp) -> None:
     app.client.put(takes_more.queue, {"first": 1}, id="old")
     jobs.advance()
     (task,) = app.client.tasks(takes_more.queue)
@@ -152,7 +152,7 @@ def test_job_can_be_redefined_in_repl(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("order", [raftq.Reject("no such address"), raftq.Snooze("1h")])
-def test_job_honors_reject_and_snooze_from_task_group(jobs: AppInMemory, order: Exception) -> None:
+def test_job_honors_reject_and_snooze_from_task_group(jobs: InMemoryApp, order: Exception) -> None:
     job = orders_from_a_group.options(key="job").enqueue(type(order).__name__)
     jobs.advance()
     status = job.status()
@@ -224,8 +224,8 @@ def test_options_after_accepts_generator() -> None:
 
 def test_job_decorator_accepts_exception_list_and_none_or_0_as_off() -> None:
     options: dict[str, Any] = {"retry_on": [OSError, KeyError], "schedule": None, "timeout": 0}
-    rules = App("/options").job(**options)(print).rules
-    assert (rules.retry_on, rules.schedule, rules.timeout_s) == ((OSError, KeyError), None, None)
+    config = App("/options").job(**options)(print).config
+    assert (config.retry_on, config.schedule, config.timeout_s) == ((OSError, KeyError), None, None)
 
 
 def test_job_decorator_rejects_method() -> None:
@@ -247,14 +247,14 @@ def test_async_job_call_is_detected_as_coroutine_function() -> None:
     assert inspect.iscoroutinefunction(orders_from_a_group.__call__)
 
 
-def test_job_fails_if_result_violates_type_hint(jobs: AppInMemory) -> None:
+def test_job_fails_if_result_violates_type_hint(jobs: InMemoryApp) -> None:
     forgetful = App("/forgetful")
 
     @forgetful.job(keep="1h")
     def count() -> int:
         runs.append("ran")  # and nothing is returned
 
-    with AppInMemory(forgetful) as running:
+    with InMemoryApp(forgetful) as running:
         job = count.enqueue()
         running.advance("1d")
         with pytest.raises(JobFailed, match="does not match its type hint: result: Expected `int`"):
@@ -277,7 +277,7 @@ def test_middleware_sees_unstorable_result_as_final_failure() -> None:
     def count() -> int:
         return "one"  # type: ignore[return-value]
 
-    with AppInMemory(strict) as running:
+    with InMemoryApp(strict) as running:
         count.enqueue()
         running.advance()
     assert told == [True]
@@ -309,7 +309,7 @@ def test_middleware_can_ask_whether_failure_is_final(error: Exception) -> None:
     def fail() -> None:
         raise error
 
-    with AppInMemory(strict) as running:
+    with InMemoryApp(strict) as running:
         job = fail.enqueue()
         running.advance()
         assert told == [job.status().state == "failed"]
@@ -324,7 +324,7 @@ def test_middleware_can_ask_whether_failure_is_final(error: Exception) -> None:
 def test_job_ids_fit_limit_for_any_function_name(name, start) -> None:
     shop = App("/shop")
     function = shop.job(name=name)(lambda: None)
-    with AppInMemory(shop):
+    with InMemoryApp(shop):
         ids = function.options(key="k1").enqueue().id, function.schedule_id()
     assert [id_.partition(":")[0] for id_ in ids] == [start, start]
 

@@ -7,7 +7,7 @@ import pytest
 
 from raftq import App, JobFailed, JobNotFound, current_job
 from raftq.jobs.workflows import signals
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 app = App("/shop")
 done: list[object] = []
@@ -15,9 +15,9 @@ OPEN = "/shop/order/ask=approval;gc=1"
 
 
 @pytest.fixture
-def jobs() -> Iterator[AppInMemory]:
+def jobs() -> Iterator[InMemoryApp]:
     done.clear()
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         yield jobs
 
 
@@ -31,7 +31,7 @@ def order(number: int) -> object:
 def test_wait_for_resumes_with_sent_value(jobs):
     job = order.enqueue(7)
     jobs.advance("1d")
-    assert job.status().why == 'it waits for the answer "approval", for 6d0h more'
+    assert job.status().reason == 'it waits for the answer "approval", for 6d0h more'
     assert job.send("approval", {"by": "ada"})
     assert not job.send("approval", "no")
     jobs.advance()
@@ -53,10 +53,10 @@ def test_wait_for_returns_none_on_timeout(jobs):
 def test_send_racing_timeout_is_not_lost(jobs, monkeypatch):
     close = signals.close
 
-    async def close_too_late(client, question, id_, queue):
+    async def close_too_late(client, signal, id_, queue):
         monkeypatch.setattr(signals, "close", close)
-        if question is not None:
-            await client.delete(question)
+        if signal is not None:
+            await client.delete(signal)
         await client.put(queue, {signals.ANSWER: "yes"}, id=id_)
         return await close(client, None, id_, queue)
 
@@ -81,9 +81,7 @@ def test_pending_signals_are_listed_as_tasks(jobs):
     assert asked[0].cancel()
     app.client.delete(app.client.task(asked[1].id))  # as other programs cancel a job
     questions = app.client.tasks(OPEN)
-    assert [question.value for question in questions] == [
-        {"job": asked[2].id, "question": "approval"}
-    ]
+    assert [signal.value for signal in questions] == [{"job": asked[2].id, "question": "approval"}]
 
 
 def test_wait_for_waits_again_when_job_is_run_early(jobs):
@@ -168,7 +166,7 @@ def test_send_rejects_oversized_value_bad_name_and_unknown_job(jobs):
     job = order.enqueue(7)
     with pytest.raises(ValueError, match="an answer can have 16 KiB"):
         job.send("approval", "x" * 20_000)
-    with pytest.raises(ValueError, match="not a valid question name"):
+    with pytest.raises(ValueError, match="not a valid signal name"):
         job.send("a/b")
     with pytest.raises(JobNotFound):
         order.job(id="unknown").send("approval")

@@ -42,9 +42,9 @@ async def test_timeout_does_not_overlap_runs_with_max_running_1(app, client, clo
         assert place.visits == 1
         assert (await job.astatus()).state in {"running", "waiting"}
         place.go_on.set()
-        await until(lambda: first.counts.done + second.counts.done == 1)  # the other job
+        await until(lambda: first.stats.done + second.stats.done == 1)  # the other job
         await clock.advance(200)
-        await until(lambda: first.counts.done + second.counts.done == 2)
+        await until(lambda: first.stats.done + second.stats.done == 2)
 
 
 @pytest.mark.asyncio
@@ -101,12 +101,12 @@ async def test_timeout_is_reported_to_middleware_without_interrupting_it(app, cl
         await until(lambda: place.visits)
         await clock.advance(1_000)
         place.go_on.set()
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
         await compute.aenqueue(1)
-        await until(lambda: worker.counts.claimed == 2)
+        await until(lambda: worker.stats.claimed == 2)
         await asyncio.sleep(0)
         await clock.advance(1_000)
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
     assert seen == ["done", "no end within 1 s"]
 
 

@@ -60,7 +60,7 @@ def fail(how: str) -> None:
 @app.job
 def charge(order: int) -> None:
     current_job().then(ship, order)
-    current_job().also(raftq.Modification(inserts=[raftq.Insert("/audit", order)]))
+    current_job().modify_on_success(raftq.Modification(inserts=[raftq.Insert("/audit", order)]))
     if order < 0:
         raise Reject("no such order")
 
@@ -188,7 +188,7 @@ async def test_snooze_reschedules_job_without_using_attempt() -> None:
     job = await fail.aenqueue("later")
     await clock.advance(599_000)
     status = await job.astatus()
-    assert (status.state, status.why, status.attempt) == ("scheduled", "it is due in 1s", 0)
+    assert (status.state, status.reason, status.attempt) == ("scheduled", "it is due in 1s", 0)
     await clock.advance(1_000)
     assert runs == ["later", "later"]
 
@@ -212,7 +212,7 @@ def test_enqueue_deduplicates_by_key_while_job_exists() -> None:
     assert send_mail.job("welcome-7").cancel()
     assert not first.cancel()
     assert send_mail.options(key="welcome-7").enqueue("bob@example.org").is_new
-    assert send_mail.queue in send_mail.job("welcome-7").status().why  # nothing works on it
+    assert send_mail.queue in send_mail.job("welcome-7").status().reason  # nothing works on it
     with pytest.raises(ValueError, match="key= is empty"):
         send_mail.options(key="").enqueue("ada@example.org")
     long = send_mail.options(key="x" * 500, at=datetime(2030, 1, 1, tzinfo=UTC)).enqueue("ada")

@@ -9,7 +9,7 @@ import pytest
 from tests.support.client.workers import serving, until
 
 from raftq import App, CurrentJob, Reject, current_job
-from raftq.testing import AppInMemory, ManualClock, MemoryQueue
+from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 
 clock = ManualClock()
 queue = MemoryQueue(clock=clock)
@@ -78,7 +78,7 @@ async def test_failed_run_frees_locals_immediately(how: str) -> None:
             await (async_report if "async" in how else report).aenqueue()
             await until(lambda: how in begun)
             await clock.advance(2_000)
-            await until(lambda: worker.counts.moved or worker.counts.retried)
+            await until(lambda: worker.stats.moved or worker.stats.retried)
             # The thread lets go of the error after it has told the loop, which can be faster.
             await until(lambda: not alive)
 
@@ -94,7 +94,7 @@ def test_run_leaves_no_current_job_object_behind(fails: bool) -> None:
             work("raises")
 
     before = {id(each) for each in gc.get_objects() if type(each) is CurrentJob}
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         report.enqueue()
         jobs.advance()
     assert not alive

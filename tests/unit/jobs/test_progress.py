@@ -11,8 +11,8 @@ from msgspec import Raw
 from tests.support.client.workers import serving, until
 
 from raftq import App, Snooze, Task, current_job
-from raftq.jobs.current import MAX_NOTE_BYTES
-from raftq.jobs.job_state import NOTE, base_value
+from raftq.jobs.current import MAX_PROGRESS_BYTES
+from raftq.jobs.job_state import PROGRESS, base_value
 from raftq.testing import ManualClock, MemoryQueue
 from raftq_cluster.core.handlers.growth import CHANGE_BYTES_FREE
 
@@ -25,11 +25,11 @@ begun_at: list[Any] = []
 @app.job(keep="1h", attempts=3)
 async def convert(pages: int, fails_at: int = -1) -> int:
     job = current_job()
-    begun_at.append(job.note)
-    for page in range(job.note or 0, pages):
+    begun_at.append(job.progress)
+    for page in range(job.progress or 0, pages):
         if page == fails_at and job.attempt < 2:
             raise ValueError(page)
-        job.note = page
+        job.progress = page
         await clock.sleep(0.5)
     return pages
 
@@ -48,10 +48,10 @@ async def test_progress_note_is_visible_and_keeps_lease() -> None:
         job = await convert.aenqueue(100)
         await clock.advance(20_100)
         status = await job.astatus()
-        assert (status.state, status.note in {39, 40}) == ("running", True)
+        assert (status.state, status.progress in {39, 40}) == ("running", True)
         await clock.advance(30_000)
         assert await job.aresult() == 100
-        assert (await job.astatus()).note == 99
+        assert (await job.astatus()).progress == 99
     assert begun_at == [None]
 
 
@@ -70,14 +70,14 @@ async def test_progress_note_is_passed_to_next_attempt() -> None:
 @pytest.mark.asyncio
 async def test_job_sees_worker_shutdown_and_hands_over_progress() -> None:
     other = App("/films", queue.client())
-    notes: list[Any] = []
+    reported: list[Any] = []
 
     @other.job
     def cut(scenes: int) -> None:
         job = current_job()
-        notes.append(job.note)
-        if job.note is None:
-            job.note = scenes
+        reported.append(job.progress)
+        if job.progress is None:
+            job.progress = scenes
             while not job.is_worker_stopping:
                 time.sleep(0)
             raise Snooze("0s")
@@ -87,11 +87,11 @@ async def test_job_sees_worker_shutdown_and_hands_over_progress() -> None:
         for _ in range(2):
             worker = other.worker(client=client)
             async with serving(worker) as running:
-                await until(lambda: worker.counts.claimed)  # noqa: B023 - it runs here
+                await until(lambda: worker.stats.claimed)  # noqa: B023 - it runs here
                 worker.stop()
                 await running
         assert await client.tasks(cut.queue) == []
-    assert notes == [None, 3]
+    assert reported == [None, 3]
 
 
 @pytest.mark.asyncio
@@ -121,21 +121,22 @@ async def test_progress_note_does_not_prevent_dead_lettering_after_crashes() -> 
 def test_progress_note_of_maximum_size_fits_full_store() -> None:
     task = Task(id="x", version=1, queue="q", at=0, expired_leases=9, value_json=Raw(b'{"a":1}'))
     value = base_value(task)
-    value["#"][NOTE] = "x" * (MAX_NOTE_BYTES - 2)
+    value["#"][PROGRESS] = "x" * (MAX_PROGRESS_BYTES - 2)
     assert len(msgspec.json.encode(value)) - len(task.value_json) <= CHANGE_BYTES_FREE
 
 
 @pytest.mark.parametrize(
-    ("note", "told"), [(object(), "note cannot be written"), ("x" * 299, "301 bytes; it may have")]
+    ("progress", "told"),
+    [(object(), "progress cannot be written"), ("x" * 299, "301 bytes; it may have")],
 )
-def test_progress_note_must_be_short_json(note: object, told: str) -> None:
+def test_progress_note_must_be_short_json(progress: object, told: str) -> None:
     other = App("/other", queue.client())
 
     @other.job
     def say() -> None:
-        current_job().note = {"left": timedelta(minutes=1)}
-        assert current_job().note == {"left": "PT60S"}
-        current_job().note = note
+        current_job().progress = {"left": timedelta(minutes=1)}
+        assert current_job().progress == {"left": "PT60S"}
+        current_job().progress = progress
 
     with other.inline(), pytest.raises((TypeError, ValueError), match=told):
         say.enqueue()

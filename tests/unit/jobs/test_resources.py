@@ -7,7 +7,7 @@ import pytest
 
 import raftq
 from raftq import App
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 app = App("/resources")
 seen: list[str] = []
@@ -37,7 +37,7 @@ def fetch_in_thread() -> None:
 
 
 def test_async_resource_is_shared_retried_and_closed_with_loop() -> None:
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         fetch.enqueue(0)
         fetch.enqueue(0)
         jobs.advance("10s")

@@ -8,7 +8,7 @@ from tests.support.client.workers import serving
 
 import raftq
 from raftq import AsyncClient, Overloaded
-from raftq.jobs.scheduling.deploy_sync import SeenCode
+from raftq.jobs.scheduling.deploy_sync import CodeVersions
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.testing.clock import settle
 
@@ -135,13 +135,13 @@ async def test_operator_limit_holds_until_worker_restart(client):
 
 
 def test_seen_code_prefers_most_recently_seen_version() -> None:
-    seen = SeenCode(seen=("a", "b"), current="a")
-    assert seen.after_check("b", 0) == SeenCode(seen=("a", "b"), current="b")
+    seen = CodeVersions(seen=("a", "b"), current="a")
+    assert seen.after_check("b", 0) == CodeVersions(seen=("a", "b"), current="b")
     assert seen.after_check("c", 0).current == "c"
 
 
 def test_seen_code_counts_simultaneous_checks_once() -> None:
-    seen = SeenCode(seen=("a", "b"), current="b")
+    seen = CodeVersions(seen=("a", "b"), current="b")
     for _ in range(100):
         seen = seen.after_check("a", 1_000_000)
     assert seen.current == "b"

@@ -11,7 +11,7 @@ from tests.support.client.raftq_command import Opened, invoke
 import raftq
 from raftq.jobs.scheduling.schedule import Schedule
 from raftq.jobs.scheduling.scheduler import ScheduleRunner
-from raftq.testing import AppInMemory, ManualClock, MemoryQueue
+from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 from raftq.testing.clock import settle
 
 HOUR_MS = 3_600_000
@@ -341,7 +341,7 @@ def test_scheduled_run_in_backoff_neither_blocks_nor_duplicates_next(
             raise ConnectionError("the other side is down")
         succeeded.append(now)
 
-    with AppInMemory(app, now=back - timedelta(hours=5)) as jobs:
+    with InMemoryApp(app, now=back - timedelta(hours=5)) as jobs:
         jobs.advance("7h")
     assert succeeded[0] - back < timedelta(minutes=10)
     assert len(succeeded) == 13  # one each ten minutes

@@ -21,7 +21,7 @@ from raftq import (
     current_job,
 )
 from raftq.jobs.workflows import steps
-from raftq.testing import AppInMemory
+from raftq.testing import InMemoryApp
 
 BERLIN = ZoneInfo("Europe/Berlin")
 app = App("/shop")
@@ -31,10 +31,10 @@ broken: list[Exception] = []
 
 
 @pytest.fixture
-def jobs() -> Iterator[AppInMemory]:
+def jobs() -> Iterator[InMemoryApp]:
     done.clear()
     broken.clear()
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         yield jobs
 
 
@@ -71,7 +71,7 @@ async def async_order(number: int) -> str:
 def test_sleep_resumes_job_without_repeating_steps(jobs, function):
     job = function.enqueue(7)
     jobs.advance("2d")
-    assert (job.status().state, job.status().why) == ("scheduled", "it is due in 1d0h")
+    assert (job.status().state, job.status().reason) == ("scheduled", "it is due in 1d0h")
     assert done == ["charge"]
     jobs.advance("1d")
     assert job.result() == "refunded"
@@ -269,18 +269,18 @@ def test_middleware_sees_sleep_as_snooze(jobs):
 @app.job(keep="1d", attempts=3)
 def counts() -> object:
     job = current_job()
-    job.note = "begun"
+    job.progress = "begun"
     job.step(charge, 1)
-    job.note = "charged"
+    job.progress = "charged"
     job.step(charge, 2)
     job.sleep("1h")
-    return job.note
+    return job.progress
 
 
 def test_progress_notes_and_steps_do_not_overwrite_each_other(jobs):
     job = counts.enqueue()
     jobs.advance("1m")
-    assert job.status().note == "charged"
+    assert job.status().progress == "charged"
     jobs.advance("1h")
     assert (job.result(), done) == ("charged", ["charge", "charge"])
 

@@ -11,7 +11,7 @@ from tests.support.client.workers import serving, until
 
 import raftq
 from raftq import App, JobFailed, current_job
-from raftq.testing import AppInMemory, ManualClock, MemoryQueue
+from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 
 app = App("/shop")
 done: list[str] = []
@@ -20,9 +20,9 @@ code: list[Callable[[raftq.CurrentJob], object]] = []
 
 
 @pytest.fixture
-def jobs() -> Iterator[AppInMemory]:
+def jobs() -> Iterator[InMemoryApp]:
     done.clear()
-    with AppInMemory(app, now=datetime(2030, 1, 1, tzinfo=UTC)) as jobs:
+    with InMemoryApp(app, now=datetime(2030, 1, 1, tzinfo=UTC)) as jobs:
         yield jobs
 
 
@@ -53,7 +53,7 @@ def test_replay_stops_at_changed_step(jobs):
     code[:] = [lambda job: job.step(weigh, 7)]
     jobs.advance("1d")
     assert "step 1 was pack(7) and is now weigh(7); the job waits for" in job.status().error
-    assert job.status().why.startswith("it waits for a worker whose code it fits")
+    assert job.status().reason.startswith("it waits for a worker whose code it fits")
     code[:] = [lambda job: job.step(pack, 7)]
     jobs.advance("10m")
     assert (job.result(), done) == ("sent", ["pack 7"])

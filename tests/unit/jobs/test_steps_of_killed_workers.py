@@ -84,12 +84,14 @@ class Flow:
 class Mortal:
     """The connection of a worker that dies at one of its requests: from then on, no node hears of it."""
 
-    def __init__(self, queue: MemoryQueue[ManualClock], dies_at: int, *, after_doing: bool) -> None:
+    def __init__(
+        self, queue: MemoryQueue[ManualClock], dies_at: int, *, after_applying: bool
+    ) -> None:
         self.has_died = asyncio.Event()
         self.is_buried = asyncio.Event()
         self._transport = queue.async_client()._calls._transport
         self._left = dies_at
-        self._after_doing = after_doing
+        self._after_doing = after_applying
 
     async def call(self, verb: str, *args: Any, **kwargs: Any) -> Any:
         self._left -= verb == "modify"
@@ -120,7 +122,7 @@ async def test_step_has_one_result_despite_worker_crashes(seed: int) -> None:
         for _ in range(ROUNDS):
             if not workers or workers[-1][0].has_died.is_set():
                 dies_at = (seed + len(workers)) % REQUESTS + 1 if len(workers) < DEATHS else 0
-                mortal = Mortal(queue, dies_at, after_doing=bool(seed & REQUESTS))
+                mortal = Mortal(queue, dies_at, after_applying=bool(seed & REQUESTS))
                 worker = app.worker(client=AsyncClient(transport=mortal, clock=clock))
                 workers.append((mortal, worker, asyncio.create_task(worker.serve())))
             await clock.advance(chance.choice([10_000, LEASE_S * 1_000 + 1_000, 3_600_000]))

@@ -17,7 +17,7 @@ from tests.support.in_process.shard_pair import (
 from tests.support.state_machine.task_table import change, claim, configure, modify, settle, target
 
 from raftq import Insert
-from raftq.jobs.workflows.children import enqueue_parts
+from raftq.jobs.workflows.children import enqueue_children
 from raftq.wire.diagnosis import FailureRequest
 from raftq.wire.docs import DocsRequest
 from raftq.wire.documents import TasksRequest
@@ -114,7 +114,7 @@ async def test_prefix_move_keeps_child_jobs_in_shard_of_parent():
     async with joined_shards(mail="mail") as shards, client_of(shards["mail"]) as client:
         await put(shards["main"], ("/sms/all", "job"))
         move(shards)
-        await enqueue_parts(client, "job", [Insert("/sms/one", id="part")])
+        await enqueue_children(client, "job", [Insert("/sms/one", id="part")])
         assert await ids_in(shards.own("main"), "/sms/one") == ["part"]
 
 

@@ -19,7 +19,7 @@ from tests.support.in_process.shard_pair import (
 from tests.support.state_machine.task_table import claim, configure, modify, renew, target
 
 from raftq import DependencyError, Insert
-from raftq.jobs.workflows.children import enqueue_parts
+from raftq.jobs.workflows.children import enqueue_children
 from raftq.wire.diagnosis import NeedsRequest
 from raftq.wire.documents import TasksRequest
 from raftq.wire.membership import ClusterRequest, RemoveMemberRequest
@@ -159,7 +159,7 @@ async def test_child_jobs_in_other_shard_are_rejected_before_running():
     async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
         await put(shards["main"], ("/shop", "job"))
         with pytest.raises(DependencyError, match="/mail is in the shard mail"):
-            await enqueue_parts(client, "job", [Insert("/mail", id="part")])
+            await enqueue_children(client, "job", [Insert("/mail", id="part")])
         assert await ids_in(shards["main"], "/mail") == []
 
 

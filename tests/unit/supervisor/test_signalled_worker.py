@@ -14,7 +14,7 @@ import pytest
 from tests.support.client.workers import until
 
 from raftq import Task, Worker
-from raftq.supervisor import own_command, signals
+from raftq.supervisor import command_line, signals
 from raftq.supervisor.signals import SignalledWorker
 from raftq.testing import MemoryQueue
 
@@ -55,7 +55,7 @@ def work_under(*sent: Signals) -> tuple[Worker, SignalledWorker]:
 )
 def test_signals_restart_or_stop_worker(sent: str, done: int, should_restart: bool) -> None:
     worker, signalled = work_under(Signals[f"SIG{sent}"])
-    assert (worker.counts.done, worker.counts.released) == (done, 1 - done)
+    assert (worker.stats.done, worker.stats.released) == (done, 1 - done)
     assert signalled.should_restart == should_restart
 
 
@@ -87,13 +87,13 @@ def test_restart_works_without_waitid(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "waitpid", lambda _pid, _options: ended.pop(0))
     monkeypatch.setattr(signals, "reexec", restarts.append)
     SignalledWorker().restart()
-    assert (ended, restarts) == ([], [own_command.working_folder()])
+    assert (ended, restarts) == ([], [command_line.working_directory()])
 
 
 def test_ignored_sighup_stays_ignored() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     worker, _ = work_under(Signals.SIGHUP, Signals.SIGUSR1)
-    assert worker.counts.done == 1
+    assert worker.stats.done == 1
 
 
 def test_log_reopen_signal_keeps_worker_running(tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ def test_log_reopen_signal_keeps_worker_running(tmp_path: Path) -> None:
 
             SignalledWorker().run(worker)
         assert "after" in path.read_text()
-        assert worker.counts.done == 1
+        assert worker.stats.done == 1
     finally:
         logging.root.removeHandler(handler)
         handler.close()
@@ -129,14 +129,16 @@ def test_restart_follows_symlink_to_new_release(
     current.symlink_to("old")
     monkeypatch.chdir(current)
     monkeypatch.setenv("PWD", str(current))
-    folder = own_command.working_folder()
+    folder = command_line.working_directory()
     current.unlink()
     current.symlink_to("new")
-    own_command.change_folder(folder)
+    command_line.change_directory(folder)
     assert Path.cwd() == tmp_path / "new"
 
 
-def test_working_folder_ignores_stale_pwd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_working_directory_ignores_stale_pwd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PWD", "/")
-    assert own_command.working_folder() == str(tmp_path)
+    assert command_line.working_directory() == str(tmp_path)

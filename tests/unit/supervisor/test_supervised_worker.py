@@ -18,8 +18,8 @@ from raftq.supervisor import orphan_guard
 from raftq.supervisor.child import MAX_STUCK_CHECKS, SupervisedWorker
 from raftq.supervisor.log_files import reopen_log_files
 from raftq.supervisor.processes import WorkerProcess
-from raftq.supervisor.source_changes import Sources
-from raftq.supervisor.supervisor import LEAVING
+from raftq.supervisor.source_changes import SourceWatcher
+from raftq.supervisor.supervisor import DRAINING
 from raftq.worker.execution import STUCK_S
 
 
@@ -49,7 +49,7 @@ async def test_heartbeat_stops_when_handler_blocks_loop_past_timeout(client, clo
     await client.put("q")
     worker = Worker(client, "q", handler=block, timeout=60.0)
     async with serving(worker):
-        await until(lambda: worker.counts.done or worker.counts.retried)
+        await until(lambda: worker.stats.done or worker.stats.retried)
         supervised.check(worker)
         beats.append(os.read(read_end, 10))
     assert beats == [b"w", b"w"]
@@ -65,7 +65,7 @@ async def test_heartbeat_reports_draining_worker_as_leaving(client, pipe):
         worker.stop_when_done()
         await until(lambda: worker.state == "draining")
         SupervisedWorker(pipe[1]).check(worker)
-        assert os.read(pipe[0], 10) == LEAVING
+        assert os.read(pipe[0], 10) == DRAINING
 
 
 @pytest.mark.asyncio
@@ -80,7 +80,7 @@ async def test_worker_drains_and_exits_over_memory_limit(client, pipe):
         await until(lambda: worker.state == "draining")
         handler.go_on.set()
         await running
-    assert worker.counts.done == 1
+    assert worker.stats.done == 1
 
 
 @pytest.mark.asyncio
@@ -103,7 +103,7 @@ async def test_worker_exits_when_thread_outlives_timeout(client, clock, pipe, mo
             assert worker.state == "running"
             supervised.check(worker)
         await running
-    assert worker.counts.retried == 1
+    assert worker.stats.retried == 1
     go_on.set()
 
 
@@ -111,7 +111,7 @@ def test_sources_detect_change_even_in_unimportable_file(tmp_path, monkeypatch):
     broken = tmp_path / "broken_source.py"
     broken.write_text("1 +")
     monkeypatch.syspath_prepend(tmp_path)
-    sources = Sources()
+    sources = SourceWatcher()
     with pytest.raises(SyntaxError) as raised:
         __import__("broken_source")
     sources.add_traceback_files(raised.value)
@@ -181,7 +181,7 @@ def test_sources_watch_files_in_or_beside_python_folders(tmp_path, monkeypatch, 
     source.parent.mkdir()
     source.touch()
     os.utime(source, (1, 1))
-    sources = Sources()
+    sources = SourceWatcher()
     sources.add_traceback_files(SyntaxError("", (str(source), 1, 1, "")))
     assert not sources.have_changed()
     os.utime(source, (2, 2))
@@ -196,5 +196,5 @@ def test_add_traceback_files_handles_self_referential_cause(monkeypatch):
     )
     error = ValueError()
     error.__cause__ = error
-    Sources().add_traceback_files(error)
+    SourceWatcher().add_traceback_files(error)
     assert not tracebacks

@@ -5,13 +5,13 @@ from signal import Signals
 
 import pytest
 
-from raftq.supervisor.policy import ABORT_S, HAND_BACK_S, START_S, Ending
+from raftq.supervisor.policy import ABORT_S, RELEASE_S, START_TIMEOUT_S, StopMode
 from raftq.supervisor.signals import SignalledSupervisor, actions
-from raftq.supervisor.supervisor import LEAVING, PROVEN_S, Supervisor
+from raftq.supervisor.supervisor import DRAINING, STARTUP_WINDOW_S, Supervisor
 from raftq.worker.signals import SAME_REQUEST_S
 
 DRAIN_S = 20.0
-SILENCE_S = 30.0
+HEARTBEAT_TIMEOUT_S = 30.0
 STARTING, WORKING = b"s", b"w"
 
 
@@ -24,7 +24,7 @@ class Scripted:
         self.code: int | None = None
         self.signals: list[Signals] = []
 
-    def beats(self) -> bytes:
+    def read_heartbeats(self) -> bytes:
         return self.beat
 
     def poll(self) -> int | None:
@@ -42,7 +42,9 @@ class Machine:
         self.has_room = True
         self.now = 1_000.0
         self.started: list[Scripted] = []
-        self.supervisor = Supervisor(self._start, count=count, drain_s=DRAIN_S, silence_s=SILENCE_S)
+        self.supervisor = Supervisor(
+            self._start, count=count, drain_s=DRAIN_S, heartbeat_timeout_s=HEARTBEAT_TIMEOUT_S
+        )
         self.signalled = SignalledSupervisor(self.supervisor, actions(has_terminal=False))
         self.pass_s(2)
 
@@ -99,7 +101,7 @@ def test_supervisor_aborts_then_kills_silent_worker() -> None:
     machine = Machine()
     frozen, other = machine.started
     frozen.beat = b""
-    machine.pass_s(SILENCE_S)
+    machine.pass_s(HEARTBEAT_TIMEOUT_S)
     assert frozen.signals == []
     machine.pass_s(1)
     assert frozen.signals == [Signals.SIGABRT]
@@ -111,13 +113,15 @@ def test_supervisor_aborts_then_kills_silent_worker() -> None:
 def test_supervisor_does_not_count_own_suspension_as_silence() -> None:
     machine = Machine()
     machine.started[0].beat = b""
-    machine.pass_s(10 * SILENCE_S, between_looks_s=SILENCE_S)  # a suspended or overloaded machine
+    machine.pass_s(
+        10 * HEARTBEAT_TIMEOUT_S, between_looks_s=HEARTBEAT_TIMEOUT_S
+    )  # a suspended or overloaded machine
     assert machine.started[0].signals == []
 
 
 def test_supervisor_allows_long_worker_startup() -> None:
     machine = Machine(count=1, beat=b"")
-    machine.pass_s(START_S - 2)
+    machine.pass_s(START_TIMEOUT_S - 2)
     assert machine.started[0].signals == []
     machine.pass_s(2)
     assert machine.started[0].signals == [Signals.SIGABRT]
@@ -128,20 +132,20 @@ def test_supervisor_starts_first_worker_alone_and_exits_if_it_fails() -> None:
     assert len(machine.started) == 1
     machine.started[0].code = 2
     machine.pass_s(1)
-    assert machine.supervisor.is_over
+    assert machine.supervisor.is_stopped
     assert machine.supervisor.exit_code == 2
 
 
 def test_supervisor_starts_others_if_first_worker_exits_between_checks() -> None:
     machine = Machine(count=3, beat=STARTING)
-    machine.started[0].beat, machine.started[0].code = LEAVING, 0
+    machine.started[0].beat, machine.started[0].code = DRAINING, 0
     machine.pass_s(1)
     assert len(machine.supervisor.workers) == 3
 
 
 def test_supervisor_retries_later_startup_failure() -> None:
     machine = Machine()
-    machine.pass_s(PROVEN_S)
+    machine.pass_s(STARTUP_WINDOW_S)
     machine.started[0].code = 6
     machine.pass_s(2)
     assert len(machine.started) == 3
@@ -160,9 +164,9 @@ def test_supervisor_exits_on_stop_signals(sent: str, received: str, should_reexe
     for process in machine.started:
         assert process.signals == [Signals[f"SIG{received}"]]
         process.code = 0
-    assert not machine.supervisor.is_over
+    assert not machine.supervisor.is_stopped
     machine.pass_s(1)
-    assert machine.supervisor.is_over
+    assert machine.supervisor.is_stopped
     assert machine.signalled.should_reexec == should_reexec
 
 
@@ -192,7 +196,7 @@ def test_restart_keeps_old_worker_until_new_code_loads() -> None:
         machine.pass_s(1)
         machine.started[-1].code = 2
         machine.pass_s(5)
-    assert (machine.started[0].signals, machine.supervisor.is_over) == ([], False)
+    assert (machine.started[0].signals, machine.supervisor.is_stopped) == ([], False)
     machine.beat = machine.started[-1].beat = WORKING
     machine.pass_s(20)
     assert machine.started[0].signals[0] == Signals.SIGUSR1
@@ -214,7 +218,7 @@ def test_failed_restart_log_mentions_no_rerun_tasks(
 
 def test_supervisor_replaces_leaving_worker_while_it_drains() -> None:
     machine = Machine()
-    machine.started[0].beat = LEAVING
+    machine.started[0].beat = DRAINING
     machine.pass_s(1)
     assert len(machine.started) == 3
 
@@ -222,7 +226,7 @@ def test_supervisor_replaces_leaving_worker_while_it_drains() -> None:
 def test_supervisor_runs_at_most_two_workers_per_slot() -> None:
     machine = Machine(count=1)
     for _ in range(3):
-        machine.started[-1].beat = LEAVING
+        machine.started[-1].beat = DRAINING
         machine.pass_s(5)
     assert len(machine.started) == 2
     machine.started[0].code = 0
@@ -232,13 +236,13 @@ def test_supervisor_runs_at_most_two_workers_per_slot() -> None:
 
 def test_stop_also_waits_for_draining_workers() -> None:
     machine = Machine(count=1)
-    machine.started[0].beat = LEAVING
+    machine.started[0].beat = DRAINING
     machine.pass_s(1)
     machine.send(Signals.SIGTERM)
     assert [process.signals for process in machine.started] == [[Signals.SIGUSR1]] * 2
     machine.started[1].code = 0
     machine.pass_s(1)
-    assert not machine.supervisor.is_over
+    assert not machine.supervisor.is_stopped
 
 
 def test_second_stop_releases_tasks_and_stop_overrides_reexec() -> None:
@@ -257,7 +261,7 @@ def test_second_stop_releases_tasks_and_stop_overrides_reexec() -> None:
 def test_stop_kills_worker_after_drain_timeout() -> None:
     machine = Machine(count=1)
     machine.send(Signals.SIGTERM)
-    machine.pass_s(DRAIN_S + HAND_BACK_S - 1)
+    machine.pass_s(DRAIN_S + RELEASE_S - 1)
     assert machine.started[0].signals == [Signals.SIGUSR1]
     machine.pass_s(1 + ABORT_S)
     assert machine.started[0].signals == [Signals.SIGUSR1, Signals.SIGABRT, Signals.SIGKILL]
@@ -265,16 +269,16 @@ def test_stop_kills_worker_after_drain_timeout() -> None:
 
 def test_stop_never_downgrades_harder_shutdown() -> None:
     machine = Machine(count=1)
-    machine.supervisor.stop(Ending.HAND_BACK, machine.now)
-    machine.supervisor.stop(Ending.FINISH, machine.now)
-    machine.pass_s(HAND_BACK_S)
+    machine.supervisor.stop(StopMode.RELEASE, machine.now)
+    machine.supervisor.stop(StopMode.DRAIN, machine.now)
+    machine.pass_s(RELEASE_S)
     assert machine.started[0].signals == [Signals.SIGQUIT, Signals.SIGABRT]
 
 
 def test_actions_on_terminal_ignore_sigwinch_and_stop_on_sighup() -> None:
     found = actions(has_terminal=True)
     assert Signals.SIGWINCH not in found
-    assert found[Signals.SIGHUP] == ("stop", Ending.HAND_BACK)
+    assert found[Signals.SIGHUP] == ("stop", StopMode.RELEASE)
 
 
 def test_restart_failure_in_empty_slot_keeps_other_slots_running() -> None:

@@ -68,7 +68,7 @@ async def test_timeout_interrupts_cpu_bound_function(client, clock):
     async with serving(worker):
         await until(has_begun.is_set)
         await clock.advance(5_000)
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
     is_over.set()
     task = await client.task("t")
     assert task.attempt == 1
@@ -86,11 +86,11 @@ async def test_timeout_does_not_retry_task_until_function_returns(client, clock)
         await until(lambda: handler.contexts)
         await clock.advance(60_000)  # ten leases
         assert handler.contexts[0].lost.is_set()
-        assert (worker.counts.claimed, worker.counts.lost, worker.counts.retried) == (1, 0, 0)
+        assert (worker.stats.claimed, worker.stats.lost, worker.stats.retried) == (1, 0, 0)
         handler.go_on.set()
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
         await clock.advance(1_000)
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
     assert len(handler.contexts) == 2
 
 
@@ -101,7 +101,7 @@ async def test_timeout_commits_function_that_returns_despite_interrupt(client, c
     worker = Worker(client, "q", handler=handler, timeout=5.0)
     async with serving(worker):
         await let_time_pass(clock, handler)
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
     assert len(await client.tasks("out")) == 1
 
 
@@ -122,7 +122,7 @@ async def test_timeout_fails_function_that_stops_on_request(client, clock, then)
     worker = Worker(client, "q", handler=handler, timeout=5.0)
     async with serving(worker):
         await let_time_pass(clock, handler)
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
 
 
 @pytest.mark.asyncio
@@ -136,7 +136,7 @@ async def test_timeout_retries_error_raised_in_response_to_interrupt(client, clo
     worker.handle("q", handler, retry_on=(ConnectionError,), timeout=5.0)
     async with serving(worker):
         await let_time_pass(clock, handler)
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
     assert "half done" in (await client.task("t")).err
 
 
@@ -157,7 +157,7 @@ async def test_shutdown_logs_and_abandons_stuck_function(
         await running
     handler.go_on.set()
     task = await client.task("t")
-    assert (task.claimant, task.attempt, worker.counts.retried) == ("", 1, 1)
+    assert (task.claimant, task.attempt, worker.stats.retried) == ("", 1, 1)
 
 
 @pytest.mark.asyncio
@@ -181,10 +181,10 @@ async def test_shutdown_releases_task_after_finally_block(client, clock, monkeyp
         worker.stop_now()
         await until(cleans_up.is_set)
         await clock.advance(0)
-        assert worker.counts.released == 0
+        assert worker.stats.released == 0
         go_on.set()
         await running
-    assert worker.counts.released == 1
+    assert worker.stats.released == 1
 
 
 @pytest.mark.asyncio
@@ -196,11 +196,11 @@ async def test_shutdown_commits_function_that_returns(client, monkeypatch):
     async with serving(worker) as running:
         await until(lambda: handler.contexts)
         worker.stop_now()
-        await until(lambda: worker.active_runs[0].lease.ending)
+        await until(lambda: worker.active_runs[0].lease.end_reason)
         await asyncio.sleep(0)  # the function is interrupted in the next turn
         handler.go_on.set()
         await running
-    assert worker.counts.done == 1
+    assert worker.stats.done == 1
 
 
 @pytest.mark.asyncio
@@ -226,7 +226,7 @@ async def test_shutdown_waits_for_commit_of_late_function(client, clock, monkeyp
         assert not running.done()
         may_commit.set()
         await running
-    assert worker.counts.done == 1
+    assert worker.stats.done == 1
 
 
 @pytest.mark.asyncio
@@ -240,7 +240,7 @@ async def test_lost_lease_interrupts_function(client, clock):
         await clock.advance(3_000)
         handler.go_on.set()
         await until(lambda: handler.errors)
-        await until(lambda: worker.counts.lost)
+        await until(lambda: worker.stats.lost)
     assert task.id == handler.contexts[0].task.id
 
 
@@ -252,5 +252,5 @@ async def test_timeout_without_ctypes_keeps_task_until_function_returns(client, 
     worker = Worker(client, "q", handler=handler, timeout=5.0)
     async with serving(worker):
         await let_time_pass(clock, handler)
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
     assert not handler.errors

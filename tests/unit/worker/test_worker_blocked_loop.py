@@ -66,50 +66,50 @@ def test_rerun_requested_while_job_blocks_loop_runs_afterwards():
 
 
 @pytest.mark.asyncio
-async def test_commit_waits_for_rescue_renewal_and_uses_its_version():
+async def test_commit_waits_for_fallback_renewal_and_uses_its_version():
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)
     async with queue.async_client("me") as client:
         leases, lease = await held_lease(client, clock)
         await clock.advance(LEASE_MS)
-        rescued = leases.begin_rescue(5 / 8)
-        assert rescued == [lease]
+        taken = leases.begin_fallback(5 / 8)
+        assert taken == [lease]
         freezing = asyncio.create_task(leases.freeze(lease))
         await clock.advance(1)
         assert not freezing.done()
         newer = (await client.renew([lease.task], lease=LEASE_MS / 1_000)).renewed
-        leases.end_rescue(rescued, newer)
-        leases.resume_after_rescue()
+        leases.end_fallback(taken, newer)
+        leases.resume_after_fallback()
         await until(freezing.done)
         assert lease.task == newer[0]
-        assert leases.begin_rescue(0) == []
+        assert leases.begin_fallback(0) == []
 
 
 @pytest.mark.asyncio
-async def test_end_rescue_takes_lease_expiry_from_cluster():
+async def test_end_fallback_takes_lease_expiry_from_cluster():
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)
     async with queue.async_client("me") as client:
         leases, lease = await held_lease(client, clock)
-        rescued = leases.begin_rescue(0)
+        taken = leases.begin_fallback(0)
         newer = (await client.renew([lease.task], lease=LEASE_MS / 1_000)).renewed
         clock.jump(LEASE_MS)  # before the thread has read the answer
-        leases.end_rescue(rescued, newer)
+        leases.end_fallback(taken, newer)
         assert leases.overdue(1) == [lease]
 
 
 @pytest.mark.asyncio
-async def test_renewal_ignores_loss_caused_by_concurrent_rescue():
+async def test_renewal_ignores_loss_caused_by_concurrent_fallback():
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)
     async with queue.async_client("me") as client:
         leases, lease = await held_lease(client, clock)
-        rescued = leases.begin_rescue(0)
+        taken = leases.begin_fallback(0)
         newer = (await client.renew([lease.task], lease=LEASE_MS / 1_000)).renewed
         renewing = asyncio.create_task(leases._renew([lease]))
         await until(renewing.done)
-        leases.end_rescue(rescued, newer)
-        assert lease.ending is None
+        leases.end_fallback(taken, newer)
+        assert lease.end_reason is None
         assert lease.task == newer[0]
 
 

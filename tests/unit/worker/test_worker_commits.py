@@ -45,7 +45,7 @@ async def test_commit_with_lost_response_is_applied_once(client, other, clock, q
     worker = Worker(client, "q", handler=copy_out)
     async with serving(worker):
         await other.put("q", 1)
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
         keys.keys.clear()
         handled = client.modify
 
@@ -58,8 +58,8 @@ async def test_commit_with_lost_response_is_applied_once(client, other, clock, q
         client.modify = unheard
         await other.put("q", 2)
         await clock.advance(1_000)
-        assert worker.counts.done == 2
-    assert worker.counts.repeated_commits == 1
+        assert worker.stats.done == 2
+    assert worker.stats.commit_retries == 1
     assert len(set(keys.keys)) == 1
     assert sorted(task.value for task in await other.tasks("out")) == [1, 2]
 
@@ -75,7 +75,7 @@ async def test_commit_is_retried_while_cluster_is_unavailable(client, other, clo
             queue.fail_next("modify", raftq.Overloaded("full"))
         handler.go_on.set()
         await clock.advance(60_000)
-        assert (worker.counts.repeated_commits, worker.counts.done) == (5, 1)
+        assert (worker.stats.commit_retries, worker.stats.done) == (5, 1)
 
 
 @pytest.mark.asyncio
@@ -87,12 +87,12 @@ async def test_commit_into_full_queue_reruns_task_without_counting_failure(clien
     worker = Worker(client, "q", handler=copy_out, attempts=1, max_expired_leases=1)
     async with serving(worker):
         await clock.advance(300_000)
-        assert worker.counts.released > 1
-        assert (worker.counts.lost, worker.counts.moved) == (0, 0)
+        assert worker.stats.released > 1
+        assert (worker.stats.lost, worker.stats.moved) == (0, 0)
         (first,) = await other.claim("out")
         await other.delete(first)
         await clock.advance(30_000)
-        assert worker.counts.done == 1
+        assert worker.stats.done == 1
 
 
 @pytest.mark.asyncio
@@ -104,7 +104,7 @@ async def test_shutdown_during_outage_logs_uncommitted_tasks(client, other, cloc
         queue.fail_next("modify", raftq.ConnectionLost("no node answers"))
     worker = Worker(client, "q", handler=handler, drain=5.0)
     async with serving(worker) as running:
-        await until(lambda: worker.counts.repeated_commits)
+        await until(lambda: worker.stats.commit_retries)
         worker.stop()
         await clock.advance(60_000)
         await running
@@ -122,7 +122,7 @@ async def test_commit_rejection_becomes_task_error(client, other):
     await other.put("q", id="t")
     worker = Worker(client, "q", handler=work, attempts=1)
     async with serving(worker):
-        await until(lambda: worker.counts.moved)
+        await until(lambda: worker.stats.moved)
     (task,) = await other.tasks("q/err")
     assert "InvalidRequest" in task.err
     assert "space or a control character" in task.err
@@ -136,7 +136,7 @@ async def test_commit_of_unserializable_result_dead_letters_task(client, other):
     await other.put("q", id="t")
     worker = Worker(client, "q", handler=work)
     async with serving(worker):
-        await until(lambda: worker.counts.moved)
+        await until(lambda: worker.stats.moved)
     assert "cannot be written as JSON" in (await other.task("t")).err
 
 
@@ -149,7 +149,7 @@ async def test_commit_that_is_denied_leaves_task_to_lease_expiry(client, other):
     await other.put("q", id="t")
     worker = Worker(client, "q", handler=copy_out)
     async with serving(worker):
-        await until(lambda: worker.counts.abandoned)
+        await until(lambda: worker.stats.abandoned)
     assert (await other.task("t")).claimant == "me"
 
 
@@ -162,7 +162,7 @@ async def test_worker_dead_letters_crash_looping_task_before_running(client, oth
         await clock.advance(1_000)
     worker = Worker(client, "q", handler=worked.append, max_expired_leases=3)
     async with serving(worker):
-        await until(lambda: worker.counts.moved)
+        await until(lambda: worker.stats.moved)
     assert worked == []
     (task,) = await other.claim("q/err")
     assert "3 leases in a row ran out" in task.err
@@ -178,8 +178,8 @@ async def test_worker_never_dead_letters_repeatedly_postponed_task(client, other
     worker = Worker(client, "q", handler=poll, max_expired_leases=3)
     async with serving(worker):
         await clock.advance(20 * 60_000)
-    assert worker.counts.done == 21
-    assert worker.counts.moved == 0
+    assert worker.stats.done == 21
+    assert worker.stats.moved == 0
 
 
 @pytest.mark.asyncio
@@ -216,7 +216,7 @@ async def test_misbehaving_handler_fails_task_but_not_worker(client, other, hand
 
     worker = Worker(client, "q", handler=handler, attempts=1, dead_letter_queue=dead_letter_queue)
     async with serving(worker):
-        await until(lambda: worker.counts.moved == 3)
+        await until(lambda: worker.stats.moved == 3)
     assert len(await other.tasks("q/err")) == 3
 
 
@@ -238,7 +238,7 @@ async def test_malformed_modification_fails_only_its_task(client, other, odd):
     await other.put_many(Insert("q", value) for value in ("a", "odd", "b"))
     worker = Worker(client, "q", handler=work, attempts=1, concurrency=3)
     async with serving(worker):
-        await until(lambda: worker.counts.moved == 1 and worker.counts.done == 2)
+        await until(lambda: worker.stats.moved == 1 and worker.stats.done == 2)
     (failed,) = await other.tasks("q/err")
     assert failed.value == "odd"
 
@@ -253,7 +253,7 @@ async def test_commit_retries_generator_modification_completely(client, other, c
     worker = Worker(client, "q", handler=work)
     async with serving(worker):
         await clock.advance(10_000)
-        assert worker.counts.done == 1
+        assert worker.stats.done == 1
     assert len(await other.tasks("out")) == 3
 
 
@@ -265,7 +265,7 @@ async def test_commit_releases_task_moved_by_handler(client, other):
     await other.put("q")
     worker = Worker(client, "q", handler=hand_over)
     async with serving(worker):
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
     assert len(await other.claim("next")) == 1
 
 
@@ -283,7 +283,7 @@ async def test_on_dependency_may_be_synchronous_and_raise(client, other):
     await other.put("q", id="t")
     worker = Worker(client, "q", handler=work, on_dependency=on_dependency)
     async with serving(worker):
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
     assert (await other.task("t")).err == "the shelf is empty"
 
 
@@ -301,7 +301,7 @@ async def test_on_dependency_is_not_called_for_second_failure(client, other):
     await other.put("q", id="t")
     worker = Worker(client, "q", handler=work, on_dependency=on_dependency)
     async with serving(worker):
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
     assert len(asked) == 1
     assert "depend nowhere: missing" in (await other.task("t")).err
 
@@ -321,9 +321,9 @@ async def test_on_dependency_runs_with_lease_renewal(client, other, clock):
     async with serving(worker):
         await until(lambda: thinking.started)
         await clock.advance(10_000)
-        assert worker.counts.renewed == 3
+        assert worker.stats.renewed == 3
         thinking.go_on.set()
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
 
 
 @pytest.mark.asyncio
@@ -345,7 +345,7 @@ async def test_on_id_conflict_is_exempt_from_handler_timeout(client, other, cloc
         await clock.advance(10_000)
         assert thinking.cancelled == []
         thinking.go_on.set()
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
 
 
 # --- time ----------------------------------------------------------------------------------------
@@ -361,7 +361,7 @@ async def test_timeout_cancels_handler_and_retries_task(client, other, clock):
         assert handler.cancelled == []
         await clock.advance(1)
         assert len(handler.cancelled) == 1
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
     task = await other.task("t")
     assert (task.attempt, task.err.splitlines()[0].rpartition(".")[2]) == (
         1,
@@ -391,11 +391,11 @@ async def test_timeout_does_not_retry_task_until_handler_cleans_up(
     async with serving(worker):
         await clock.advance(60_000)
         assert cleans_up.is_set()
-        assert (worker.counts.claimed, worker.counts.lost, worker.counts.retried) == (1, 0, 0)
+        assert (worker.stats.claimed, worker.stats.lost, worker.stats.retried) == (1, 0, 0)
         is_clean.set()
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
         await clock.advance(1_000)
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
 
 
 @pytest.mark.asyncio
@@ -408,7 +408,7 @@ async def test_timeout_fails_handler_that_suppresses_cancellation(client, other,
     worker = Worker(client, "q", handler=work, timeout=5.0)
     async with serving(worker):
         await clock.advance(5_000)
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
     assert "WorkTimeoutError" in (await other.task("t")).err
 
 
@@ -420,7 +420,7 @@ async def test_handler_raising_cancelled_error_fails_task(client, other):
     await other.put("q", id="t")
     worker = Worker(client, "q", handler=work)
     async with serving(worker):
-        await until(lambda: worker.counts.retried)
+        await until(lambda: worker.stats.retried)
     assert "HandlerCancelledError" in (await other.task("t")).err
 
 
@@ -435,7 +435,7 @@ async def test_stop_worker_releases_task_and_exits_cleanly(client, other):
     await other.put_many(Insert("q") for _ in range(3))
     worker = Worker(client, "q", handler=work)
     await worker.serve()
-    assert (worker.state, worker.counts.released, worker.counts.claimed) == ("stopped", 1, 1)
+    assert (worker.state, worker.stats.released, worker.stats.claimed) == ("stopped", 1, 1)
     tasks = await other.tasks("q")
     assert [task.attempt for task in tasks] == [0, 0, 0]
     assert len(await other.claim("q", limit=3)) == 3
@@ -450,20 +450,20 @@ async def test_snooze_delays_task_without_using_attempt(client, other, clock):
     await other.put("q", id="t")
     worker = Worker(client, "q", handler=work)
     async with serving(worker):
-        await until(lambda: worker.counts.released)
+        await until(lambda: worker.stats.released)
         task = await other.task("t")
         assert (task.attempt, task.err, task.at - task.modified) == (0, "", 300_000)
         await clock.advance(300_000)
-        assert worker.counts.done == 1
+        assert worker.stats.done == 1
 
 
 @pytest.mark.asyncio
 async def test_retry_error_with_then_stop_stops_worker(client, other):
     async def work(_: Task) -> None:
-        raise RetryError("tired", then_stop=True)
+        raise RetryError("tired", stop_worker=True)
 
     await other.put("q")
     worker = Worker(client, "q", handler=work)
     await worker.serve()
-    assert worker.counts.retried == 1
+    assert worker.stats.retried == 1
     assert [task.err for task in await other.tasks("q")] == ["tired"]

@@ -92,7 +92,7 @@ async def test_worker_logs_task_in_its_handlers_context(lines, kind) -> None:
         async with serving(worker):
             await client.put("/bills", "ada")
             await client.put("/bills", "bob")
-            await until(lambda: worker.counts.moved and worker.counts.done)
+            await until(lambda: worker.stats.moved and worker.stats.done)
     (failed,) = [line for line in lines if "failed for good" in line[0]]
     (done,) = [line for line in lines if "done in" in line[0]]
     assert (failed[1:3], done[1:3]) == (("ada", "ada"), ("bob", "bob"))
@@ -117,7 +117,7 @@ async def test_worker_names_thread_or_coroutine_after_task() -> None:
             task = await client.put("/bills")
             worker = raftq.Worker(client, "/bills", handler=handler)
             async with serving(worker):
-                await until(lambda worker=worker: worker.counts.done)
+                await until(lambda worker=worker: worker.stats.done)
             assert names.pop() == f"/bills {task.id}"
 
 

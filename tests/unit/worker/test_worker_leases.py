@@ -78,10 +78,10 @@ async def test_renewal_is_retried_while_lease_lasts(client, clock, queue):
     worker = Worker(client, "q", handler=handler, lease=LEASE_MS / 1_000)
     async with serving(worker):
         await clock.advance(LEASE_MS)
-        assert (worker.counts.failed_renewals, worker.counts.renewed) == (3, 1)
+        assert (worker.stats.failed_renewals, worker.stats.renewed) == (3, 1)
         assert handler.cancelled == []
         handler.go_on.set()
-        await until(lambda: worker.counts.done)
+        await until(lambda: worker.stats.done)
 
 
 @pytest.mark.asyncio
@@ -121,9 +121,9 @@ async def test_renewal_counts_lease_from_first_try(client, clock):
     async with serving(worker):
         await until(lambda: handler.started)
         await clock.advance(5_900)
-        assert worker.counts.renewed == 1
+        assert worker.stats.renewed == 1
         await clock.advance(200)
-        assert worker.counts.renewed == 2
+        assert worker.stats.renewed == 2
 
 
 @pytest.mark.asyncio
@@ -136,12 +136,12 @@ async def test_handler_keeps_running_through_outage_of_any_length(client, clock,
     worker = Worker(client, "q", handler=handler, lease=LEASE_MS / 1_000)
     async with serving(worker):
         await clock.advance(2 * LEASE_MS)
-        assert (worker.counts.renewed, handler.cancelled) == (0, [])
+        assert (worker.stats.renewed, handler.cancelled) == (0, [])
         await clock.advance(8 * LEASE_MS)
-        assert (worker.counts.renewed > 0, handler.cancelled) == (True, [])
+        assert (worker.stats.renewed > 0, handler.cancelled) == (True, [])
         handler.go_on.set()
-        await until(lambda: worker.counts.done)
-    assert (worker.counts.claimed, worker.counts.lost) == (1, 0)
+        await until(lambda: worker.stats.done)
+    assert (worker.stats.claimed, worker.stats.lost) == (1, 0)
 
 
 @pytest.mark.asyncio
@@ -162,10 +162,10 @@ async def test_commit_waits_for_in_flight_renewal(client, clock):
         await clock.advance(LEASE_MS // 2)
         handler.go_on.set()
         await clock.advance(100)
-        assert worker.counts.done == 0
+        assert worker.stats.done == 0
         answer.set()
-        await until(lambda: worker.counts.done)
-    assert worker.counts.lost == 0
+        await until(lambda: worker.stats.done)
+    assert worker.stats.lost == 0
 
 
 @pytest.mark.asyncio
@@ -184,7 +184,7 @@ async def test_lost_lease_cancels_on_dependency(client, clock):
         await until(lambda: thinking.started)
         await client.delete(await client.task("t"))
         await clock.advance(LEASE_MS // 2)
-        assert len(thinking.cancelled) == worker.counts.lost == 1
+        assert len(thinking.cancelled) == worker.stats.lost == 1
 
 
 @pytest.mark.asyncio
@@ -199,10 +199,10 @@ async def test_renewal_skips_task_being_committed(client, clock, queue):
             queue.fail_next("modify", raftq.Unavailable("no leader"))
         handler.go_on.set()
         await clock.advance(350)
-        assert worker.counts.repeated_commits >= 2
+        assert worker.stats.commit_retries >= 2
         assert renewals.batches == []
         await clock.advance(5_000)
-        assert worker.counts.done == 1
+        assert worker.stats.done == 1
 
 
 @pytest.mark.asyncio
@@ -217,8 +217,8 @@ async def test_renewal_separates_lost_from_renewed_tasks(client, clock):
         await clock.advance(LEASE_MS // 2)
         assert [task.id for task in handler.cancelled] == ["gone"]
         handler.go_on.set()
-        await until(lambda: worker.counts.done)
-    assert (worker.counts.done, worker.counts.lost) == (1, 1)
+        await until(lambda: worker.stats.done)
+    assert (worker.stats.done, worker.stats.lost) == (1, 1)
 
 
 @pytest.mark.asyncio
@@ -260,22 +260,22 @@ async def test_renewal_resumes_after_rejected_commit_despite_longer_lease(
         await until(lambda: thinking.started)
         await clock.advance(LEASE_MS // 2 - 2)
         # The worker waits for a third task, and would get the first one again.
-        assert worker.counts.claimed == 2
+        assert worker.stats.claimed == 2
 
 
 @pytest.mark.asyncio
-async def test_renewal_is_immediate_after_unsuccessful_rescue(client, clock):
+async def test_renewal_is_immediate_after_unsuccessful_fallback(client, clock):
     await client.put_many([Insert("short"), Insert("long")])
     counts = WorkerStats()
     leases = LeaseRenewer(client, LEASE_MS / 1_000, clock, counts)
     leases.hold(*await client.claim("long", lease="10m"))
     leases.hold(*await client.claim("short", lease=LEASE_MS / 1_000))
     await clock.advance(4_000)
-    rescued = leases.begin_rescue(5 / 8)
+    taken = leases.begin_fallback(5 / 8)
     renewing = asyncio.create_task(leases.run())
     await clock.advance(0)  # the loop now sleeps until the long lease is due
-    leases.end_rescue(rescued, renewed=[])
-    leases.resume_after_rescue()
+    leases.end_fallback(taken, renewed=[])
+    leases.resume_after_fallback()
     await clock.advance(0)
     renewing.cancel()
     await asyncio.wait({renewing})
@@ -299,8 +299,8 @@ async def test_forbidden_renewal_stops_only_handlers_of_that_queue(client, clock
         await clock.advance(LEASE_MS // 2)
         assert [task.queue for task in handler.cancelled] == ["taken"]
         handler.go_on.set()
-        await until(lambda: worker.counts.done)
-    assert (worker.counts.renewed, worker.counts.lost) == (1, 1)
+        await until(lambda: worker.stats.done)
+    assert (worker.stats.renewed, worker.stats.lost) == (1, 1)
 
 
 @pytest.mark.asyncio
@@ -376,6 +376,6 @@ async def test_forbidden_renewal_of_one_task_keeps_other_leases_of_queue(client,
     async with serving(worker):
         await until(lambda: len(handler.started) == 3)
         await clock.advance(LEASE_MS // 2)
-        await until(lambda: worker.counts.renewed + worker.counts.lost == 3)
+        await until(lambda: worker.stats.renewed + worker.stats.lost == 3)
         handler.go_on.set()
     assert [task.id for task in handler.cancelled] == ["moved"]

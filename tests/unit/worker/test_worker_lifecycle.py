@@ -30,7 +30,7 @@ async def test_worker_claims_only_with_free_slots(client, other):
         (stats,) = await other.queues()
         assert (stats.claimed, stats.ready) == (2, 3)
         handler.go_on.set()
-        await until(lambda: worker.counts.done == 5)
+        await until(lambda: worker.stats.done == 5)
 
 
 @pytest.mark.asyncio
@@ -55,7 +55,7 @@ async def test_worker_runs_handlers_up_to_concurrency(client, other):
     await other.put_many(Insert("q") for _ in range(3))
     worker = Worker(client, "q", handler=work, concurrency=3)
     async with serving(worker):
-        await until(lambda: worker.counts.done == 3)
+        await until(lambda: worker.stats.done == 3)
 
 
 @pytest.mark.asyncio
@@ -68,7 +68,7 @@ async def test_worker_serves_several_queues(client, other):
     await other.put_many(Insert(name) for name in "abc")
     worker = Worker(client, "a", "b", handler=work)
     async with serving(worker):
-        await until(lambda: worker.counts.done == 2)
+        await until(lambda: worker.stats.done == 2)
     assert sorted(worked) == ["a", "b"]
 
 
@@ -88,7 +88,7 @@ async def test_worker_reports_failed_claims_and_retries_forever(client, other, c
         await other.put("q")
         await clock.advance(600_000)
         assert (worker.state, worker.last_error) == ("running", None)
-        assert (worker.counts.failed_claims, worker.counts.done) == (100, 1)
+        assert (worker.stats.failed_claims, worker.stats.done) == (100, 1)
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ async def test_stop_ends_claims_and_lets_handlers_finish(client, other, clock, c
         await other.put("q")
         handler.go_on.set()
         await running
-    assert (worker.state, worker.counts.done, worker.counts.claimed) == ("stopped", 1, 1)
+    assert (worker.state, worker.stats.done, worker.stats.claimed) == ("stopped", 1, 1)
     assert handler.cancelled == []
 
 
@@ -137,7 +137,7 @@ async def test_drain_keeps_renewing_leases(client, other, clock):
         await clock.advance(30_000)
         handler.go_on.set()
         await running
-    assert (worker.counts.done, worker.counts.lost) == (1, 0)
+    assert (worker.stats.done, worker.stats.lost) == (1, 0)
 
 
 @pytest.mark.asyncio
@@ -153,7 +153,7 @@ async def test_drain_timeout_releases_tasks_without_using_attempt(
         worker.stop()
         await clock.advance(20_000)
         await running
-    assert len(handler.cancelled) == worker.counts.released == 2
+    assert len(handler.cancelled) == worker.stats.released == 2
     again = await other.claim("q", limit=2)
     assert [(task.attempt, task.err, task.claims) for task in again] == [(0, "", 2)] * 2
 
@@ -179,7 +179,7 @@ async def test_drain_timeout_signals_stuck_thread_and_releases_task(
         await clock.advance(20_000)
         await running
     assert contexts[0].lost.is_set()
-    assert worker.counts.released == 1
+    assert worker.stats.released == 1
     go_on.set()
 
 
@@ -200,7 +200,7 @@ async def test_stop_now_does_not_wait_for_thread_of_lost_task(client, other, clo
         await until(lambda: contexts)
         await client.delete(contexts[0].task)
         await clock.advance(3_000)
-        await until(lambda: worker.counts.lost)
+        await until(lambda: worker.stats.lost)
         worker.stop_now()
         await running
     go_on.set()
@@ -242,7 +242,7 @@ async def test_stop_now_ends_drain_immediately(client, other):
         worker.stop()
         worker.stop_now()
         await running
-    assert worker.counts.released == 1
+    assert worker.stats.released == 1
 
 
 @pytest.mark.asyncio
@@ -259,7 +259,7 @@ async def test_stop_when_done_has_no_timeout_until_stop(client, other, clock):
         worker.stop()
         await clock.advance(5_000)
         await running
-    assert worker.counts.released == 1
+    assert worker.stats.released == 1
 
 
 @pytest.mark.asyncio
@@ -268,7 +268,7 @@ async def test_worker_exits_at_task_limit(client, other):
     worker = Worker(client, "q", handler=nothing, concurrency=3, max_tasks=4)
     async with serving(worker) as running:
         await running
-    assert (worker.counts.claimed, worker.counts.done) == (4, 4)
+    assert (worker.stats.claimed, worker.stats.done) == (4, 4)
 
 
 @pytest.mark.asyncio
@@ -277,7 +277,7 @@ async def test_stop_before_serve_claims_nothing(client, other):
     worker = Worker(client, "q", handler=nothing)
     worker.stop()
     await worker.serve()
-    assert worker.counts.claimed == 0
+    assert worker.stats.claimed == 0
 
 
 @pytest.mark.asyncio

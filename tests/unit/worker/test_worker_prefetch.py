@@ -37,12 +37,12 @@ async def test_prefetch_claims_with_commit_and_starts_task_after_it(
         await other.put_many(Insert("q") for _ in range(3))
         worker = Worker(client, "q", handler=note)
         async with serving(worker):
-            await until(lambda: worker.counts.claimed == 2)
+            await until(lambda: worker.stats.claimed == 2)
             assert len(started) == 1
             worker.stop()
             await until(lambda: "claiming no more" in caplog.text)
             may_commit.set()
-    assert (worker.counts.done, worker.counts.released, len(started)) == (1, 1, 1)
+    assert (worker.stats.done, worker.stats.released, len(started)) == (1, 1, 1)
 
 
 @pytest.mark.asyncio
@@ -61,7 +61,7 @@ async def test_prefetched_job_does_not_start_if_cancelled(
     async with queue.async_client("me") as client:
         worker = app.worker(client=client)
         await client.configure(charge.queue, order="fifo")
-        worker.at_start = worker.background = None  # they would wait, too
+        worker.on_start = worker.background = None  # they would wait, too
         modify = client.modify
 
         async def modify_later(**parts: Any) -> Modified:
@@ -70,11 +70,11 @@ async def test_prefetched_job_does_not_start_if_cancelled(
 
         monkeypatch.setattr(client, "modify", modify_later)
         async with serving(worker):
-            await until(lambda: worker.counts.claimed == 2)
+            await until(lambda: worker.stats.claimed == 2)
             await jobs[1].acancel()
             await clock.advance(20_000)
             may_commit.set()
-            await until(lambda: worker.counts.done and worker.counts.lost)
+            await until(lambda: worker.stats.done and worker.stats.lost)
     assert began == [1]
 
 
@@ -101,13 +101,13 @@ async def test_prefetched_task_does_not_start_if_lost(
         await other.put_many(Insert("q") for _ in range(2 * slots))
         worker = Worker(client, "q", handler=note, concurrency=slots)
         async with serving(worker):
-            await until(lambda: worker.counts.claimed == 2 * slots)
+            await until(lambda: worker.stats.claimed == 2 * slots)
             waiting = [run.lease for run in worker.active_runs if run.phase == "unstarted"]
             await other.modify(deletes=[lease.task for lease in waiting])
             await clock.advance(20_000)
-            await until(lambda: all(lease.ending == "lost" for lease in waiting))
+            await until(lambda: all(lease.end_reason == "lost" for lease in waiting))
             may_commit.set()
-            await until(lambda: worker.counts.done == worker.counts.lost == slots)
+            await until(lambda: worker.stats.done == worker.stats.lost == slots)
     assert len(began) == slots
 
 
@@ -132,7 +132,7 @@ async def test_prefetch_shares_socket_write_with_commits(
             await client.put_many(Insert("q") for _ in range(6))
             worker = Worker(client, "q", handler=nothing, concurrency=2)
             async with serving(worker):
-                await until(lambda: worker.counts.done == 6)
+                await until(lambda: worker.stats.done == 6)
     commits = [write for write in writes if b" modify " in write and b'"deletes"' in write]
     assert len(commits) == 3
     assert all(b" claim " in write for write in commits)

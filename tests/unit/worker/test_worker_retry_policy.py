@@ -4,9 +4,9 @@ import pytest
 
 from raftq import Insert, Modification, Reject, RetryError, Target, Task
 from raftq.transport.backoff import Backoff
+from raftq.worker.completions import Completion, release
 from raftq.worker.error_text import MAX_ERR_BYTES, format_error
 from raftq.worker.retry_policy import RetryPolicy, dead_letter_queue_of
-from raftq.worker.settlements import Settlement, release
 
 
 def task(**fields: object) -> Task:
@@ -31,7 +31,7 @@ def raised_by(function, *args: object) -> Exception:
     return raised.value
 
 
-def change_in(verdict: Settlement):
+def change_in(verdict: Completion):
     (change,) = verdict.modification.changes
     return change
 
@@ -96,10 +96,10 @@ def test_retry_or_move_backs_off_exponentially_with_cap():
 
 
 def test_retry_or_move_uses_delay_of_retry_error():
-    verdict = policy().retry_or_move(task(), RetryError("later", delay="7ms", then_stop=True))
+    verdict = policy().retry_or_move(task(), RetryError("later", delay="7ms", stop_worker=True))
     change = change_in(verdict)
     assert (change.delay_ms, change.err, change.attempt) == (7, "later", 1)
-    assert verdict.then_stop
+    assert verdict.stop_worker
 
 
 @pytest.mark.parametrize("error", [ValueError("odd"), RetryError("odd", delay="9ms")])
@@ -112,7 +112,7 @@ def test_retry_or_move_dead_letters_on_last_attempt(error):
 def test_retry_or_move_uses_queue_of_move_error():
     change = change_in(policy().retry_or_move(task(), Reject("odd", queue="attic")))
     assert (change.queue, change.err, change.attempt, change.delay_ms) == ("attic", "odd", 1, 0)
-    assert policy().retry_or_move(task(), Reject(then_stop=True)).then_stop
+    assert policy().retry_or_move(task(), Reject(stop_worker=True)).stop_worker
 
 
 def test_retry_or_move_counts_attempt_for_non_retryable_error():

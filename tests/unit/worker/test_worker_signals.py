@@ -34,7 +34,7 @@ def test_first_signal_drains_and_second_ends_drain():
                 raise
 
         worker.run()
-        assert len(cancelled) == worker.counts.released == 1
+        assert len(cancelled) == worker.stats.released == 1
 
 
 def test_run_restores_signal_handlers():
@@ -66,7 +66,7 @@ def test_first_signal_does_not_shorten_running_drain():
                 await asyncio.sleep(0)
 
         worker.run()
-    assert worker.counts.done == 1
+    assert worker.stats.done == 1
 
 
 def test_sigterm_ends_forked_child_but_not_worker():

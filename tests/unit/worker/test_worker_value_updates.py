@@ -110,8 +110,8 @@ async def test_change_value_with_non_json_value_harms_neither_worker_nor_task(
     await client.put("q", 0)
     worker = Worker(client, "q", handler=work, attempts=1)
     async with serving(worker):
-        await until(lambda: worker.counts.done + worker.counts.moved)
-    assert worker.counts.moved == does_fail
+        await until(lambda: worker.stats.done + worker.stats.moved)
+    assert worker.stats.moved == does_fail
     assert [task.value for task in await client.tasks("q/err")] == [0] * does_fail
     assert "was refused: the value cannot be written as JSON" in caplog.text
 
@@ -227,14 +227,14 @@ async def test_change_value_is_not_written_during_commit(client):
         if changes:
             written.append(changes[0].value)
             handler.go_on.set()
-            await until(lambda: worker.counts.done)
+            await until(lambda: worker.stats.done)
         return await modify(changes=changes, **parts)
 
     client.modify = slow
     await client.put_many([raftq.Insert("q", "a"), raftq.Insert("q", "b")])
     worker = Worker(client, "q", handler=handler, concurrency=2)
     async with serving(worker):
-        await until(lambda: worker.counts.done == 2)
+        await until(lambda: worker.stats.done == 2)
     assert len(written) == 1
 
 

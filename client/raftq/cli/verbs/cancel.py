@@ -146,14 +146,14 @@ class _Canceller:
 async def _cancel(client: "AsyncClient", id_: str, job_queues: set[str]) -> bool:
     """Cancel a task, and the parts that it has started with ``job.map``. Return False if nothing was changed."""
     from raftq.jobs.cancel_and_rerun import change_held
-    from raftq.jobs.workflows.children import cancel_parts
+    from raftq.jobs.workflows.children import cancel_children
 
     cancelled = await change_held(
         client, find=partial(client.task, id_), decide=partial(_cancellation, job_queues=job_queues)
     )
     if cancelled is None:
         return False
-    await cancel_parts(client, cancelled)
+    await cancel_children(client, cancelled)
     return True
 
 

@@ -98,7 +98,7 @@ def _requeue_from_step(client: "Client", id_: str, step: int) -> bool:
     from raftq.client.sync_client import run_on
     from raftq.jobs.cancel_and_rerun import change_held, requeued
     from raftq.jobs.listing import queue_of_function
-    from raftq.jobs.workflows.children import cancel_parts
+    from raftq.jobs.workflows.children import cancel_children
 
     now_ms = client.time()
 
@@ -108,7 +108,7 @@ def _requeue_from_step(client: "Client", id_: str, step: int) -> bool:
     async def restart(async_client: "AsyncClient") -> bool:
         before = await change_held(async_client, partial(async_client.task, id_), requeue)
         if before is not None:
-            await cancel_parts(async_client, before, step)  # the repeated steps make new ones
+            await cancel_children(async_client, before, step)  # the repeated steps make new ones
         return before is not None
 
     return run_on(client, restart)

@@ -269,7 +269,7 @@ def _run(
     except FatalWorkerError as error:
         click.echo(f"raftq work: the handler stopped the worker: {error}", err=True)
         return ERROR
-    counts = worker.counts
+    counts = worker.stats
     invocation.say(
         f"{counts.done} done, {counts.retried} retried, {counts.moved} moved,"
         f" {counts.released} released, {counts.lost} lost"

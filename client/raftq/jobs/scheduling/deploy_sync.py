@@ -7,7 +7,7 @@ rollback.
 A version is identified by a digest of the function's schedule and limits. For each function, a doc lists the digests in
 the order in which they first appeared, and names the *current* one. Each worker checks that doc once a minute. A worker
 with older code *asks* whether the current code still runs, by incrementing a counter, and a worker with the current
-code *answers* by resetting it. After ``MAX_UNANSWERED`` unanswered questions, the older code becomes current.
+code *answers* by resetting it. After ``MAX_MISSED_PROBES`` missed_probes questions, the older code becomes current.
 """
 
 import asyncio
@@ -33,8 +33,10 @@ from raftq.transport.clock import Clock
 from raftq.wire.queue_settings import Settings
 
 CHECK_INTERVAL_S: Final = 60.0  # the interval at which a worker checks the docs
-ASK_AGAIN_MS: Final = 50_000  # the minimum time between questions, however many workers ask
-MAX_UNANSWERED: Final = 4  # after so many unanswered questions, the current code counts as gone
+PROBE_INTERVAL_MS: Final = 50_000  # the minimum time between questions, however many workers ask
+MAX_MISSED_PROBES: Final = (
+    4  # after so many missed_probes questions, the current code counts as gone
+)
 MAX_SEEN: Final = 20  # how many digests a doc lists
 _DIGEST_BYTES: Final = 8
 _EMPTY_DIGEST: Final = ""  # the digest of a function without a schedule and without limits
@@ -44,7 +46,7 @@ _LIMITS: Final[tuple[str, ...]] = ("max_running", "max_running_per_group", "rate
 _log: Final = logging.getLogger("raftq.worker")
 
 
-class SchedulesAndLimits:
+class DeploySync:
     """Keeps the stored schedules and limits of one worker's functions up to date."""
 
     def __init__(self, functions: Mapping[str, JobDefinition], schedules: ScheduleRunner) -> None:
@@ -83,42 +85,42 @@ class SchedulesAndLimits:
         still_current = [function for function in current if function.queue in self._current_queues]
         # Write limits only when this code becomes current, because an operator may have changed them since.
         await write_limits(
-            client, [function for function in newly_current if not function.rules.is_external]
+            client, [function for function in newly_current if not function.config.is_external]
         )
         await self._schedules.write(client, newly_current, may_create=True)
         # Write existing schedules again, in case a write has failed or was overwritten: workers of raftq 0.1 from before
         # December 2026 store their schedules even if their code is not current.
         await self._schedules.write(
             client,
-            [function for function in still_current if function.rules.schedule],
+            [function for function in still_current if function.config.schedule],
             may_create=False,
         )
         self._current_queues = {function.queue for function in current}
 
 
-class SeenCode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The value of a function's doc: the digests of the code versions that workers have run."""
 
     seen: tuple[str, ...]
     """The last ``MAX_SEEN`` digests, in the order in which they first appeared."""
     current: str
     """The digest of the code that may store the schedule and the limits."""
-    unanswered: int = 0
+    missed_probes: int = 0
     """How often workers with older code have asked since a worker with the current code last answered."""
-    asked_at: int = 0
+    probed_at: int = 0
     """When the last of these questions was asked, in ms since the epoch."""
 
-    def after_check(self, digest: str, now_ms: int) -> "SeenCode":
+    def after_check(self, digest: str, now_ms: int) -> "CodeVersions":
         """Return the new value of the doc after a worker with the digest ``digest`` has checked it."""
         seen = self.seen if digest in self.seen else (*self.seen, digest)[-MAX_SEEN:]
         is_newer = self.current not in seen or seen.index(digest) > seen.index(self.current)
-        if is_newer or (digest != self.current and self.unanswered >= MAX_UNANSWERED):
-            return SeenCode(seen=seen, current=digest)
+        if is_newer or (digest != self.current and self.missed_probes >= MAX_MISSED_PROBES):
+            return CodeVersions(seen=seen, current=digest)
         if digest == self.current:
-            return replace(self, unanswered=0, asked_at=0)
-        if now_ms < self.asked_at + ASK_AGAIN_MS:
+            return replace(self, missed_probes=0, probed_at=0)
+        if now_ms < self.probed_at + PROBE_INTERVAL_MS:
             return self
-        return replace(self, unanswered=self.unanswered + 1, asked_at=now_ms)
+        return replace(self, missed_probes=self.missed_probes + 1, probed_at=now_ms)
 
 
 def digest_of(function: JobDefinition) -> str:
@@ -180,12 +182,12 @@ async def _plan_updates(
     return current_functions, Modification(doc_inserts=inserts, doc_changes=changes)
 
 
-def _decode_doc(doc: Doc | None) -> SeenCode:
+def _decode_doc(doc: Doc | None) -> CodeVersions:
     """Decode a doc. A missing or invalid doc means that the earlier code had no schedule and no limits."""
     with suppress(msgspec.ValidationError):  # other programs can write there
         if doc is not None:
-            return msgspec.convert(doc.value, SeenCode)
-    return SeenCode(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
+            return msgspec.convert(doc.value, CodeVersions)
+    return CodeVersions(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
 
 
 async def _read_docs(client: AsyncClient, functions: list[JobDefinition]) -> dict[str, Doc]:
@@ -253,5 +255,5 @@ def _format_options(limits: dict[str, Any]) -> str:
 
 def limits_of(function: JobDefinition) -> dict[str, Any]:
     """Return the limits and the order that the code sets for a function, as queue settings."""
-    limits = {name: getattr(function.rules, name) for name in (*_LIMITS, "order")}
+    limits = {name: getattr(function.config, name) for name in (*_LIMITS, "order")}
     return {name: value for name, value in limits.items() if value is not None}

@@ -27,7 +27,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest
 from raftq.jobs.cancel_and_rerun import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.definition import JobDefinition
-from raftq.jobs.job_state import BEGIN_BY, has_failed, is_held
+from raftq.jobs.job_state import START_DEADLINE, has_failed, is_held
 from raftq.jobs.scheduling.schedule import Schedule
 from raftq.jobs.serialization.arguments import HEADER
 from raftq.model.tasks import Insert, Modification, Task
@@ -92,7 +92,7 @@ class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         """Return the insert for the job of the run that is due."""
         header = {}
         if self.expires_ms is not None and self.due is not None:
-            header[HEADER] = {BEGIN_BY: self.due + self.expires_ms}
+            header[HEADER] = {START_DEADLINE: self.due + self.expires_ms}
         return Insert(self.queue, self.arguments | header, id=id_)
 
 
@@ -226,7 +226,7 @@ def _advance(
 
 def schedule_in_code(function: JobDefinition) -> ScheduleTask | None:
     """Return the schedule that the code defines for a function, or None."""
-    schedule = function.rules.schedule
+    schedule = function.config.schedule
     if schedule is None:
         return None
     return ScheduleTask(
@@ -237,7 +237,7 @@ def schedule_in_code(function: JobDefinition) -> ScheduleTask | None:
         start=schedule.start_ms,
         end=schedule.end_ms,
         overlap=schedule.overlap,
-        expires_ms=function.rules.expires_ms,
+        expires_ms=function.config.expires_ms,
         in_code=True,
     )
 
@@ -265,7 +265,7 @@ async def _store_schedule(
     """Store a function's schedule as the code defines it.
 
     While other workers change the same task, retry, and in the end give up silently: if the function has a schedule,
-    ``SchedulesAndLimits`` writes it again a minute later.
+    ``DeploySync`` writes it again a minute later.
     """
     id_ = function.schedule_id()
     for _ in range(MAX_TRIES):

@@ -1,7 +1,7 @@
-"""Enqueue, read and cancel the parts of ``current_job().map``, for :mod:`raftq.jobs.workflows.step_waits` and ``Job``.
+"""Enqueue, read and cancel the children of ``current_job().map``, for :mod:`raftq.jobs.workflows.step_waits` and ``Job``.
 
-A parent job enqueues one job (a *part*) for each item, and waits for all of them. The ids of the parts are derived from
-a random text that the parent stores first, so a retry never enqueues a part twice.
+A parent job enqueues one job (a *child*) for each item, and waits for all of them. The ids of the children are derived from
+a random text that the parent stores first, so a retry never enqueues a child twice.
 """
 
 from collections.abc import Sequence
@@ -18,27 +18,27 @@ from raftq.jobs.cancel_and_rerun import DELETE, Decision, cancel_running, change
 from raftq.jobs.serialization.round_trip import Zones
 from raftq.model.tasks import Insert, Task
 
-MAX_PARTS: Final = 10_000
+MAX_CHILDREN: Final = 10_000
 MAX_IDS_PER_REQUEST: Final = 900  # the most ids that one request reads or waits for
 KEPT_MS: Final = 30 * 86_400_000  # the minimum time for which an unread result is kept
 _ID_BYTES: Final = 12
 
 
-def part_ids(origin: str, count: int) -> list[str]:
-    """Return the ids of the parts of one ``map`` call. ``origin`` is the random text stored in its step."""
+def child_ids(origin: str, count: int) -> list[str]:
+    """Return the ids of the children of one ``map`` call. ``origin`` is the random text stored in its step."""
     return [
         blake2b(f"{origin} {number}".encode(), digest_size=_ID_BYTES).hexdigest()
         for number in range(count)
     ]
 
 
-async def enqueue_parts(client: AsyncClient, job_id: str, inserts: Sequence[Insert]) -> None:
-    """Insert the parts that do not exist yet.
+async def enqueue_children(client: AsyncClient, job_id: str, inserts: Sequence[Insert]) -> None:
+    """Insert the children that do not exist yet.
 
-    Each request depends on the parent's task. That sends the parts to the parent's shard, where it can wait for them.
+    Each request depends on the parent's task. That sends the children to the parent's shard, where it can wait for them.
 
     Raises:
-        DependencyError: the queue of the parts is in another shard.
+        DependencyError: the queue of the children is in another shard.
     """
     pending = list(batches(inserts, lambda insert: insert.value))
     while pending:
@@ -49,8 +49,8 @@ async def enqueue_parts(client: AsyncClient, job_id: str, inserts: Sequence[Inse
         except DependencyError as error:
             if any(conflict.reason == "shard" for conflict in error.failed):
                 raise
-            # Either an earlier run has inserted some parts, or the parent's lease was renewed since it was read.
-            # In both cases, send the parts that do not exist again.
+            # Either an earlier run has inserted some children, or the parent's lease was renewed since it was read.
+            # In both cases, send the children that do not exist again.
             failed = {conflict.id for conflict in error.failed}
             if rest := [insert for insert in chunk if insert.id not in failed]:
                 pending.insert(0, rest)
@@ -61,8 +61,8 @@ async def enqueue_parts(client: AsyncClient, job_id: str, inserts: Sequence[Inse
             pending = [chunk[:half], chunk[half:], *pending]
 
 
-async def read_parts(client: AsyncClient, ids: Sequence[str]) -> dict[str, Task]:
-    """Return the tasks of the parts by their ids."""
+async def read_children(client: AsyncClient, ids: Sequence[str]) -> dict[str, Task]:
+    """Return the tasks of the children by their ids."""
     tasks: list[Task] = []
     for start in range(0, len(ids), MAX_IDS_PER_REQUEST):
         chunk = ids[start : start + MAX_IDS_PER_REQUEST]
@@ -70,47 +70,47 @@ async def read_parts(client: AsyncClient, ids: Sequence[str]) -> dict[str, Task]
     return {task.id: task for task in tasks}
 
 
-async def cancel_parts(client: AsyncClient, job: Task, first_step: int = 1) -> None:
-    """Cancel the parts of a job, and their own parts. Only steps from ``first_step`` on count; the first one is 1."""
+async def cancel_children(client: AsyncClient, job: Task, first_step: int = 1) -> None:
+    """Cancel the children of a job, and their own children. Only steps from ``first_step`` on count; the first one is 1."""
     for number, step in enumerate(job_state.header_of(job).get(job_state.STEPS, ()), 1):
         # These are fields of ``history.Step``. Only a map has "parts", and it has "until" only while it waits.
         origin, is_waiting = step.get("parts"), step.get("until")
         if number >= first_step and origin and is_waiting:
-            await _cancel_each(client, part_ids(origin, step["count"]))
+            await _cancel_each(client, child_ids(origin, step["count"]))
 
 
 async def _cancel_each(client: AsyncClient, ids: Sequence[str]) -> None:
-    """Delete the parts that are not claimed, also ended ones, in a few requests. Then cancel the others one by one."""
-    parts = await read_parts(client, ids)
-    deletes = [part for part in parts.values() if _cancellation(part) == DELETE]
+    """Delete the children that are not claimed, also ended ones, in a few requests. Then cancel the others one by one."""
+    children = await read_children(client, ids)
+    deletes = [child for child in children.values() if _cancellation(child) == DELETE]
     await modify_skipping_conflicts(client, deletes=deletes)
-    remaining = await read_parts(client, list(parts))
+    remaining = await read_children(client, list(children))
     for id_ in remaining:
         with suppress(NotFound):
             before = await change_held(client, partial(client.task, id_), _cancellation)
-            parts[id_] = before or parts[id_]  # it may have begun a map meanwhile
-    for part in parts.values():
-        await cancel_parts(client, part)
+            children[id_] = before or children[id_]  # it may have begun a map meanwhile
+    for child in children.values():
+        await cancel_children(client, child)
 
 
-def _cancellation(part: Task) -> Decision:
-    """Return how to cancel a part. A claimed one is told to stop even if its lease has expired: it may still run."""
-    is_claimed = job_state.is_held(part, part.queue, now_ms=0)  # in any queue, with any lease
-    return cancel_running(part) if is_claimed else DELETE
+def _cancellation(child: Task) -> Decision:
+    """Return how to cancel a child. A claimed one is told to stop even if its lease has expired: it may still run."""
+    is_claimed = job_state.is_held(child, child.queue, now_ms=0)  # in any queue, with any lease
+    return cancel_running(child) if is_claimed else DELETE
 
 
-def has_ended(part: Task) -> bool:
-    """Return whether a part has finished or was cancelled."""
-    return part.queue.endswith(job_state.DONE_SUFFIX)
+def has_ended(child: Task) -> bool:
+    """Return whether a child has finished or was cancelled."""
+    return child.queue.endswith(job_state.DONE_SUFFIX)
 
 
 def results_of(ids: Sequence[str], tasks: dict[str, Task]) -> tuple[list[Any], Zones]:
-    """Return the results of finished parts as JSON types, and the time zones in them."""
+    """Return the results of finished children as JSON types, and the time zones in them."""
     results, zones = [], Zones()
     for number, id_ in enumerate(ids):
         header = job_state.header_of(tasks[id_])
         results.append(header.get(job_state.RESULT))
         for zone, paths in header.get(job_state.RESULT_ZONES, {}).items():
-            # Insert the part's index into each path, after the leading "result".
+            # Insert the child's index into each path, after the leading "result".
             zones.setdefault(zone, []).extend([[path[0], number, *path[1:]] for path in paths])
     return results, zones

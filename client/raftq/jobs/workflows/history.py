@@ -42,9 +42,9 @@ class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
     until: int = 0
     """When the sleep ends or the wait times out, in ms since the epoch; 0 if the step is not waiting."""
     parts: str = ""
-    """For ``map``: the random text from which the ids of the parts are derived."""
+    """For ``map``: the random text from which the ids of the child jobs are derived."""
     count: int = 0
-    """For ``map``: the number of parts."""
+    """For ``map``: the number of child jobs."""
     beside: bool = False
     """Whether the step is concurrent. The name is part of the stored format."""
     number: int = 0

@@ -16,22 +16,22 @@ from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.workflows.steps import ReplayContext
 from raftq.model.tasks import Task
 from raftq.worker.error_text import headline
-from raftq.worker.exceptions import OtherCodeNeeded, Snooze
+from raftq.worker.exceptions import IncompatibleCode, Snooze
 
 if TYPE_CHECKING:
     from raftq.jobs.functions import JobFunction
 
 
-def why_cannot_continue(function: "JobFunction[..., Any]", task: Task) -> str:
+def replay_mismatch(function: "JobFunction[..., Any]", task: Task) -> str:
     """Return why this function cannot continue a job, or "" if it can. Runs the code between the finished steps."""
     try:
         if job_state.STEPS in job_state.header_of(task):
             _replay(function, task)
         else:  # without steps, only the arguments have to fit
             function.arguments.decode(task.value, _decode_hook)
-    except OtherCodeNeeded as error:
+    except IncompatibleCode as error:
         return str(error)
-    except Snooze:  # the job has reached a new step or a wait; OtherCodeNeeded is a Snooze, too
+    except Snooze:  # the job has reached a new step or a wait; IncompatibleCode is a Snooze, too
         return ""
     except Exception as error:  # noqa: BLE001 - the user's function may raise anything
         return headline(error)

@@ -10,7 +10,7 @@ before the job begins its three days without a worker:
 
     await gather(job.asleep("3d"), job.astep(ship))
 
-``OtherCodeNeeded`` is a third kind of reason: it lets other steps go on like a wait, but wins over waits like a failure.
+``IncompatibleCode`` is a third kind of reason: it lets other steps go on like a wait, but wins over waits like a failure.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from threading import get_ident
 from typing import Any, Final, NoReturn, TypeGuard
 
 from raftq.jobs.workflows import children
-from raftq.worker.exceptions import OtherCodeNeeded, Snooze, Waits
+from raftq.worker.exceptions import IncompatibleCode, Snooze, WaitForTasks
 from raftq.worker.interrupts import FunctionStopped
 
 # How many iterations of the event loop an asyncio task gets to reach its next step. This is an estimate: each level of
@@ -68,7 +68,7 @@ class RunControl:
         In a ``def`` job this never suspends, so ``Steps.run_sync`` can run it without an event loop.
         """
         self.end_reasons.append(reason)
-        if not isinstance(reason, Snooze):  # neither a wait nor ``OtherCodeNeeded``
+        if not isinstance(reason, Snooze):  # neither a wait nor ``IncompatibleCode``
             self.may_start_steps = False
         if self._is_async:
             # Let the other asyncio tasks finish their steps, because a ``TaskGroup`` cancels them when this one raises.
@@ -91,11 +91,11 @@ class RunControl:
 
 
 def is_wait(reason: Exception) -> TypeGuard[Snooze]:
-    """Return whether a reason is a wait: for some time (``Snooze``), or for other tasks (its subclass ``Waits``).
+    """Return whether a reason is a wait: for some time (``Snooze``), or for other tasks (its subclass ``WaitForTasks``).
 
-    The subclass ``OtherCodeNeeded`` says that this worker's code does not fit the job. It must win over any wait.
+    The subclass ``IncompatibleCode`` says that this worker's code does not fit the job. It must win over any wait.
     """
-    return isinstance(reason, Snooze) and not isinstance(reason, OtherCodeNeeded)
+    return isinstance(reason, Snooze) and not isinstance(reason, IncompatibleCode)
 
 
 def combine_reasons(reasons: list[Exception]) -> Exception:
@@ -103,13 +103,13 @@ def combine_reasons(reasons: list[Exception]) -> Exception:
     waits = [reason for reason in reasons if is_wait(reason)]
     if len(waits) < len(reasons):
         return next(reason for reason in reasons if reason not in waits)
-    for_tasks = [wait for wait in waits if isinstance(wait, Waits)]
-    delays_ms = [wait.delay_ms for wait in waits if not isinstance(wait, Waits)]
+    for_tasks = [wait for wait in waits if isinstance(wait, WaitForTasks)]
+    delays_ms = [wait.delay_ms for wait in waits if not isinstance(wait, WaitForTasks)]
     inserts = [insert for wait in for_tasks for insert in wait.inserts]
     if not delays_ms:
         # If the ids are too many for one request, the next run waits for the rest.
         after = [id_ for wait in for_tasks for id_ in wait.after]
-        return Waits(after=after[: children.MAX_IDS_PER_REQUEST], inserts=inserts)
-    # The run after the delay checks the tasks again. Questions are inserted now, so that people can answer meanwhile.
+        return WaitForTasks(after=after[: children.MAX_IDS_PER_REQUEST], inserts=inserts)
+    # The run after the delay checks the tasks again. Signals are inserted now, so that people can answer meanwhile.
     delay_ms = min(delays_ms)
-    return Waits(inserts=inserts, delay_ms=delay_ms) if inserts else Snooze(delay_ms / 1_000)
+    return WaitForTasks(inserts=inserts, delay_ms=delay_ms) if inserts else Snooze(delay_ms / 1_000)

@@ -38,9 +38,9 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import arun_on, run_on
 from raftq.errors import DependencyError, RaftqError
 from raftq.jobs import job_state
-from raftq.jobs.changed_code import unfit_error
 from raftq.jobs.definition import inline_runner
 from raftq.jobs.functions import AsyncFunction, JobFunction
+from raftq.jobs.incompatible import incompatible_error
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import Result
 from raftq.jobs.serialization.round_trip import with_zones
@@ -48,7 +48,7 @@ from raftq.jobs.workflows import children, signals
 from raftq.jobs.workflows.calls import format_call
 from raftq.jobs.workflows.history import CANCELLED_ERROR, Step, StepRows
 from raftq.jobs.workflows.step_control import LOOP_ITERATIONS, RunControl, combine_reasons, is_wait
-from raftq.jobs.workflows.step_waits import collect_answer, collect_results
+from raftq.jobs.workflows.step_waits import collect_results, collect_signal
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration, duration_ms
 from raftq.worker.error_text import format_error
@@ -61,7 +61,7 @@ T = TypeVar("T")
 MAX_STEPS: Final = 1_000  # steps per job; limited because each step rewrites all rows
 MAX_BYTES: Final = 256 * 1024  # the size of all rows of a job together, as JSON
 _NO_TIMEOUT_MS: Final = signals.KEPT_MS  # a year; stands for "without a timeout"
-_ORIGIN_BYTES: Final = 6  # of the random text from which map derives the ids of its parts
+_ORIGIN_BYTES: Final = 6  # of the random text from which map derives the ids of its child jobs
 
 _is_in_step: Final = ContextVar("raftq_is_in_step", default=False)
 
@@ -222,18 +222,18 @@ class Steps:
             await self._control.end(Snooze((step.until - self.now_ms) / 1_000))
 
     async def map(self, function: object, items: list[Any]) -> list[Any]:
-        """Enqueue a part for each item, suspend this job until all have ended, and return their results."""
+        """Enqueue a child job for each item, suspend this job until all have ended, and return their results."""
         if not isinstance(function, JobFunction):
             name = getattr(function, "__name__", repr(function))
             raise Reject(f"map runs jobs: write @app.job above {name}")
         call = format_call(self.map, (function.name, items), {})
         step = await self._match_row(call)
         if step is None:
-            if len(items) > children.MAX_PARTS:
+            if len(items) > children.MAX_CHILDREN:
                 await self._control.end(
-                    Reject(f"map takes at most {children.MAX_PARTS:,} items, not {len(items):,}")
+                    Reject(f"map takes at most {children.MAX_CHILDREN:,} items, not {len(items):,}")
                 )
-            # Store the row first, so that a run after a crash derives the same ids and enqueues no part twice.
+            # Store the row first, so that a run after a crash derives the same ids and enqueues no child job twice.
             origin = token_hex(_ORIGIN_BYTES)
             until = self.now_ms + _NO_TIMEOUT_MS
             new = Step(call=call, parts=origin, count=len(items), until=until)
@@ -246,22 +246,22 @@ class Steps:
         return zoned_results
 
     async def wait_for(self, name: str, timeout: Duration | None) -> Any:  # noqa: ASYNC109 - it outlasts the run
-        """Suspend the job until a question is answered or times out. Return the answer, or None."""
+        """Suspend the job until a signal is answered or times out. Return the answer, or None."""
         call = signals.call_of(signals.check_name(name))
         step = await self._match_row(call)
         if step is None:
             if any(other.call == call for other in self._rows.all):
                 await self._control.end(
-                    Reject(f"{call} is called twice: give each question its own name")
+                    Reject(f"{call} is called twice: give each signal its own name")
                 )
             wait_ms = _NO_TIMEOUT_MS if timeout is None else duration_ms(timeout)
             step = await self._run_step(partial(self._add_waiting_row, Step(call=call), wait_ms))
         if step.until:  # 0 once the answer is stored in the row
-            await self._run_step(partial(collect_answer, self, step, name))
+            await self._run_step(partial(collect_signal, self, step, name))
         return step.copy_result()
 
     async def _add_waiting_row(self, step: Step, wait_ms: int) -> Step:
-        """Add the row of a sleep or a question. It is stored when the job is released, or with the next step."""
+        """Add the row of a sleep or a signal. It is stored when the job is released, or with the next step."""
         self.now_ms = await self.request(lambda client: client.time())
         step.until = self.now_ms + wait_ms
         with self._rows.lock:
@@ -280,7 +280,7 @@ class Steps:
             return row
         if self._rows.next_sequential() and await self._is_new_in_code():
             mismatch = TypeError(self._rows.describe_mismatch(call))
-            await self._control.end(self._unfit_error(mismatch))
+            await self._control.end(self._incompatible_error(mismatch))
         if len(self._rows.all) >= MAX_STEPS:
             await self._control.end(
                 Reject(f"a job can have {MAX_STEPS:,} steps at most: continue with job.then(…)")
@@ -316,11 +316,13 @@ class Steps:
         try:
             return read()
         except TypeError as error:
-            return await self._control.end(self._unfit_error(TypeError(f"{step.call}: {error}")))
+            return await self._control.end(
+                self._incompatible_error(TypeError(f"{step.call}: {error}"))
+            )
 
-    def _unfit_error(self, error: TypeError) -> Exception:
+    def _incompatible_error(self, error: TypeError) -> Exception:
         """Return the exception that ends the run because the code has changed."""
-        return unfit_error(self.job, self.function, error)
+        return incompatible_error(self.job, self.function, error)
 
     # --- running and storing new steps --------------------------------------------------------
 
@@ -334,7 +336,7 @@ class Steps:
         try:
             outcome = await action()
         except RaftqError as error:
-            # A ``request`` of the action has failed. A conflict means that an answer has arrived just as its question
+            # A ``request`` of the action has failed. A conflict means that an answer has arrived just as its signal
             # timed out. The next run reads that answer.
             is_race = isinstance(error, DependencyError)
             outcome = Snooze(1) if is_race or error.retryable else error
@@ -353,7 +355,7 @@ class Steps:
         codec: Result,
     ) -> Step | Exception:
         """Call a step's function and store its result or final error. Return an exception if the run has to end."""
-        rules = (function.rules,) if isinstance(function, JobFunction) else ()
+        config = (function.config,) if isinstance(function, JobFunction) else ()
         token = _is_in_step.set(True)
         try:
             returned = function(*args, **kwargs)
@@ -363,7 +365,7 @@ class Steps:
             if isawaitable(returned):
                 returned = await returned
         except Exception as error:  # noqa: BLE001 - the user's function may raise anything
-            if not self.job.is_final(error, *rules):
+            if not self.job.is_final(error, *config):
                 return error
             step.error = format_error(error)
             return await self.store(step)

@@ -328,7 +328,7 @@ class Task extends Screen {
         return modify({ claimant, by: me.name, deletes: [{ id, version }] })
       }
       // As job.cancel() does: the job keeps its place until its function has ended.
-      const header = { ...value['#'], cancelled: true, begin_by: 0, unfit_since: 0 }
+      const header = { ...value['#'], cancelled: true, start_deadline: 0, incompatible_since: 0 }
       return modify({ claimant, by: me.name, changes: [{ id, version, value: { ...value, '#': header } }] })
     }, `${id} is cancelled`, line('raftq cancel', [id])))
   }
@@ -358,9 +358,9 @@ class Task extends Screen {
 }
 
 const facts = (task, home) => {
-  const note = task.value?.['#']?.note
+  const progress = task.value?.['#']?.progress
   const all = [
-    ['Note', note !== undefined && (typeof note === 'string' ? note : JSON.stringify(note))],
+    ['Progress', progress !== undefined && (typeof progress === 'string' ? progress : JSON.stringify(progress))],
     ['Queue', html`<a href="${queuePage(home)}">${home}</a>`],
     ['Group', task.group],
     ['Inserted', moment(task.created, now())],

@@ -1,12 +1,12 @@
-"""Describe what a worker commits at the end of a run: a :class:`Settlement`. Pure.
+"""Describe what a worker commits at the end of a run: a :class:`Completion`. Pure.
 
-A settlement is the modification that ends the worker's hold on its task, together with whatever else the handler wants
+A completion is the modification that ends the worker's hold on its task, together with whatever else the handler wants
 to change. This module builds those that only release the task; ``retry_policy`` builds those for results and failures.
 
-The task can change between the choice of a settlement and its commit, so the worker adapts it just before sending:
+The task can change between the choice of a completion and its commit, so the worker adapts it just before sending:
 
-    a renewal has raised the task's version        ``Settlement.for_version``
-    another client has asked for a replacement     ``Settlement.replaced_by``
+    a renewal has raised the task's version        ``Completion.for_version``
+    another client has asked for a replacement     ``Completion.replaced_by``
 """
 
 from collections.abc import Sequence
@@ -18,11 +18,11 @@ from msgspec import UNSET
 from raftq.model.tasks import Change, Insert, Modification, Target, Task
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.error_text import truncate
-from raftq.worker.exceptions import OtherCodeNeeded, Snooze, Waits
+from raftq.worker.exceptions import IncompatibleCode, Snooze, WaitForTasks
 
 Kind = Literal["done", "retried", "moved", "released", "lost"]
 """Which counter of ``WorkerStats`` a commit raises. A cancelled task counts as "lost", like one whose lease is lost."""
-Parts = Modification | Target
+Operations = Modification | Target
 """What a run commits. A ``Target`` is a task to delete: most runs need no more, and it is much cheaper to build."""
 
 
@@ -31,7 +31,7 @@ class Replacement:
     """What another client wants to become of a running task, in place of what its handler decides.
 
     A client cancels a running job, or enqueues it again with new arguments, by writing a mark into the task's value.
-    The worker keeps the lease. It sees the new version, turns the mark into a replacement (``QueueRules.replacement``),
+    The worker keeps the lease. It sees the new version, turns the mark into a replacement (``QueueConfig.replacement``),
     and commits that when the handler has ended.
     """
 
@@ -42,16 +42,16 @@ class Replacement:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Settlement:
+class Completion:
     """What to commit for a task. If ``modification`` neither changes nor deletes the task, the commit deletes it."""
 
     kind: Kind
     modification: Modification
-    then_stop: bool = False
+    stop_worker: bool = False
     error: BaseException | None = None
     """Why the task has failed."""
 
-    def for_version(self, version: int, id_: str, value: object = UNSET) -> Parts:
+    def for_version(self, version: int, id_: str, value: object = UNSET) -> Operations:
         """Return what to commit, updated to the task's version after all renewals.
 
         ``value`` is from ``Context.change_value`` and not written yet. A value in the task's change overrides it.
@@ -72,12 +72,12 @@ class Settlement:
             deletes.append(Target(id_, version))
         return replace(modification, changes=changes, deletes=deletes, depends=depends)
 
-    def replaced_by(self, replacement: Replacement, id_: str) -> "Settlement":
-        """Return the settlement to commit instead, because another client has changed the handler's task."""
+    def replaced_by(self, replacement: Replacement, id_: str) -> "Completion":
+        """Return the completion to commit instead, because another client has changed the handler's task."""
         # Without a change of its own, the task is deleted.
         own_changes = [] if replacement.change is None else [replacement.change]
         if replacement.is_cancelled:
-            return Settlement(kind="lost", modification=Modification(changes=own_changes))
+            return Completion(kind="lost", modification=Modification(changes=own_changes))
         # Keep the rest of the handler's result, but let the replacement decide what happens to the task itself. So a
         # failed task does not move to a dead-letter queue: it runs again, with its new arguments.
         modification = self.modification
@@ -97,7 +97,7 @@ class Settlement:
 
 _MODIFICATION_FIELDS: Final = tuple(field.name for field in fields(Modification))
 _EMPTY: Final = Modification()
-DONE: Final = Settlement(kind="done", modification=_EMPTY)
+DONE: Final = Completion(kind="done", modification=_EMPTY)
 
 
 def _update_own_change(change: Change, version: int, value: object) -> Change:
@@ -111,28 +111,28 @@ def _update_own_change(change: Change, version: int, value: object) -> Change:
     )
 
 
-def postpone(task: Task, snooze: Snooze) -> Settlement:
+def postpone(task: Task, snooze: Snooze) -> Completion:
     """Release a task as the handler has requested with ``Snooze``, without counting a failure."""
     change = replace(_release_change(task, snooze.delay_ms), value=snooze.value)
     inserts: Sequence[Insert] = []
-    if isinstance(snooze, OtherCodeNeeded):
+    if isinstance(snooze, IncompatibleCode):
         change = replace(change, err=truncate(str(snooze)))
-    if isinstance(snooze, Waits):
+    if isinstance(snooze, WaitForTasks):
         change, inserts = replace(change, after=snooze.after), snooze.inserts
-    return Settlement(kind="released", modification=Modification(changes=[change], inserts=inserts))
+    return Completion(kind="released", modification=Modification(changes=[change], inserts=inserts))
 
 
 def release(
-    task: Task, *, delay_ms: int = 0, then_stop: bool = False, was_started: bool = True
-) -> Settlement:
+    task: Task, *, delay_ms: int = 0, stop_worker: bool = False, was_started: bool = True
+) -> Completion:
     """Release a task without counting a failure. One that was not started is ready at once: see ``Task.unclaim``."""
     change = _release_change(task, delay_ms) if was_started else task.unclaim()
     modification = Modification(changes=[change])
-    return Settlement(kind="released", modification=modification, then_stop=then_stop)
+    return Completion(kind="released", modification=modification, stop_worker=stop_worker)
 
 
 def _release_change(task: Task, delay_ms: int) -> Change:
-    # Keep the task's error (None), unless it is only the note that an earlier ``OtherCodeNeeded`` has left.
+    # Keep the task's error (None), unless it is only the note that an earlier ``IncompatibleCode`` has left.
     return task.change(
         delay=delay_ms / 1_000, err="" if task.err.endswith(OTHER_CODE_SUFFIX) else None
     )

@@ -9,7 +9,7 @@ import pytest
 import raftq
 from raftq import App, AsyncClient, JobFailed, Unavailable
 from raftq.app import adopt_client
-from raftq.testing import AppInMemory, jobs
+from raftq.testing import InMemoryApp, jobs
 
 pytest_plugins = ["raftq.testing.pytest_plugin"]
 
@@ -55,8 +55,8 @@ def test_advance_runs_retries_and_schedules(raftq_jobs):
 
 
 def test_result_times_out_while_clock_is_stopped(monkeypatch):
-    monkeypatch.setattr(jobs, "PATIENCE_S", 0.01)
-    with AppInMemory(app), pytest.raises(TimeoutError, match="is not over yet"):
+    monkeypatch.setattr(jobs, "IDLE_TIMEOUT_S", 0.01)
+    with InMemoryApp(app), pytest.raises(TimeoutError, match="is not over yet"):
         fail.enqueue(7).result()
 
 
@@ -80,7 +80,7 @@ def test_result_survives_outage_and_reports_last_error(raftq_jobs, monkeypatch):
 @pytest.mark.asyncio
 async def test_aadvance_works_in_event_loop():
     before = app.client
-    with AppInMemory(app) as jobs:
+    with InMemoryApp(app) as jobs:
         await jobs.aadvance("6h")
         assert ran == ["tidy"]
     assert app.client is before
@@ -97,7 +97,7 @@ def test_advance_runs_job_at_its_calendar_time(raftq_jobs):
     assert ran == ["remind"]
 
 
-def test_app_in_memory_accepts_start_time(raftq_jobs):
+def test_in_memory_app_accepts_start_time(raftq_jobs):
     other = App("/other")
 
     @other.job(schedule="0 3 * * *")
@@ -118,7 +118,7 @@ def test_advance_starts_rate_limited_jobs():
     def call(number: int) -> None:
         ran.append(number)
 
-    with AppInMemory(other) as tested:
+    with InMemoryApp(other) as tested:
         for number in range(6):
             call.enqueue(number)
         tested.advance()
@@ -130,7 +130,7 @@ def test_advance_starts_rate_limited_jobs():
 @pytest.mark.asyncio
 async def test_advance_in_event_loop_points_to_aadvance():
     with (
-        AppInMemory(App("/other")) as tested,
+        InMemoryApp(App("/other")) as tested,
         pytest.raises(raftq.MisuseError, match="await aadvance"),
     ):
         tested.advance()
@@ -146,7 +146,7 @@ def test_advance_times_out_on_job_that_never_ends(monkeypatch):
     def wait() -> None:
         go_on.wait()
 
-    with AppInMemory(other) as tested:
+    with InMemoryApp(other) as tested:
         wait.enqueue()
         with pytest.raises(TimeoutError, match="jobs of /other/wait have not ended"):
             tested.advance()
@@ -157,14 +157,14 @@ def test_advance_timeout_names_queue_of_job_held_elsewhere(monkeypatch):
     monkeypatch.setattr(jobs, "JOBS_TIMEOUT_S", 0.0)
     other = App("/other")
     held = other.job(name="held")(lambda: None)
-    with AppInMemory(other) as tested:
+    with InMemoryApp(other) as tested:
         held.enqueue()
         other.client.claim(held.queue)
         with pytest.raises(TimeoutError, match="jobs of /other/held have not ended"):
             tested.advance()
 
 
-def test_app_in_memory_runs_jobs_across_apps(raftq_jobs):
+def test_in_memory_app_runs_jobs_across_apps(raftq_jobs):
     pictures, pages = App("/pictures"), App("/pages")
 
     @pictures.job(keep="1h")
@@ -181,7 +181,7 @@ def test_app_in_memory_runs_jobs_across_apps(raftq_jobs):
     assert page.result() == "small cat"
 
 
-def test_app_in_memory_shares_loop_and_resources_until_exit():
+def test_in_memory_app_shares_loop_and_resources_until_exit():
     other, loops, opened = App("/loops"), set(), []
 
     @other.resource
@@ -195,7 +195,7 @@ def test_app_in_memory_shares_loop_and_resources_until_exit():
         await connection()
         loops.add(asyncio.get_running_loop())
 
-    with AppInMemory(other) as tested:
+    with InMemoryApp(other) as tested:
         for _ in range(3):
             use.enqueue()
             tested.advance("1s")
@@ -203,8 +203,8 @@ def test_app_in_memory_shares_loop_and_resources_until_exit():
     assert opened == ["open", "closed"]
 
 
-def test_app_in_memory_can_be_entered_again(raftq_jobs):
-    tested = AppInMemory(app)
+def test_in_memory_app_can_be_entered_again(raftq_jobs):
+    tested = InMemoryApp(app)
     for _ in range(2):
         with tested:
             follow.enqueue()
@@ -212,7 +212,7 @@ def test_app_in_memory_can_be_entered_again(raftq_jobs):
     assert ran == ["tidy", "tidy"]
 
 
-def test_app_in_memory_keeps_result_for_retention_time(raftq_jobs):
+def test_in_memory_app_keeps_result_for_retention_time(raftq_jobs):
     tested = raftq_jobs(app)
     job = approve.enqueue()
     job.finish(True)
@@ -223,7 +223,7 @@ def test_app_in_memory_keeps_result_for_retention_time(raftq_jobs):
         job.result()
 
 
-def test_app_in_memory_enforces_job_timeout():
+def test_in_memory_app_enforces_job_timeout():
     other = App("/slow")
 
     @other.job(timeout="10ms", attempts=1)
@@ -235,7 +235,7 @@ def test_app_in_memory_enforces_job_timeout():
         while True:
             pass
 
-    with AppInMemory(other) as tested:
+    with InMemoryApp(other) as tested:
         slow = [wait.enqueue(), turn.enqueue()]
         tested.advance()
         assert [job.status().state for job in slow] == ["failed", "failed"]
@@ -261,7 +261,7 @@ def test_middleware_sees_failure_for_oversized_result(result, why):
     async def give() -> object:
         return result
 
-    with AppInMemory(other) as tested:
+    with InMemoryApp(other) as tested:
         for function in other.functions.values():
             job = function.enqueue()
             tested.advance()
@@ -272,15 +272,15 @@ def test_middleware_sees_failure_for_oversized_result(result, why):
 
 
 def test_advance_with_invalid_duration_keeps_result_timeout():
-    with AppInMemory(app) as in_memory:
+    with InMemoryApp(app) as in_memory:
         with pytest.raises(ValueError, match="nonsense"):
             in_memory.advance("nonsense")
-        assert app.in_memory.max_wait_s == jobs.PATIENCE_S
+        assert app.in_memory.max_wait_s == jobs.IDLE_TIMEOUT_S
 
 
-def test_app_in_memory_restores_absent_client():
+def test_in_memory_app_restores_absent_client():
     other = App("/films")
-    with AppInMemory(other) as tested:
+    with InMemoryApp(other) as tested:
         pass
     with tested.queue.client() as client:
         adopt_client(other, client)

@@ -15,7 +15,7 @@ from raftq.worker.execution import WorkTimeoutError
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class JobRules:
+class JobConfig:
     """The options of ``@app.job``. None means that the option is not set."""
 
     attempts: int  # 0 means no limit

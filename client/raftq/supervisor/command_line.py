@@ -11,7 +11,7 @@ def process_command() -> list[str]:
     return [sys.executable, *sys.orig_argv[1:]]
 
 
-def working_folder() -> str:
+def working_directory() -> str:
     """Return the working directory without resolving symlinks, because a link may point to a newer release later."""
     logical_path = os.environ.get("PWD", "")
     with suppress(OSError):
@@ -20,7 +20,7 @@ def working_folder() -> str:
     return str(Path.cwd())
 
 
-def change_folder(folder: str) -> None:
-    """Change the working directory. Keep the current one if ``folder`` no longer exists."""
+def change_directory(directory: str) -> None:
+    """Change the working directory. Keep the current one if ``directory`` no longer exists."""
     with suppress(OSError):
-        os.chdir(folder)
+        os.chdir(directory)

@@ -4,13 +4,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftq.model.tasks import Task
+from raftq.worker.completions import Replacement
 from raftq.worker.handlers import HandlerFunction
 from raftq.worker.retry_policy import RetryPolicy
-from raftq.worker.settlements import Replacement
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class QueueRules:
+class QueueConfig:
     """The handler and the rules for the tasks of a queue. With ``timeout_s`` None a handler can take any time."""
 
     handler: HandlerFunction

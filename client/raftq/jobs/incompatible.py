@@ -1,0 +1,35 @@
+"""Handle a job that is *incompatible*: its arguments or stored steps do not match this worker's code.
+
+During a deploy, another worker may have the right code. So the job is released without counting a failure, and moves to
+the dead-letter queue only after an hour. A job with ``attempts=0`` never moves there, and waits for the right code forever.
+"""
+
+from typing import Final
+
+from raftq.jobs import job_state
+from raftq.jobs.definition import JobDefinition
+from raftq.jobs.run_state import RunState
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
+from raftq.worker.exceptions import IncompatibleCode, Reject
+
+MAX_INCOMPATIBLE_MS: Final = (
+    3_600_000  # how long a job may stay incompatible; a deploy is over by then
+)
+INCOMPATIBLE_PAUSE_MS: Final = (
+    1_000  # the first pause; later ones equal the time spent incompatible
+)
+MAX_INCOMPATIBLE_PAUSE_MS: Final = 60_000
+
+
+def incompatible_error(job: RunState, function: JobDefinition, error: TypeError) -> Exception:
+    """Return the exception that releases an incompatible job or moves it to the dead-letter queue. ``error`` is the mismatch."""
+    # No version of the code accepts a value that is not a dict, so waiting would not help.
+    if not isinstance(job.task.value, dict):
+        return Reject(str(error))
+    incompatible_ms = job_state.incompatible_ms(job.task)
+    if incompatible_ms >= MAX_INCOMPATIBLE_MS and function.config.attempts != 0:
+        return Reject(f"{error}; for an hour, no worker's code has matched the job")
+    pause_ms = min(max(incompatible_ms, INCOMPATIBLE_PAUSE_MS), MAX_INCOMPATIBLE_PAUSE_MS)
+    value = job_state.incompatible_value(job.task, job.new_fields)
+    # Nodes and clients do not count an error as a failure if its text ends with OTHER_CODE_SUFFIX.
+    return IncompatibleCode(f"{error}; the job {OTHER_CODE_SUFFIX}", pause_ms, value)
