@@ -5,11 +5,13 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Queues
+from raftq_cluster.service.diagnostics.problems import needs_of
 from tests.checkers.history import DONE
 from tests.simulation.faults.disk import all_disks_slow
 from tests.simulation.node import SimNode
@@ -63,6 +65,18 @@ class Run:
     def wait(self, seconds: float, done: Callable[[], Any] | None = None) -> None:
         self.simulation.until(self.simulation.world.now_s + seconds, done)
         assert self.cluster.checker.violations == []
+
+    def problems(self, node: SimNode) -> list[tuple[str, str]]:
+        """Return the severity and summary of each problem that ``raftq check`` gets from this node."""
+        results: list[list[tuple[str, str]]] = []
+
+        async def check() -> None:
+            _, problems = await needs_of(node.service)
+            results.append([(problem.severity, problem.what) for problem in problems])
+
+        node.process.spawn(check)
+        self.wait(2.0, lambda: results)  # the timeout of the command
+        return results[0]
 
     def term(self) -> int:
         return max(int(node.engine.core.term) for node in self.cluster.alive())
@@ -143,6 +157,51 @@ def test_cluster_replaces_a_leader_whose_disk_hangs_among_slow_ones(sync_s: floa
     slow_down([leader], 1_000.0)
     run.wait(3 + 12 * sync_s, lambda: run.cluster.leader not in {None, leader})
     assert run.cluster.leader not in {None, leader}
+
+
+@pytest.mark.parametrize("sync_s", [0.45, 0.7, 2.0])
+def test_problems_report_slow_writes_and_no_stall_if_all_disks_are_slow(sync_s: float) -> None:
+    run = Run(1).start_clients()
+    slow_down(run.nodes, sync_s)
+    run.wait(2 + 3 * sync_s)
+    for node in 3 * run.nodes:
+        assert run.problems(node) == [("warning", "Writes are slow because the disks are slow")]
+    slow_down(run.nodes, 0.001)
+    run.wait(2 + 3 * sync_s)
+    assert [run.problems(node) for node in run.nodes] == [[], [], []]
+
+
+def test_problems_report_an_outage_if_all_slow_disks_stall() -> None:
+    run = Run(1).start_clients()
+    slow_down(run.nodes, 0.7)
+    run.wait(4.0)
+    slow_down(run.nodes, 1_000.0)
+    run.wait(8.0)
+    assert run.problems(run.leader())[0][0] == "critical"
+
+
+def test_problems_are_critical_if_slow_disks_make_writes_time_out() -> None:
+    run = Run(1).start_clients()
+    slow_down(run.nodes, 10.0)
+    run.wait(30.0)
+    assert run.problems(run.leader()) == [
+        ("critical", "Writes are slow because the disks are slow")
+    ]
+
+
+@SLOW
+def test_disk_watch_logs_slow_disks_once_and_then_no_stall(sync_s: float) -> None:
+    run = Run(1).start_clients()
+    with mock.patch("raftq_cluster.backends.raft.disk_watch._log") as log:
+        slow_down(run.nodes, sync_s)
+        run.wait(2 + 3 * sync_s)
+        assert sum("writes are slow" in call.args[0] for call in log.warning.mock_calls) == 3
+        log.reset_mock()  # the first slow sync looks like a stall until it completes
+        run.wait(10 * sync_s)
+        assert log.mock_calls == []
+        slow_down(run.nodes, 0.001)
+        run.wait(2 + 3 * sync_s)
+        assert log.info.mock_calls == 3 * [mock.call("the disks are no longer slow")]
 
 
 def _strike_all_disks_slow() -> Run:

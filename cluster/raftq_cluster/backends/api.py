@@ -144,6 +144,7 @@ class Status:
     warnings: tuple[str, ...] = ()  # human-readable problems of this node
     notes: tuple[str, ...] = ()  # like warnings, but less urgent
     banned: tuple[str, ...] = ()  # nodes that must not join
+    slow_sync_ms: int = 0  # how long a majority needs for a disk sync, if that is slow; otherwise 0
     shard: str = ""  # this node's shard; "" without sharding
     shards: dict[str, str] | None = None  # which queues each shard owns
 

@@ -454,8 +454,8 @@ async def test_follower_with_stalled_disk_rejects_clients_until_recovery(three):
     await three.until(lambda: told)
     assert (told[0].code, backend.status().ready) == ("outcome_unknown", False)
     backend.submit([put("b")], lambda _index, outcomes: told.extend(outcomes))
-    assert told[-1] == NotDone("unavailable", "the disk of this node does not finish writing")
-    with pytest.raises(BackendError, match="does not finish writing"):
+    assert told[-1] == NotDone("unavailable", "the disk of this node is stalled")
+    with pytest.raises(BackendError, match="is stalled"):
         await backend.read(Time())
     three.unstall_disk(follower)
     await three.until(lambda: backend.status().ready)

@@ -282,6 +282,7 @@ class RaftBackend:
             members=tuple(members),
             log_format=node.engine.applied_format,
             comparisons=node.hash_check.comparisons,
+            slow_sync_ms=node.disk_watch.slow_sync_ms,
             banned=tuple(member.id for member in consensus.member_lists[-1].banned),
         )
 

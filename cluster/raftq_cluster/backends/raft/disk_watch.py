@@ -20,7 +20,10 @@ from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.member_status import MemberStatuses, SyncTimes
 from raftq_cluster.backends.raft.storage.store import DurableLog
 
-# The disk hangs if a sync takes longer. A sync normally takes milliseconds, and about 50 ms on a busy hard disk.
+# The disks are slow if the majority needs this long for a sync. A sync normally takes milliseconds, and about 50 ms on a
+# busy hard disk.
+SLOW_SYNC_S: Final = 0.25
+# A disk is stalled if a sync runs longer than this, and ``OUTLIER_FACTOR`` times as long as the majority's last ones.
 SYNC_STALL_S: Final = 0.5
 # A follower sends its clients away only if a sync takes longer than this.
 REJECT_CLIENTS_S: Final = 3 * SYNC_STALL_S
@@ -30,9 +33,8 @@ OUTLIER_FACTOR: Final = 4
 # Timeouts are extended by this many syncs of the majority. A write waits for the previous entry and then for its own,
 # and each of the two may have to wait for a sync that is already running.
 ALLOWANCE_SYNCS: Final = 4
-MAX_ALLOWANCE_S: Final = (
-    20  # so that a node still responds within the client's default timeout of 30 s
-)
+# Low enough that a node still responds within the client's default timeout of 30 s.
+MAX_ALLOWANCE_S: Final = 20
 _log: Final = logging.getLogger(__name__)
 
 
@@ -53,6 +55,8 @@ class DiskWatch:
         self._engine = engine
         self._statuses = statuses
         self._is_eligible = is_eligible
+        self._was_sync_long = False  # at the previous tick
+        self.slow_sync_ms = 0  # the majority's sync time while the disks are slow, otherwise 0
         disk.on_synced = self._on_synced
 
     def _on_synced(self) -> None:
@@ -75,35 +79,54 @@ class DiskWatch:
     def tick(self, *, is_full: bool, is_started: bool) -> None:
         """Check the disk and act on its state. A node that has not started yet has no clients to send away."""
         self._record_sync_times()
-        # Only completed syncs extend the timeouts, so that requests still fail in time if all disks hang.
-        allowance_s = int(ALLOWANCE_SYNCS * self._statuses.majority_sync_s(with_running=False))
-        self._engine.disk_allowance_s = min(allowance_s, MAX_ALLOWANCE_S)
+        # Only completed syncs extend the timeouts, so that requests still fail in time if all disks stall.
+        majority_s = self._statuses.majority_sync_s(with_running=False)
+        self._engine.disk_allowance_s = min(int(ALLOWANCE_SYNCS * majority_s), MAX_ALLOWANCE_S)
         sync_s = self._disk.sync_s()
-        hangs = sync_s > SYNC_STALL_S
+        self._statuses.is_full = is_full
+        self._report_slow_disks(majority_s)
+        self._report_stall(sync_s, majority_s)
+        is_long = sync_s > SYNC_STALL_S
         is_outlier = sync_s > OUTLIER_FACTOR * self._statuses.majority_sync_s(with_running=True)
-        hung_before = self._statuses.disk_stalled  # as of the previous tick
-        if hangs and not hung_before:
-            _log.error("the disk of this node does not finish writing")
-        elif hung_before and not hangs:
-            _log.warning("the disk of this node writes again")
         # Require two checks in a row, because a single slow sync may only mean that the process was paused.
-        still_hangs = hung_before and sync_s > REJECT_CLIENTS_S
-        if is_started and still_hangs and is_outlier and self._is_follower():
-            self._engine.on_disk_stall("the disk of this node does not finish writing")
-        self._statuses.is_full, self._statuses.disk_stalled = is_full, hangs
+        is_persistent = self._was_sync_long and sync_s > REJECT_CLIENTS_S
+        self._was_sync_long = is_long
+        if is_started and is_persistent and is_outlier and self._is_follower():
+            self._engine.on_disk_stall("the disk of this node is stalled")
         # One check is enough here, because a needless transfer to a fast disk is cheap.
-        if is_full or (hangs and is_outlier):
-            self._transfer_leadership(hangs=hangs)
+        if is_full or (is_long and is_outlier):
+            self._transfer_leadership(is_stalled=is_long)
+
+    def _report_slow_disks(self, majority_s: float) -> None:
+        was_slow = self.slow_sync_ms > 0
+        is_slow = majority_s >= (SLOW_SYNC_S / 2 if was_slow else SLOW_SYNC_S)  # hysteresis
+        self.slow_sync_ms = int(majority_s * 1_000) if is_slow else 0
+        if is_slow and not was_slow:
+            _log.warning(
+                "writes are slow because the disks are slow: a sync takes %d ms", self.slow_sync_ms
+            )
+        elif was_slow and not is_slow:
+            _log.info("the disks are no longer slow")
+
+    def _report_stall(self, sync_s: float, majority_s: float) -> None:
+        is_stalled = sync_s > max(SYNC_STALL_S, OUTLIER_FACTOR * majority_s)
+        if is_stalled and not self._statuses.disk_stalled:
+            _log.error("the disk of this node is stalled: a sync has run for %.1f s", sync_s)
+        elif self._statuses.disk_stalled and not is_stalled:
+            _log.warning("the disk of this node is no longer stalled")
+        self._statuses.disk_stalled = is_stalled
 
     def _is_follower(self) -> bool:
         consensus = self._engine.consensus
         return consensus.leader not in {"", consensus.me}
 
-    def _transfer_leadership(self, *, hangs: bool) -> None:
+    def _transfer_leadership(self, *, is_stalled: bool) -> None:
         """Transfer the leadership, if this node leads and another voter is fit to."""
         # If all disks hang, for example on shared storage, another leader would be no better. So the new leader must
         # have synced the whole log, including the entries on which this disk hangs.
-        max_lag = 0 if hangs else MAX_TRANSFEREE_LAG
+        max_lag = 0 if is_stalled else MAX_TRANSFEREE_LAG
         if transferee := self._engine.transfer.begin_to_best(self._is_eligible, max_lag):
-            problem = "does not finish writing" if hangs else "is full"
-            _log.warning("the disk of this leader %s: handing over to %s", problem, transferee)
+            problem = "is stalled" if is_stalled else "is full"
+            _log.warning(
+                "the disk of this leader %s: transferring leadership to %s", problem, transferee
+            )

@@ -85,7 +85,7 @@ class RaftNode:
     hash_check: HashCheck
     digests: DigestCheck
     _rollback_detector: RollbackDetector
-    _disk_watch: DiskWatch
+    disk_watch: DiskWatch
     _status_log: StatusLog
     # ``_set_up_membership``: change the members, and find them.
     membership: MembershipChanges
@@ -179,7 +179,7 @@ class RaftNode:
             self.identity.node_id,
             env.monotonic,
         )
-        self._disk_watch = DiskWatch(self._disk, self.engine, self.statuses, self._is_eligible)
+        self.disk_watch = DiskWatch(self._disk, self.engine, self.statuses, self._is_eligible)
         me, engine, applier = self.identity.node_id, self.engine, self.applier
         self.hash_check = HashCheck(me, engine, applier, env.monotonic, self._on_diverged)
         self.digests = DigestCheck(me, engine, applier, env.monotonic, self._on_diverged)
@@ -394,7 +394,7 @@ class RaftNode:
         self._receiver.tick()
         self.membership.tick()
         is_full = self.disk_left_bytes < self._min_disk_left_bytes
-        self._disk_watch.tick(is_full=is_full, is_started=self._is_started)
+        self.disk_watch.tick(is_full=is_full, is_started=self._is_started)
         self.statuses.tick()
         self._clocks.tick()
         self.hash_check.tick()

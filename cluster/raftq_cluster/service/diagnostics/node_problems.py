@@ -16,6 +16,7 @@ from raftq.wire.durations import format_duration
 from raftq_cluster.backends.api import MemberStatus, Status
 from raftq_cluster.service.api import ServiceApi
 
+MAX_SLOW_SYNC_MS: Final = 5_000  # with slower disks, writes can time out
 BEHIND_ENTRIES: Final = 10_000  # a node that lags by more log entries is reported
 # A node without a leader believes a peer that has one only if the peer's report is this recent. Reports come each second.
 RECENT_REPORT_MS: Final = 1_500
@@ -212,12 +213,33 @@ def _fault_tolerance_text(members: Sequence[MemberStatus]) -> str:
     )
 
 
+def _has_working_majority(status: Status) -> bool:
+    """Return whether the leader and a majority of the voters are reachable and have no stalled disk."""
+    voters = [member for member in status.members if member.is_voter]
+    working = {member.id for member in voters if member.role != "lost" and not member.disk_stalled}
+    return status.leader in working and 2 * len(working) > len(voters)
+
+
+def _slow_writes(status: Status) -> Need:
+    return Need(
+        kind="warning",
+        severity="critical" if status.slow_sync_ms > MAX_SLOW_SYNC_MS else "warning",
+        what="Writes are slow because the disks are slow",
+        why=f"A disk sync takes {status.slow_sync_ms} ms, and a write needs up to four.",
+        do="check whether the nodes' storage is overloaded or throttled (iostat -x)",
+        node=status.leader,
+    )
+
+
 async def commit_needs(service: ServiceApi, status: Status) -> list[Need]:
     """Make a test write, and report it if the cluster has a leader but cannot commit."""
     hanging = {member.id for member in status.members if member.disk_stalled}
     if status.node in hanging and status.leader != status.node:
         return []  # with its own disk hanging, this follower cannot see a write complete
-    if not status.leader or await service.can_commit():
+    is_committed = not status.leader or await service.can_commit()
+    if status.slow_sync_ms and (is_committed or _has_working_majority(status)):
+        return [_slow_writes(status)]
+    if is_committed:
         return []
     leader = status.leader
     if status.backend == "postgres":
