@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from raftq.wire.codes import CODES
 
 if TYPE_CHECKING:
-    from raftq.wire.documents import FailedPart, Problem
+    from raftq.wire.documents import FailedPart, ProblemDetails
 
 
 class RaftqError(Exception):
@@ -240,7 +240,7 @@ _BY_CODE: Final[dict[str, type[RaftqError]]] = {
 }
 
 
-def error_of(problem: "Problem") -> RaftqError:
+def error_of(problem: "ProblemDetails") -> RaftqError:
     """Return the exception for a node's problem document. An unknown code becomes :class:`InternalError`."""
     error_class = _BY_CODE.get(problem.code, InternalError)
     error = error_class(problem.detail or problem.title, code=problem.code)

@@ -72,7 +72,7 @@ class NodeFailedError(Exception):
     """The node has stopped itself. The message is one sentence for the operator."""
 
 
-class Facts(NamedTuple):
+class NodeInfo(NamedTuple):
     """What a node reports about itself when it is ready."""
 
     node: str
@@ -102,10 +102,10 @@ class Node:
         self._network: PeerNetwork | None = None
         self._shard_file: ShardFile | None = None  # in ``_add_sharding``
         chains = filter(None, (settings.tls_cert, settings.peer_cert))
-        authorities = filter(None, (settings.tls_ca, settings.peer_ca))
-        self._certificates = CertificateExpiry(map(Path, chains), map(Path, authorities))
+        ca_files = filter(None, (settings.tls_ca, settings.peer_ca))
+        self._certificates = CertificateExpiry(map(Path, chains), map(Path, ca_files))
 
-    async def run(self, on_ready: Callable[[Facts], None]) -> None:
+    async def run(self, on_ready: Callable[[NodeInfo], None]) -> None:
         """Serve until ``stopping`` is set, and drain. ``on_ready`` is called once all ports are open.
 
         Raises:
@@ -148,15 +148,15 @@ class Node:
             await asyncio.gather(starting, stopping, return_exceptions=True)
 
     async def _serve(
-        self, service: Service, stack: AsyncExitStack, on_ready: Callable[[Facts], None]
+        self, service: Service, stack: AsyncExitStack, on_ready: Callable[[NodeInfo], None]
     ) -> None:
         """Open the ports, report that the node is ready, and serve until it must stop."""
         metrics = Metrics(VERSION)
         self._start_monitoring(service, metrics, stack)
         servers = await self._start_servers(service, metrics, stack)
-        facts = self._facts(service, servers)
+        info = self._info(service, servers)
         service.advertise(
-            http=str(facts.http.advertised(facts.peer)), text=str(facts.text.advertised(facts.peer))
+            http=str(info.http.advertised(info.peer)), text=str(info.text.advertised(info.peer))
         )
         watching = asyncio.create_task(self._watch_files())
         stack.callback(watching.cancel)
@@ -164,15 +164,15 @@ class Node:
             # Keeps the public keys up to date with which the node checks signed tokens.
             refreshing_keys = asyncio.create_task(self._tokens.signed.run())
             stack.callback(refreshing_keys.cancel)
-        on_ready(facts)
+        on_ready(info)
         await self._stopping.wait()
         _log.info("node stopping", drain_ms=self._settings.drain_ms)
         service.drain()
 
-    def _facts(self, service: Service, servers: dict[str, Server]) -> Facts:
+    def _info(self, service: Service, servers: dict[str, Server]) -> NodeInfo:
         status = service.status()
         roles = {member.id: member.role for member in status.members}
-        return Facts(
+        return NodeInfo(
             node=status.node,
             http=Address(*servers["http"].address[:2]),
             text=Address(*servers["text"].address[:2]),
@@ -271,7 +271,7 @@ class Node:
         # A function, so that new connections use a certificate that has been reloaded.
         current_tls = None if tls is None else lambda: tls.context
         text = TextServer(
-            authenticator, *settings.text, acked_ends=settings.acked_ends, tls=current_tls
+            authenticator, *settings.text, ack_terminator=settings.ack_terminator, tls=current_tls
         )
         http = HttpServer(
             authenticator,
@@ -421,7 +421,7 @@ def _limits(settings: Settings) -> Limits:
     return Limits(
         max_body_bytes=settings.max_body_bytes,
         max_value_bytes=settings.max_value_bytes,
-        max_bytes_held=settings.max_bytes_held,
+        max_stored_bytes=settings.max_stored_bytes,
         min_disk_free_bytes=settings.min_disk_free_bytes,
         max_operations=settings.max_operations,
         max_connections=settings.max_connections,

@@ -14,7 +14,7 @@ from types import FrameType
 from typing import TypeAlias
 
 from raftq_cluster.config.settings import Address, Settings
-from raftq_cluster.node import Facts, Node
+from raftq_cluster.node import Node, NodeInfo
 from raftq_cluster.observability import logs
 
 ANY = Address("127.0.0.1", 0)
@@ -68,7 +68,7 @@ async def modules_of(ask: Ask, address: Address) -> set[str]:
 
 async def main() -> None:
     stopping = asyncio.Event()
-    ready: asyncio.Future[Facts] = asyncio.get_running_loop().create_future()
+    ready: asyncio.Future[NodeInfo] = asyncio.get_running_loop().create_future()
     with tempfile.TemporaryDirectory() as folder:
         settings = Settings(data_dir=str(Path(folder, "data")), http=ANY, text=ANY, peer=ANY)
         running = asyncio.create_task(Node(settings, stopping).run(ready.set_result))

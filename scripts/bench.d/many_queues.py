@@ -24,7 +24,7 @@ from typing import Any, Self
 
 from raftq_cluster.backends.raft.snapshots import compaction
 from raftq_cluster.config.settings import KIB, Address, Settings
-from raftq_cluster.node import Facts, Node
+from raftq_cluster.node import Node, NodeInfo
 from raftq_cluster.process.main import settle_memory
 
 BATCH = 1_000  # what a node takes in one request
@@ -64,7 +64,7 @@ class RunningNode:
         self._loop, self._stopping = asyncio.get_running_loop(), asyncio.Event()
         await Node(self._settings, self._stopping).run(self._tell)
 
-    def _tell(self, facts: Facts) -> None:
+    def _tell(self, facts: NodeInfo) -> None:
         self.facts = facts
         self._is_ready.set()
 
@@ -134,9 +134,9 @@ def cases(node: RunningNode) -> Iterator[tuple[str, Callable[[], object]]]:
     yield "settings of one queue", configure(pattern="/shop/000001/mail", lease_ms=7_000)
     yield "keys are forgotten", lambda: node.ask("POST", "/v1/forget", {"keys": [str(n) for n in range(1_000)]})  # fmt: skip
     yield "GET /metrics", get("/metrics")
-    yield "GET /v1/needs", get("/v1/needs")
+    yield "GET /v1/problems", get("/v1/problems")
     yield "all queues are paused", configure(pattern="*", paused=True)
-    yield "GET /v1/needs, if all queues are paused", get("/v1/needs")
+    yield "GET /v1/problems, if all queues are paused", get("/v1/problems")
     yield "all queues go on", configure(pattern="*")
     yield "GET /v1/queues", get("/v1/queues")
     yield "GET /v1/queues, with a prefix", get("/v1/queues", prefix="/shop/05")

@@ -25,7 +25,10 @@ from tests.support.processes.node import REPOSITORY
 
 PROGRAMS: Final = Path(sys.executable).parent  # scripts/lib/install-debian puts them there
 RULES: Final = (REPOSITORY / "deploy/alerts.yml").read_text("utf-8")
-RECORDED_ONLY: Final = {"RaftqNodeBehind", "RaftqNodeSlow"}  # a busy machine makes nodes slow
+RECORDED_ONLY: Final = {
+    "RaftqNodeLagging",
+    "RaftqHighEventLoopDelay",
+}  # a busy machine makes nodes slow
 SCRAPE_S: Final = 5
 SILENCE_S: Final = 60  # within it, a node tells that a queue only grows
 QUEUES: Final = 200
@@ -44,7 +47,7 @@ rule_files: [alerts.yml]
 tests:
   - interval: 15s
     input_series:
-      - {series: 'raftq_needs{cluster="c", kind="behind", node="n3"}', values: 1x40}
+      - {series: 'raftq_problems{cluster="c", kind="node_lagging", node="n3"}', values: 1x40}
       - {series: 'raftq_event_loop_delay_seconds_bucket{instance="a", le="0.1"}', values: 0+1x40}
       - {series: 'raftq_event_loop_delay_seconds_bucket{instance="a", le="0.2"}', values: 0+2x40}
       - {series: 'raftq_event_loop_delay_seconds_bucket{instance="a", le="+Inf"}', values: 0+2x40}
@@ -52,9 +55,9 @@ tests:
       - expr: count by (alertname, node, instance) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples:
-          - {labels: '{alertname="RaftqNodeBehind", node="n3"}', value: 1}
-          - {labels: '{alertname="RaftqNodeSlow", instance="a"}', value: 1}
-          - {labels: '{alertname="RaftqUnreachable"}', value: 1}
+          - {labels: '{alertname="RaftqNodeLagging", node="n3"}', value: 1}
+          - {labels: '{alertname="RaftqHighEventLoopDelay", instance="a"}', value: 1}
+          - {labels: '{alertname="RaftqClusterUnreachable"}', value: 1}
 """
 
 
@@ -146,15 +149,15 @@ def fail_and_wait(prometheus: Prometheus, client: Client, cluster: str) -> None:
     for _ in range(4):
         (task,) = client.claim("/mail", wait=10)
         client.retry(task, err="no route to host")
-    prometheus.fires("RaftqAttemptsFail", cluster=cluster, queue="/mail")
+    prometheus.fires("RaftqHighRetryRate", cluster=cluster, queue="/mail")
     prometheus.fires("RaftqNoWorker", cluster=cluster, queue="/mail")
 
     def grows() -> bool:
         client.put("/late")
-        return prometheus.has("RaftqTasksWaitTooLong", cluster=cluster, queue="/late")
+        return prometheus.has("RaftqQueueBacklog", cluster=cluster, queue="/late")
 
     until(grows, "/late has grown for long enough")
-    prometheus.fires("RaftqTasksWaitTooLong", cluster=cluster, queue="/late")
+    prometheus.fires("RaftqQueueBacklog", cluster=cluster, queue="/late")
 
 
 def fill_a_disk(prometheus: Prometheus, folder: Path, nodes: list[str]) -> None:
@@ -162,7 +165,7 @@ def fill_a_disk(prometheus: Prometheus, folder: Path, nodes: list[str]) -> None:
     folder.mkdir()
     with ClusterProcess(folder, 1, "--min-disk-free-bytes=1024GiB") as full:
         prometheus.watch([*nodes, full["n1"].facts["http"]])
-        prometheus.fires("RaftqWarning", node="n1")
+        prometheus.fires("RaftqNodeWarning", node="n1")
         prometheus.watch(nodes)
 
 
@@ -173,7 +176,7 @@ def elect(prometheus: Prometheus, shop: ClusterProcess) -> None:
             shop.leader()
             client.transfer()
             time.sleep(SCRAPE_S + 1)
-    prometheus.fires("RaftqLeaderKeepsChanging")
+    prometheus.fires("RaftqFrequentLeaderChanges")
 
 
 def lose_nodes(prometheus: Prometheus, shop: ClusterProcess, others: list[str]) -> None:
@@ -193,7 +196,7 @@ def lose_nodes(prometheus: Prometheus, shop: ClusterProcess, others: list[str]) 
     for _ in range(ERRORS):
         with suppress(HTTPError):
             urlopen(Request(f"http://{http['n1']}/v1/modify", body, headers), timeout=60)
-    prometheus.fires("RaftqErrors", instance=http["n1"])
+    prometheus.fires("RaftqHighErrorRate", instance=http["n1"])
 
 
 def main() -> None:
@@ -219,10 +222,10 @@ def main() -> None:
         stack.enter_context(prometheus.running())
         until(lambda: len(prometheus.ask("up == 1")) == len(nodes), "Prometheus sees all nodes")
         until(lambda: prometheus.alerts() == [], "all is well")
-        prometheus.fired.discard("RaftqUnreachable")
+        prometheus.fired.discard("RaftqClusterUnreachable")
         for _ in range(SILENCE_S):
             client.put("/paused")
-            assert prometheus.alerts() == [], prometheus.ask("ALERTS or raftq_needs > 0")
+            assert prometheus.alerts() == [], prometheus.ask("ALERTS or raftq_problems > 0")
             time.sleep(1)
         sys.stdout.write("silent: two healthy clusters\n")
         fail_and_wait(prometheus, client, bank.status("n1")["cluster_id"])
@@ -231,7 +234,7 @@ def main() -> None:
         cluster = shop.status("n1")["cluster_id"]
         lose_nodes(prometheus, shop, nodes[3:])
         shop.kill()
-        prometheus.fires("RaftqUnreachable", cluster=cluster)
+        prometheus.fires("RaftqClusterUnreachable", cluster=cluster)
         assert prometheus.fired == prometheus.names, prometheus.names - prometheus.fired
 
 

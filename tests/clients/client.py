@@ -141,7 +141,7 @@ class DocumentClient(Client):
             # A node repeats what EntroQ's clients ask, so its answer may be about an earlier entry than its index.
             call.attempts += 1 if self.has_keys else 2
             is_possibly_done = is_possibly_done or told.status != REFUSED
-            call.met_full_store |= getattr(told.outcome, "limit_name", "") == "max_bytes_held"
+            call.met_full_store |= getattr(told.outcome, "limit_name", "") == "max_stored_bytes"
             if told.status == DONE:
                 self.end(call, told, self.speaker.dialect)
                 if "idempotency_key" in document:

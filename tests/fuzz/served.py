@@ -25,7 +25,7 @@ from raftq_cluster.servers.http.context import Context
 from raftq_cluster.servers.http.limits import Timeouts as HttpTimeouts
 from raftq_cluster.servers.http.requests import BodyReader
 from raftq_cluster.servers.http.responses import Responses
-from raftq_cluster.servers.text.connection import AckedEnds, Connection
+from raftq_cluster.servers.text.connection import AckTerminator, Connection
 from raftq_cluster.servers.text.limits import Timeouts
 from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
@@ -71,9 +71,9 @@ class Served:
         self._limits = ConnectionLimits(10, Timeouts())
         self.http_server: web.Server | None = None
 
-    def text(self, acked_ends: AckedEnds = "line_end") -> tuple[Connection, FakeTransport]:
+    def text(self, ack_terminator: AckTerminator = "line_end") -> tuple[Connection, FakeTransport]:
         """A new connection to the text port."""
-        connection = Connection(self.authenticator, self._limits, acked_ends)
+        connection = Connection(self.authenticator, self._limits, ack_terminator)
         return connection, FakeTransport(connection)
 
     def forget(self) -> None:
@@ -99,7 +99,7 @@ class Served:
         assert self.http_server is not None
         loop = asyncio.get_running_loop()
         connection = HttpConnection(
-            self._http_guard, self.service.shares, self._responses, self.http_server, loop=loop
+            self._http_guard, self.service.quotas, self._responses, self.http_server, loop=loop
         )
         return connection, NoSocket(connection)
 

@@ -45,7 +45,7 @@ from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.timers import Timers
 from raftq_cluster.service import service
 from raftq_cluster.service.access.authorization import AuthorizedWaits
-from raftq_cluster.service.quotas import SharedLimit
+from raftq_cluster.service.quotas import Quota
 from raftq_cluster.service.waiters import Waiters
 from tests.simulation import scripts, situations
 from tests.simulation.clients import RECORDED_CLIENTS
@@ -360,7 +360,7 @@ def let_ended_tokens_wait(patch: Any) -> None:
 
 
 def let_one_token_take_all_places(patch: Any) -> None:
-    patch(SharedLimit, "share_of", lambda self, owner: self.total - self.taken + self._by_owner.get(owner, 0))  # fmt: skip
+    patch(Quota, "limit_for", lambda self, tenant: self.total - self.used + self._by_tenant.get(tenant, 0))  # fmt: skip
 
 
 def end_leases_in_an_outage(patch: Any) -> None:

@@ -244,7 +244,7 @@ def a_greedy_token_waits_and_ends() -> str:
     got: list[str] = []
 
     def wait(node: SimNode) -> None:
-        node.service.shares.waiters.total = WORKERS
+        node.service.quotas.waiters.total = WORKERS
         waits = AuthorizedWaits(node.service)
         for token in ["greedy"] * WORKERS + ["modest"]:
             waits.begin(token, token, claim("/a", claimant=token), 60_000, note)

@@ -11,7 +11,7 @@ import pytest
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Queues
-from raftq_cluster.service.diagnostics.problems import needs_of
+from raftq_cluster.service.diagnostics.problems import find_problems
 from tests.checkers.history import DONE
 from tests.simulation.faults.disk import all_disks_slow
 from tests.simulation.node import SimNode
@@ -71,7 +71,7 @@ class Run:
         results: list[list[tuple[str, str]]] = []
 
         async def check() -> None:
-            _, problems = await needs_of(node.service)
+            _, problems = await find_problems(node.service)
             results.append([(problem.severity, problem.what) for problem in problems])
 
         node.process.spawn(check)

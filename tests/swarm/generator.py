@@ -302,7 +302,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "InsertCommitted.inserts": lambda g, _: [g._draw(op.Insert, id=g._task_id(exists=False))],
     "skipped": _one_of(10),
     "grants": _one_of(*_GRANTS),
-    "WhenFull.limit": _one_of(("max_bytes_held", 1)),
+    "WhenFull.limit": _one_of(("max_stored_bytes", 1)),
     "step": lambda g, _: g._import_step(),
     "Import.id": _one_of(""),
     "number": _one_of(0),

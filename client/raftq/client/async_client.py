@@ -52,9 +52,9 @@ from raftq.wire.diagnosis import (
     FailureRequest,
     FailuresReply,
     FailuresRequest,
-    Need,
-    NeedsReply,
-    NeedsRequest,
+    Problem,
+    ProblemsReply,
+    ProblemsRequest,
     Reason,
     ReasonRequest,
     Worker,
@@ -591,13 +591,13 @@ class AsyncClient:
         """List the active workers, and those that have stopped within the last day."""
         return (await self._calls.reply("workers", WorkersRequest(), WorkersReply)).workers
 
-    async def needs(self, *queues: str) -> list[Need]:
+    async def problems(self, *queues: str) -> list[Problem]:
         """List the problems that need an operator's attention now, the worst first.
 
         If you name ``queues``, the problems of other queues are left out. Problems of nodes are always listed.
         """
-        request = NeedsRequest(queue=list(queues))
-        return (await self._calls.reply("needs", request, NeedsReply)).needs
+        request = ProblemsRequest(queue=list(queues))
+        return (await self._calls.reply("problems", request, ProblemsReply)).problems
 
     # --- cluster membership ---------------------------------------------------------------------
 

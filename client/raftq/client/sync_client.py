@@ -202,7 +202,7 @@ class Client:
     durations = _blocking(AsyncClient.durations)
     failures = _blocking(AsyncClient.failures)
     failure = _blocking(AsyncClient.failure)
-    needs = _blocking(AsyncClient.needs)
+    problems = _blocking(AsyncClient.problems)
     workers = _blocking(AsyncClient.workers)
     time = _blocking(AsyncClient.time)
     claim_docs = _blocking(AsyncClient.claim_docs)

@@ -29,7 +29,7 @@ from raftq.transport.credentials import Credentials
 from raftq.transport.event_loop import enter_loop, monotonic
 from raftq.transport.tls import TlsContexts, explain_tls_error
 from raftq.transport.urls import Address
-from raftq.wire.documents import Problem
+from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import MalformedError, decode
 
 CONNECT_S: Final = 3.0  # the connect timeout; a node on the same continent needs under a second
@@ -97,7 +97,7 @@ _ROUTES: Final[dict[str, _Route]] = {
     "events": _Route("GET", "/v1/events", _query_suffix),
     "failures": _Route("GET", "/v1/failures", _query_suffix),
     "failure": _Route("GET", "/v1/failure", _query_suffix),
-    "needs": _Route("GET", "/v1/needs", _query_suffix),
+    "problems": _Route("GET", "/v1/problems", _query_suffix),
     "durations": _Route("GET", "/v1/durations", _query_suffix),
     "series": _Route("GET", "/v1/series", _query_suffix),
     "workers": _Route("GET", "/v1/workers", _query_suffix),
@@ -292,7 +292,7 @@ class HttpChannel:
         """Return the exception for a response that is not a successful JSON reply."""
         if response.content_type == "application/problem+json":
             try:
-                return error_of(decode(answer, Problem, "json"))
+                return error_of(decode(answer, ProblemDetails, "json"))
             except MalformedError as error:
                 reason = f"{self._base}: the error response cannot be read: {error}"
                 return ProtocolError(reason, maybe_applied=True)

@@ -12,7 +12,7 @@ from raftq.errors import (
     error_of,
 )
 from raftq.wire.codes import CODES
-from raftq.wire.documents import Problem
+from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import MalformedError, decode, sniff
 from raftq.wire.text import Reply
 
@@ -40,10 +40,10 @@ def reply_error(reply: Reply) -> RaftqError:
     if reply.word != "fail":
         return ProtocolError(f"unexpected reply {reply.word!r} to a call", maybe_applied=True)
     try:
-        return error_of(decode(reply.body, Problem, sniff(reply.body)))
+        return error_of(decode(reply.body, ProblemDetails, sniff(reply.body)))
     except MalformedError:  # the head of the reply still has the code
         known = CODES.get(reply.text, CODES["internal"])
-        problem = Problem(
+        problem = ProblemDetails(
             type="",
             title=known.title,
             status=known.status,

@@ -1,7 +1,7 @@
 """The documents with which an operator finds out why work does not get done.
 
 - ``FailuresRequest`` lists the errors of failed tasks. ``FailureRequest`` looks for the cause of one of these errors.
-- ``NeedsRequest`` lists the problems of the whole cluster.
+- ``ProblemsRequest`` lists the problems of the whole cluster.
 - ``ReasonRequest`` asks why one task is not running.
 - ``WorkersRequest`` lists the workers.
 
@@ -121,7 +121,7 @@ class FailureReply(TopLevelReply, kw_only=True):
 # --- needs -----------------------------------------------------------------------------------------
 
 
-class NeedsRequest(Document):
+class ProblemsRequest(Document):
     """What needs an operator's attention now.
 
     With ``queue``, the problems of all other queues are left out. Problems of nodes are always listed.
@@ -130,21 +130,21 @@ class NeedsRequest(Document):
     queue: ExactNames = field(default_factory=list)
 
 
-NeedKind: TypeAlias = Literal[
-    "leader",  # the node reaches no leader, or no PostgreSQL
-    "writes",  # there is a leader, but it cannot commit
-    "lost",  # a node does not answer
-    "behind",  # a node has many entries left to apply
-    "warning",  # another problem of a node, such as a full disk or a wrong clock
-    "unserved",  # a queue has ready tasks, and its last worker has ended
-    "failed",  # tasks have failed for good
-    "retried",  # tasks keep failing, and will be tried again
-    "late",  # ready tasks wait too long, or soon will because their queue grows
-    "paused",  # ready tasks have waited long in a paused queue
+ProblemKind: TypeAlias = Literal[
+    "no_leader",  # the node reaches no leader, or no PostgreSQL
+    "cannot_commit",  # there is a leader, but it cannot commit
+    "node_lost",  # a node does not answer
+    "node_lagging",  # a node has many entries left to apply
+    "node_warning",  # another problem of a node, such as a full disk or a wrong clock
+    "no_worker",  # a queue has ready tasks, and its last worker has ended
+    "tasks_failed",  # tasks have failed for good
+    "tasks_retrying",  # tasks keep failing, and will be tried again
+    "queue_backlog",  # ready tasks wait too long, or soon will because their queue grows
+    "queue_paused",  # ready tasks have waited long in a paused queue
 ]
 
 
-class Need(Reply, kw_only=True, omit_defaults=True):
+class Problem(Reply, kw_only=True, omit_defaults=True):
     """One problem: what is wrong, since when, why or with which consequence, and what to do.
 
     If it is ``critical``, work has stopped or will be lost. A ``note`` is something that people do on purpose, such as a
@@ -154,7 +154,7 @@ class Need(Reply, kw_only=True, omit_defaults=True):
     names what the problem is about. ``error`` is what failed tasks have in common, as in a ``Failure``.
     """
 
-    kind: NeedKind
+    kind: ProblemKind
     severity: Literal["critical", "warning", "note"] = "warning"
     what: str
     why: str
@@ -167,10 +167,10 @@ class Need(Reply, kw_only=True, omit_defaults=True):
     error: str = ""
 
 
-class NeedsReply(TopLevelReply, kw_only=True):
+class ProblemsReply(TopLevelReply, kw_only=True):
     """The problems, the worst first. The list is empty if everything is all right."""
 
-    needs: list[Need]
+    problems: list[Problem]
 
 
 # --- why a task is not running ---------------------------------------------------------------------

@@ -418,7 +418,7 @@ class TimeReply(TopLevelReply, kw_only=True):
     now: int
 
 
-class Problem(Reply):
+class ProblemDetails(Reply):
     """An RFC 9457 problem document. ``code`` is one of :data:`raftq.wire.codes.CODES`."""
 
     type: str

@@ -30,7 +30,7 @@ from raftq_cluster.core.permissions import Grants
 
 KEYS_MAX_AGE_S: Final = 300.0  # the keys are fetched again when they are this old
 # Minimum time between two attempts to fetch a provider's keys. For so long after a fetch, an unknown key id is refused.
-FETCH_PAUSE_S: Final = 5.0
+MIN_FETCH_INTERVAL_S: Final = 5.0
 TIMEOUT_S: Final = 10.0
 MAX_RESPONSE_BYTES: Final = 2**20
 MAX_EXCHANGES: Final = 2  # limit of concurrent token requests to one provider
@@ -43,7 +43,7 @@ T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
 
-class NoAnswerError(Exception):
+class ProviderUnavailableError(Exception):
     """The node needs an answer from a provider and has none yet, so the client should retry.
 
     The message is one sentence without a full stop.
@@ -154,21 +154,21 @@ class Issuer:
         """Return the public key with this key id, or None if freshly fetched keys do not include it.
 
         Raises:
-            NoAnswerError: the key is unknown, and the keys must be fetched again first.
+            ProviderUnavailableError: the key is unknown, and the keys must be fetched again first.
         """
         if not key_id and len(self.keys) == 1:  # a provider with a single key need not name it
             return next(iter(self.keys.values()))
         key = self.keys.get(key_id)
-        if key is None and self._monotonic() - self.fetched_at > FETCH_PAUSE_S:
+        if key is None and self._monotonic() - self.fetched_at > MIN_FETCH_INTERVAL_S:
             self.needs_refresh = True
-            raise NoAnswerError(f"the keys of {self.entry.url} are not known yet")
+            raise ProviderUnavailableError(f"the keys of {self.entry.url} are not known yet")
         return key
 
     def is_due(self) -> bool:
         """Return whether the keys should be fetched now."""
         now_s = self._monotonic()
         is_stale = self.needs_refresh or now_s - self.fetched_at > KEYS_MAX_AGE_S
-        return is_stale and now_s - self.attempted_at > FETCH_PAUSE_S
+        return is_stale and now_s - self.attempted_at > MIN_FETCH_INTERVAL_S
 
     async def read_keys(self) -> None:
         """Fetch the provider's metadata and keys. If that fails, keep the previous ones."""
@@ -190,7 +190,7 @@ class Issuer:
         Concurrency is limited to ``MAX_EXCHANGES``, because unauthenticated clients can trigger this request.
 
         Raises:
-            NoAnswerError: the provider does not answer.
+            ProviderUnavailableError: the provider does not answer.
         """
         try:
             async with self._exchange_slots:
@@ -198,7 +198,9 @@ class Issuer:
                     self._fetch, self.entry, self.metadata.token_endpoint, urlencode(form).encode()
                 )
         except (OSError, HTTPException, ValueError) as error:  # ValueError: no usable endpoint
-            raise NoAnswerError(f"{self.host} does not answer this node: {error}") from None
+            raise ProviderUnavailableError(
+                f"{self.host} does not answer this node: {error}"
+            ) from None
 
     def _fetch_keys(self) -> tuple[Metadata, dict[str, Any]]:
         from jwt import PyJWKSet  # noqa: PLC0415 - optional dependency

@@ -34,10 +34,10 @@ _NO_POLICY: Final = f"it has no policy at {PATH}"
 _log = structlog.get_logger(__name__)
 
 
-class Need(NamedTuple):
+class Requirement(NamedTuple):
     """A right that a request needs on a queue or namespace. ``pattern`` is a name, or a prefix followed by ``*``."""
 
-    right: int
+    permission: int
     pattern: str
     is_namespace: bool = False
 
@@ -68,10 +68,10 @@ class PolicyAgent:
         self._cache: dict[bytes, tuple[float, asyncio.Task[bool | None]]] = {}
 
     async def allows(
-        self, principal: Principal, claimant: str, needs: Iterable[Need]
+        self, principal: Principal, claimant: str, requirements: Iterable[Requirement]
     ) -> bool | None:
-        """Return whether the policy grants all ``needs`` together, or None if the agent gives no valid answer."""
-        query = _encode_query(principal, claimant, needs)
+        """Return whether the policy grants all ``requirements`` together, or None if the agent gives no valid answer."""
+        query = _encode_query(principal, claimant, requirements)
         digest = blake2b(query, digest_size=32).digest()
         now_s = self._monotonic()
         expires_s, decision = self._cache.pop(digest, (now_s, None))
@@ -124,7 +124,9 @@ class PolicyAgent:
         self.failure = failure
 
 
-def _encode_query(principal: Principal, claimant: str, needs: Iterable[Need]) -> bytes:
+def _encode_query(
+    principal: Principal, claimant: str, requirements: Iterable[Requirement]
+) -> bytes:
     """Return the JSON body of a query, in EntroQ's format."""
     claims = principal.claims
     subject = str(claims.get("sub", principal.name))
@@ -144,9 +146,9 @@ def _encode_query(principal: Principal, claimant: str, needs: Iterable[Need]) ->
         # To prevent impersonation, policies require the claimant id to begin with the subject and a "#".
         # An id that already has a "#" is sent unchanged. It is left to the policy to check whose subject the id names.
         document["claimant_id"] = claimant if "#" in claimant else f"{subject}#{claimant}"
-    for right, pattern, is_namespace in sorted(set(needs)):
+    for permission, pattern, is_namespace in sorted(set(requirements)):
         is_prefix = pattern.endswith("*")
         name = {"prefix": pattern[:-1]} if is_prefix else {"exact": pattern}
-        resource = {**name, "actions": [NAMES[right].upper()]}
+        resource = {**name, "actions": [NAMES[permission].upper()]}
         document["namespaces" if is_namespace else "queues"].append(resource)
     return msgspec.json.encode({"input": document})

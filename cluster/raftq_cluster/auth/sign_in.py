@@ -22,7 +22,7 @@ from hashlib import sha256
 import msgspec
 
 from raftq.wire.documents import Document, Reply
-from raftq_cluster.auth.issuer import Issuer, NoAnswerError, decode_response
+from raftq_cluster.auth.issuer import Issuer, ProviderUnavailableError, decode_response
 from raftq_cluster.auth.signed_tokens import (
     MAX_CHARS,
     SignedTokens,
@@ -42,7 +42,7 @@ class Provider(Reply):
     parameters: dict[str, str]
     """The query parameters of every request to ``authorization_endpoint``."""
     end_session_endpoint: str
-    names_itself: bool
+    sends_iss: bool
     """Whether the provider's authorization responses include the parameter ``iss`` (RFC 9207)."""
 
 
@@ -89,7 +89,7 @@ def _provider(issuer: Issuer) -> Provider:
         authorization_endpoint=metadata.authorization_endpoint,
         parameters=parameters,
         end_session_endpoint=metadata.end_session_endpoint,
-        names_itself=metadata.authorization_response_iss_parameter_supported,
+        sends_iss=metadata.authorization_response_iss_parameter_supported,
     )
 
 
@@ -97,7 +97,7 @@ async def sign_in(signed: SignedTokens, request: SignInRequest) -> SignedIn:
     """Exchange a code or a refresh token for an ID token, and verify that token.
 
     Raises:
-        NoAnswerError: the provider does not answer.
+        ProviderUnavailableError: the provider does not answer.
         TokenRefusedError: the provider refuses, or this node does not accept the token.
     """
     issuer = signed.issuers.get(request.issuer)
@@ -118,7 +118,9 @@ async def sign_in(signed: SignedTokens, request: SignInRequest) -> SignedIn:
     try:
         response = decode_response(await issuer.exchange(form), _TokenResponse)
     except msgspec.DecodeError as error:
-        raise NoAnswerError(f"{issuer.host} does not answer as a provider does: {error}") from None
+        raise ProviderUnavailableError(
+            f"{issuer.host} does not answer as a provider does: {error}"
+        ) from None
     if not response.id_token:
         reason = response.error_description or response.error or "it gave no ID token"
         raise TokenRefusedError(f"{issuer.host} refuses: {reason}")
@@ -135,7 +137,9 @@ async def sign_in(signed: SignedTokens, request: SignInRequest) -> SignedIn:
 async def _verify_token(signed: SignedTokens, issuer: Issuer, token: str) -> VerifiedToken:
     try:
         verified = signed.check(token)
-    except NoAnswerError:  # the token's key is unknown, so the provider may have rotated its keys
+    except (
+        ProviderUnavailableError
+    ):  # the token's key is unknown, so the provider may have rotated its keys
         await issuer.read_keys()
         verified = signed.check(token)
     if verified is None or verified.url != issuer.entry.url:

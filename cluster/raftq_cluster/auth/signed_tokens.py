@@ -5,7 +5,7 @@ ones while the provider does not answer. So no request waits for the provider, a
 it is down. What may go wrong:
 
 - *The provider has a new key.* The node fetches the keys at once. Until they arrive, it cannot check a token with the
-  new key, so it tells the client to retry. Within ``FETCH_PAUSE_S`` of the last fetch, it refuses the token instead.
+  new key, so it tells the client to retry. Within ``MIN_FETCH_INTERVAL_S`` of the last fetch, it refuses the token instead.
 - *A token expires while its client waits for a task.* The node forgets the token and ends its open requests, as if it
   had been removed from the tokens file.
 - *The provider withdraws a key, or the operator changes the audience.* The node forgets the affected tokens, too.
@@ -20,12 +20,12 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.auth.issuer import (
-    FETCH_PAUSE_S,
+    MIN_FETCH_INTERVAL_S,
     Claims,
     Fetch,
     Issuer,
     IssuerEntry,
-    NoAnswerError,
+    ProviderUnavailableError,
     fetch_from_provider,
 )
 from raftq_cluster.auth.tokens import Principal
@@ -102,7 +102,7 @@ class SignedTokens:
         """Verify and cache a token, and return its owner. Return None if it is not from a configured provider.
 
         Raises:
-            NoAnswerError, TokenRefusedError: as :meth:`check` does.
+            ProviderUnavailableError, TokenRefusedError: as :meth:`check` does.
         """
         verified = self.check(secret)
         if verified is not None:
@@ -115,7 +115,7 @@ class SignedTokens:
         """Verify a token and return its contents. Return None if it is not from a configured provider.
 
         Raises:
-            NoAnswerError: the node does not have the key yet.
+            ProviderUnavailableError: the node does not have the key yet.
             TokenRefusedError: the token is not valid.
         """
         if not self.issuers or len(secret) > MAX_CHARS or secret.count(".") != 2:
@@ -129,7 +129,7 @@ class SignedTokens:
             return None
         try:
             key = issuer.key(str(unverified["header"].get("kid", "")))
-        except NoAnswerError:
+        except ProviderUnavailableError:
             self._refresh_needed.set()
             raise
         if key is None:
@@ -200,7 +200,7 @@ class SignedTokens:
             due = [issuer for issuer in self.issuers.values() if issuer.is_due()]
             await asyncio.gather(*(issuer.read_keys() for issuer in due))
             with suppress(TimeoutError):
-                async with asyncio.timeout(FETCH_PAUSE_S):
+                async with asyncio.timeout(MIN_FETCH_INTERVAL_S):
                     await self._refresh_needed.wait()
 
 

@@ -78,7 +78,7 @@ class TokenStore(WatchedFiles):
         """Return the digest of a secret and its owner, or None if the secret is unknown.
 
         Raises:
-            NoAnswerError, TokenRefusedError: as :meth:`SignedTokens.check` does.
+            ProviderUnavailableError, TokenRefusedError: as :meth:`SignedTokens.check` does.
         """
         if len(secret) > MAX_SECRET_CHARS:
             return None

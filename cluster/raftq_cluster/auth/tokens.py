@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 from raftq.wire.tokens import parse_permissions
 from raftq_cluster.core.permissions import NAMES, Grant, Grants
 
-_BY_NAME: Final = {name: right for right, name in NAMES.items()}  # each right is one bit
+_BY_NAME: Final = {name: permission for permission, name in NAMES.items()}  # each right is one bit
 
 
 class Principal(NamedTuple):
@@ -26,7 +26,7 @@ def parse_grants(texts: Iterable[str]) -> tuple[Grant, ...]:
     """
     return tuple(
         sorted(
-            (pattern, sum(_BY_NAME[right] for right in permissions))
+            (pattern, sum(_BY_NAME[permission] for permission in permissions))
             for pattern, permissions in parse_permissions(texts).items()
         )
     )
@@ -35,6 +35,6 @@ def parse_grants(texts: Iterable[str]) -> tuple[Grant, ...]:
 def grant_texts(grants: Grants) -> list[str]:
     """Format grants as the strings that :func:`parse_grants` accepts."""
     return [
-        f"{','.join(name for right, name in NAMES.items() if right & permissions)}:{pattern}"
+        f"{','.join(name for permission, name in NAMES.items() if permission & permissions)}:{pattern}"
         for pattern, permissions in grants
     ]

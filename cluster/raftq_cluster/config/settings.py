@@ -283,7 +283,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     ] = 32 * MIB
     max_body_bytes: Annotated[Bytes, Meta(description="largest request")] = 4 * MIB
     max_value_bytes: Annotated[Bytes, Meta(description="largest value of a task")] = MIB
-    max_bytes_held: Annotated[
+    max_stored_bytes: Annotated[
         Bytes,
         Meta(description="memory for tasks and their values; above it, inserts are refused"),
     ] = 4 * GIB
@@ -304,7 +304,7 @@ class Settings(Struct, frozen=True, kw_only=True):
             extra={"metavar": "N"},
         ),
     ] = 0
-    acked_ends: Annotated[
+    ack_terminator: Annotated[
         Literal["auto", "line_end", "space"],
         Meta(
             description="last character of the reply to ack; auto: a space for TaskQ's Go client, a line end for others"

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T", bound=Hashable)
 
 
-class Newcomers(Generic[T]):
+class PendingConnections(Generic[T]):
     """Groups newcomers by client address, and chooses which to evict: the oldest of the address that has the most.
 
     So a program that opens many connections evicts its own, and not those of other machines. Clients behind one proxy

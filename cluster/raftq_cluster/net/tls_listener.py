@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from raftq_cluster.net.pending_connections import Newcomers
+from raftq_cluster.net.pending_connections import PendingConnections
 
 HANDSHAKE_S: Final = 5.0  # timeout from accepting a connection to the end of its handshake
 SHUTDOWN_S: Final = 30.0  # timeout for flushing buffered data and shutting TLS down
@@ -53,7 +53,7 @@ class TlsListener:
         self._factory = factory
         self._tls = tls
         self._loop = asyncio.get_running_loop()
-        self._pending_handshakes: Newcomers[asyncio.Task[None]] = Newcomers()
+        self._pending_handshakes: PendingConnections[asyncio.Task[None]] = PendingConnections()
         self._resume_timer: asyncio.TimerHandle | None = None
         self._silent_until_s = 0.0
         self._resume()

@@ -66,19 +66,19 @@ class CertificateExpiry:
 
     Args:
         chains: files with the certificate of this node and its intermediate certificates.
-        authorities: files with the CA certificates that this node trusts.
+        ca_files: files with the CA certificates that this node trusts.
         now_s: returns seconds since the epoch.
     """
 
     def __init__(
         self,
         chains: Iterable[Path],
-        authorities: Iterable[Path] = (),
+        ca_files: Iterable[Path] = (),
         now_s: Callable[[], float] = time.time,
     ) -> None:
         self._chains = list(chains)
         # A file that is both counts as a chain.
-        self._authorities = [path for path in authorities if path not in self._chains]
+        self._ca_files = [path for path in ca_files if path not in self._chains]
         self._now_s = now_s
         self._signatures: dict[Path, object] = {}
         self._certificates: dict[Path, list[_Certificate]] = {}
@@ -91,7 +91,7 @@ class CertificateExpiry:
 
     def refresh(self, *, always: bool = False) -> None:
         """Reload the files that have changed, or all with ``always``, and log the certificates that expire soon."""
-        for path in dict.fromkeys((*self._authorities, *self._chains)):
+        for path in dict.fromkeys((*self._ca_files, *self._chains)):
             signature = signature_of(path)
             if always or signature != self._signatures.get(path):
                 self._signatures[path] = signature

@@ -1,7 +1,7 @@
 """The metrics of a node for Prometheus: counters of requests, and the state at the moment of a scrape.
 
 The number of series is limited: only the ``MAX_QUEUES_SHOWN`` largest queues get their own label, and the others are
-added up under ``OTHER_QUEUES``. ``raftq_needs`` is limited by the service, which reports only a few needs of each kind.
+added up under ``OTHER_QUEUES``. ``raftq_problems`` is limited by the service, which reports only a few needs of each kind.
 Source: OpenMetrics 1.0 (base units, ``_total``, ``_seconds``).
 """
 
@@ -25,7 +25,7 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_late
 from prometheus_client.openmetrics import exposition as openmetrics
 from prometheus_client.registry import Collector
 
-from raftq.wire.diagnosis import Need, NeedKind
+from raftq.wire.diagnosis import Problem, ProblemKind
 from raftq.wire.events import OTHERS, Counts
 from raftq_cluster.backends.api import Load, MemberStatus, Status
 from raftq_cluster.core.outcomes import QueueStats
@@ -76,7 +76,7 @@ class Reading(NamedTuple):
     work: Mapping[str, Sequence[int]] = MappingProxyType({})
     durations: bytes = b""  # the result of ``Metrics.render_durations``
     is_full: bool = False
-    needs: Sequence[Need] = ()  # what needs attention, as the web page shows it
+    problems: Sequence[Problem] = ()  # what needs attention, as the web page shows it
 
 
 class Metrics:
@@ -170,7 +170,9 @@ class _RequestCollector(Collector):
             answered.add_metric([route, str(status)], count)
         yield answered
         help_text = "Time from a request's head to its answer, long polls included."
-        times = HistogramMetricFamily("raftq_http_request_seconds", help_text, labels=labels[:1])
+        times = HistogramMetricFamily(
+            "raftq_http_request_duration_seconds", help_text, labels=labels[:1]
+        )
         bounds = [*map(str, _REQUEST_BUCKETS_S), "+Inf"]
         for route, counts in self._buckets.items():
             buckets = list(zip(bounds, accumulate(counts), strict=True))
@@ -228,7 +230,7 @@ class _StateCollector(Collector):
         yield from _node_metrics(self.reading, self._version)
         yield _unauthenticated_metric(self.reading)
         yield from _sweep_metrics(self.reading.sweeps)
-        yield _needs_metric(self.reading)
+        yield _problems_metric(self.reading)
         yield from _queue_metrics(self.reading)
         yield _work_metric(self._work.rows_to_export(self.reading.work))
         yield _certificate_metric(self.certificates())
@@ -253,10 +255,10 @@ def _node_metrics(reading: Reading, version: str) -> Iterator[_Family]:
         ("raftq_idempotency_key_bytes", "Bytes of idempotency records held.", load.key_bytes),
         ("raftq_raft_applied_index", "Log index applied by this node.", status.index),
         ("raftq_raft_term", "Term of the log.", status.term),
-        ("raftq_raft_leader", "1 on the node that leads.", int(status.leader == status.node)),
+        ("raftq_raft_is_leader", "1 on the node that leads.", int(status.leader == status.node)),
         ("raftq_ready", "1 when this node can serve.", int(status.ready)),
         (
-            "raftq_full",
+            "raftq_store_full",
             "1 while this node refuses new tasks because it is full.",
             int(reading.is_full),
         ),
@@ -282,7 +284,7 @@ def _node_metrics(reading: Reading, version: str) -> Iterator[_Family]:
 def _clock_metrics(member: MemberStatus) -> Iterator[GaugeMetricFamily]:
     is_off = int(member.clock == "off")
     yield GaugeMetricFamily(
-        "raftq_clock_off", "1 while this node does not lead because of its clock.", is_off
+        "raftq_clock_skew_exceeded", "1 while this node does not lead because of its clock.", is_off
     )
     if member.clock_offset_ms is not None:
         yield GaugeMetricFamily(
@@ -294,7 +296,7 @@ def _clock_metrics(member: MemberStatus) -> Iterator[GaugeMetricFamily]:
 
 def _certificate_metric(seconds_left: Mapping[str, float]) -> GaugeMetricFamily:
     help_text = "Time until a certificate of this node expires."
-    family = GaugeMetricFamily("raftq_certificate_expires_seconds", help_text, labels=("file",))
+    family = GaugeMetricFamily("raftq_certificate_expiry_seconds", help_text, labels=("file",))
     for file, seconds in seconds_left.items():
         family.add_metric([file], seconds)
     return family
@@ -303,7 +305,7 @@ def _certificate_metric(seconds_left: Mapping[str, float]) -> GaugeMetricFamily:
 def _unauthenticated_metric(reading: Reading) -> CounterMetricFamily:
     """Return the counter of requests that failed authentication."""
     help_text = "Requests with a missing or unknown token."
-    return CounterMetricFamily("raftq_unauthenticated", help_text, reading.unauthenticated)
+    return CounterMetricFamily("raftq_authentication_failures", help_text, reading.unauthenticated)
 
 
 def _sweep_metrics(sweeps: Sweeps) -> Iterator[_Family]:
@@ -316,21 +318,21 @@ def _sweep_metrics(sweeps: Sweeps) -> Iterator[_Family]:
     deleted.add_metric(["doc"], sweeps.docs)
     yield deleted
     help_text = "Names with a gc= that is not a valid time, at the last sweep of this node."
-    yield GaugeMetricFamily("raftq_gc_malformed", help_text, sweeps.malformed)
+    yield GaugeMetricFamily("raftq_gc_malformed_names", help_text, sweeps.malformed)
     yield CounterMetricFamily("raftq_gc_sweeps", "Sweeps of this node's collector.", sweeps.sweeps)
     help_text = "Time that these sweeps took."
     yield CounterMetricFamily("raftq_gc_sweep_seconds", help_text, sweeps.seconds)
 
 
-def _needs_metric(reading: Reading) -> GaugeMetricFamily:
+def _problems_metric(reading: Reading) -> GaugeMetricFamily:
     """Return a gauge with a series for each problem, and a zero series for each kind so that alerts can resolve."""
     help_text = "Problems that need attention: the number of affected tasks, or 1."
     labels = ("kind", "queue", "node")
-    family = GaugeMetricFamily("raftq_needs", help_text, labels=labels)
-    counts = dict.fromkeys([(kind, "", "") for kind in get_args(NeedKind)], 0)
-    for need in reading.needs:
-        key = (need.kind, need.queue, need.node)
-        counts[key] = max(counts.get(key, 0), need.tasks, 1)
+    family = GaugeMetricFamily("raftq_problems", help_text, labels=labels)
+    counts = dict.fromkeys([(kind, "", "") for kind in get_args(ProblemKind)], 0)
+    for problem in reading.problems:
+        key = (problem.kind, problem.queue, problem.node)
+        counts[key] = max(counts.get(key, 0), problem.tasks, 1)
     for key, count in counts.items():
         family.add_metric(key, count)
     return family
@@ -360,7 +362,7 @@ def _queue_metrics(reading: Reading) -> Iterator[GaugeMetricFamily]:
 
 def _work_metric(queues: Mapping[str, Sequence[int]]) -> CounterMetricFamily:
     help_text = "Task events that this node has applied since it started."
-    work = CounterMetricFamily("raftq_queue_work", help_text, labels=("queue", "event"))
+    work = CounterMetricFamily("raftq_queue_events", help_text, labels=("queue", "event"))
     for name, counts in queues.items():
         for event, count in zip(Counts.__struct_fields__, counts, strict=True):
             work.add_metric([name, event], count)

@@ -20,7 +20,7 @@ from raftq_cluster.config import EXIT_ERROR, StartError
 from raftq_cluster.config.loader import Loaded
 from raftq_cluster.config.settings import Settings
 from raftq_cluster.net.file_descriptors import connections_that_fit
-from raftq_cluster.node import Facts, Node, NodeFailedError
+from raftq_cluster.node import Node, NodeFailedError, NodeInfo
 from raftq_cluster.observability import logs
 from raftq_cluster.process.memory_limit import MEMORY_FACTOR, memory_bytes
 from raftq_cluster.process.signals import StopSignals, reload_on_hangup
@@ -74,10 +74,10 @@ def fit_to_machine(loaded: Loaded) -> Settings:
         )
         settings = msgspec.structs.replace(settings, max_connections=connections)
     max_bytes = memory_bytes() // MEMORY_FACTOR
-    is_default = loaded.origins["max_bytes_held"] == "default"
-    if is_default and max_bytes < settings.max_bytes_held:
-        _log.info("tasks may take a quarter of the memory", max_bytes_held=max_bytes)
-        settings = msgspec.structs.replace(settings, max_bytes_held=max_bytes)
+    is_default = loaded.origins["max_stored_bytes"] == "default"
+    if is_default and max_bytes < settings.max_stored_bytes:
+        _log.info("tasks may take a quarter of the memory", max_stored_bytes=max_bytes)
+        settings = msgspec.structs.replace(settings, max_stored_bytes=max_bytes)
     return settings
 
 
@@ -96,10 +96,10 @@ async def _serve(settings: Settings, report_error: Callable[[str, int], int]) ->
     StopSignals(stopping).listen()
     manager = ServiceManager(os.environ)
 
-    def ready(facts: Facts) -> None:
+    def ready(info: NodeInfo) -> None:
         settle_memory()
-        _log.info("node ready", **{name: str(value) for name, value in facts._asdict().items()})
-        print_ready(facts, "https" if settings.tls_cert else "http")
+        _log.info("node ready", **{name: str(value) for name, value in info._asdict().items()})
+        print_ready(info, "https" if settings.tls_cert else "http")
         manager.notify(READY)
 
     async def announce_stop() -> None:
@@ -132,13 +132,13 @@ def settle_memory() -> None:
     gc.set_threshold(*_GC_THRESHOLDS)
 
 
-def print_ready(facts: Facts, scheme: str) -> None:
+def print_ready(info: NodeInfo, scheme: str) -> None:
     """Print the line "raftq ready ..." for programs. At a terminal, also print what a person can do next."""
-    pairs = [f"{name}={shlex.quote(str(value))}" for name, value in facts._asdict().items()]
+    pairs = [f"{name}={shlex.quote(str(value))}" for name, value in info._asdict().items()]
     try:
         click.echo(" ".join(("raftq ready", *pairs)))
         if sys.stdout.isatty():
-            click.echo(_TERMINAL_HINTS.format(scheme=scheme, http=facts.http))
+            click.echo(_TERMINAL_HINTS.format(scheme=scheme, http=info.http))
     except OSError:  # for example, the reader has closed the pipe
         # Redirect stdout to /dev/null, because the flush at exit would otherwise fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

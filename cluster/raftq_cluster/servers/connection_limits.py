@@ -13,8 +13,8 @@ from collections.abc import Hashable
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftq_cluster.core.outcomes import NotDone, Refused
-from raftq_cluster.net.pending_connections import Newcomers
-from raftq_cluster.service.quotas import NO_TOKEN, SharedLimit
+from raftq_cluster.net.pending_connections import PendingConnections
+from raftq_cluster.service.quotas import NO_TOKEN, Quota
 from raftq_cluster.service.service import STOPPING
 
 MAX_UNAUTHENTICATED: Final = 256
@@ -40,10 +40,10 @@ T = TypeVar("T", bound=Timeouts)
 
 
 class LimitedConnection(Hashable, Protocol):
-    """The interface of a connection. :class:`ConnectionLimits` sets its attributes ``address`` and ``owner``."""
+    """The interface of a connection. :class:`ConnectionLimits` sets its attributes ``address`` and ``tenant``."""
 
     address: str
-    owner: str | None
+    tenant: str | None
     """The name of the client's token, ``NO_TOKEN`` on a node without tokens, None while unauthenticated."""
 
     def sweep(self, now_s: float) -> None:
@@ -74,8 +74,8 @@ class ConnectionLimits(Generic[T]):
         self.all_closed = asyncio.Event()  # set while no connection is open
         self.all_closed.set()
         self._requires_token = requires_token
-        self._slots = SharedLimit("max_connections", max_connections, "too many connections")
-        self._unauthenticated: Newcomers[LimitedConnection] = Newcomers()
+        self._slots = Quota("max_connections", max_connections, "too many connections")
+        self._unauthenticated: PendingConnections[LimitedConnection] = PendingConnections()
         self._served: set[LimitedConnection] = set()
         self._refused: set[LimitedConnection] = set()
         self._timer: asyncio.TimerHandle | None = None
@@ -97,7 +97,7 @@ class ConnectionLimits(Generic[T]):
         _enable_keep_alive(transport)
         peer = transport.get_extra_info("peername")
         connection.address = peer[0] if peer else ""
-        connection.owner = None
+        connection.tenant = None
         refused = STOPPING if self.is_draining else self._take_slot(connection)
         if refused is None:
             self._served.add(connection)
@@ -105,20 +105,20 @@ class ConnectionLimits(Generic[T]):
             self._refused.add(connection)
         return refused
 
-    def assign_owner(self, connection: LimitedConnection, owner: str | None) -> Refused | None:
+    def assign_tenant(self, connection: LimitedConnection, tenant: str | None) -> Refused | None:
         """Assign a connection to the owner of the token that its client has sent; None means an invalid token.
 
         Return a refusal if the token already has too many connections. The connection is then unauthenticated.
         """
-        if connection.owner == owner or connection not in self._served:
+        if connection.tenant == tenant or connection not in self._served:
             return None
-        refused = None if owner is None else self._slots.take(owner)
-        if owner is not None and refused is None:
+        refused = None if tenant is None else self._slots.acquire(tenant)
+        if tenant is not None and refused is None:
             self._release_slot(connection)
-            connection.owner = owner
-        elif connection.owner is not None:  # it loses the token that it had
+            connection.tenant = tenant
+        elif connection.tenant is not None:  # it loses the token that it had
             self._release_slot(connection)
-            connection.owner = None
+            connection.tenant = None
             self._add_unauthenticated(connection)
         return refused
 
@@ -160,9 +160,9 @@ class ConnectionLimits(Generic[T]):
     def _take_slot(self, connection: LimitedConnection) -> Refused | None:
         """Count a new connection against the limit, closing an unauthenticated one if necessary."""
         if not self._requires_token:
-            connection.owner = NO_TOKEN
-            return self._slots.take(NO_TOKEN)
-        if self._slots.taken + len(self._unauthenticated) >= self._slots.total:
+            connection.tenant = NO_TOKEN
+            return self._slots.acquire(NO_TOKEN)
+        if self._slots.used + len(self._unauthenticated) >= self._slots.total:
             if not self._unauthenticated:
                 return self._slots.refusal(NO_TOKEN)
             self._unauthenticated.pop().abort()
@@ -175,10 +175,10 @@ class ConnectionLimits(Generic[T]):
             self._unauthenticated.pop().abort()
 
     def _release_slot(self, connection: LimitedConnection) -> None:
-        if connection.owner is None:
+        if connection.tenant is None:
             self._unauthenticated.remove(connection, connection.address)
         else:
-            self._slots.give_back(connection.owner)
+            self._slots.release(connection.tenant)
 
 
 def _enable_keep_alive(transport: asyncio.BaseTransport) -> None:

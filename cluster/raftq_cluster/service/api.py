@@ -62,7 +62,7 @@ class ServiceApi(Protocol):
         """The access to the other shards; None without sharding."""
         ...
 
-    owner: str
+    tenant: str
     """The name of the client's token, under which ``service.quotas`` counts the client's use of the node."""
 
     def new_id(self) -> str:
@@ -77,7 +77,7 @@ class ServiceApi(Protocol):
         """Return :meth:`status` with this node's addresses, workers and warnings added."""
         ...
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_slot(self) -> None:
         """Wait for this client's turn to do work that blocks the event loop for some milliseconds."""
         ...
 

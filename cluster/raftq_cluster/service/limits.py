@@ -19,7 +19,7 @@ class Limits:
     # Requests a second on one text connection; further requests are delayed. 0 means no limit.
     max_text_rate: int = 0
     # Total size of values and error texts, plus 400 bytes for each task. When it is reached, inserts are refused.
-    max_bytes_held: int = 4 * 2**30
+    max_stored_bytes: int = 4 * 2**30
 
     # These are not settings. The manual takes their descriptions from the annotations.
     max_err_bytes: Annotated[int, "the error text of a task"] = 64 * 2**10

@@ -7,7 +7,7 @@ from msgspec import UNSET
 
 from raftq.wire.codes import CODES
 from raftq.wire.documents import FailedPart as FailedPartDocument
-from raftq.wire.documents import Problem
+from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import MalformedError
 from raftq_cluster.core.outcomes import Failed, FailedDoc, NotDone, Refused
 
@@ -44,10 +44,10 @@ class Refusal(Exception):  # noqa: N818 - a refusal is an answer, not always an 
     def status(self) -> int:
         return CODES[self.code].status
 
-    def problem(self) -> Problem:
+    def problem(self) -> ProblemDetails:
         """Return the problem document (RFC 9457) for this refusal."""
         code = CODES[self.code]
-        return Problem(
+        return ProblemDetails(
             type=_TYPE_PREFIX + code.name,
             title=code.title,
             status=code.status,

@@ -5,7 +5,7 @@ the backend, and keep a full node from growing. ``submit`` takes many operations
 coroutine or timer for them. ``run``, ``wait_claim`` and ``read`` are for callers that can await.
 
 Permissions are checked before a request gets here, by ``AuthorizedService``. That class passes the name of its token as the
-argument ``owner`` (see ``quotas``). It has its own ``wait_claim`` and ``wait_for_turn``, which lack that argument.
+argument ``tenant`` (see ``quotas``). It has its own ``wait_claim`` and ``wait_for_slot``, which lack that argument.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.queue_gc import Collector
-from raftq_cluster.service.quotas import NO_TOKEN, Shares
+from raftq_cluster.service.quotas import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.waiters import Waiters
 
@@ -67,7 +67,7 @@ class Service:
         ids: returns a new task id at each call, unique across all nodes and restarts.
     """
 
-    owner: str = NO_TOKEN  # clients without a token use this class directly
+    tenant: str = NO_TOKEN  # clients without a token use this class directly
     shards: Shards | None = None  # set by the subclass ``ShardedService``
 
     def __init__(
@@ -77,9 +77,9 @@ class Service:
         self.new_id: Callable[[], str] = ids or id_source()
         self._backend = backend
         self.task_claims: Final = backend.task_claims
-        self.shares: Final = Shares(self.limits)
-        self._waiters = Waiters(backend, self.submit, self.shares.waiters)
-        self._feed = EventFeed(self.shares.readers)
+        self.quotas: Final = Quotas(self.limits)
+        self._waiters = Waiters(backend, self.submit, self.quotas.waiters)
+        self._feed = EventFeed(self.quotas.readers)
         self.collector: Final = Collector(backend)
         self.warning_sources: list[Callable[[], Iterable[str]]] = []  # see ``self.cluster()``
         self._stopping = False
@@ -125,7 +125,7 @@ class Service:
         Refusals are passed as outcomes, not raised. A claim does not wait for tasks here; see :meth:`claim`. A
         ``Forget`` also ends the waiting claims that have its idempotency keys.
         """
-        if self.shares.waiters.taken:  # some claim waits
+        if self.quotas.waiters.used:  # some claim waits
             for operation in operations:
                 if isinstance(operation, Forget):
                     self._waiters.end_waits_of(operation.keys)
@@ -149,7 +149,7 @@ class Service:
         claim: Claim,
         wait_ms: int,
         sink: Sink,
-        owner: str = NO_TOKEN,
+        tenant: str = NO_TOKEN,
         *,
         only_watches: bool = False,
     ) -> Callable[..., None]:
@@ -159,12 +159,12 @@ class Service:
         """
         if self._stopping:
             sink(self._backend.status().index, [STOPPING])
-            return cancel_nothing
-        refused = self.shares.waiters.take(owner)
+            return noop_cancel
+        refused = self.quotas.waiters.acquire(tenant)
         if refused is not None:
             sink(self._backend.status().index, [refused])
-            return cancel_nothing
-        return self._waiters.add(claim, wait_ms, sink, owner, only_watches=only_watches)
+            return noop_cancel
+        return self._waiters.add(claim, wait_ms, sink, tenant, only_watches=only_watches)
 
     async def wait_claim(self, claim: Claim, wait_ms: int) -> tuple[int, Outcome]:
         """Claim as :meth:`claim` does, and return the log index and outcome. Cancellation releases any tasks."""
@@ -207,9 +207,9 @@ class Service:
     # --- queries and events -------------------------------------------------------------------
 
     async def read(
-        self, query: ReadRequest, *, stale: bool = False, owner: str = NO_TOKEN
+        self, query: ReadRequest, *, stale: bool = False, tenant: str = NO_TOKEN
     ) -> ReadResult:
-        """Answer a query. Each owner can run only a few slow queries at a time; further ones wait.
+        """Answer a query. Each tenant can run only a few slow queries at a time; further ones wait.
 
         Raises:
             Refusal: ``unavailable``: no leader confirmed that the answer is up to date.
@@ -220,18 +220,18 @@ class Service:
             if not stale:
                 # Catch up with the leader first, so that the query does not wait for other nodes during its turn.
                 await self._backend.read(Time())
-            async with self.shares.long_reads[owner]:
-                await self.shares.turns.wait_for_turn(owner)
+            async with self.quotas.slow_reads[tenant]:
+                await self.quotas.read_scheduler.wait_for_slot(tenant)
                 return await self._backend.read(query, stale=True)
         except BackendError as error:
             raise Refusal(error.code, error.detail) from error
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_slot(self) -> None:
         """Wait for a turn to do work that blocks the event loop for some milliseconds."""
-        await self.shares.turns.wait_for_turn(self.owner)
+        await self.quotas.read_scheduler.wait_for_slot(self.tenant)
 
     def next_change(
-        self, id_: str, owner: str = NO_TOKEN, *, any_change: bool = True
+        self, id_: str, tenant: str = NO_TOKEN, *, any_change: bool = True
     ) -> asyncio.Future[bool]:
         """Return a future that completes when a task should be read again. Cancel it when you stop waiting.
 
@@ -242,11 +242,11 @@ class Service:
         """
         if self._stopping:
             raise refusal_of(STOPPING, self._backend.status().index)
-        refused = self.shares.watches.take(owner)
+        refused = self.quotas.watches.acquire(tenant)
         if refused is not None:
             raise refusal_of(refused)
         change = self._feed.watches.next_change(id_, any_change=any_change)
-        change.add_done_callback(lambda _: self.shares.watches.give_back(owner))
+        change.add_done_callback(lambda _: self.quotas.watches.release(tenant))
         return change
 
     def events(self) -> EventView:
@@ -334,7 +334,7 @@ class Service:
 
     def waiting(self) -> int:
         """Count the claims that wait at this node."""
-        return self.shares.waiters.taken
+        return self.quotas.waiters.used
 
     def durations(self) -> tuple[Mapping[str, Sequence[int]], Mapping[str, Sequence[int]]]:
         """Return two histograms for each queue, for metrics: how long its tasks waited, and how long they ran."""
@@ -362,7 +362,7 @@ class Service:
         """
         return await self._call_backend(self._backend.verify(entry))
 
-    async def export(self, *, stale: bool = False, owner: str = NO_TOKEN) -> AsyncIterator[bytes]:
+    async def export(self, *, stale: bool = False, tenant: str = NO_TOKEN) -> AsyncIterator[bytes]:
         """Yield the whole state as a file, in chunks; see :func:`export_file`. If you stop early, close the iterator.
 
         Raises:
@@ -370,7 +370,7 @@ class Service:
         """
         from raftq_cluster.service.backup import export_file  # noqa: PLC0415 - see import_state
 
-        refused = self.shares.exports.take(owner)
+        refused = self.quotas.exports.acquire(tenant)
         if refused is not None:
             raise refusal_of(refused)
         pieces = export_file(self._backend, stale=stale)
@@ -378,7 +378,7 @@ class Service:
             async for piece in pieces:
                 yield piece
         finally:
-            self.shares.exports.give_back(owner)
+            self.quotas.exports.release(tenant)
             await pieces.aclose()  # type: ignore[attr-defined] # it is a generator
 
     async def import_state(
@@ -432,8 +432,8 @@ class Service:
     def _refusal_if_full(self) -> Refused | None:
         """Return the refusal for new tasks if a storage limit is reached; None if there is room."""
         load, limits = self._backend.load(), self.limits
-        if load.value_bytes + load.tasks * TASK_BYTES >= limits.max_bytes_held:
-            return store_full("max_bytes_held", limits.max_bytes_held)
+        if load.value_bytes + load.tasks * TASK_BYTES >= limits.max_stored_bytes:
+            return store_full("max_stored_bytes", limits.max_stored_bytes)
         if load.disk_free_bytes < limits.min_disk_free_bytes:
             full = store_full("min_disk_free_bytes", limits.min_disk_free_bytes)
             return full._replace(detail=f"the disk is nearly full: {full.detail}")
@@ -478,7 +478,7 @@ def _forbid_growth(operation: Operation, limit: tuple[str, int]) -> Operation:
     return op.WhenFull(op.WHEN_FULL, operation.key, operation.mark, limit, bare)
 
 
-def cancel_nothing(**_: bool) -> None:
+def noop_cancel(**_: bool) -> None:
     """Do nothing. This is the cancel function of a claim that was answered at once."""
 
 

@@ -2,9 +2,9 @@
 
 A request is *slow* if it blocks the loop for milliseconds, as a long list or a modification with many parts does.
 
-The *owner* of a request is the name of its client's token, and owners are served round-robin. An owner with
+The *tenant* of a request is the name of its client's token, and tenants are served round-robin. A tenant with
 ``MAX_IN_PROGRESS`` requests in progress waits until one of them ends, because its entries in the log delay the later
-requests of all other clients. On a node without tokens, the only owner is "", which has no such limit.
+requests of all other clients. On a node without tokens, the only tenant is "", which has no such limit.
 """
 
 import asyncio
@@ -14,13 +14,13 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
-MAX_IN_PROGRESS: Final = 4  # requests of one owner between ``began`` and ``ended``
+MAX_IN_PROGRESS: Final = 4  # requests of one tenant between ``began`` and ``ended``
 
 
-class Turns:
+class FairScheduler:
     """Decides which slow request starts next. Use it from one event loop only.
 
-    Only :meth:`hold_turn` counts a request as in progress. With the other methods, call :meth:`began` yourself.
+    Only :meth:`hold_slot` counts a request as in progress. With the other methods, call :meth:`began` yourself.
     """
 
     def __init__(self) -> None:
@@ -29,43 +29,43 @@ class Turns:
         # Whether the current turn is used. ``_start_next`` is then scheduled.
         self._is_taken = False
 
-    def began(self, owner: str) -> None:
-        """Record that a slow request of this owner is in progress. Call :meth:`ended` when it is done."""
-        self._in_progress[owner] += 1
+    def began(self, tenant: str) -> None:
+        """Record that a slow request of this tenant is in progress. Call :meth:`ended` when it is done."""
+        self._in_progress[tenant] += 1
 
-    def ended(self, owner: str) -> None:
-        """Record that a slow request of this owner has ended."""
-        self._in_progress[owner] -= 1
+    def ended(self, tenant: str) -> None:
+        """Record that a slow request of this tenant has ended."""
+        self._in_progress[tenant] -= 1
         if self._waiting and not self._is_taken:
             self._close_turn()
 
-    def schedule(self, owner: str, start: Callable[[], None]) -> None:
+    def schedule(self, tenant: str, start: Callable[[], None]) -> None:
         """Schedule ``start`` to be called in one of the next turns."""
-        self._waiting.setdefault(owner, deque()).append(start)
+        self._waiting.setdefault(tenant, deque()).append(start)
         if not self._is_taken:
             self._close_turn()
 
-    async def wait_for_turn(self, owner: str) -> None:
-        """Take the current turn if it is free and the owner is below its limit; otherwise wait for a later turn."""
-        if self._is_taken or self._is_at_limit(owner):
+    async def wait_for_slot(self, tenant: str) -> None:
+        """Take the current turn if it is free and the tenant is below its limit; otherwise wait for a later turn."""
+        if self._is_taken or self._is_at_limit(tenant):
             turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self.schedule(owner, partial(_grant, turn))
+            self.schedule(tenant, partial(_grant, turn))
             await turn
         else:
             self._close_turn()
 
     @asynccontextmanager
-    async def hold_turn(self, owner: str) -> AsyncIterator[None]:
+    async def hold_slot(self, tenant: str) -> AsyncIterator[None]:
         """Wait for a turn, and count the request as in progress until the context exits."""
-        await self.wait_for_turn(owner)
-        self.began(owner)
+        await self.wait_for_slot(tenant)
+        self.began(tenant)
         try:
             yield
         finally:
-            self.ended(owner)
+            self.ended(tenant)
 
-    def _is_at_limit(self, owner: str) -> bool:
-        return owner != "" and self._in_progress[owner] >= MAX_IN_PROGRESS
+    def _is_at_limit(self, tenant: str) -> bool:
+        return tenant != "" and self._in_progress[tenant] >= MAX_IN_PROGRESS
 
     def _close_turn(self) -> None:
         """Let no further request start in this iteration of the event loop, and schedule the next turn."""
@@ -73,16 +73,16 @@ class Turns:
         asyncio.get_running_loop().call_soon(self._start_next)
 
     def _start_next(self) -> None:
-        """Give this turn to the first waiting owner that is below its limit."""
-        eligible_owners = (name for name in self._waiting if not self._is_at_limit(name))
-        owner = next(eligible_owners, None)
-        if owner is None:
+        """Give this turn to the first waiting tenant that is below its limit."""
+        eligible_tenants = (name for name in self._waiting if not self._is_at_limit(name))
+        tenant = next(eligible_tenants, None)
+        if tenant is None:
             self._is_taken = False
             return
-        calls = self._waiting.pop(owner)
+        calls = self._waiting.pop(tenant)
         start = calls.popleft()
         if calls:
-            self._waiting[owner] = calls  # round-robin: move this owner to the end
+            self._waiting[tenant] = calls  # round-robin: move this tenant to the end
         try:
             start()
         finally:

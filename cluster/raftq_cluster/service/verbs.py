@@ -37,7 +37,7 @@ from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, Outcome, TaskRow
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain
-from raftq_cluster.service.diagnostics.problems import needs_of
+from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
 from raftq_cluster.service.events.view import EventView, parse_cursor
 from raftq_cluster.service.limits import Limits
@@ -107,7 +107,7 @@ async def call(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> R
 
 
 async def _dry_run(service: ServiceApi, document: wire.ModifyRequest, fmt: Format) -> Result:
-    await service.wait_for_turn()  # building a large modification blocks the event loop
+    await service.wait_for_slot()  # building a large modification blocks the event loop
     modify = requests.modify_of(service, document, fmt)
     answer = await service.read(queries.DryRun(modify))
     return answer.index, responses.render_modify(answer.index, answer.value, fmt)
@@ -314,9 +314,9 @@ async def _failure(service: ServiceApi, document: diagnosis.FailureRequest, _: F
     return await explain(service, document)
 
 
-async def _needs(service: ServiceApi, document: diagnosis.NeedsRequest, _: Format) -> Result:
-    index, needs = await needs_of(service, document.queue)
-    return index, diagnosis.NeedsReply(needs=needs)
+async def _problems(service: ServiceApi, document: diagnosis.ProblemsRequest, _: Format) -> Result:
+    index, problems = await find_problems(service, document.queue)
+    return index, diagnosis.ProblemsReply(problems=problems)
 
 
 async def _workers(service: ServiceApi, _document: diagnosis.WorkersRequest, _: Format) -> Result:
@@ -418,7 +418,7 @@ _ALL: Final[tuple[Verb, ...]] = (
     QueryVerb("reason", diagnosis.ReasonRequest, diagnosis.Reason, _reason),
     QueryVerb("failures", diagnosis.FailuresRequest, diagnosis.FailuresReply, _failures),
     QueryVerb("failure", diagnosis.FailureRequest, diagnosis.FailureReply, _failure),
-    QueryVerb("needs", diagnosis.NeedsRequest, diagnosis.NeedsReply, _needs),
+    QueryVerb("problems", diagnosis.ProblemsRequest, diagnosis.ProblemsReply, _problems),
     QueryVerb("workers", diagnosis.WorkersRequest, diagnosis.WorkersReply, _workers),
     QueryVerb("series", events.SeriesRequest, events.SeriesReply, _series),
     QueryVerb("durations", events.DurationsRequest, events.DurationsReply, _durations),

@@ -35,7 +35,7 @@ from raftq_cluster.backends.api import Backend, Ready, Sink, WorkerStatus
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, NotDone, Outcome
-from raftq_cluster.service.quotas import NO_TOKEN, SharedLimit
+from raftq_cluster.service.quotas import NO_TOKEN, Quota
 from raftq_cluster.service.workers import Wait, Workers
 
 # Delay before a retry while there is no leader: short compared with an election, yet long enough to cause no load.
@@ -48,15 +48,24 @@ NO_QUEUE: Final = ""
 
 class _Waiter:
     __slots__ = (
-        "claim", "in_flight", "is_ending", "last_try", "only_watches", "order", "owner", "sink", "timer", "wait",
+        "claim",
+        "in_flight",
+        "is_ending",
+        "last_try",
+        "only_watches",
+        "order",
+        "sink",
+        "tenant",
+        "timer",
+        "wait",
         "woken_by",
     )  # fmt: skip
 
-    def __init__(self, claim: op.Claim, sink: Sink, order: int, owner: str, wait: Wait) -> None:
+    def __init__(self, claim: op.Claim, sink: Sink, order: int, tenant: str, wait: Wait) -> None:
         # Fixed by ``Waiters.add``.
         self.claim = claim
         self.wait = wait  # its record in ``Workers``
-        self.owner = owner  # the owner in the shared limit on waiters
+        self.tenant = tenant  # the tenant in the shared limit on waiters
         self.order = order  # sequence number; the smallest is served first
         self.only_watches = False
         self.timer: asyncio.TimerHandle  # ends the wait
@@ -129,7 +138,7 @@ class Waiters:
         self,
         backend: Backend,
         submit: Callable[[list[op.Claim], Sink], None],
-        limit: SharedLimit,
+        limit: Quota,
     ) -> None:
         self.workers = Workers(backend.now_ms, self._workers_elsewhere)
         self._backend = backend
@@ -152,13 +161,13 @@ class Waiters:
         claim: op.Claim,
         wait_ms: int,
         sink: Sink,
-        owner: str = NO_TOKEN,
+        tenant: str = NO_TOKEN,
         *,
         only_watches: bool = False,
     ) -> Callable[..., None]:
         """Claim now, or as soon as a task arrives within ``wait_ms``.
 
-        The caller must have taken one unit of the shared limit for ``owner``; it is given back when the wait ends.
+        The caller must have taken one unit of the shared limit for ``tenant``; it is given back when the wait ends.
         ``sink`` gets the outcome. A claim whose idempotency key already has an answer gets that, and never waits.
 
         Returns a function that cancels the wait: ``sink`` is then never called, and the outcome goes to
@@ -170,7 +179,7 @@ class Waiters:
         wait = self.workers.begin(claim.claimant, claim.queues, is_busy=not claim.limit)
         if not claim.limit:
             claim = claim._replace(queues=(NO_QUEUE,))
-        waiter = _Waiter(claim, sink, self._last_order, owner, wait)
+        waiter = _Waiter(claim, sink, self._last_order, tenant, wait)
         waiter.only_watches = only_watches
         if not self._by_queue:
             self._backend.on_ready(self.on_ready)
@@ -346,7 +355,7 @@ class Waiters:
         waiter.timer.cancel()
         self._backend.stop_waiting(waiter.order)
         waiter.wait.closed_ms = self._backend.now_ms()
-        self._waiter_limit.give_back(waiter.owner)
+        self._waiter_limit.release(waiter.tenant)
         for name in waiter.claim.queues:
             waiting = self._by_queue.get(name)
             if waiting is None:

@@ -190,9 +190,9 @@ class Link:
             self._send(wire.SUBMIT, (proposal.data, None), proposal.sink, len(proposal.operations))
 
     def claim(
-        self, claim: Claim, wait_ms: int, sink: Sink, owner: str, *, only_watches: bool = False
+        self, claim: Claim, wait_ms: int, sink: Sink, tenant: str, *, only_watches: bool = False
     ) -> Callable[..., None]:
-        """Claim, and wait for a task, as ``Service.claim`` does. The other shard limits the waits of ``owner``."""
+        """Claim, and wait for a task, as ``Service.claim`` does. The other shard limits the waits of ``tenant``."""
         is_cancelled = False
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
@@ -206,7 +206,7 @@ class Link:
             is_cancelled = True
             self._cancel(number, is_gone=is_gone)
 
-        body = encode_segment([claim]), (wait_ms, owner, only_watches)
+        body = encode_segment([claim]), (wait_ms, tenant, only_watches)
         number = self._send(wire.SUBMIT, body, on_outcomes, waits=True)
         return cancel
 

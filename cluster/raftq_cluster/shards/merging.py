@@ -24,7 +24,10 @@ _PLAIN_LISTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "namespaces": ("namespaces", _by_name),
     "durations": ("queues", _by_name),
     "failures": ("failures", lambda failure: -failure.tasks),
-    "needs": ("needs", lambda need: ("critical", "warning", "note").index(need.severity)),
+    "problems": (
+        "problems",
+        lambda problem: ("critical", "warning", "note").index(problem.severity),
+    ),
     "workers": ("workers", lambda worker: -worker.last_seen_at),
 }
 # The fields that are added up: of a queue, of the total of all queues, and of a reply to "series".
@@ -48,7 +51,7 @@ def merge_replies(verb: str, request: Any, replies: Sequence[Any]) -> Any:
         case _:
             field, sort_key = _PLAIN_LISTS[verb]
             items = sorted(chain(*[getattr(reply, field) for reply in replies]), key=sort_key)
-            limit = getattr(request, "limit", None)  # "needs" and "workers" have none
+            limit = getattr(request, "limit", None)  # "problems" and "workers" have none
             return replace(replies[0], **{field: items[:limit]})
 
 

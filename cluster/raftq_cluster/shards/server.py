@@ -28,7 +28,7 @@ from raftq_cluster.core.outcomes import NotDone, Outcome
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import INTERNAL, Refusal
-from raftq_cluster.service.service import Service, cancel_nothing
+from raftq_cluster.service.service import Service, noop_cancel
 from raftq_cluster.service.verbs import VERBS, call, check_listing
 from raftq_cluster.service.waiters import NO_TASKS, WOKEN
 from raftq_cluster.shards import wire
@@ -127,11 +127,13 @@ class ShardServer:
             self._service.submit(operations, sink)
         else:
             (claim,) = operations
-            wait_ms, owner, only_watches = wait  # ``owner`` names the token whose waits are limited
+            wait_ms, tenant, only_watches = (
+                wait  # ``tenant`` names the token whose waits are limited
+            )
             running = self._running[connection]
             # ``claim`` may call ``sink`` before it returns. The request has then ended, and this entry is gone.
-            running[number] = cancel_nothing
-            cancel = self._service.claim(claim, wait_ms, sink, owner, only_watches=only_watches)
+            running[number] = noop_cancel
+            cancel = self._service.claim(claim, wait_ms, sink, tenant, only_watches=only_watches)
             if number in running:
                 running[number] = cancel
 

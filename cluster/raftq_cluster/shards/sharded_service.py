@@ -50,18 +50,18 @@ class ShardedService(Service):
         claim: Claim,
         wait_ms: int,
         sink: Sink,
-        owner: str = NO_TOKEN,
+        tenant: str = NO_TOKEN,
         *,
         only_watches: bool = False,
     ) -> Callable[..., None]:
         """Let a claim wait in the shard of its queues, their *home*, or in several shards."""
         # A stopping node refuses the claim. A claim that only watches for new tasks watches this node's shard.
         if self._stopping or only_watches:
-            return super().claim(claim, wait_ms, sink, owner, only_watches=only_watches)
+            return super().claim(claim, wait_ms, sink, tenant, only_watches=only_watches)
         if shard := known_shards(self._router.locator, [claim])[0]:  # "" if it needs several shards
             sink = self._router.sink_for(shard, sink)  # tells the locator where the tasks are
-            return self._router.shard(shard).claim(claim, wait_ms, sink, owner)
-        return CrossShardWait(self._router, claim, wait_ms, sink, owner).cancel
+            return self._router.shard(shard).claim(claim, wait_ms, sink, tenant)
+        return CrossShardWait(self._router, claim, wait_ms, sink, tenant).cancel
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
         if isinstance(outcome, Claimed) and outcome.tasks:
@@ -81,7 +81,7 @@ class ShardedService(Service):
         self._server.drain()
 
     async def read(
-        self, query: ReadRequest, *, stale: bool = False, owner: str = NO_TOKEN
+        self, query: ReadRequest, *, stale: bool = False, tenant: str = NO_TOKEN
     ) -> ReadResult:
         """Run a dialect's query on the shards that it concerns, and merge the rows."""
         file = self._router.file
@@ -96,10 +96,10 @@ class ShardedService(Service):
         elif isinstance(query, queries.Queues | queries.Namespaces):
             shards = file.matching(query.names, query.prefixes)
         else:
-            return await super().read(query, stale=stale, owner=owner)
+            return await super().read(query, stale=stale, tenant=tenant)
         if list(shards) == [file.own]:
-            return await super().read(query, stale=stale, owner=owner)
-        # ``owner`` cannot be sent to another shard, so all shards count this read as one without a token.
+            return await super().read(query, stale=stale, tenant=tenant)
+        # ``tenant`` cannot be sent to another shard, so all shards count this read as one without a token.
         # A query by ids ends as soon as all are found. Any other query waits for all shards.
         responses = await gather_responses(
             {shard: self._router.shard(shard).read(query, stale=stale) for shard in shards},

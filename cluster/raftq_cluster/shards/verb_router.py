@@ -100,9 +100,9 @@ class VerbRouter:
         self, verb: str, document: Any, requests: Mapping[str, Awaitable[Result]]
     ) -> Result:
         """Wait for the replies of the shards, and merge them into one."""
-        # Accept a partial result only for stale reads and for "needs", with which the web page and ``raftq check``
+        # Accept a partial result only for stale reads and for "problems", with which the web page and ``raftq check``
         # report an unreachable shard. Elsewhere a program would mistake a partial result for a complete one.
-        is_partial = verb == "needs" or getattr(document, "consistency", "") == "stale"
+        is_partial = verb == "problems" or getattr(document, "consistency", "") == "stale"
         ids = document.id if verb == "tasks" else ()
         responses: dict[str, Any] = await gather_responses(
             requests,
@@ -110,9 +110,9 @@ class VerbRouter:
             is_enough=lambda results: has_all(ids, (reply.tasks for _, reply in results)),
         )
         for shard, (_, reply) in responses.items():
-            if verb == "needs" and shard != self._router.file.own:
-                for need in reply.needs:  # or it would be mistaken for a local problem
-                    need.what = f"Shard {shard}: {need.what}"
+            if verb == "problems" and shard != self._router.file.own:
+                for problem in reply.problems:  # or it would be mistaken for a local problem
+                    problem.what = f"Shard {shard}: {problem.what}"
         indexes, replies = zip(*responses.values(), strict=True)
         # Each shard has its own log, so no log index fits the merged reply. It gets that of the first shard.
         return indexes[0], merge_replies(verb, document, replies)

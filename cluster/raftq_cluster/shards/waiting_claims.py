@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from raftq_cluster.backends.api import Sink
 from raftq_cluster.core.operations import Claim
 from raftq_cluster.core.outcomes import NotDone, Outcome
-from raftq_cluster.service.service import STOPPING, cancel_nothing
+from raftq_cluster.service.service import STOPPING, noop_cancel
 from raftq_cluster.service.waiters import NO_TASKS, WOKEN, found_nothing
 from raftq_cluster.shards.fan_out import IndexedOutcome, claims_by_shard, ends_claim, is_unknown
 from raftq_cluster.shards.router import Router
@@ -47,8 +47,8 @@ class _WatchEnded(NamedTuple):
 class CrossShardWait:
     """One waiting claim. The arguments are those of ``Service.claim``."""
 
-    def __init__(self, router: Router, claim: Claim, wait_ms: int, sink: Sink, owner: str) -> None:
-        self._router, self._wait_ms, self._owner = router, wait_ms, owner
+    def __init__(self, router: Router, claim: Claim, wait_ms: int, sink: Sink, tenant: str) -> None:
+        self._router, self._wait_ms, self._tenant = router, wait_ms, tenant
         self._sink, self._is_cancelled = sink, False
         self._claims = claims_by_shard(claim, router.file)
         self._watches: dict[str, Callable[..., None]] = {}  # their cancel functions, by shard
@@ -83,10 +83,10 @@ class CrossShardWait:
     def _watch(self, shard: str) -> None:
         if shard not in self._watches:
             # ``claim`` may call ``_on_watch`` before it returns. The watch has then ended, and this entry is gone.
-            self._watches[shard] = cancel_nothing
+            self._watches[shard] = noop_cancel
             sink = partial(self._on_watch, shard)
             service, claim = self._router.shard(shard), self._claims[shard]
-            cancel = service.claim(claim, self._wait_ms, sink, self._owner, only_watches=True)
+            cancel = service.claim(claim, self._wait_ms, sink, self._tenant, only_watches=True)
             if shard in self._watches:
                 self._watches[shard] = cancel
 

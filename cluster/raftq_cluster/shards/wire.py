@@ -24,7 +24,7 @@ from raftq_cluster.service.refusals import Refusal, refusal_of
 # The kinds of frames that a link sends.
 
 # Execute operations. Body: (segment, None). For a single claim that waits for a task, None is replaced by the arguments
-# of ``Service.claim``: (wait_ms, owner, only_watches).
+# of ``Service.claim``: (wait_ms, tenant, only_watches).
 SUBMIT: Final = "submit"
 # Answer a query. Body: (its name in ``QUERIES``, its fields, whether a stale answer will do).
 READ: Final = "read"
@@ -67,7 +67,7 @@ ROWS: Final[Mapping[type, Any]] = {
 QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in ROWS}
 # The verbs that another shard may ask for. None changes the membership; "modify" is for dry runs.
 FORWARDED_VERBS: Final = {
-    "task", "reason", "history", "failure", "tasks", "queues", "namespaces", "docs", "settings", "failures", "needs",
+    "task", "reason", "history", "failure", "tasks", "queues", "namespaces", "docs", "settings", "failures", "problems",
     "workers", "durations", "series", "events", "modify",
 }  # fmt: skip
 

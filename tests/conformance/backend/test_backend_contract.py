@@ -214,7 +214,7 @@ async def test_full_store_accepts_operations_without_growth(subject: Subject) ->
     for size, code in ((51, "store_full"), (50, "")):
         inserts = [op.Insert("/sums", "sum", value=b"x" * size)]
         inner = modify(inserts=inserts, deletes=[op.Target("page", 0)])
-        limit = ("max_bytes_held", 1)
+        limit = ("max_stored_bytes", 1)
         outcome = await subject.do(op.WhenFull(op.WHEN_FULL, "k", b"m", limit, inner))
         assert getattr(outcome, "code", "") == code
     assert (await ids_in(subject), await ids_in(subject, "/sums")) == ([], ["sum"])

@@ -79,7 +79,7 @@ async def test_metrics_require_node_wide_permission(
         assert (await peer.ask("GET", "/v1/time")).status == 401
         answer = await peer.ask("GET", "/metrics", BEARER)
         assert answer.status == status
-        assert ("raftq_unauthenticated_total 1.0" in http_node.samples_of(answer.body)) == (
+        assert ("raftq_authentication_failures_total 1.0" in http_node.samples_of(answer.body)) == (
             status == 200
         )
 

@@ -242,12 +242,12 @@ async def test_import_stops_at_full_store_and_resumes_with_space() -> None:
     async with serving() as source:
         await fill(source)
         data = await backup(source)
-    async with serving(limits=Limits(max_bytes_held=1)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_stored_bytes=1)) as node, node.peer() as peer:
         answer = await put_in(node, data)
         if node.service.status().backend == "postgres":  # all parts are sent before one is applied
             assert answer.status == 200
             return
-        assert (answer.status, answer.document()["limit_name"]) == (429, "max_bytes_held")
+        assert (answer.status, answer.document()["limit_name"]) == (429, "max_stored_bytes")
         assert (await peer.ask("GET", "/v1/queues")).status == 503
         node.service.limits = Limits()
         assert (await put_in(node, data)).status == 200

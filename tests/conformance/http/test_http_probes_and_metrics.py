@@ -61,7 +61,7 @@ async def test_metrics_count_requests_by_route_and_status() -> None:
     assert 'raftq_http_requests_total{route="elsewhere",status="404"} 1.0' in lines
     assert 'raftq_http_requests_total{route="GET /v1/time",status="400"} 1.0' in lines
     assert 'raftq_http_requests_total{route="* /v1/time",status="405"} 1.0' in lines
-    assert 'raftq_http_request_seconds_count{route="GET /v1/tasks/{id}"} 2.0' in lines
+    assert 'raftq_http_request_duration_seconds_count{route="GET /v1/tasks/{id}"} 2.0' in lines
     assert not [line for line in lines if "secret" in line]
 
 
@@ -95,12 +95,12 @@ async def test_metrics_show_node_usage() -> None:
     assert "raftq_waiting_claims 1.0" in lines
     assert "raftq_http_connections 2.0" in lines
     assert "raftq_ready 1.0" in lines
-    assert "raftq_clock_off 0.0" in lines
+    assert "raftq_clock_skew_exceeded 0.0" in lines
     assert "raftq_clock_offset_seconds 0.0" in lines
     assert 'raftq_queue_tasks{queue="/a",state="ready"} 1.0' in lines
     assert 'raftq_queue_tasks{queue="/a",state="claimed"} 1.0' in lines
     assert 'raftq_queue_tasks{queue="/b",state="ready"} 1.0' in lines
-    assert 'raftq_queue_work_total{event="claimed",queue="/a"} 1.0' in lines
+    assert 'raftq_queue_events_total{event="claimed",queue="/a"} 1.0' in lines
     assert [line for line in lines if line.startswith("raftq_queue_oldest_ready_age_seconds{")]
     assert [line for line in lines if line.startswith("raftq_build_info{")]
 

@@ -14,7 +14,7 @@ from urllib.parse import quote, urlencode
 
 import pytest
 from tests.support.auth import permissions_matrix
-from tests.support.auth.permissions_matrix import ALL, Need, Rule
+from tests.support.auth.permissions_matrix import ALL, Requirement, Rule
 from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process import http_node, text_node
 from tests.support.in_process.node import ELSEWHERE
@@ -128,7 +128,7 @@ PROTOCOLS: Final[dict[str, tuple[Any, Any, dict[str, tuple[Rule, ...]], Iterable
         over_http,
         ask_path,
         permissions_matrix.PAGES,
-        [route.page for route in PAGE_ROUTES if route.needs_token],
+        [route.page for route in PAGE_ROUTES if route.requirements_token],
     ),
 }
 RULES: Final = [
@@ -140,8 +140,8 @@ RULES: Final = [
 
 
 # Each right alone on the queues of one place, and all but that one on all queues.
-PERMISSIONS: Final = [(frozenset({right}), False) for right in sorted(ALL)] + [
-    (ALL - {right}, True) for right in sorted(ALL)
+PERMISSIONS: Final = [(frozenset({permission}), False) for permission in sorted(ALL)] + [
+    (ALL - {permission}, True) for permission in sorted(ALL)
 ]
 UNAUTHENTICATED: Final = {"ping", "help"}
 
@@ -154,11 +154,13 @@ async def test_permission_rules_cover_every_verb(protocol: str) -> None:
     )
 
 
-def lacking(rule: Rule, permissions: frozenset[str], *, everywhere: bool) -> Need | None:
+def lacking(rule: Rule, permissions: frozenset[str], *, everywhere: bool) -> Requirement | None:
     """Give the first need that a token does not meet."""
-    for need in rule.needs:
-        if not permissions & set(need.right.split("|")) or (need.on == "*" and not everywhere):
-            return need
+    for requirement in rule.requirements:
+        if not permissions & set(requirement.permission.split("|")) or (
+            requirement.on == "*" and not everywhere
+        ):
+            return requirement
     return None
 
 
@@ -198,7 +200,7 @@ async def test_verb_enforces_its_permission_rule(
         pytest.skip("events that name no queue are those of the shard that is asked")
     serving, how, _, _ = PROTOCOLS[protocol]
     tokens = Tokens(tmp_path, other=["all:*"])
-    is_quiet = any(not need.is_told for need in rule.needs)
+    is_quiet = any(not requirement.is_told for requirement in rule.requirements)
     async with serving(tokens, how) as (node, ask_any):
 
         async def ask(place: str) -> str:
@@ -213,13 +215,13 @@ async def test_verb_enforces_its_permission_rule(
             await fill(node, place)
             answer = await ask(place)
             assert "internal error" not in answer
-            need = lacking(rule, permissions, everywhere=everywhere)
-            if need is None:
+            requirement = lacking(rule, permissions, everywhere=everywhere)
+            if requirement is None:
                 assert "this needs the right" not in answer
                 assert not is_quiet or answer != before, f"{permissions} find nothing"
-            elif need.is_told or "read" in permissions:
-                queue = re.escape(placed(need.on, place))
-                assert re.search(f"the right ({need.right}) on queue {queue}", answer)
+            elif requirement.is_told or "read" in permissions:
+                queue = re.escape(placed(requirement.on, place))
+                assert re.search(f"the right ({requirement.permission}) on queue {queue}", answer)
             else:
                 assert answer == before, f"{permissions} see that there is something"
 
@@ -235,8 +237,13 @@ class Agent(PolicyAgent):
         super().__init__("")
         self._grants = grants
 
-    async def allows(self, principal: Principal, claimant: str, needs: Iterable[Any]) -> bool:
-        return all(covers(self._grants, need.right, need.pattern) for need in needs)
+    async def allows(
+        self, principal: Principal, claimant: str, requirements: Iterable[Any]
+    ) -> bool:
+        return all(
+            covers(self._grants, requirement.permission, requirement.pattern)
+            for requirement in requirements
+        )
 
 
 @pytest.mark.parametrize("verb", sorted(set(VERBS) - FILE_ALONE))
@@ -254,7 +261,7 @@ async def test_policy_agent_matches_token_permissions(verb: str) -> None:
         for rule in permissions_matrix.VERBS[verb]:
             if "after" in rule.request or not re.search(r"\b[QRTHD]\b", json.dumps(rule.request)):
                 continue  # it names neither the queues nor the tasks that it asks for
-            for lacks in {"", *(need.right for need in rule.needs)}:
+            for lacks in {"", *(requirement.permission for requirement in rule.requirements)}:
                 answers = []
                 for by_agent in (False, True):
                     place += 1

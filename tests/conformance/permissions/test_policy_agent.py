@@ -189,8 +189,8 @@ async def test_policy_checks_keep_operation_order(tmp_path: Path) -> None:
     first = asyncio.Event()
 
     class Slow(PolicyAgent):
-        async def allows(self, principal: Any, claimant: str, needs: Any) -> bool:
-            await (first.wait() if "/1" in str(needs) else asyncio.sleep(0))
+        async def allows(self, principal: Any, claimant: str, requirements: Any) -> bool:
+            await (first.wait() if "/1" in str(requirements) else asyncio.sleep(0))
             return True
 
     room = Room(tmp_path, Slow(""))
@@ -213,8 +213,8 @@ async def test_long_poll_is_reauthorized(tmp_path: Path, monkeypatch: pytest.Mon
     asked = []
 
     class Changed(PolicyAgent):
-        async def allows(self, principal: Any, claimant: str, needs: Any) -> bool:
-            asked.append(needs)
+        async def allows(self, principal: Any, claimant: str, requirements: Any) -> bool:
+            asked.append(requirements)
             return len(asked) == 1
 
     room = Room(tmp_path, Changed(""))

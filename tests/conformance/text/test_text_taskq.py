@@ -176,12 +176,14 @@ async def test_acked_terminator_adapts_to_connection() -> None:
 
 
 @pytest.mark.parametrize(
-    ("acked_ends", "reply"), [("line_end", b"3 acked q 1\n"), ("space", b"3 acked q 1 ")]
+    ("ack_terminator", "reply"), [("line_end", b"3 acked q 1\n"), ("space", b"3 acked q 1 ")]
 )
 @pytest.mark.parametrize("nul", [b"", b"\x00"])
 @pytest.mark.asyncio
-async def test_acked_terminator_can_be_forced(acked_ends: str, reply: bytes, nul: bytes) -> None:
-    async with serving(acked_ends=acked_ends) as node, node.peer() as peer:
+async def test_acked_terminator_can_be_forced(
+    ack_terminator: str, reply: bytes, nul: bytes
+) -> None:
+    async with serving(ack_terminator=ack_terminator) as node, node.peer() as peer:
         await ask(peer, b"1 enq q 1 a\n")
         await ask(peer, b"2 deq q\n")
         assert await peer.ask(b"3 ack q 1\n" + nul, len(reply)) == reply

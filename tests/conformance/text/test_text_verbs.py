@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from tests.support.in_process.text_node import Peer, serving
 
-from raftq.wire.documents import Problem
+from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import Format, decode, encode, sniff
 from raftq.wire.text import Reply, ReplyParser, request_with_body
 from raftq_cluster.servers.text.limits import QUERIES_AT_ONCE
@@ -40,7 +40,7 @@ class Caller:
         assert (reply.rid, reply.word) == (1, "ok"), reply
         return self.read(reply)
 
-    async def refusal(self, verb: str, document: object) -> Problem:
+    async def refusal(self, verb: str, document: object) -> ProblemDetails:
         await self.send(1, verb, document)
         return problem(await self.reply())
 
@@ -51,9 +51,9 @@ class Caller:
         return msgspec.msgpack.decode(reply.body)
 
 
-def problem(reply: Reply) -> Problem:
+def problem(reply: Reply) -> ProblemDetails:
     assert reply.word == "fail", reply
-    document = decode(reply.body, Problem, sniff(reply.body))
+    document = decode(reply.body, ProblemDetails, sniff(reply.body))
     assert document.code == reply.text
     return document
 
@@ -352,8 +352,10 @@ async def test_call_with_idempotency_key_replays_response() -> None:
 
 @pytest.mark.asyncio
 async def test_full_store_rejects_enq_and_can_be_drained() -> None:
-    async with serving(limits=Limits(max_bytes_held=3)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_stored_bytes=3)) as node, node.peer() as peer:
         assert await say(peer, b"1 enq q 3 abc\n") == b"1 enqed q 1\n"
         await peer.send(b"2 enq q 3 abc\n3 deq q\n4 ack q 1\n")
-        assert (await peer.line()).startswith(b"2 error store_full: the limit max_bytes_held is 3")
+        assert (await peer.line()).startswith(
+            b"2 error store_full: the limit max_stored_bytes is 3"
+        )
         assert await peer.lines(2) == [b"3 deqed q 1 3 abc\n", b"4 acked q 1\n"]

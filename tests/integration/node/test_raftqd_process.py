@@ -55,7 +55,7 @@ def test_raftqd_ready_line_has_real_addresses(node):
 
 
 def test_raftqd_applies_text_port_flags(tmp_path):
-    flags = ("--max-text-rate", "1", "--acked-ends", "space")
+    flags = ("--max-text-rate", "1", "--ack-terminator", "space")
     with NodeProcess(tmp_path / "data", *MEMORY, *flags) as node:
         lines = b"1 enq q 1 x\n2 deq q\n3 ack q 1\n"
         with socket.create_connection(node.text, timeout=30) as connection:

@@ -275,7 +275,7 @@ def test_compose_nodes_require_tls_token_and_trust(deployment):
 def test_compose_nodes_can_be_scraped_and_one_leads(deployment):
     def leaders() -> int:
         pages = "".join(scrape(deployment, name) for name in NODES)
-        return len(re.findall(r"^raftq_raft_leader{.*} 1\.0$", pages, re.MULTILINE))
+        return len(re.findall(r"^raftq_raft_is_leader{.*} 1\.0$", pages, re.MULTILINE))
 
     until(lambda: leaders() == 1, "one node leads")
 

@@ -15,7 +15,7 @@ from raftq import Insert
 from raftq.wire import export_file
 
 SCREENS: dict[str, str | re.Pattern[str]] = {
-    "": re.compile("needs? you"),  # after some seconds, /shop/mail also falls behind
+    "": re.compile("needs? attention"),  # after some seconds, /shop/mail also falls behind
     "queues.html": "queues",
     "queue.html?name=/shop/mail": "/shop/mail",
     "failed.html": "failed, in",

@@ -33,7 +33,9 @@ def test_open_dashboard_survives_leader_loss(tmp_path: Path) -> None:
             expect(page.locator(".says")).to_contain_text("waiting", timeout=WAIT_MS)
             assert client.task(task.id).queue == "/shop/charge"
             page.get_by_role("link", name="Overview").click()
-            expect(page.locator(".needs")).to_contain_text(f"see the log of {leader} and start it")
+            expect(page.locator(".problems")).to_contain_text(
+                f"see the log of {leader} and start it"
+            )
             assert errors == []
             browser.close()
 

@@ -17,10 +17,12 @@ def full_store(context: FaultContext, chance: Random) -> None:
 
 def heal(context: FaultContext) -> None:
     """Give all nodes the usual limit."""
-    _limit(context, Limits().max_bytes_held)
+    _limit(context, Limits().max_stored_bytes)
 
 
-def _limit(context: FaultContext, max_bytes_held: int) -> None:
-    context.cluster.limits = limits = replace(context.cluster.limits, max_bytes_held=max_bytes_held)
+def _limit(context: FaultContext, max_stored_bytes: int) -> None:
+    context.cluster.limits = limits = replace(
+        context.cluster.limits, max_stored_bytes=max_stored_bytes
+    )
     for node in context.cluster.alive():
         node.service.limits = limits

@@ -13,10 +13,10 @@ from raftq.wire.tokens import PERMISSIONS
 ALL: Final = frozenset(PERMISSIONS)
 
 
-class Need(NamedTuple):
-    """A right that a request needs. ``right`` can name several with ``|``, of which one is enough."""
+class Requirement(NamedTuple):
+    """A right that a request needs. ``permission`` can name several with ``|``, of which one is enough."""
 
-    right: str
+    permission: str
     on: str = "Q"
     is_told: bool = True
     """Whether the refusal names the right. Otherwise the answer is as if there were nothing, except for who may read."""
@@ -26,17 +26,17 @@ class Rule(NamedTuple):
     """A request, and what it needs, in the order in which the node looks at it. Without needs, every token may ask."""
 
     request: Any
-    needs: tuple[Need, ...] = ()
+    requirements: tuple[Requirement, ...] = ()
 
 
-def sees(request: Any, right: str = "read") -> Rule:
+def sees(request: Any, permission: str = "read") -> Rule:
     """Give the rule of a request that names no queue: it finds only what the token has the right for."""
-    return Rule(request, (Need(right, is_told=False),))
+    return Rule(request, (Requirement(permission, is_told=False),))
 
 
-def needs(request: Any, right: str, on: str = "Q") -> Rule:
+def requires(request: Any, permission: str, on: str = "Q") -> Rule:
     """Give the rule of a request that names a queue."""
-    return Rule(request, (Need(right, on),))
+    return Rule(request, (Requirement(permission, on),))
 
 
 TASK: Final = {"id": "T", "version": 0}
@@ -47,67 +47,67 @@ DOC: Final = {"namespace": "Q", "id": "D", "version": 0}
 # HTTP and the text protocol's ``call``: service/verbs.py
 VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "claim": (
-        needs({"queues": ["Q"]}, "claim"),
-        needs({"queues": ["Q/none"], "wait_ms": 1}, "claim", "Q/none"),
-        Rule({"queues": ["Q", "R"]}, (Need("claim"), Need("claim", "R"))),
+        requires({"queues": ["Q"]}, "claim"),
+        requires({"queues": ["Q/none"], "wait_ms": 1}, "claim", "Q/none"),
+        Rule({"queues": ["Q", "R"]}, (Requirement("claim"), Requirement("claim", "R"))),
     ),
     "modify": (
-        needs({"inserts": [{"queue": "Q"}]}, "insert"),
-        needs({"inserts": [{"queue": "Q"}], "dry_run": True}, "insert"),
-        needs({"inserts": [{"queue": "Q/ask=ok;gc=0"}]}, "change", "Q/ask=ok;gc=0"),
-        Rule({"inserts": [WITH_STEPS]}, (Need("insert"), Need("change"))),
+        requires({"inserts": [{"queue": "Q"}]}, "insert"),
+        requires({"inserts": [{"queue": "Q"}], "dry_run": True}, "insert"),
+        requires({"inserts": [{"queue": "Q/ask=ok;gc=0"}]}, "change", "Q/ask=ok;gc=0"),
+        Rule({"inserts": [WITH_STEPS]}, (Requirement("insert"), Requirement("change"))),
         Rule(
             {"inserts": [WITH_STEPS], "doc_inserts": [{"namespace": "Q", "key": "new"}]},
-            (Need("insert"), Need("change")),
+            (Requirement("insert"), Requirement("change")),
         ),
         sees({"changes": [{**TASK, "err": "x"}]}, "change"),
         Rule(
             {"changes": [{**TASK, "queue": "R"}]},
-            (Need("delete", is_told=False), Need("insert", "R")),
+            (Requirement("delete", is_told=False), Requirement("insert", "R")),
         ),
         Rule(
             {"changes": [{**TASK, "queue": "R/ask=ok;gc=0"}]},
-            (Need("delete", is_told=False), Need("change", "R/ask=ok;gc=0")),
+            (Requirement("delete", is_told=False), Requirement("change", "R/ask=ok;gc=0")),
         ),
         sees({"deletes": [TASK]}, "delete"),
         sees({"deletes": [TASK], "dry_run": True}, "delete"),
         sees({"depends": [TASK]}, "read"),
-        needs({"doc_inserts": [{"namespace": "Q", "key": "new"}]}, "insert"),
-        needs({"doc_changes": [DOC]}, "change"),
-        needs({"doc_deletes": [DOC]}, "delete"),
-        needs({"doc_depends": [DOC]}, "read"),
+        requires({"doc_inserts": [{"namespace": "Q", "key": "new"}]}, "insert"),
+        requires({"doc_changes": [DOC]}, "change"),
+        requires({"doc_deletes": [DOC]}, "delete"),
+        requires({"doc_depends": [DOC]}, "read"),
     ),
     "renew": (
         sees({"tasks": [{"id": "H", "version": 1}], "claimant": "me", "lease_ms": 9}, "claim"),
     ),
     "forget": (Rule({"keys": ["k"]}),),
-    "configure": (needs({"pattern": "Q", "paused": True}, "admin"),),
-    "claim_docs": (needs({"sets": [SET]}, "claim"),),
-    "docs": (needs({"namespace": "Q"}, "read"),),
+    "configure": (requires({"pattern": "Q", "paused": True}, "admin"),),
+    "claim_docs": (requires({"sets": [SET]}, "claim"),),
+    "docs": (requires({"namespace": "Q"}, "read"),),
     "namespaces": (sees({"exact": ["Q"]}), sees({})),
     "queues": (sees({"exact": ["Q"]}), sees({}), sees({"sort": "tasks"})),
-    "tasks": (needs({"queue": "Q"}, "read"), sees({"id": ["T"]}), sees({"after": "T"})),
+    "tasks": (requires({"queue": "Q"}, "read"), sees({"id": ["T"]}), sees({"after": "T"})),
     "task": (sees({"id": "T"}),),
     "events": (sees({"after": "0"}), sees({"after": "0", "id": ["T"]})),
     "history": (sees({"id": "T"}),),
     "reason": (sees({"id": "T"}),),
     "failures": (sees({}), sees({"prefix": ["Q"]})),
     "failure": (sees({"queue": "Q"}),),
-    "needs": (sees({}),),
+    "problems": (sees({}),),
     "workers": (sees({}),),
     "series": (sees({"queue": "Q"}), sees({})),
     "durations": (sees({}), sees({"exact": ["Q"]})),
     "settings": (sees({}, "read|admin"),),
     "time": (Rule({}),),
     "cluster": (Rule({}),),
-    "add_member": (needs({"peer": "h:1"}, "admin", "*"),),
-    "remove_member": (needs({"id": "n9"}, "admin", "*"),),
-    "promote_member": (needs({"id": "n9"}, "admin", "*"),),
-    "replace_member": (needs({"id": "n9", "by": "n8:1"}, "admin", "*"),),
-    "transfer": (needs({}, "admin", "*"),),
-    "upgrade_cluster": (needs({}, "admin", "*"),),
-    "ban_member": (needs({"id": "n9"}, "admin", "*"),),
-    "verify": (needs({}, "admin", "*"),),
+    "add_member": (requires({"peer": "h:1"}, "admin", "*"),),
+    "remove_member": (requires({"id": "n9"}, "admin", "*"),),
+    "promote_member": (requires({"id": "n9"}, "admin", "*"),),
+    "replace_member": (requires({"id": "n9", "by": "n8:1"}, "admin", "*"),),
+    "transfer": (requires({}, "admin", "*"),),
+    "upgrade_cluster": (requires({}, "admin", "*"),),
+    "ban_member": (requires({"id": "n9"}, "admin", "*"),),
+    "verify": (requires({}, "admin", "*"),),
 }
 
 ENTROQ_TASK: Final = {"id": "T", "queue": "Q"}
@@ -115,32 +115,32 @@ ENTROQ_CHANGE: Final = {"oldId": ENTROQ_TASK, "newData": {"queue": "Q", "byMs": 
 ENTROQ_LEASE: Final = {"oldId": SET, "newData": {"byMs": 9_000}, "mode": "CHANGE_LEASE"}
 # dialects/entroq/handlers.py
 ENTROQ: Final[dict[str, tuple[Rule, ...]]] = {
-    "TryClaim": (needs({"queues": ["Q"]}, "claim"),),
-    "Claim": (needs({"queues": ["Q"]}, "claim"),),
+    "TryClaim": (requires({"queues": ["Q"]}, "claim"),),
+    "Claim": (requires({"queues": ["Q"]}, "claim"),),
     "Modify": (
-        needs({"inserts": [{"queue": "Q"}]}, "insert"),
+        requires({"inserts": [{"queue": "Q"}]}, "insert"),
         sees({"changes": [ENTROQ_CHANGE]}, "change"),
         Rule(
             {"changes": [{"oldId": ENTROQ_TASK, "newData": {"queue": "R"}}]},
-            (Need("delete", is_told=False), Need("insert", "R")),
+            (Requirement("delete", is_told=False), Requirement("insert", "R")),
         ),
         sees({"changes": [ENTROQ_CHANGE | {"mode": "CHANGE_LEASE"}]}, "change"),
         sees({"changes": [ENTROQ_CHANGE | {"mode": "CHANGE_RESET_CLAIMS"}]}, "change"),
         sees({"deletes": [ENTROQ_TASK]}, "delete"),
         sees({"depends": [ENTROQ_TASK]}, "read"),
-        needs({"docInserts": [SET]}, "insert"),
-        needs({"docChanges": [{"oldId": DOC, "newData": {}}]}, "change"),
-        needs({"docChanges": [ENTROQ_LEASE]}, "claim"),
-        needs({"docDeletes": [{"namespace": "Q", "id": "D"}]}, "delete"),
-        needs({"docDepends": [SET]}, "read"),
+        requires({"docInserts": [SET]}, "insert"),
+        requires({"docChanges": [{"oldId": DOC, "newData": {}}]}, "change"),
+        requires({"docChanges": [ENTROQ_LEASE]}, "claim"),
+        requires({"docDeletes": [{"namespace": "Q", "id": "D"}]}, "delete"),
+        requires({"docDepends": [SET]}, "read"),
     ),
-    "Tasks": (needs({"queue": "Q"}, "read"), sees({"taskId": ["T"]})),
+    "Tasks": (requires({"queue": "Q"}, "read"), sees({"taskId": ["T"]})),
     "Queues": (sees({}),),
     "QueueStats": (sees({"matchExact": ["Q"]}),),
     "Time": (Rule({}),),
-    "Docs": (needs({"query": {"namespace": "Q"}}, "read"),),
+    "Docs": (requires({"query": {"namespace": "Q"}}, "read"),),
     "ClaimDocs": (
-        needs(
+        requires(
             {"claimQuery": {"claimant": "me", "durationMs": 9_000, "sets": [{"set": SET}]}}, "claim"
         ),
     ),
@@ -149,21 +149,21 @@ ENTROQ: Final[dict[str, tuple[Rule, ...]]] = {
 
 # dialects/taskq.py: by the handler's name
 TASKQ: Final[dict[str, tuple[Rule, ...]]] = {
-    "enqueue": (needs(("POST", "/apps/taskq/{}/tasks", "Q"), "insert"),),
-    "dequeue": (needs(("POST", "/apps/taskq/{}/tasks/deque", "Q"), "claim"),),
-    "acknowledge": (needs(("DELETE", "/apps/taskq/{}/tasks/1", "Q"), "delete"),),
+    "enqueue": (requires(("POST", "/apps/taskq/{}/tasks", "Q"), "insert"),),
+    "dequeue": (requires(("POST", "/apps/taskq/{}/tasks/deque", "Q"), "claim"),),
+    "acknowledge": (requires(("DELETE", "/apps/taskq/{}/tasks/1", "Q"), "delete"),),
 }
 
 # servers/text/batch.py
 LINES: Final[dict[str, tuple[Rule, ...]]] = {
     "enq": (
-        needs("enq Q 1 x", "insert"),
-        needs("enq Q/ask=ok;gc=0 1 x", "change", "Q/ask=ok;gc=0"),
+        requires("enq Q 1 x", "insert"),
+        requires("enq Q/ask=ok;gc=0 1 x", "change", "Q/ask=ok;gc=0"),
     ),
-    "deq": (needs("deq Q", "claim"),),
-    "ack": (needs("ack Q 1", "delete"),),
-    "touch": (needs("touch Q 1", "claim"),),
-    "nack": (needs("nack Q 1", "claim"),),
+    "deq": (requires("deq Q", "claim"),),
+    "ack": (requires("ack Q 1", "delete"),),
+    "touch": (requires("touch Q 1", "claim"),),
+    "nack": (requires("nack Q 1", "claim"),),
     "stats": (sees("stats Q"),),
     "ping": (Rule("ping"),),
     "help": (Rule("help"),),
@@ -171,9 +171,9 @@ LINES: Final[dict[str, tuple[Rule, ...]]] = {
 
 # servers/http/routes.py: the pages that need a token
 PAGES: Final[dict[str, tuple[Rule, ...]]] = {
-    "backup": (needs(("GET", "/v1/backup"), "admin", "*"),),
-    "import_state": (needs(("POST", "/v1/import"), "admin", "*"),),
-    "abandon_import": (needs(("DELETE", "/v1/import"), "admin", "*"),),
+    "backup": (requires(("GET", "/v1/backup"), "admin", "*"),),
+    "import_state": (requires(("POST", "/v1/import"), "admin", "*"),),
+    "abandon_import": (requires(("DELETE", "/v1/import"), "admin", "*"),),
     "token": (Rule(("GET", "/v1/token")),),
-    "metrics": (needs(("GET", "/metrics"), "read|admin", "*"),),
+    "metrics": (requires(("GET", "/metrics"), "read|admin", "*"),),
 }

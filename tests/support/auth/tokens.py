@@ -31,9 +31,9 @@ def write_tokens(path: Path, **permissions: Sequence[str]) -> None:
     aside.replace(path)
 
 
-def all_but(right: str, pattern: str = "*") -> list[str]:
+def all_but(permission: str, pattern: str = "*") -> list[str]:
     """Every right but one."""
-    return [f"{','.join(name for name in PERMISSIONS if name != right)}:{pattern}"]
+    return [f"{','.join(name for name in PERMISSIONS if name != permission)}:{pattern}"]
 
 
 class Tokens:

@@ -19,7 +19,7 @@ from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.backends.api import Sink
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core.operations import Operation
-from raftq_cluster.servers.text.connection import AckedEnds
+from raftq_cluster.servers.text.connection import AckTerminator
 from raftq_cluster.servers.text.limits import Timeouts
 from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.service.limits import Limits
@@ -145,7 +145,7 @@ async def serving(
     *,
     limits: Limits | None = None,
     timeouts: Timeouts | None = None,
-    acked_ends: AckedEnds = "auto",
+    ack_terminator: AckTerminator = "auto",
     ids: Callable[[], str] | None = None,
     tokens: TokenStore | None = None,
     tls: ssl.SSLContext | None = None,
@@ -157,7 +157,7 @@ async def serving(
         clock, limits=limits, ids=ids, tokens=tokens, memory=lambda: HeldBackend(clock)
     ) as node:
         server = text_server(
-            node.authenticator, tls=context, acked_ends=acked_ends, timeouts=timeouts
+            node.authenticator, tls=context, ack_terminator=ack_terminator, timeouts=timeouts
         )
         async with listening(server):
             yield Node(server, node.service, node.backend, clock)

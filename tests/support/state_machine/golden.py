@@ -85,7 +85,7 @@ def entry_vectors() -> list[EntryVector]:
         "claim docs for a task": claim_docs(held("k"), lease_ms=0, task=("id1", 3, "/é")),
         "guarded transaction": op.Restricted(op.RESTRICTED, *KEY, (("/a*", 9),), transact()),
         "modification of a full store": op.WhenFull(
-            op.WHEN_FULL, *KEY, ("max_bytes_held", 2**32), modify(inserts=[op.Insert("/a", "id1")])
+            op.WHEN_FULL, *KEY, ("max_stored_bytes", 2**32), modify(inserts=[op.Insert("/a", "id1")])
         ),
         "tick": op.Tick(),
         "forget": op.Forget(op.FORGET, ("k1", "k2")),

@@ -8,7 +8,12 @@ from urllib.request import HTTPSHandler
 import pytest
 from tests.support.auth.oidc_provider import URL
 
-from raftq_cluster.auth.issuer import Issuer, IssuerEntry, NoAnswerError, fetch_from_provider
+from raftq_cluster.auth.issuer import (
+    Issuer,
+    IssuerEntry,
+    ProviderUnavailableError,
+    fetch_from_provider,
+)
 
 ENTRY = IssuerEntry(URL, "raftq")
 UNSAFE = ["http://login.example.org/keys", "ftp://localhost/keys", "file://localhost/keys"]
@@ -42,5 +47,5 @@ def test_fetch_from_provider_follows_https_redirect() -> None:
 @pytest.mark.asyncio
 async def test_exchange_treats_truncated_response_as_no_response() -> None:
     provider = Issuer(ENTRY, mock.Mock(side_effect=IncompleteRead(b"")), lambda: 0.0)
-    with pytest.raises(NoAnswerError, match="does not answer this node"):
+    with pytest.raises(ProviderUnavailableError, match="does not answer this node"):
         await provider.exchange({})

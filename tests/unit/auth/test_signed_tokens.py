@@ -9,7 +9,7 @@ from tests.support.auth.oidc_provider import NOW_S, URL, SignOn
 from tests.support.in_process.http_node import serving
 from tests.support.in_process.text_node import serving as serving_text
 
-from raftq_cluster.auth.issuer import FETCH_PAUSE_S, KEYS_MAX_AGE_S, NoAnswerError
+from raftq_cluster.auth.issuer import KEYS_MAX_AGE_S, MIN_FETCH_INTERVAL_S, ProviderUnavailableError
 from raftq_cluster.auth.signed_tokens import LEEWAY_S, MAX_TOKENS, SignedTokens, TokenRefusedError
 from raftq_cluster.auth.store import TokensError, TokenStore
 from raftq_cluster.core import permissions
@@ -126,8 +126,8 @@ async def test_identify_asks_for_retry_then_succeeds_after_key_rotation(
     old = provider.token()
     assert store.identify(old)
     provider.change_key("k2")
-    provider.now_s += FETCH_PAUSE_S + 1
-    with pytest.raises(NoAnswerError, match="are not known yet"):
+    provider.now_s += MIN_FETCH_INTERVAL_S + 1
+    with pytest.raises(ProviderUnavailableError, match="are not known yet"):
         store.identify(provider.token())
     await read_keys(store)
     assert store.identify(provider.token())
@@ -191,7 +191,7 @@ async def test_provider_with_mismatched_issuer_is_not_used(
 ) -> None:
     provider.about["issuer"] = f"{URL}/"
     store = await store_of(provider, tmp_path)
-    with pytest.raises(NoAnswerError):
+    with pytest.raises(ProviderUnavailableError):
         store.identify(provider.token())
     assert f"it identifies itself as {URL}/: use that as url" in next(store.signed.warnings())
 
@@ -215,7 +215,7 @@ async def test_http_treats_unknown_signing_key_as_retryable(
     async with serving(tokens=store) as node, node.peer() as peer:
         token = ("Authorization", f"Bearer {provider.token()}")
         assert (await peer.ask("GET", "/v1/token", token)).status == 503
-        provider.is_away, provider.now_s = False, provider.now_s + FETCH_PAUSE_S + 1
+        provider.is_away, provider.now_s = False, provider.now_s + MIN_FETCH_INTERVAL_S + 1
         await read_keys(store)
         answer = await peer.ask("GET", "/v1/token", token)
     assert answer.document()["name"] == "ada@example.org"

@@ -9,7 +9,7 @@ from tests.support.client.recording_client import RecordingClient
 from raftq.cli.verbs import check as check_verb
 from raftq.errors import ConnectionLost, UntrustedCertificate
 from raftq.testing import ManualClock, MemoryQueue
-from raftq.wire.diagnosis import Need
+from raftq.wire.diagnosis import Problem
 
 
 class Nodes(RecordingClient):
@@ -78,17 +78,17 @@ def test_check_asks_a_node_with_a_leader_if_the_first_is_isolated() -> None:
 
 
 def test_check_says_that_a_cut_off_node_cannot_check_the_limits() -> None:
-    cut_off = Need(kind="lost", what="n3 is cut off from the leader n1", why="", do="")
-    client = RecordingClient(cluster=cluster(leader=""), needs=[cut_off])
+    cut_off = Problem(kind="node_lost", what="n3 is cut off from the leader n1", why="", do="")
+    client = RecordingClient(cluster=cluster(leader=""), problems=[cut_off])
     assert invoke(client, "check")[:2] == (1, f"WARNING: {cut_off.what}\n")
     ran = invoke(client, "check", "--max-ready", "5")
     assert (ran.code, "the limits were not checked" in ran.out) == (3, True)
 
 
 def test_check_does_not_repeat_a_warning_that_the_cluster_reports() -> None:
-    expires = Need(kind="warning", what="The CA expires", why="On n2.", do="")
+    expires = Problem(kind="node_warning", what="The CA expires", why="On n2.", do="")
     nodes = Nodes(n1=cluster(), n2=cluster(warnings=["the CA expires"]))
-    nodes.answers["needs"] = [expires]
+    nodes.answers["problems"] = [expires]
     ran = invoke(nodes, "check", "--url", "raftq://n1:71,n2:72")
     assert ran.out == "WARNING: The CA expires (On n2)\n"
 

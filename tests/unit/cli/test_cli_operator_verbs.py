@@ -14,7 +14,7 @@ from raftq.cli.verbs import top as top_verb
 from raftq.cli.verbs import verify
 from raftq.cli.verbs.tail import KINDS
 from raftq.errors import ConnectionLost, CursorExpired
-from raftq.wire.diagnosis import Need, Worker
+from raftq.wire.diagnosis import Problem, Worker
 from raftq.wire.events import Event, EventsReply, HistoryReply, Kind, Percentiles, QueueDurations
 from raftq.wire.queue_settings import Settings
 from raftq.wire.verification import MemberDigest, VerifyReply
@@ -241,8 +241,10 @@ def test_check_is_critical_when_unreachable_or_leaderless():
 
 
 def test_check_reports_node_problems_when_queue_listing_fails():
-    hangs = Need(kind="warning", what="The disk of n1 does not finish writing", why="", do="")
-    ran = check(needs=[hangs], queues=ConnectionLost("no answer in time"))
+    hangs = Problem(
+        kind="node_warning", what="The disk of n1 does not finish writing", why="", do=""
+    )
+    ran = check(problems=[hangs], queues=ConnectionLost("no answer in time"))
     told = "WARNING: The disk of n1 does not finish writing; no answer in time\n"
     assert (ran.code, ran.out) == (1, told)
 
@@ -261,13 +263,15 @@ def test_check_tries_next_node_on_timeout():
 
 
 def test_check_prints_dashboard_problems_with_remedies():
-    lost = Need(
-        kind="lost", what="n3 is lost", why="If one more node fails, work stops.", do="start it",
+    lost = Problem(
+        kind="node_lost", what="n3 is lost", why="If one more node fails, work stops.", do="start it",
         since=NOW_MS - 8_000,
     )  # fmt: skip
-    gone = Need(kind="unserved", severity="critical", what="No worker", why="", do="start one")
-    paused = Need(kind="paused", severity="note", what="a is paused", why="", do="resume it")
-    ran = check(needs=[lost, gone, paused])
+    gone = Problem(kind="no_worker", severity="critical", what="No worker", why="", do="start one")
+    paused = Problem(
+        kind="queue_paused", severity="note", what="a is paused", why="", do="resume it"
+    )
+    ran = check(problems=[lost, gone, paused])
     assert (ran.code, ran.out.splitlines()) == (
         2,
         [
@@ -276,7 +280,7 @@ def test_check_prints_dashboard_problems_with_remedies():
             "next: start it",
         ],
     )
-    assert check(needs=[paused]).code == 0
+    assert check(problems=[paused]).code == 0
 
 
 @pytest.mark.parametrize(

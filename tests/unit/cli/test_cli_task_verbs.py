@@ -40,7 +40,10 @@ def test_cli_error_names_invalid_field():
 
 @pytest.mark.parametrize(
     ("limit_name", "advice"),
-    [("max_tasks", "raftq queues set QUEUE --max-tasks N"), ("max_bytes_held", "free disk space")],
+    [
+        ("max_tasks", "raftq queues set QUEUE --max-tasks N"),
+        ("max_stored_bytes", "free disk space"),
+    ],
 )
 def test_cli_limit_error_says_how_to_raise_limit(limit_name, advice):
     def refuse(**_rest):

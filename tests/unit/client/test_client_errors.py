@@ -5,12 +5,12 @@ import pytest
 import raftq
 from raftq.errors import RaftqError, error_of
 from raftq.wire.codes import CODES
-from raftq.wire.documents import FailedPart, Problem
+from raftq.wire.documents import FailedPart, ProblemDetails
 
 
-def problem(code: str, **fields: object) -> Problem:
+def problem(code: str, **fields: object) -> ProblemDetails:
     known = CODES[code]
-    return Problem(
+    return ProblemDetails(
         type="",
         title=known.title,
         status=known.status,
@@ -85,7 +85,7 @@ def test_dependency_error_lists_every_failed_part():
 
 
 def test_error_of_maps_unknown_code_to_server_failure():
-    unknown = Problem(
+    unknown = ProblemDetails(
         type="", title="Full moon", status=503, detail="", code="full_moon", retryable=True
     )
     error = error_of(unknown)

@@ -88,7 +88,7 @@ GOOD = [
     claim_docs(held("k"), task=("a", 1, "/q")),
     op.Restricted(op.RESTRICTED, "", b"", (("/a", 1),), transact()),
     op.Restricted(op.RESTRICTED, "", b"", (("/a", 1),), claim_docs(held("k"))),
-    op.WhenFull(op.WHEN_FULL, "", b"", ("max_bytes_held", 7), transact()),
+    op.WhenFull(op.WHEN_FULL, "", b"", ("max_stored_bytes", 7), transact()),
     op.Verify(),
 ]  # fmt: skip
 

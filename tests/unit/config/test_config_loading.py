@@ -69,7 +69,7 @@ def test_load_prefers_named_file_to_default_file(tmp_path):
 @pytest.mark.parametrize("option", OPTIONS.values(), ids=lambda option: option.name)
 def test_load_accepts_every_setting_as_flag_variable_and_key(tmp_path, option):
     samples = {"http": "[::1]:9", "text": "localhost:9", "backend": "memory", "insecure": "true"}
-    samples |= {"acked_ends": "space"}
+    samples |= {"ack_terminator": "space"}
     samples |= {"log_level": "debug", "log_format": "json", "node_id": "n9", "data_dir": "d"}
     samples |= {"peer": "[::1]:8", "peer_advertise": "h:1", "join": "h:1,h:2"}
     samples |= {"initial_cluster": "a=h:1,b=h:2", "drain_ms": "30s", "max_clock_skew_ms": "30"}
@@ -110,7 +110,7 @@ def test_every_option_has_help(option):
     ("text", "bytes_"), [("2048", 2048), ("8KiB", 8192), ("3MiB", 3 << 20), ("2GiB", 2 << 30)]
 )
 def test_load_accepts_binary_size_suffix(tmp_path, text, bytes_):
-    assert loaded(tmp_path, max_bytes_held=text).settings.max_bytes_held == bytes_
+    assert loaded(tmp_path, max_stored_bytes=text).settings.max_stored_bytes == bytes_
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.outcomes import Modified, Refused, Transacted
 
-LIMIT = ("max_bytes_held", 7)
+LIMIT = ("max_stored_bytes", 7)
 
 
 def when_full(operation: Any, key: str = "") -> op.WhenFull:

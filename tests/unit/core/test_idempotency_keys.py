@@ -210,7 +210,9 @@ def test_full_key_table_rejects_new_keys_and_serves_known_ones(
     first = table.do(INSERT)
     other = modify(inserts=[op.Insert("/a", "y")], key="other")
     refused = table.do(other)
-    assert refused == Refused("store_full", "the limit max_keys_held is 1", (), "max_keys_held", 1)
+    assert refused == Refused(
+        "store_full", "the limit max_stored_keys is 1", (), "max_stored_keys", 1
+    )
     assert table.do(INSERT) == first
     assert isinstance(table.do(other._replace(key="")), Modified)
 
@@ -279,7 +281,7 @@ def test_key_table_bounds_bytes_of_cached_outcomes(monkeypatch: pytest.MonkeyPat
     assert key_bytes > 10_000
     monkeypatch.setattr(idempotency, "MAX_KEY_BYTES", key_bytes)
     refused = table.do(INSERT)
-    assert (refused.code, refused.limit_name) == ("store_full", "max_key_bytes_held")
+    assert (refused.code, refused.limit_name) == ("store_full", "max_stored_key_bytes")
     assert refused.limit == key_bytes
 
 

@@ -68,7 +68,9 @@ def test_key_quota_stops_one_token_filling_key_table(monkeypatch: pytest.MonkeyP
     outcomes = [table.do(insert(f"x{number}", f"k{number} guest")) for number in range(9)]
     assert [isinstance(outcome, Modified) for outcome in outcomes] == [True] * 5 + [False] * 4
     refused = outcomes[-1]
-    assert refused.detail == "the limit max_key_bytes_held is 6000, and the share of one token 3000"
+    assert (
+        refused.detail == "the limit max_stored_key_bytes is 6000, and the share of one token 3000"
+    )
     done = configure("/a", paused=True, mark=MARK)  # it inserts nothing: there is room for a while
     assert table.do(done._replace(key="c guest")) == Done()
     restored(table)
@@ -83,7 +85,7 @@ def test_key_quota_exempts_token_with_all_permissions(monkeypatch: pytest.Monkey
     table = TaskTable()
     outcomes = [table.do(insert(f"x{number}", f"k{number} *ops")) for number in range(11)]
     assert all(isinstance(outcome, Modified) for outcome in outcomes[:10])
-    assert outcomes[-1].detail == "the limit max_key_bytes_held is 6000"
+    assert outcomes[-1].detail == "the limit max_stored_key_bytes is 6000"
 
 
 def test_renew_of_only_lost_tasks_is_not_cached() -> None:

@@ -219,7 +219,7 @@ def test_when_full_counts_links_as_growth(table: Table) -> None:
     old = table.insert("/a", value=b"x" * 10)
     inserts = [op.Insert("/b", "child")]
     swap = transact(inserts=inserts, deletes=[target(old)], links=[(0, (parent.id,))])
-    refused = table.do(op.WhenFull(op.WHEN_FULL, "", b"", ("max_bytes_held", 1), swap))
+    refused = table.do(op.WhenFull(op.WHEN_FULL, "", b"", ("max_stored_bytes", 1), swap))
     assert isinstance(refused, Refused)
     assert refused.code == "store_full"
 

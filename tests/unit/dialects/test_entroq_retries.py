@@ -15,7 +15,7 @@ from raftq_cluster.dialects.entroq import retries
 from raftq_cluster.dialects.entroq.handlers import METHODS, Call
 from raftq_cluster.dialects.entroq.retries import RetryingCaller
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.quotas import Holding, Shares
+from raftq_cluster.service.quotas import Quotas, Reservation
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import STOPPING, Service
 
@@ -64,7 +64,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def do(service: Service, caller: RetryingCaller, method: str, **document: Any) -> Any:
     message_type, function = METHODS[method]
-    unread = Holding(Shares(Limits()).unread, "")
+    unread = Reservation(Quotas(Limits()).unread, "")
     reply = await function(
         Call(caller, service, 2, unread), message_type.read(msgspec.json.encode(document))
     )
@@ -207,7 +207,7 @@ async def test_retrying_caller_forgets_spent_keys_in_batches() -> None:
 
 async def test_retrying_caller_forgets_keys_with_their_token() -> None:
     services, caller = [Troubled(), Troubled()], RetryingCaller()
-    services[0].owner = "ada"
+    services[0].tenant = "ada"
     for service in services * (retries.SPENT_KEYS_BATCH + 1):
         await do(service, caller, "Modify", inserts=[{"queue": "/q"}])
     assert [service.load().keys for service in services] == [1, 1]

@@ -14,7 +14,7 @@ from tests.support.client.recording_client import RecordingClient
 from tests.support.in_process.http_node import serving
 from tests.support.processes.node import REPOSITORY
 
-from raftq.wire.diagnosis import Need, NeedKind
+from raftq.wire.diagnosis import Problem, ProblemKind
 from raftq_cluster.servers.http import operator_endpoints
 from raftq_cluster.service import verbs
 
@@ -101,23 +101,27 @@ async def test_metric_check_detects_unknown_metric_or_label(expression: str) -> 
 async def test_problem_kinds_are_covered_by_dashboard_cli_metrics_and_alerts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    kinds = set(get_args(NeedKind))
-    needs = [Need(kind=kind, what=f"it is {kind}", why="", do="", queue="/a") for kind in kinds]
+    kinds = set(get_args(ProblemKind))
+    problems = [
+        Problem(kind=kind, what=f"it is {kind}", why="", do="", queue="/a") for kind in kinds
+    ]
 
-    async def needs_of(_service: object, _only: object = ()) -> tuple[int, list[Need]]:
-        return 1, needs
+    async def find_problems(_service: object, _only: object = ()) -> tuple[int, list[Problem]]:
+        return 1, problems
 
-    monkeypatch.setattr(verbs, "needs_of", needs_of)
-    monkeypatch.setattr(operator_endpoints, "needs_of", needs_of)
+    monkeypatch.setattr(verbs, "find_problems", find_problems)
+    monkeypatch.setattr(operator_endpoints, "find_problems", find_problems)
     async with serving() as node, node.peer() as peer:
-        page = json.loads((await peer.ask("GET", "/v1/needs")).body)["needs"]
+        page = json.loads((await peer.ask("GET", "/v1/problems")).body)["problems"]
         metrics = (await peer.ask("GET", "/metrics")).body.decode()
-    assert {need["kind"] for need in page} == kinds
-    shown = re.findall(r'raftq_needs{[^}]*kind="(\w+)",[^}]*queue="/a"} 1\.0', metrics)
+    assert {problem["kind"] for problem in page} == kinds
+    shown = re.findall(r'raftq_problems{[^}]*kind="(\w+)",[^}]*queue="/a"} 1\.0', metrics)
     assert set(shown) == kinds
-    told = invoke(RecordingClient(cluster=cluster(), needs=needs), "check").out
+    told = invoke(RecordingClient(cluster=cluster(), problems=problems), "check").out
     assert [kind for kind in kinds if f"it is {kind}" not in told] == []
-    rules = [text for text in expressions() if text.startswith("max by") and "raftq_needs" in text]
+    rules = [
+        text for text in expressions() if text.startswith("max by") and "raftq_problems" in text
+    ]
     chosen = [match[1] for text in rules if (match := re.search(r'kind=~?"([^"]+)"', text))]
     silent = {kind for kind in kinds if not any(re.fullmatch(kinds_, kind) for kinds_ in chosen)}
-    assert silent == {"paused"}  # that is done on purpose
+    assert silent == {"queue_paused"}  # that is done on purpose

@@ -89,7 +89,7 @@ def test_metrics_report_full_store(is_full: bool) -> None:
         Load(0, 0, 0, 0), STATUS, [], waiting=0, connections=0, now_ms=0, is_full=is_full
     )
     lines = lines_of(reading)
-    assert f"raftq_full {float(is_full)}" in lines
+    assert f"raftq_store_full {float(is_full)}" in lines
 
 
 def test_metrics_count_gc_work() -> None:
@@ -100,7 +100,7 @@ def test_metrics_count_gc_work() -> None:
     lines = lines_of(reading)
     assert 'raftq_gc_deleted_total{kind="task"} 5.0' in lines
     assert 'raftq_gc_deleted_total{kind="doc"} 2.0' in lines
-    assert "raftq_gc_malformed 1.0" in lines
+    assert "raftq_gc_malformed_names 1.0" in lines
     assert "raftq_gc_sweeps_total 3.0" in lines
     assert "raftq_gc_sweep_seconds_total 0.5" in lines
 
@@ -142,10 +142,10 @@ def test_metrics_count_work_per_queue_and_aggregate_rest() -> None:
     }
     reading = Reading(Load(0, 0, 0, 0), STATUS, [], waiting=0, connections=0, now_ms=0, work=work)
     lines = lines_of(reading)
-    assert 'raftq_queue_work_total{event="inserted",queue="/q000"} 1000.0' in lines or (
-        'raftq_queue_work_total{queue="/q000",event="inserted"} 1000.0' in lines
+    assert 'raftq_queue_events_total{event="inserted",queue="/q000"} 1000.0' in lines or (
+        'raftq_queue_events_total{queue="/q000",event="inserted"} 1000.0' in lines
     )
-    inserted = [line for line in lines if "raftq_queue_work_total" in line and "inserted" in line]
+    inserted = [line for line in lines if "raftq_queue_events_total" in line and "inserted" in line]
     assert len(inserted) == MAX_QUEUES_SHOWN + 1
 
 

@@ -26,7 +26,7 @@ def tokens(tmp_path: Path) -> Tokens:
 async def until_crowded(node: Node) -> None:
     """Return once the greedy token has as many answers waiting as it can."""
     async with asyncio.timeout(ANSWER_S):
-        while node.service.shares.unread.has_room("greedy"):
+        while node.service.quotas.unread.has_capacity("greedy"):
             await asyncio.sleep(0)
 
 
@@ -55,7 +55,7 @@ async def test_unread_listings_count_against_limit_and_quota(tokens: Tokens) -> 
             lazy.stop_reading()
             await lazy.send(request("GET", "/v1/tasks?queue=/a", [GREEDY]))
             async with asyncio.timeout(ANSWER_S):
-                while not node.service.shares.unread.taken:
+                while not node.service.quotas.unread.used:
                     await asyncio.sleep(0)
         other = await stack.enter_async_context(node.peer())
         refused = await other.ask("GET", "/v1/tasks?queue=/a", GREEDY)

@@ -38,7 +38,7 @@ def test_memory_bytes_uses_lowest_limit_of_parent_cgroups(tmp_path: Path) -> Non
     ("flags", "max_held"),
     [
         ({}, 250_000),
-        ({"max_bytes_held": "1GiB"}, 1 << 30),
+        ({"max_stored_bytes": "1GiB"}, 1 << 30),
         ({"backend": "postgres", "postgres_dsn": "postgresql://h/d"}, 250_000),
     ],
 )
@@ -47,4 +47,4 @@ def test_fit_to_machine_defaults_to_quarter_of_memory(
 ) -> None:
     monkeypatch.setattr(main, "memory_bytes", lambda: 1_000_000)
     loaded = load(flags, {}, directory=tmp_path)
-    assert main.fit_to_machine(loaded).max_bytes_held == max_held
+    assert main.fit_to_machine(loaded).max_stored_bytes == max_held

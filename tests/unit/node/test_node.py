@@ -16,7 +16,7 @@ from raftq_cluster.backends.raft.storage.errors import LockedError
 from raftq_cluster.backends.raft.storage.files import DiskFiles
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import Address, Settings
-from raftq_cluster.node import Facts, Node, NodeFailedError
+from raftq_cluster.node import Node, NodeFailedError, NodeInfo
 from raftq_cluster.servers.text.server import TextServer
 
 ANY = Address("127.0.0.1", 0)
@@ -29,10 +29,10 @@ class Running:
         chosen = {"backend": "memory", "http": ANY, "text": ANY, "drain_ms": 5_000} | settings
         self.stopping = asyncio.Event()
         self.node = Node(Settings(**chosen), self.stopping)
-        self._ready: asyncio.Future[Facts] = asyncio.get_running_loop().create_future()
+        self._ready: asyncio.Future[NodeInfo] = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self.node.run(self._ready.set_result))
 
-    async def facts(self) -> Facts:
+    async def facts(self) -> NodeInfo:
         return await asyncio.wait_for(self._ready, 30)
 
     async def end(self) -> None:

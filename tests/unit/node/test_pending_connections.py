@@ -2,27 +2,27 @@
 
 import pytest
 
-from raftq_cluster.net.pending_connections import Newcomers
+from raftq_cluster.net.pending_connections import PendingConnections
 
 
-def waiting(*pairs: tuple[str, str]) -> Newcomers[str]:
+def waiting(*pairs: tuple[str, str]) -> PendingConnections[str]:
     """Add names with their addresses, in this order."""
-    newcomers: Newcomers[str] = Newcomers()
+    pending: PendingConnections[str] = PendingConnections()
     for name, address in pairs:
-        newcomers.add(name, address)
-    return newcomers
+        pending.add(name, address)
+    return pending
 
 
 def test_pop_evicts_from_flooding_address() -> None:
     flood = [(f"flood-{number}", "10.0.0.9") for number in range(5)]
-    newcomers = waiting(("honest", "10.0.0.1"), *flood)
-    assert [newcomers.pop() for _ in range(4)] == [f"flood-{number}" for number in range(4)]
-    assert sorted(newcomers) == ["flood-4", "honest"]
+    pending = waiting(("honest", "10.0.0.1"), *flood)
+    assert [pending.pop() for _ in range(4)] == [f"flood-{number}" for number in range(4)]
+    assert sorted(pending) == ["flood-4", "honest"]
 
 
 def test_pop_evicts_oldest_on_tie() -> None:
-    newcomers = waiting(("first", "10.0.0.1"), ("second", "10.0.0.2"))
-    assert newcomers.pop() == "first"
+    pending = waiting(("first", "10.0.0.1"), ("second", "10.0.0.2"))
+    assert pending.pop() == "first"
 
 
 @pytest.mark.parametrize(
@@ -33,12 +33,12 @@ def test_pop_evicts_oldest_on_tie() -> None:
     ],
 )
 def test_pop_counts_ipv6_addresses_of_one_host_once(addresses: tuple[str, ...], first: str) -> None:
-    newcomers = waiting(*[(str(number), address) for number, address in enumerate(addresses)])
-    assert newcomers.pop() == first
+    pending = waiting(*[(str(number), address) for number, address in enumerate(addresses)])
+    assert pending.pop() == first
 
 
 def test_remove_is_idempotent() -> None:
-    newcomers = waiting(("a", "10.0.0.1"))
-    newcomers.remove("a", "10.0.0.1")
-    newcomers.remove("a", "10.0.0.1")
-    assert len(newcomers) == 0
+    pending = waiting(("a", "10.0.0.1"))
+    pending.remove("a", "10.0.0.1")
+    pending.remove("a", "10.0.0.1")
+    assert len(pending) == 0

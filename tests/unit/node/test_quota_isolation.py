@@ -71,7 +71,7 @@ async def follow_events(node: SharedNode) -> None:
 
 async def send_halves(node: SharedNode) -> None:
     """Begin large requests over both protocols, and end none."""
-    received = node.service.shares.received
+    received = node.service.quotas.received
     head = request("POST", "/v1/modify", [bearer(GREEDY), ("Content-Type", "application/json")])
     head = head.replace(b"Content-Length: 0", b"Content-Length: 200000")
     for _ in range(8):
@@ -79,7 +79,7 @@ async def send_halves(node: SharedNode) -> None:
         await peer.send(b"2 enq /a 200000 " + b"x" * 150_000)
         await (await node.http_peer()).send(head + b"x")
     async with asyncio.timeout(ANSWER_S):
-        while received.taken < received.share_of(GREEDY) - 200_000:
+        while received.used < received.limit_for(GREEDY) - 200_000:
             await asyncio.sleep(0)
 
 
@@ -92,10 +92,10 @@ async def leave_answers_unread(node: SharedNode) -> None:
     insert = text_call("modify", inserts=[{"queue": "/large", "value": "x" * 1_000_000}])
     for _ in range(5):
         await peer.ask_line(insert)
-    unread = node.service.shares.unread
+    unread = node.service.quotas.unread
     # One after another, because answers that are made at the same time can take each other's room and all be refused.
     # The margin has room for an answer, and for a write buffer that the node has not counted yet.
-    while unread.taken < unread.share_of(GREEDY) - 5_500_000:
+    while unread.used < unread.limit_for(GREEDY) - 5_500_000:
         peer, said = await node.text_peer(GREEDY)
         assert said == b"1 authed\n"
         assert await peer.ask(text_call("tasks", queue="/large"), 5) == b"7 ok "
@@ -105,13 +105,13 @@ async def leave_answers_unread(node: SharedNode) -> None:
 
 async def leave_exports_unread(node: SharedNode) -> None:
     """Begin exports as an administrator does, and take only the first piece."""
-    exports = [node.service.export(owner=GREEDY) for _ in range(LIMITS.max_exports)]
+    exports = [node.service.export(tenant=GREEDY) for _ in range(LIMITS.max_exports)]
     for pieces in exports[:-1]:
         node.opened.push_async_callback(pieces.aclose)  # type: ignore[attr-defined] # it is a generator
         await anext(pieces)
     with pytest.raises(Exception, match="max_exports"):
         await anext(exports[-1])
-    other = node.service.export(owner=HONEST)
+    other = node.service.export(tenant=HONEST)
     assert await anext(other)
     await other.aclose()  # type: ignore[attr-defined] # it is a generator
 
@@ -149,7 +149,7 @@ async def use_keys(node: SharedNode) -> None:
         said = await peer.ask_line(
             text_call("modify", idempotency_key=f"k{number}", deletes=deletes)
         )
-        if b"max_key_bytes_held" in said:
+        if b"max_stored_key_bytes" in said:
             return
     pytest.fail("the keys of one token have no limit")
 

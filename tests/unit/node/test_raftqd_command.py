@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from raftq_cluster.__main__ import main
 from raftq_cluster.config.settings import OPTIONS
-from raftq_cluster.node import Facts
+from raftq_cluster.node import NodeInfo
 from raftq_cluster.process.cli import raftqd
 from raftq_cluster.process.main import print_ready
 
@@ -116,7 +116,7 @@ def test_raftqd_prints_next_steps_only_on_terminal(monkeypatch, is_terminal):
     told = io.StringIO()
     told.isatty = lambda: is_terminal
     monkeypatch.setattr("sys.stdout", told)
-    print_ready(Facts("n1", "127.0.0.1:7677", "127.0.0.1:7979", "", "leader", "memory"), "https")
+    print_ready(NodeInfo("n1", "127.0.0.1:7677", "127.0.0.1:7979", "", "leader", "memory"), "https")
     ready, *hints = told.getvalue().splitlines()
     assert ready.startswith("raftq ready node=n1 http=127.0.0.1:7677 ")
     assert any("https://127.0.0.1:7677/ui/" in line for line in hints) == is_terminal

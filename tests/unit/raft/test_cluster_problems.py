@@ -10,10 +10,10 @@ from msgspec import structs
 from tests.support.in_process.held_backend import START_MS, HeldBackend
 from tests.support.virtual.engine_group import EngineGroup
 
-from raftq.wire.diagnosis import Need
+from raftq.wire.diagnosis import Problem
 from raftq_cluster.backends.raft.checks.clock_offsets import ClockStates
 from raftq_cluster.backends.raft.member_status import MemberStatuses
-from raftq_cluster.service.diagnostics.node_problems import node_needs
+from raftq_cluster.service.diagnostics.node_problems import node_problems
 
 pytestmark = pytest.mark.asyncio
 
@@ -44,20 +44,20 @@ class Cluster:
                 self.statuses[id_].tick()
             await self.group.settle()
 
-    def problems_at(self, id_: str) -> list[Need]:
+    def problems_at(self, id_: str) -> list[Problem]:
         leader = self.group[id_].engine.consensus.leader
         members = self.statuses[id_].members()
         status = replace(HeldBackend().status(), node=id_, leader=leader, members=members)
-        return list(node_needs(replace(status, warnings=tuple(self.warnings[id_])), START_MS))
+        return list(node_problems(replace(status, warnings=tuple(self.warnings[id_])), START_MS))
 
     def problems(self) -> list[tuple[str, str, str]]:
         """Return severity, node and text of the problems, and assert that all running nodes agree."""
         first, *others = (  # each node dates a loss by its own last contact
-            [structs.replace(need, since=0) for need in self.problems_at(id_)]
+            [structs.replace(problem, since=0) for problem in self.problems_at(id_)]
             for id_ in self.group.nodes
         )
         assert others == [first] * len(others)
-        return [(need.severity, need.node, need.what) for need in first]
+        return [(problem.severity, problem.node, problem.what) for problem in first]
 
 
 @pytest_asyncio.fixture
@@ -70,7 +70,7 @@ async def cluster() -> AsyncIterator[Cluster]:
         yield cluster
 
 
-async def test_node_needs_report_a_follower_that_is_cut_off_from_the_leader(cluster) -> None:
+async def test_node_problems_report_a_follower_that_is_cut_off_from_the_leader(cluster) -> None:
     cluster.group.cut("n1", "n3")
     await cluster.run()
     assert cluster.problems() == [("warning", "n3", "n3 is cut off from the leader n1")]
@@ -80,13 +80,13 @@ async def test_node_needs_report_a_follower_that_is_cut_off_from_the_leader(clus
     assert cluster.problems() == []
 
 
-async def test_node_needs_report_followers_that_cannot_reach_each_other(cluster) -> None:
+async def test_node_problems_report_followers_that_cannot_reach_each_other(cluster) -> None:
     cluster.group.cut("n2", "n3")
     await cluster.run()
     assert cluster.problems() == [("warning", "n2", "n2 and n3 cannot reach each other")]
 
 
-async def test_node_needs_report_the_warnings_of_all_nodes_once(cluster) -> None:
+async def test_node_problems_report_the_warnings_of_all_nodes_once(cluster) -> None:
     cluster.warnings["n2"] = ["the CA expires"]
     cluster.warnings["n3"] = ["the CA expires", "a file is gone"]
     await cluster.run(1)
@@ -94,17 +94,17 @@ async def test_node_needs_report_the_warnings_of_all_nodes_once(cluster) -> None
         ("warning", "n2", "The CA expires"),
         ("warning", "n3", "A file is gone"),
     ]
-    assert [need.why for need in cluster.problems_at("n1")] == ["On n2, n3.", "On n3."]
+    assert [problem.why for problem in cluster.problems_at("n1")] == ["On n2, n3.", "On n3."]
 
 
-async def test_node_needs_include_what_only_a_third_node_hears(cluster) -> None:
+async def test_node_problems_include_what_only_a_third_node_hears(cluster) -> None:
     cluster.group.cut("n1", "n3")
     await cluster.run()
     cluster.warnings["n3"] = ["the certificate has expired"]
     cluster.statuses["n1"].is_full = True
     await cluster.run(2)
     for id_ in cluster.group.nodes:
-        assert [need.what for need in cluster.problems_at(id_)] == [
+        assert [problem.what for problem in cluster.problems_at(id_)] == [
             "n3 is cut off from the leader n1",
             "The disk of n1 is nearly full",
             "The certificate has expired",
@@ -112,7 +112,7 @@ async def test_node_needs_include_what_only_a_third_node_hears(cluster) -> None:
 
 
 @pytest.mark.parametrize("was_cut_off", [False, True])
-async def test_node_needs_report_a_dead_node_as_lost_only(cluster, was_cut_off: bool) -> None:
+async def test_node_problems_report_a_dead_node_as_lost_only(cluster, was_cut_off: bool) -> None:
     cluster.warnings["n3"] = ["an old warning"]
     if was_cut_off:
         cluster.group.cut("n1", "n3")
@@ -122,7 +122,7 @@ async def test_node_needs_report_a_dead_node_as_lost_only(cluster, was_cut_off: 
     assert cluster.problems() == [("warning", "n3", "n3 is lost")]
 
 
-async def test_node_needs_ignore_reports_from_before_a_restart(cluster) -> None:
+async def test_node_problems_ignore_reports_from_before_a_restart(cluster) -> None:
     disk = await cluster.group.kill("n3")
     await cluster.run()
     cluster.group.add("n3", disk)
@@ -133,7 +133,7 @@ async def test_node_needs_ignore_reports_from_before_a_restart(cluster) -> None:
     assert cluster.problems_at("n1") == cluster.problems_at("n2") == []
 
 
-async def test_node_needs_are_critical_if_no_node_has_a_leader(cluster) -> None:
+async def test_node_problems_are_critical_if_no_node_has_a_leader(cluster) -> None:
     await cluster.group.kill("n1")
     await cluster.group.kill("n2")
     await cluster.run(3)

@@ -22,7 +22,7 @@ from raftq_cluster.config import StartError
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.rules import NEWEST
-from raftq_cluster.service.diagnostics.node_problems import node_needs
+from raftq_cluster.service.diagnostics.node_problems import node_problems
 from raftq_cluster.service.service import Service
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
@@ -99,7 +99,9 @@ async def test_status_reports_workers_and_uptime_of_peers(three):
     assert all(member.up_ms >= 0 for member in three.backends["n1"].status().members)
 
 
-async def test_node_needs_agree_on_all_nodes_if_the_leader_cannot_send_to_one(three, monkeypatch):
+async def test_node_problems_agree_on_all_nodes_if_the_leader_cannot_send_to_one(
+    three, monkeypatch
+):
     services = {node_id: Service(backend) for node_id, backend in three.backends.items()}
     for service in services.values():
         service.advertise("", "")
@@ -115,7 +117,8 @@ async def test_node_needs_agree_on_all_nodes_if_the_leader_cannot_send_to_one(th
 
     def is_agreed():
         first, *others = (
-            [need.what for need in node_needs(one.cluster(), 0)] for one in services.values()
+            [problem.what for problem in node_problems(one.cluster(), 0)]
+            for one in services.values()
         )
         # An election on a busy machine changes the wording, but not which link is broken.
         names_link = len(first) == 2 and leader in first[0] and victim in first[0]

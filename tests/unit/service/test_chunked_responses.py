@@ -9,12 +9,12 @@ from raftq.wire.documents import Task, TasksReply
 from raftq.wire.formats import Format, encode
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.long_replies import (
+    BATCH_ROWS,
     PIECE_BYTES,
-    ROWS_AT_ONCE,
     convert_rows,
     encoded,
 )
-from raftq_cluster.service.quotas import Holding, Shares
+from raftq_cluster.service.quotas import Quotas, Reservation
 
 
 def reply(tasks: int, value: bytes = b"1") -> TasksReply:
@@ -30,19 +30,19 @@ def reply(tasks: int, value: bytes = b"1") -> TasksReply:
 
 
 @pytest.mark.parametrize("fmt", ["json", "msgpack"])
-@pytest.mark.parametrize("tasks", [0, 1, 2, 20, ROWS_AT_ONCE, ROWS_AT_ONCE + 1, 3 * ROWS_AT_ONCE])
+@pytest.mark.parametrize("tasks", [0, 1, 2, 20, BATCH_ROWS, BATCH_ROWS + 1, 3 * BATCH_ROWS])
 @pytest.mark.asyncio
 async def test_encoded_chunks_concatenate_to_whole_response(tasks: int, fmt: Format) -> None:
     whole = reply(tasks)
-    pieces = await encoded(whole, fmt, Holding(Shares(Limits()).unread, ""))
-    assert len(pieces) == max(1, -(-tasks // ROWS_AT_ONCE))
+    pieces = await encoded(whole, fmt, Reservation(Quotas(Limits()).unread, ""))
+    assert len(pieces) == max(1, -(-tasks // BATCH_ROWS))
     assert b"".join(pieces) == encode(whole, fmt)
 
 
 @pytest.mark.asyncio
 async def test_encoded_splits_on_large_values() -> None:
     large = encode("x" * PIECE_BYTES, "json")
-    pieces = await encoded(reply(5, large), "json", Holding(Shares(Limits()).unread, ""))
+    pieces = await encoded(reply(5, large), "json", Reservation(Quotas(Limits()).unread, ""))
     assert len(pieces) == 5
     assert b"".join(pieces) == encode(reply(5, large), "json")
 
@@ -51,7 +51,7 @@ async def test_encoded_splits_on_large_values() -> None:
 async def test_encoded_does_not_overestimate_from_one_large_value() -> None:
     whole = reply(1_000)
     whole.tasks[0] = reply(1, encode("x" * 1_000_000, "json")).tasks[0]
-    unread = Holding(Shares(Limits()).unread, "shop")
+    unread = Reservation(Quotas(Limits()).unread, "shop")
     pieces = await encoded(whole, "json", unread)
     assert unread.amount == len(b"".join(pieces)) == len(encode(whole, "json"))
 
@@ -59,7 +59,7 @@ async def test_encoded_does_not_overestimate_from_one_large_value() -> None:
 @pytest.mark.asyncio
 async def test_encoded_returns_one_chunk_without_rows() -> None:
     whole = TasksReply(index=7, tasks=[], next=UNSET)
-    assert await encoded(whole, "json", Holding(Shares(Limits()).unread, "")) == [
+    assert await encoded(whole, "json", Reservation(Quotas(Limits()).unread, "")) == [
         b'{"index":7,"tasks":[]}'
     ]
 
@@ -75,7 +75,7 @@ async def test_row_conversion_yields_to_event_loop() -> None:
             await asyncio.sleep(0)
 
     task = asyncio.create_task(others())
-    rows = await convert_rows(range(5 * ROWS_AT_ONCE), str)
+    rows = await convert_rows(range(5 * BATCH_ROWS), str)
     task.cancel()
-    assert rows == [str(number) for number in range(5 * ROWS_AT_ONCE)]
+    assert rows == [str(number) for number in range(5 * BATCH_ROWS)]
     assert turns == 5

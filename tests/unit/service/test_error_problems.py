@@ -5,7 +5,7 @@ from tests.support.in_process.held_backend import HeldBackend
 from tests.support.state_machine.task_table import change, claim, modify
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.service.diagnostics.problems import needs_of
+from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
@@ -28,7 +28,9 @@ async def test_problems_count_failed_and_done_tasks_since_first_failure() -> Non
         backend.clock_ms += 60_000
     await attempt(attempt=1, err="boom", ms=60_000)
     backend.clock_ms += 1_000
-    (need,) = [need for need in (await needs_of(service))[1] if need.kind == "retried"]
-    assert need.what == "26 % of the tasks of a fail"
-    assert need.why.endswith("45 other tasks were done since then.")
+    (problem,) = [
+        problem for problem in (await find_problems(service))[1] if problem.kind == "tasks_retrying"
+    ]
+    assert problem.what == "26 % of the tasks of a fail"
+    assert problem.why.endswith("45 other tasks were done since then.")
     await service.stop()

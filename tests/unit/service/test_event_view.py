@@ -14,7 +14,7 @@ from raftq_cluster.service.events import rates, reader_scheduler, view, window
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.quotas import Shares
+from raftq_cluster.service.quotas import Quotas
 from raftq_cluster.service.refusals import Refusal
 
 pytestmark = pytest.mark.asyncio
@@ -24,7 +24,7 @@ class Node:
     """A feed, and what was put into it."""
 
     def __init__(self) -> None:
-        self.feed = EventFeed(Shares(Limits()).readers)
+        self.feed = EventFeed(Quotas(Limits()).readers)
         self.now_ms = 1_000_000
         self.index = 0
         self.told: list[str] = []
@@ -188,7 +188,7 @@ async def test_event_read_yields_between_scan_batches(
 async def test_event_read_is_not_throttled_during_shutdown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reader_scheduler, "CPU_SHARE", 1e-12)
+    monkeypatch.setattr(reader_scheduler, "MAX_CPU_FRACTION", 1e-12)
     node = Node()
     node.entry("t")
     assert (await node.view.read(EventsRequest(after="0"))).events  # and the share of years is used

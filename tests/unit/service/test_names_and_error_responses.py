@@ -124,9 +124,9 @@ def test_refusal_of_lists_details_of_every_failed_part() -> None:
 
 def test_refusal_of_includes_limit_only_when_there_is_one() -> None:
     full = msgspec.to_builtins(
-        refusal_of(Refused("store_full", "full", (), "max_bytes_held", 5), 1).problem()
+        refusal_of(Refused("store_full", "full", (), "max_stored_bytes", 5), 1).problem()
     )
-    assert (full["limit_name"], full["limit"]) == ("max_bytes_held", 5)
+    assert (full["limit_name"], full["limit"]) == ("max_stored_bytes", 5)
     unknown = msgspec.to_builtins(refusal_of(NotDone("outcome_unknown", "lost"), 3).problem())
     assert (unknown["code"], unknown["index"]) == ("outcome_unknown", 3)
     assert not {"limit", "limit_name", "failed", "field"} & unknown.keys()

@@ -11,8 +11,8 @@ from raftq_cluster.backends.api import MemberStatus
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import MAX_ERROR_CHARS
 from raftq_cluster.core.queries import Tasks
-from raftq_cluster.service.diagnostics.node_problems import node_needs
-from raftq_cluster.service.diagnostics.problems import LATE_MS, UNSERVED_MS, needs_of
+from raftq_cluster.service.diagnostics.node_problems import node_problems
+from raftq_cluster.service.diagnostics.problems import LATE_MS, UNSERVED_MS, find_problems
 from raftq_cluster.service.diagnostics.task_problems import NEW_MS
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.events.trends import MIN_FAILED, MIN_FAILED_IN_A_ROW, RECENT_STEPS
@@ -32,29 +32,33 @@ async def test_problems_report_new_failures_and_late_and_paused_queues() -> None
     backend = HeldBackend()
     service = Service(backend)
     await service.start()
-    assert (await needs_of(service))[1] == []
+    assert (await find_problems(service))[1] == []
     await service.run([modify(inserts=[op.Insert(name, name) for name in ("a", "b", "c")])])
     _, (claimed,) = await service.run([claim("a")])
     failed = change(claimed.tasks[0], queue="a/err", arrival=op.DELAY, err="boom")
     await service.run([modify(changes=[failed]), configure("c", paused=True)])
     backend.clock_ms += LATE_MS + 2_000
-    _, needs = await needs_of(service)
-    assert [(need.kind, need.queue, need.tasks) for need in needs] == [
-        ("failed", "a", 1),
-        ("late", "b", 1),
-        ("paused", "c", 1),
+    _, problems = await find_problems(service)
+    assert [(problem.kind, problem.queue, problem.tasks) for problem in problems] == [
+        ("tasks_failed", "a", 1),
+        ("queue_backlog", "b", 1),
+        ("queue_paused", "c", 1),
     ]
-    assert (needs[0].why, needs[0].error, needs[0].since) == ("boom", "boom", START_MS)
-    assert needs[0].do.endswith("raftq requeue a/err --error boom")
-    assert needs[1].do == "start a worker for it with raftq work, unless these are external jobs"
-    assert needs[2].do == "raftq queues resume c"
+    assert (problems[0].why, problems[0].error, problems[0].since) == ("boom", "boom", START_MS)
+    assert problems[0].do.endswith("raftq requeue a/err --error boom")
+    assert problems[1].do == "start a worker for it with raftq work, unless these are external jobs"
+    assert problems[2].do == "raftq queues resume c"
     service.claim(claim("b", "d"), 60_000, lambda _index, _outcomes: None)
     service.submit([modify(inserts=[op.Insert("b", "b2")])], lambda _index, _outcomes: None)
     backend.clock_ms += LATE_MS + 2_000
-    kinds = [need.kind for need in (await needs_of(service))[1]]
-    assert kinds == ["unserved", "failed", "paused"]  # a worker had asked for tasks of b
+    kinds = [problem.kind for problem in (await find_problems(service))[1]]
+    assert kinds == [
+        "no_worker",
+        "tasks_failed",
+        "queue_paused",
+    ]  # a worker had asked for tasks of b
     backend.clock_ms += NEW_MS
-    assert "failed" not in [need.kind for need in (await needs_of(service))[1]]
+    assert "tasks_failed" not in [problem.kind for problem in (await find_problems(service))[1]]
     await service.stop()
 
 
@@ -72,14 +76,14 @@ async def test_problems_name_worker_that_connected_just_before_error(
     (held,) = (await service.read(Tasks("a", "", (), 1, omit_values=True))).value
     failed = change(held, queue="a/err", arrival=op.DELAY, err="boom")
     await service.run([modify(changes=[failed], claimant="w4")])
-    (need,) = (await needs_of(service))[1]
-    assert need.before == "It began 40 s after a worker had connected: w4."
+    (problem,) = (await find_problems(service))[1]
+    assert problem.before == "It began 40 s after a worker had connected: w4."
     status = service.cluster()
     # The nodes have started 45 s ago, so each worker had to connect again.
     members = [member._replace(up_ms=45_000) for member in status.members]
     monkeypatch.setattr(service, "cluster", lambda: replace(status, members=tuple(members)))
-    (need,) = (await needs_of(service))[1]
-    assert need.before == ""
+    (problem,) = (await find_problems(service))[1]
+    assert problem.before == ""
     await service.stop()
 
 
@@ -97,15 +101,15 @@ async def test_problems_report_always_failing_queue_until_task_succeeds() -> Non
     service.claim(claim("a", claimant="w4"), 60_000, lambda _index, _outcomes: None)
     await service.run([modify(inserts=[op.Insert("a", name) for name in "tuvwxyz"])])
     for _ in range(MIN_FAILED_IN_A_ROW):
-        assert (await needs_of(service))[1] == []
+        assert (await find_problems(service))[1] == []
         await attempt(attempt=1, err="boom\nTraceback", ms=60_000)
-    (need,) = (await needs_of(service))[1]
-    assert (need.kind, need.queue, need.since) == ("retried", "a", START_MS)
-    assert need.what == "All tasks of a fail"
-    assert need.why == "boom. They will be tried again; no task was done since then."
-    assert need.before == "It began right after a worker had connected: w4."
+    (problem,) = (await find_problems(service))[1]
+    assert (problem.kind, problem.queue, problem.since) == ("tasks_retrying", "a", START_MS)
+    assert problem.what == "All tasks of a fail"
+    assert problem.why == "boom. They will be tried again; no task was done since then."
+    assert problem.before == "It began right after a worker had connected: w4."
     await attempt(queue="done")
-    assert (await needs_of(service))[1] == []
+    assert (await find_problems(service))[1] == []
     await service.stop()
 
 
@@ -117,30 +121,34 @@ async def test_problems_name_release_failing_a_third_within_a_minute() -> None:
     inserts = [op.Insert("a", f"t{number}") for number in range(3 * MIN_FAILED + 1)]
     await service.run([modify(inserts=inserts)])
     for number in range(3 * MIN_FAILED - 2):
-        assert (await needs_of(service))[1] == []
+        assert (await find_problems(service))[1] == []
         _, (claimed,) = await service.run([claim("a", claimant=worker)])
         fields = {"queue": "kept"} if number % 3 else {"attempt": 1, "err": "KeyError: 'gross'"}
         ended = change(claimed.tasks[0], arrival=op.DELAY, ms=99_999, **fields)
         await service.run([modify(changes=[ended], claimant=worker)])
         backend.clock_ms += 1_000
-    (need,) = (await needs_of(service))[1]
-    assert need.what == "38 % of the tasks of a fail"
-    assert (need.kind, need.error, need.tasks) == ("retried", "KeyError: 'gross'", MIN_FAILED)
+    (problem,) = (await find_problems(service))[1]
+    assert problem.what == "38 % of the tasks of a fail"
+    assert (problem.kind, problem.error, problem.tasks) == (
+        "tasks_retrying",
+        "KeyError: 'gross'",
+        MIN_FAILED,
+    )
     assert (
-        need.before
+        problem.before
         == "Since release 2.4.1: it began right after the first worker of this release had started."
     )
-    assert "go back to the release before 2.4.1" in need.do
+    assert "go back to the release before 2.4.1" in problem.do
     rows = (await service.read(Tasks("a", "", (), 100, omit_values=True))).value
     gone = [row for row in rows if row.err][:2]
     for row in gone:
         to_errors = change(row, queue="a/err", arrival=op.DELAY, err=f"gave up {row.id}")
         await service.run([modify(changes=[to_errors])])
     backend.clock_ms += 1_000  # only whole seconds are counted
-    need = (await needs_of(service))[1][-1]
-    assert (need.what, need.tasks) == ("38 % of the tasks of a fail", MIN_FAILED - len(gone))
+    problem = (await find_problems(service))[1][-1]
+    assert (problem.what, problem.tasks) == ("38 % of the tasks of a fail", MIN_FAILED - len(gone))
     backend.clock_ms += RECENT_STEPS * STEP_MS
-    assert (await needs_of(service))[1][0].kind == "unserved"
+    assert (await find_problems(service))[1][0].kind == "no_worker"
     await service.stop()
 
 
@@ -150,15 +158,15 @@ async def test_problems_do_not_blame_old_release_for_new_worker() -> None:
     await service.start()
     end = service.claim(claim("a", claimant="vm.7.0123abcd+2.4.1"), NEW_MS, lambda *_: None)
     backend.clock_ms += LATE_MS
-    await needs_of(service)
+    await find_problems(service)
     end()  # as with --max-jobs
     service.claim(claim("a", claimant="vm.8.0123abcd+2.4.1"), NEW_MS, lambda *_: None)
     await service.run([modify(inserts=[op.Insert("a", "t")])])
     (held,) = (await service.read(Tasks("a", "", (), 1, omit_values=True))).value
     failed = change(held, queue="a/err", arrival=op.DELAY, err="boom")
     await service.run([modify(changes=[failed], claimant=held.claimant)])
-    (need,) = (await needs_of(service))[1]
-    assert (need.before, need.do) == (
+    (problem,) = (await find_problems(service))[1]
+    assert (problem.before, problem.do) == (
         "",
         "correct the cause; then: raftq requeue a/err --error boom",
     )
@@ -176,7 +184,7 @@ async def test_problems_report_old_error_while_many_tasks_fail_with_it() -> None
         failed = change(claimed.tasks[0], queue="a/err", arrival=op.DELAY, err=error)
         await service.run([modify(changes=[failed])])
         backend.clock_ms += later_ms
-        return [need.error for need in (await needs_of(service))[1]]
+        return [problem.error for problem in (await find_problems(service))[1]]
 
     await fail("past", 0)
     assert await fail("boom", NEW_MS) == []
@@ -184,7 +192,7 @@ async def test_problems_report_old_error_while_many_tasks_fail_with_it() -> None
         assert await fail("boom", STEP_MS) == []
     assert await fail("boom", STEP_MS) == ["boom"]
     backend.clock_ms += RECENT_STEPS * STEP_MS
-    assert (await needs_of(service))[1] == []
+    assert (await find_problems(service))[1] == []
     await service.stop()
 
 
@@ -202,21 +210,21 @@ async def test_problems_report_queue_immediately_when_last_worker_leaves() -> No
     )
     ended_at = backend.clock_ms
     backend.clock_ms += UNSERVED_MS - 1
-    assert (await needs_of(service))[1] == []
+    assert (await find_problems(service))[1] == []
     backend.clock_ms += 2
-    (need,) = (await needs_of(service))[1]
-    assert (need.kind, need.severity, need.since, need.tasks) == (
-        "unserved",
+    (problem,) = (await find_problems(service))[1]
+    assert (problem.kind, problem.severity, problem.since, problem.tasks) == (
+        "no_worker",
         "critical",
         ended_at,
         2,
     )
-    assert need.what == "No worker takes tasks from a and 1 more"
-    assert need.do == "start workers on vm-1 again, and check their logs"
+    assert problem.what == "No worker takes tasks from a and 1 more"
+    assert problem.do == "start workers on vm-1 again, and check their logs"
     service.claim(claim("b", claimant="new"), 60_000, lambda _index, _outcomes: None)
     backend.clock_ms += UNSERVED_MS
-    (need,) = (await needs_of(service))[1]
-    assert need.queue == "a"
+    (problem,) = (await find_problems(service))[1]
+    assert problem.queue == "a"
     await service.stop()
 
 
@@ -230,10 +238,10 @@ async def test_problems_treat_worker_holding_tasks_as_present() -> None:
     await service.run([modify(inserts=[op.Insert("a", "t")])])  # the worker takes it
     await service.run([modify(inserts=[op.Insert("b", "u")])])
     backend.clock_ms += UNSERVED_MS + 1_000
-    assert (await needs_of(service))[1] == []
+    assert (await find_problems(service))[1] == []
     backend.clock_ms += 60_000  # its lease has expired
-    (need,) = (await needs_of(service))[1]
-    assert (need.kind, need.tasks) == ("unserved", 2)
+    (problem,) = (await find_problems(service))[1]
+    assert (problem.kind, problem.tasks) == ("no_worker", 2)
     await service.stop()
 
 
@@ -247,12 +255,12 @@ async def test_problems_report_killed_worker_before_leases_expire() -> None:
     give_up()
     await service.run([modify(inserts=[op.Insert("a", "u")])])
     backend.clock_ms += UNSERVED_MS + 1_000
-    (need,) = (await needs_of(service))[1]
-    assert (need.kind, need.tasks) == ("unserved", 1)
+    (problem,) = (await find_problems(service))[1]
+    assert (problem.kind, problem.tasks) == ("no_worker", 1)
     await service.run([claim("a", claimant="other", lease_ms=600_000)])
     await service.run([modify(inserts=[op.Insert("a", "v")])])
     backend.clock_ms += UNSERVED_MS + 1_000
-    assert (await needs_of(service))[1] == []
+    assert (await find_problems(service))[1] == []
     await service.stop()
 
 
@@ -264,10 +272,14 @@ async def test_problems_rank_stalled_writes_first(
     service = Service(backend)
     await service.start()
     backend.hold_everything = True
-    (need,) = (await needs_of(service))[1]
-    assert (need.kind, need.severity, need.what) == ("writes", "critical", "Nothing can be changed")
+    (problem,) = (await find_problems(service))[1]
+    assert (problem.kind, problem.severity, problem.what) == (
+        "cannot_commit",
+        "critical",
+        "Nothing can be changed",
+    )
     backend.hold_everything = False
-    assert (await needs_of(service))[1] == []
+    assert (await find_problems(service))[1] == []
     await service.stop()
 
 
@@ -283,9 +295,12 @@ async def test_problems_explain_stalled_disk_on_leader(
     hung = replace(status, leader="n2", members=(own._replace(disk_stalled=True),))
     monkeypatch.setattr(service, "cluster", lambda: hung)
     backend.hold_everything = True  # no change comes back through this node's log
-    assert [need.kind for need in (await needs_of(service))[1]] == ["warning"]
+    assert [problem.kind for problem in (await find_problems(service))[1]] == ["node_warning"]
     hung = replace(hung, leader=status.node)
-    assert [need.kind for need in (await needs_of(service))[1]] == ["writes", "warning"]
+    assert [problem.kind for problem in (await find_problems(service))[1]] == [
+        "cannot_commit",
+        "node_warning",
+    ]
     await service.stop()
 
 
@@ -299,7 +314,7 @@ async def test_problems_merge_error_of_failed_and_retrying_tasks() -> None:
         ended = change(claimed.tasks[0], arrival=op.DELAY, ms=60_000, err="boom", **fields)
         await service.run([modify(changes=[ended])])
         backend.clock_ms += 1_000
-    assert [need.kind for need in (await needs_of(service))[1]] == ["failed"]
+    assert [problem.kind for problem in (await find_problems(service))[1]] == ["tasks_failed"]
     await service.stop()
 
 
@@ -313,8 +328,8 @@ async def test_problems_truncate_long_error() -> None:
         retried = change(claimed.tasks[0], arrival=op.DELAY, ms=60_000, attempt=1, err="x" * 5_000)
         await service.run([modify(changes=[retried])])
         backend.clock_ms += 1_000
-    (need,) = (await needs_of(service))[1]
-    assert need.why.partition(".")[0] == "x" * MAX_ERROR_CHARS
+    (problem,) = (await find_problems(service))[1]
+    assert problem.why.partition(".")[0] == "x" * MAX_ERROR_CHARS
     await service.stop()
 
 
@@ -329,12 +344,12 @@ async def test_problems_rank_missing_leader_and_lost_or_lagging_nodes_first(
     )
     status = replace(service.cluster(), leader="", members=members, warnings=("the disk is full",))
     monkeypatch.setattr(service, "cluster", lambda: status)
-    _, needs = await needs_of(service)
-    assert [(need.kind, need.node) for need in needs] == [
-        ("leader", ""),
-        ("behind", "n1"),
-        ("lost", "n2"),
-        ("warning", status.node),
+    _, problems = await find_problems(service)
+    assert [(problem.kind, problem.node) for problem in problems] == [
+        ("no_leader", ""),
+        ("node_lagging", "n1"),
+        ("node_lost", "n2"),
+        ("node_warning", status.node),
     ]
     await service.stop()
 
@@ -358,10 +373,10 @@ async def test_problems_report_host_trouble_of_any_node_by_name(
     other = MemberStatus("n2", "follower", "", "", "", 1, 0, 0, "")._replace(**trouble)
     status = replace(status, members=(*status.members, other))
     monkeypatch.setattr(service, "cluster", lambda: status)
-    (need,) = (await needs_of(service))[1]
-    assert (need.what, need.node) == (what, node)
-    assert need.do
-    assert need.since == (START_MS if "disk_ms" in trouble else 0)
+    (problem,) = (await find_problems(service))[1]
+    assert (problem.what, problem.node) == (what, node)
+    assert problem.do
+    assert problem.since == (START_MS if "disk_ms" in trouble else 0)
     await service.stop()
 
 
@@ -373,8 +388,8 @@ async def test_problems_mention_stalled_disk_of_lost_node(
     lost = MemberStatus("n2", "lost", "", "", "", 1, 0, 0, "", disk_stalled=True)
     status = replace(service.cluster(), members=(*service.cluster().members, lost))
     monkeypatch.setattr(service, "cluster", lambda: status)
-    (need,) = (await needs_of(service))[1]
-    assert need.why == "Its last report was that its disk does not finish writing."
+    (problem,) = (await find_problems(service))[1]
+    assert problem.why == "Its last report was that its disk does not finish writing."
     await service.stop()
 
 
@@ -389,9 +404,9 @@ async def test_problems_blame_database_for_stalled_writes_on_postgresql(
     status = replace(service.cluster(), backend="postgres", node="n1", leader=leader)
     monkeypatch.setattr(service, "cluster", lambda: status)
     backend.hold_everything = bool(leader)
-    (need,) = (await needs_of(service))[1]
-    assert "PostgreSQL does not" in need.what + need.why
-    assert "look at the database" in need.do
+    (problem,) = (await find_problems(service))[1]
+    assert "PostgreSQL does not" in problem.what + problem.why
+    assert "look at the database" in problem.do
     backend.hold_everything = False
     await service.stop()
 
@@ -405,8 +420,8 @@ async def test_problems_report_unreadable_store(
     service = Service(HeldBackend())
     await service.start()
     monkeypatch.setattr(service, "read", read)
-    (need,) = (await needs_of(service))[1]
-    assert (need.kind, need.why) == ("leader", "the database did not answer")
+    (problem,) = (await find_problems(service))[1]
+    assert (problem.kind, problem.why) == ("no_leader", "the database did not answer")
     await service.stop()
 
 
@@ -419,7 +434,7 @@ async def test_problems_shell_quote_queue_name_in_command() -> None:
     failed = change(claimed.tasks[0], queue=f"{name}/err", arrival=op.DELAY, err="boom")
     await service.run([modify(changes=[failed]), configure(name, paused=True)])
     backend.clock_ms += LATE_MS + 1_000
-    _, (failure, paused) = await needs_of(service)
+    _, (failure, paused) = await find_problems(service)
     words = list(shlex.shlex(failure.do, posix=True, punctuation_chars=True))
     assert words[-3:] == [f"{name}/err", "--error", "boom"]
     assert list(shlex.shlex(paused.do, posix=True, punctuation_chars=True))[-1] == name
@@ -433,16 +448,16 @@ async def test_problems_report_growing_queue_within_a_minute_with_run_time() -> 
     await service.run([modify(inserts=[op.Insert("a", "first")])])
     await service.run([claim("a", lease_ms=LATE_MS)])
     for step in range(3):
-        assert (await needs_of(service))[1] == []
+        assert (await find_problems(service))[1] == []
         await service.run([modify(inserts=[op.Insert("a", f"{step}-{n}") for n in range(20)])])
         backend.clock_ms += STEP_MS
-    (need,) = (await needs_of(service))[1]
-    assert (need.kind, need.what, need.tasks) == ("late", "a falls behind", 60)
+    (problem,) = (await find_problems(service))[1]
+    assert (problem.kind, problem.what, problem.tasks) == ("queue_backlog", "a falls behind", 60)
     assert (
-        need.why
+        problem.why
         == "81 tasks arrive per minute, and workers start 1. 1 task of a runs, the first for 45s."
     )
-    assert need.do.endswith("; or see what the first is doing: raftq get first")
+    assert problem.do.endswith("; or see what the first is doing: raftq get first")
     await service.stop()
 
 
@@ -454,14 +469,14 @@ async def test_problems_suggest_higher_limit_for_throttled_late_queue() -> None:
     await service.run([limit, modify(inserts=[op.Insert("a", "t"), op.Insert("a", "u")])])
     await service.run([claim("a", lease_ms=LATE_MS * 2)])
     backend.clock_ms += LATE_MS + 2_000
-    _, (late,) = await needs_of(service)
+    _, (late,) = await find_problems(service)
     assert "1 task of a runs, which is its limit" in late.why
     assert "workers" not in late.do
     await service.run([limit._replace(max_running=None, rate="1/h")])
     await service.run([claim("a", lease_ms=1)])
     await service.run([modify(inserts=[op.Insert("a", "v")])])
     backend.clock_ms += LATE_MS + 2_000
-    _, (late,) = await needs_of(service)
+    _, (late,) = await find_problems(service)
     assert "The limit of the queue a is 1/h, and its next task" in late.why
     assert late.do.endswith("raftq queues set a --rate NUMBER/s")
     await service.stop()
@@ -471,7 +486,7 @@ async def test_problems_exclude_lost_learner_from_fault_tolerance() -> None:
     voters = [MemberStatus(f"n{n}", "follower", "", "", "", 1, 0, 0, "") for n in (1, 2, 3)]
     learner = MemberStatus("n4", "lost", "", "", "", 1, 0, 9_000, "", is_voter=False)
     status = replace(HeldBackend().status(), members=(*voters, learner))
-    (lost,) = node_needs(status, START_MS)
+    (lost,) = node_problems(status, START_MS)
     assert "work stops" not in lost.why
-    no_leader, _lost = node_needs(replace(status, leader=""), START_MS)
+    no_leader, _lost = node_problems(replace(status, leader=""), START_MS)
     assert "n4" not in no_leader.do

@@ -5,9 +5,9 @@ from tests.support.in_process.held_backend import HeldBackend
 from tests.support.state_machine.task_table import change, claim, modify, target
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.service.diagnostics.problems import needs_of
+from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.events.rates import QueueHistory
-from raftq_cluster.service.events.releases import MAX_PERIODS, PAUSE_MAX_MS
+from raftq_cluster.service.events.releases import MAX_IDLE_MS, MAX_PERIODS
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
@@ -22,7 +22,7 @@ MINUTE_MS = 60_000
         ([("1", 0), ("2", 5_000, "fails"), ("1", 5_000)], "2"),  # a roll-back
         ([("1", 0), ("2", 5_000), ("1", 5_000), ("1", MINUTE_MS, "fails")], ""),
         ([("1", 0), *[("2", MINUTE_MS)] * 3, ("2", MINUTE_MS, "fails")], ""),
-        ([("1", 0), ("2", 2 * PAUSE_MAX_MS, "fails")], ""),  # much else has changed, too
+        ([("1", 0), ("2", 2 * MAX_IDLE_MS, "fails")], ""),  # much else has changed, too
         ([("2", 0, "fails")], ""),
     ],
 )
@@ -41,8 +41,8 @@ async def test_problems_blame_release_if_errors_began_at_its_rollout(runs, blame
         await service.run([modify(**end, claimant=worker)])
     backend.clock_ms += 1_000
     assert service.workers() == []
-    (need,) = (await needs_of(service))[1]
-    assert need.before.partition(":")[0] == (blamed and f"Since release {blamed}")
+    (problem,) = (await find_problems(service))[1]
+    assert problem.before.partition(":")[0] == (blamed and f"Since release {blamed}")
     await service.stop()
 
 

@@ -30,7 +30,7 @@ def delete(id_: str, version: int = 0) -> op.Modify:
 
 async def full() -> Service:
     """Hold as many bytes as allowed: two tasks with values of five bytes."""
-    service = Service(HeldBackend(), Limits(max_bytes_held=2 * (TASK_BYTES + 5)))
+    service = Service(HeldBackend(), Limits(max_stored_bytes=2 * (TASK_BYTES + 5)))
     await service.start()
     await service.run([insert("x1"), insert("x2")])
     return service
@@ -42,7 +42,7 @@ async def test_full_store_rejects_insert_and_names_limit():
     assert isinstance(outcome, Refused)
     assert (outcome.code, outcome.limit_name, outcome.limit) == (
         "store_full",
-        "max_bytes_held",
+        "max_stored_bytes",
         810,
     )
     assert service.load().tasks == 2
@@ -54,7 +54,7 @@ async def test_full_store_logs_rejection_once(caplog):
     assert caplog.messages == []
     for _ in range(3):
         await service.run([insert("x3")])
-    assert caplog.messages == ["new tasks are refused: the limit max_bytes_held is 810"]
+    assert caplog.messages == ["new tasks are refused: the limit max_stored_bytes is 810"]
 
 
 async def test_full_store_allows_claim_and_delete_then_accepts_inserts():
@@ -95,7 +95,7 @@ async def test_run_keeps_outcome_order_with_rejections():
 
 async def test_full_store_rejects_insert_only_batch_without_backend_call():
     backend = HeldBackend()
-    service = Service(backend, Limits(max_bytes_held=0))
+    service = Service(backend, Limits(max_stored_bytes=0))
     index, (outcome,) = await service.run([insert("x")])
     assert isinstance(outcome, Refused)
     assert (index, backend.submitted) == (0, [])
@@ -107,7 +107,7 @@ async def test_full_store_accepts_modify_without_net_growth():
     larger = modify(inserts=[op.Insert("/a", "x3", value=b"123456")], deletes=ends)
     _, (outcome,) = await service.run([larger])
     assert isinstance(outcome, Refused)
-    assert (outcome.code, outcome.limit_name) == ("store_full", "max_bytes_held")
+    assert (outcome.code, outcome.limit_name) == ("store_full", "max_stored_bytes")
     as_large = modify(inserts=[op.Insert("/a", "x3", value=b"12345")], deletes=ends)
     _, (outcome,) = await service.run([as_large])
     assert isinstance(outcome, Modified)

@@ -46,7 +46,7 @@ class Caller:
         answer = encode(reply, self.fmt)
         return json.loads(answer) if self.fmt == "json" else msgspec.msgpack.decode(answer)
 
-    async def refused(self, name: str, **document: Any) -> wire.Problem:
+    async def refused(self, name: str, **document: Any) -> wire.ProblemDetails:
         with pytest.raises(Refusal) as caught:
             await self(name, **document)
         return caught.value.problem()
@@ -268,7 +268,7 @@ async def test_verbs_table_lists_every_verb_by_name():
         "claim", "modify", "renew", "configure", "forget",
         "queues", "tasks", "task", "settings", "time", "cluster", "docs", "claim_docs", "namespaces",
         "add_member", "remove_member", "ban_member", "promote_member", "replace_member", "transfer", "upgrade_cluster",
-        "verify", "events", "history", "reason", "series", "durations", "failures", "failure", "needs", "workers",
+        "verify", "events", "history", "reason", "series", "durations", "failures", "failure", "problems", "workers",
     }  # fmt: skip
 
 

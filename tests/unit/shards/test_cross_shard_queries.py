@@ -6,7 +6,7 @@ import pytest
 from tests.support.in_process.shard_pair import client_of, joined_shards, put
 
 from raftq import Unavailable
-from raftq.wire.diagnosis import NeedsRequest
+from raftq.wire.diagnosis import ProblemsRequest
 from raftq.wire.events import HistoryRequest
 from raftq_cluster.core import queries
 from raftq_cluster.service.access.authentication import Unauthenticated
@@ -23,7 +23,9 @@ def by_id(*ids):
 async def test_cross_shard_query_requires_token():
     async with joined_shards(mail="mail") as shards:
         with pytest.raises(Refusal, match="requires a token"):
-            await call(Unauthenticated(shards["main"]), VERBS["needs"], NeedsRequest(), "json")
+            await call(
+                Unauthenticated(shards["main"]), VERBS["problems"], ProblemsRequest(), "json"
+            )
 
 
 async def test_history_is_unavailable_not_empty_during_shard_outage():

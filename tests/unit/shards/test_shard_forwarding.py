@@ -20,7 +20,7 @@ from tests.support.state_machine.task_table import claim, configure, modify, ren
 
 from raftq import DependencyError, Insert
 from raftq.jobs.workflows.children import enqueue_children
-from raftq.wire.diagnosis import NeedsRequest
+from raftq.wire.diagnosis import ProblemsRequest
 from raftq.wire.documents import TasksRequest
 from raftq.wire.membership import ClusterRequest, RemoveMemberRequest
 from raftq.wire.queues import QueuesRequest
@@ -368,8 +368,8 @@ async def test_problems_of_other_shard_include_its_name():
     async with joined_shards(mail="mail") as shards:
         shards.own("mail").warning_sources.append(lambda: ["the disk is old"])
         for node, what in (("main", "Shard mail: The disk is old"), ("mail", "The disk is old")):
-            _, reply = await call(shards[node], VERBS["needs"], NeedsRequest(), "json")
-            assert [need.what for need in reply.needs] == [what]
+            _, reply = await call(shards[node], VERBS["problems"], ProblemsRequest(), "json")
+            assert [problem.what for problem in reply.problems] == [what]
 
 
 async def test_leaderless_shard_does_not_block_claims_for_others(monkeypatch):

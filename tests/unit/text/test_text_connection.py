@@ -11,7 +11,7 @@ from tests.support.in_process.node import ManualClock, until
 from tests.support.in_process.text_node import HeldBackend
 from tests.support.in_process.text_transport import FakeTransport
 
-from raftq.wire.documents import Problem
+from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import decode
 from raftq.wire.text import ReplyParser
 from raftq_cluster.backends.api import Sink
@@ -405,7 +405,7 @@ async def test_call_with_unknown_outcome_returns_problem_document() -> None:
         connection.data_received(b'1 call claim 16 {"queues":["q"]}\n')
         (reply,) = ReplyParser().feed(transport.said)
         assert (reply.word, reply.text) == ("fail", "outcome_unknown")
-        problem = decode(reply.body, Problem, "json")
+        problem = decode(reply.body, ProblemDetails, "json")
         assert (problem.retryable, problem.index) == (True, 1)
 
 
@@ -473,7 +473,7 @@ async def test_receiving_byte_limit_spans_connections() -> None:
         its_transport.lose()
         connection.data_received(b"x" * COUNTED_BYTES + b"\n")
         assert transport.said == b"1 enqed q 1\n"
-        assert here.service.shares.received.taken == 0
+        assert here.service.quotas.received.used == 0
 
 
 @pytest.mark.asyncio

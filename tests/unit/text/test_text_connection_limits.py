@@ -95,13 +95,13 @@ async def test_partial_request_times_out() -> None:
     async with serving() as node, node.peer() as slow, node.peer() as typist:
         await typist.send(b"1 pi")
         await slow.send(b"1 enq q 100000 " + b"x" * (2 * COUNTED_BYTES))
-        await until(lambda: node.service.shares.received.taken == 2 * COUNTED_BYTES)
+        await until(lambda: node.service.quotas.received.used == 2 * COUNTED_BYTES)
         node.look_at_connections(later_s=0)
         node.look_at_connections(later_s=Timeouts().unsent_s + 1)
         assert b"- error request_timeout: no more of the request arrived" in await slow.end()
         assert await typist.ask(b"ng\n", 7) == b"1 pong\n"
         slow.die()
-        await until(lambda: node.service.shares.received.taken == 0)
+        await until(lambda: node.service.quotas.received.used == 0)
 
 
 async def test_connection_quota_rejects_greedy_token_and_admits_others(
@@ -132,7 +132,7 @@ async def test_unread_replies_block_only_connections_of_their_token(
     limits = Limits(max_sending_bytes=2**20)
     value = b"x" * 2**20
     async with serving(tokens=tokens.store, limits=limits) as node, AsyncExitStack() as stack:
-        unread = node.service.shares.unread
+        unread = node.service.quotas.unread
         lazy, busy, honest = [await stack.enter_async_context(node.peer()) for _ in range(3)]
         await honest.send(b"1 auth rq_honest\n")
         await honest.line()
@@ -141,13 +141,13 @@ async def test_unread_replies_block_only_connections_of_their_token(
             await honest.line()
         lazy.stop_reading()
         await lazy.send(b"1 auth rq_greedy\n" + b"2 deq q\n" * 19)
-        await until(lambda: not unread.has_room("greedy"))
+        await until(lambda: not unread.has_capacity("greedy"))
         await busy.send(b"1 auth rq_greedy\n2 ping\n")
         assert await honest.ask(b"7 ping\n", 7) == b"7 pong\n"
         assert (await honest.ask(b"8 deq q\n", 8)) == b"8 deqed "
         lazy.die()
         assert await busy.lines(2) == [AUTHED, b"2 pong\n"]
-        await until(lambda: unread.taken == 0)
+        await until(lambda: unread.used == 0)
 
 
 async def test_slow_batches_of_one_token_start_sequentially(

@@ -25,7 +25,7 @@ from raftq.wire.durations import format_duration
 
 if TYPE_CHECKING:
     from raftq import Client
-    from raftq.wire.diagnosis import Need
+    from raftq.wire.diagnosis import Problem
     from raftq.wire.membership import ClusterReply
     from raftq.wire.queues import Queue
 
@@ -200,7 +200,9 @@ def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresh
     cluster = client.cluster()
     local_ms = wall_clock_ms()
     findings = [
-        _finding(need, local_ms) for need in client.needs(*queues) if need.severity in _SEVERITIES
+        _finding(problem, local_ms)
+        for problem in client.problems(*queues)
+        if problem.severity in _SEVERITIES
     ]
     if not cluster.leader:
         findings = findings or [Finding(CRITICAL, "no leader is known")]
@@ -242,14 +244,16 @@ def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> Report:
     return Report(findings, f"the code fits all jobs that wait or run: {jobs}")
 
 
-def _finding(need: "Need", now_ms: int) -> Finding:
+def _finding(problem: "Problem", now_ms: int) -> Finding:
     """Convert a problem that a node reports to a finding that says what is wrong, since when, and why."""
-    age = f", for {format_duration(max(0, now_ms - need.since))}" if need.since else ""
+    age = f", for {format_duration(max(0, now_ms - problem.since))}" if problem.since else ""
     # ``before`` says what happened just before the problem began, which is often its cause.
-    reasons = [text.rstrip(".") for text in (need.why, need.before) if text]
+    reasons = [text.rstrip(".") for text in (problem.why, problem.before) if text]
     why = f" ({'. '.join(reasons)})" if reasons else ""
-    next_step = "" if need.do == "raftq check" else need.do  # the user has just run that command
-    return Finding(_SEVERITIES[need.severity], f"{need.what}{age}{why}", next_step)
+    next_step = (
+        "" if problem.do == "raftq check" else problem.do
+    )  # the user has just run that command
+    return Finding(_SEVERITIES[problem.severity], f"{problem.what}{age}{why}", next_step)
 
 
 def _nodes_in_url(invocation: Invocation) -> dict[str, Invocation]:

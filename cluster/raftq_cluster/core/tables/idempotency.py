@@ -111,14 +111,14 @@ class IdempotencyTable:
         else:
             max_keys, max_bytes, share = 2 * MAX_KEYS, 2 * MAX_KEY_BYTES, 3 * MAX_KEY_BYTES // 4
         if len(self) >= max_keys:
-            return store_full("max_keys_held", max_keys)
+            return store_full("max_stored_keys", max_keys)
         if self.size_bytes >= max_bytes:
-            return store_full("max_key_bytes_held", max_bytes)
+            return store_full("max_stored_key_bytes", max_bytes)
         full_key: str = operation[1]  # type: ignore[assignment,misc] # only operations with a key get here
         _, _, token_name = full_key.partition(" ")
         if self._bytes_by_token.get(token_name.encode(), 0) >= share:
             advice = f", and the share of one token {share}"
-            return store_full("max_key_bytes_held", MAX_KEY_BYTES, advice)
+            return store_full("max_stored_key_bytes", MAX_KEY_BYTES, advice)
         return None
 
     def add(self, key: str, fingerprint_and_token: bytes, now_ms: int, outcome: Outcome) -> None:

@@ -41,7 +41,7 @@ from raftq_cluster.dialects.entroq.retries import RetryingCaller
 from raftq_cluster.servers.http.authentication import HEADER, service_of_token
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.quotas import NO_TOKEN, Holding
+from raftq_cluster.service.quotas import NO_TOKEN, Reservation
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of
 
 # The most concurrent streams on one connection. It is high, so that waiting claims leave room for the calls that finish
@@ -75,13 +75,13 @@ class _Stream:
     """The state of one gRPC call."""
 
     def __init__(self, headers: dict[str, str], service: ServiceApi, context: Context) -> None:
-        shares = context.service.shares
+        quotas = context.service.quotas
         self.headers = headers
         self.service = service
         self.body = bytearray()
         # This call's part of the node's limits: request bytes in memory, and response bytes that are not sent yet.
-        self.body_memory = Holding(shares.received, service.owner)
-        self.response_memory = Holding(shares.unread, service.owner)
+        self.body_memory = Reservation(quotas.received, service.tenant)
+        self.response_memory = Reservation(quotas.unread, service.tenant)
         self.is_complete = False  # the whole request has arrived
         self.refusal: Refusal | None = None
         self.request_done = asyncio.Event()  # set when the request is complete or refused
@@ -94,7 +94,7 @@ class GrpcConnection(asyncio.Protocol):
 
     # Set by ``ConnectionLimits``. The owner is the name of the client's token; None until the client has sent one.
     address: str
-    owner: str | None
+    tenant: str | None
 
     def __init__(self, context: Context, caller: RetryingCaller) -> None:
         self._context = context
@@ -102,7 +102,7 @@ class GrpcConnection(asyncio.Protocol):
         self._limits = context.limits
         self._loop = asyncio.get_running_loop()
         # The bytes in the transport's write buffer while writing is paused.
-        self._buffer_memory = Holding(context.service.shares.unread, NO_TOKEN)
+        self._buffer_memory = Reservation(context.service.quotas.unread, NO_TOKEN)
         self._h2 = H2Connection(_CONFIG)
         self._h2.local_settings = Settings(
             client=False,
@@ -133,7 +133,7 @@ class GrpcConnection(asyncio.Protocol):
             return
         self._h2.initiate_connection()
         self._h2.increment_flow_control_window(WINDOW_BYTES)
-        if self.owner is None:
+        if self.tenant is None:
             self._token_deadline_s = self._loop.time() + self._limits.timeouts.idle_s
         self._flush()
 
@@ -260,10 +260,10 @@ class GrpcConnection(asyncio.Protocol):
         if authenticator.is_open or (headers[":path"] == HEALTH and not authorization):
             return authenticator.without_token
         service = service_of_token(authenticator, authorization)
-        refused = self._limits.assign_owner(self, service.owner)
+        refused = self._limits.assign_tenant(self, service.tenant)
         if refused is not None:
             raise refusal_of(refused)
-        self._buffer_memory.transfer_to(service.owner)
+        self._buffer_memory.transfer_to(service.tenant)
         self._token_deadline_s = _NEVER
         return service
 

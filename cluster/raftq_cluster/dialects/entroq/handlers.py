@@ -39,7 +39,7 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_namespace
 from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.protocol.responses import checked
-from raftq_cluster.service.quotas import Holding
+from raftq_cluster.service.quotas import Reservation
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import check_listing
 
@@ -62,7 +62,7 @@ class Call(NamedTuple):
     caller: RetryingCaller
     service: ServiceApi
     protocol: int  # the version of EntroQ's protocol, 1 or 2
-    response_memory: Holding  # counts the response's bytes against the node's limit
+    response_memory: Reservation  # counts the response's bytes against the node's limit
 
 
 async def time(call: Call, _: Message) -> Json:

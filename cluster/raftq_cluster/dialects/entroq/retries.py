@@ -131,12 +131,12 @@ class RetryingCaller:
 
     def _mark_spent(self, service: ServiceApi, key: str) -> None:
         """Mark an idempotency key as no longer needed, so that a later request deletes it."""
-        self._spent.setdefault(service.owner, deque(maxlen=MAX_SPENT_KEYS)).append(key)
+        self._spent.setdefault(service.tenant, deque(maxlen=MAX_SPENT_KEYS)).append(key)
         if len(self._spent) > MAX_SPENT_OWNERS:
             del self._spent[next(iter(self._spent))]
 
     def _pop_forget_operations(self, service: ServiceApi) -> list[op.Operation]:
         """Return the operation that deletes this token's spent keys, once there are enough of them."""
-        if len(self._spent.get(service.owner, ())) < SPENT_KEYS_BATCH:
+        if len(self._spent.get(service.tenant, ())) < SPENT_KEYS_BATCH:
             return []
-        return [op.Forget(op.FORGET, tuple(self._spent.pop(service.owner)))]
+        return [op.Forget(op.FORGET, tuple(self._spent.pop(service.tenant)))]

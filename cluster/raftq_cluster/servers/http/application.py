@@ -171,7 +171,7 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
     - All other requests, and any request that may wait, call the service directly.
     """
     verb = VERBS[route.verb]
-    shares = context.service.shares
+    quotas = context.service.quotas
     has_key = KEY_FIELD in document_fields(verb.request)
     # Claims are not batched, because outside a batch a claim that finds nothing needs no log entry.
     batched_verb = verb if isinstance(verb, OperationVerb) and verb.name != "claim" else None
@@ -200,23 +200,23 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
             index, outcome = await context.operations.add(service, operation)
             reply = batched_verb.render(index, outcome, values_fmt)
         elif len(body) > LARGE_BODY_BYTES and not verb.wait_ms(document):
-            async with shares.change_turns.hold_turn(service.owner):
+            async with quotas.write_scheduler.hold_slot(service.tenant):
                 index, reply = await call(service, verb, document, values_fmt)
         else:
             index, reply = await call(service, verb, document, values_fmt)
-        if not shares.unread.has_room(service.owner):
-            await _wait_for_room(context, service.owner)
+        if not quotas.unread.has_capacity(service.tenant):
+            await _wait_for_room(context, service.tenant)
         return context.responses.document(index, reply, answer_fmt)
 
     return handle
 
 
-async def _wait_for_room(context: Context, owner: str) -> None:
+async def _wait_for_room(context: Context, tenant: str) -> None:
     """Wait until the owner's unread responses are below its share of the limit.
 
     A write has already been done, so its response can only be delayed. A listing is refused instead (``listings``).
     """
-    while not context.service.shares.unread.has_room(owner):  # noqa: ASYNC110 - this wait is rare
+    while not context.service.quotas.unread.has_capacity(tenant):  # noqa: ASYNC110 - this wait is rare
         await asyncio.sleep(UNREAD_POLL_S)
 
 

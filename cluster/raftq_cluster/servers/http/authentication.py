@@ -45,7 +45,7 @@ def authenticate(context: Context, request: web.BaseRequest) -> ServiceApi:
         _check_host_and_origin(request, any_host=authenticator.any_host)
         return authenticator.without_token
     service = service_of_token(authenticator, request.headers.get(HEADER, ""))
-    connection_of(request).assign_owner(service.owner)
+    connection_of(request).assign_tenant(service.tenant)
     return service
 
 

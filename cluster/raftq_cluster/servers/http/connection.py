@@ -21,7 +21,7 @@ from raftq_cluster.servers.http.limits import (
     Timeouts,
 )
 from raftq_cluster.servers.http.responses import Responses
-from raftq_cluster.service.quotas import NO_TOKEN, Holding, Shares
+from raftq_cluster.service.quotas import NO_TOKEN, Quotas, Reservation
 from raftq_cluster.service.refusals import INTERNAL, Refusal, over_limit, refusal_of
 from raftq_cluster.service.service import STOPPING
 
@@ -52,7 +52,7 @@ class Connection(web.RequestHandler):
 
     # Set by ``ConnectionLimits``. The owner is the name of the client's token; None until the client has sent one.
     address: str
-    owner: str | None
+    tenant: str | None
 
     __slots__ = (
         "_body",
@@ -64,15 +64,15 @@ class Connection(web.RequestHandler):
         "address",
         "body_memory",
         "deadline",
-        "owner",
         "response_memory",
         "state",
+        "tenant",
     )
 
     def __init__(
         self,
         limits: ConnectionLimits[Timeouts],
-        shares: Shares,
+        quotas: Quotas,
         responses: Responses,
         server: web.Server,
         *,
@@ -95,10 +95,10 @@ class Connection(web.RequestHandler):
         self._http2 = http2
         self._responses = responses
         # The bytes in the transport's write buffer while writing is paused.
-        self._buffer_memory = Holding(shares.unread, NO_TOKEN)
+        self._buffer_memory = Reservation(quotas.unread, NO_TOKEN)
         # The bytes of the current response and of its request's body. ``request_ended`` releases them.
-        self.response_memory = Holding(shares.unread, NO_TOKEN)
-        self.body_memory = Holding(shares.received, NO_TOKEN)
+        self.response_memory = Reservation(quotas.unread, NO_TOKEN)
+        self.body_memory = Reservation(quotas.received, NO_TOKEN)
         self._body: StreamReader | None = None
         # The size of the write buffer when ``sweep`` last extended the deadline; 0 if not since the last response.
         self._unsent_bytes = 0
@@ -184,19 +184,19 @@ class Connection(web.RequestHandler):
         self._buffer_memory.release()
         super().resume_writing()
 
-    def assign_owner(self, owner: str) -> None:
+    def assign_tenant(self, tenant: str) -> None:
         """Assign the connection and its byte counts to the owner of the token that the client has sent.
 
         Raises:
             Refusal: ``too_busy``: this token has too many connections.
         """
-        if owner == self.owner:  # nearly always
+        if tenant == self.tenant:  # nearly always
             return
-        refused = self._limits.assign_owner(self, owner)
+        refused = self._limits.assign_tenant(self, tenant)
         if refused is not None:
             raise refusal_of(refused)
         for holding in (self.body_memory, self.response_memory, self._buffer_memory):
-            holding.transfer_to(owner)
+            holding.transfer_to(tenant)
 
     def request_began(self, body: StreamReader) -> None:
         """Remove the deadline, because from now on the peer waits for the node."""

@@ -259,10 +259,10 @@ EXAMPLES: Final[dict[str, Example]] = {
             "since": _NOW_MS - 86_400_000,
         },
     ),
-    "needs": Example(
+    "problems": Example(
         {},
         {
-            "needs": [
+            "problems": [
                 {
                     "kind": "paused",
                     "severity": "note",

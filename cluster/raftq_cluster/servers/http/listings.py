@@ -9,7 +9,7 @@ from raftq.wire.formats import MEDIA_TYPES, Format
 from raftq_cluster.servers.http.connection import abort_response, connection_of
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.servers.http.responses import STALE
-from raftq_cluster.service.protocol.long_replies import drain_pieces, encoded
+from raftq_cluster.service.protocol.long_replies import drain_chunks, encoded
 
 
 async def send_listing(
@@ -40,7 +40,7 @@ async def send_listing(
         await response.prepare(request)
         if request.method == "HEAD":
             return response
-        for piece in drain_pieces(pieces, memory):
+        for piece in drain_chunks(pieces, memory):
             async with asyncio.timeout(context.limits.timeouts.idle_s):
                 await response.write(piece)
     except TimeoutError:

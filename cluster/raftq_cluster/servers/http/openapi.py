@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from raftq.wire.codes import CODES
-from raftq.wire.documents import Document, Problem, Reply
+from raftq.wire.documents import Document, ProblemDetails, Reply
 from raftq.wire.formats import MEDIA_TYPES
 from raftq_cluster.servers.http.events import MEDIA_TYPE as STREAM
 from raftq_cluster.servers.http.examples import EXAMPLES
@@ -229,7 +229,7 @@ def _problems(codes: Iterable[str]) -> Json:
 def _responses() -> Json:
     """Return the error responses to which ``_problems`` refers. Each is named after its codes, joined by dots."""
     content = {
-        media_type: {"schema": {"$ref": _REF.format(name="Problem")}}
+        media_type: {"schema": {"$ref": _REF.format(name="ProblemDetails")}}
         for media_type in PROBLEM_TYPES.values()
     }
     groups = {tuple(names) for route in ROUTES for names in _by_status(route.refuses).values()}
@@ -282,7 +282,7 @@ def _headers() -> Json:
 
 def _schemas() -> Json:
     """Return the schemas of all request bodies and responses, sorted by name."""
-    types: list[type] = [Problem]
+    types: list[type] = [ProblemDetails]
     for route in ROUTES:
         if isinstance(route, VerbRoute):
             verb = VERBS[route.verb]

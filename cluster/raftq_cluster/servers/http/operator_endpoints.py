@@ -12,7 +12,7 @@ from typing import Final
 from aiohttp import web
 from msgspec import json
 
-from raftq.wire.diagnosis import Need
+from raftq.wire.diagnosis import Problem
 from raftq_cluster.backends.api import ReadResult
 from raftq_cluster.core.queries import LargestQueues, Query, Time
 from raftq_cluster.observability.metrics import Reading, Sweeps
@@ -21,8 +21,8 @@ from raftq_cluster.servers.http.backup import abandon_import, backup, import_sta
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.servers.http.openapi import openapi_document
 from raftq_cluster.servers.http.requests import require_answer_format
-from raftq_cluster.service.access.authentication import require_overview, token_of
-from raftq_cluster.service.diagnostics.problems import needs_of
+from raftq_cluster.service.access.authentication import require_metrics_access, token_of
+from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.refusals import Refusal
 
 # The most queues that one scrape of the metrics reads. Gathering their statistics takes about 10 ms.
@@ -70,7 +70,7 @@ async def metrics(
     The queue statistics are stale reads of this node's own state, so that a scrape works without a leader.
     """
     del flags
-    require_overview(authenticate(context, request))
+    require_metrics_access(authenticate(context, request))
     service = context.service
     query = LargestQueues(prefixes=(), names=(), limit=MAX_QUEUES_READ)
     largest = await _read_or_default(context, query, default=(None, []))
@@ -91,17 +91,17 @@ async def metrics(
         work=service.event_counts(),
         durations=durations,
         is_full=service.is_full(),
-        needs=await _read_needs(context),
+        problems=await _read_problems(context),
     )
     body, content_type = context.metrics.render(reading, request.headers.get("Accept", ""))
     return context.responses.raw(body, content_type, index=largest.index)
 
 
-async def _read_needs(context: Context) -> list[Need]:
+async def _read_problems(context: Context) -> list[Problem]:
     try:
         async with asyncio.timeout(METRICS_WAIT_S):
-            _index, needs = await needs_of(context.service)
-            return needs
+            _index, problems = await find_problems(context.service)
+            return problems
     except (Refusal, TimeoutError):
         return []
 

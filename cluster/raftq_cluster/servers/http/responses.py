@@ -15,7 +15,7 @@ from typing import Final
 
 from aiohttp import HttpVersion11, web
 
-from raftq.wire.documents import Problem
+from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import MEDIA_TYPES, Format, encode
 from raftq_cluster.servers.http.negotiation import PROBLEM_TYPES
 from raftq_cluster.service.refusals import Refusal
@@ -158,7 +158,7 @@ def _date(now_s: int) -> str:
     return formatdate(now_s, usegmt=True)
 
 
-def retry_headers(problem: Problem) -> dict[str, str]:
+def retry_headers(problem: ProblemDetails) -> dict[str, str]:
     """Return the header that tells a client how to retry: WWW-Authenticate, Accept, or Retry-After (in seconds)."""
     if problem.status == 401:
         return {"WWW-Authenticate": CHALLENGE}

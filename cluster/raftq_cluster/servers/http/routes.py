@@ -137,7 +137,9 @@ VERB_ROUTES: Final = (
         refuses=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
         summary="Explain an error: what its tasks share, and what changed before",
     ),
-    VerbRoute(path="/v1/needs", verb="needs", summary="List the problems that need an operator"),
+    VerbRoute(
+        path="/v1/problems", verb="problems", summary="List the problems that need an operator"
+    ),
     VerbRoute(
         path="/v1/workers",
         verb="workers",

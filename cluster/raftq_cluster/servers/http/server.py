@@ -63,7 +63,7 @@ class HttpServer(Server):
         server = web.Server(application.answer, handler_cancellation=True)
 
         def connect() -> Connection:
-            return Connection(limits, service.shares, responses, server, http2=http2, loop=loop)
+            return Connection(limits, service.quotas, responses, server, http2=http2, loop=loop)
 
         def tls_required_error() -> bytes:
             return responses.final_response(

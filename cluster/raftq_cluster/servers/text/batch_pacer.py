@@ -16,7 +16,7 @@ from raftq_cluster.servers.text.limits import (
     MAX_IN_FLIGHT,
     MAX_IN_FLIGHT_AFTER_LONG,
 )
-from raftq_cluster.service.slow_requests import Turns
+from raftq_cluster.service.slow_requests import FairScheduler
 
 
 class BatchPacer:
@@ -26,8 +26,8 @@ class BatchPacer:
         turns: the turns that the slow requests of all clients take.
     """
 
-    def __init__(self, turns: Turns) -> None:
-        self._turns = turns
+    def __init__(self, scheduler: FairScheduler) -> None:
+        self._scheduler = scheduler
 
         # ``record_batch`` sets these.
         self.was_long = False  # whether the last batch was long
@@ -37,7 +37,7 @@ class BatchPacer:
         # ``throttle`` and ``end_throttle`` set these.
         self.is_throttled = False
         self.max_in_flight = MAX_IN_FLIGHT
-        self._throttled_owner = ""  # stored because the client may send another token meanwhile
+        self._throttled_tenant = ""  # stored because the client may send another token meanwhile
 
     def record_batch(self, request_count: int, took_s: float) -> None:
         """Set the size of the next batch from the CPU time that starting this batch took."""
@@ -48,17 +48,17 @@ class BatchPacer:
         else:
             self.max_batch = MAX_BATCH_REQUESTS
 
-    def throttle(self, owner: str) -> None:
+    def throttle(self, tenant: str) -> None:
         """Throttle the connection, because a long batch is in flight. Do nothing if it is throttled already."""
         if not self.is_throttled:
             self.is_throttled = True
             self.max_in_flight = MAX_IN_FLIGHT_AFTER_LONG
-            self._throttled_owner = owner
-            self._turns.began(owner)
+            self._throttled_tenant = tenant
+            self._scheduler.began(tenant)
 
     def end_throttle(self) -> None:
         """Undo :meth:`throttle`, because nothing is in flight any more. Do nothing if there is nothing to undo."""
         if self.is_throttled:
             self.is_throttled = False
             self.max_in_flight = MAX_IN_FLIGHT
-            self._turns.ended(self._throttled_owner)
+            self._scheduler.ended(self._throttled_tenant)

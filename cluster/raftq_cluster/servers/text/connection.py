@@ -42,10 +42,10 @@ from raftq_cluster.servers.text.parser import NO_RID, Request, RequestParser
 from raftq_cluster.servers.text.rate_limit import TokenBucket
 from raftq_cluster.servers.text.session import Session
 from raftq_cluster.service.access.authentication import Authenticator
-from raftq_cluster.service.quotas import NO_TOKEN, Holding
+from raftq_cluster.service.quotas import NO_TOKEN, Reservation
 from raftq_cluster.service.refusals import refusal_of
 
-AckedEnds: TypeAlias = Literal["auto", "line_end", "space"]
+AckTerminator: TypeAlias = Literal["auto", "line_end", "space"]
 """The last byte of ``acked`` replies. "auto" switches from a line feed to a space for TaskQ's Go client."""
 
 _log = structlog.get_logger(__name__)
@@ -64,36 +64,38 @@ class Connection(asyncio.Protocol):
     Args:
         authenticator: finds the permissions of the client and gives access to the service.
         limits: all connections of this server.
-        acked_ends: see :data:`AckedEnds`.
+        ack_terminator: see :data:`AckTerminator`.
     """
 
     def __init__(
         self,
         authenticator: Authenticator,
         limits: ConnectionLimits[Timeouts],
-        acked_ends: AckedEnds,
+        ack_terminator: AckTerminator,
     ) -> None:
         service = authenticator.service
         self._loop = asyncio.get_running_loop()
         self._limits = limits
-        self._shares = shares = service.shares
-        self._session = Session(authenticator, self._send, self._assign_owner)
+        self._quotas = quotas = service.quotas
+        self._session = Session(authenticator, self._send, self._assign_tenant)
         self._transport: asyncio.Transport  # set by ``connection_made``
         self._state = _State.LOST
         self._deadlines = ClientDeadlines(limits.timeouts)
 
-        # The client, and the bytes that count against its share. ``limits`` sets ``address`` and ``owner``.
+        # The client, and the bytes that count against its share. ``limits`` sets ``address`` and ``tenant``.
         self.address = ""
-        self.owner: str | None = None  # None while the client has yet to send a token
-        self._received = Holding(shares.received_unauthenticated, NO_TOKEN)  # unanswered requests
-        self._unread = Holding(shares.unread, NO_TOKEN)  # replies that the client has not read
+        self.tenant: str | None = None  # None while the client has yet to send a token
+        self._received = Reservation(
+            quotas.received_unauthenticated, NO_TOKEN
+        )  # unanswered requests
+        self._unread = Reservation(quotas.unread, NO_TOKEN)  # replies that the client has not read
 
         # Reading.
         self._parser = RequestParser(service.limits.max_body_bytes)
         self._is_reading = True
         self._has_received_eof = False
-        self._detects_go_client = acked_ends == "auto"
-        if acked_ends == "space":
+        self._detects_go_client = ack_terminator == "auto"
+        if ack_terminator == "space":
             self._session.ack_ending.byte = replies.SPACE
 
         # Starting requests.
@@ -102,7 +104,7 @@ class Connection(asyncio.Protocol):
         self._is_start_scheduled = False  # a callback will start pending requests
         rate = service.limits.max_text_rate
         self._rate_limit = TokenBucket(rate, self._loop.time()) if rate else None
-        self._pacer = BatchPacer(shares.change_turns)
+        self._pacer = BatchPacer(quotas.write_scheduler)
 
         # Writing.
         self._outbox: deque[Iterator[list[bytes]]] = deque()  # replies that are not written yet
@@ -118,7 +120,7 @@ class Connection(asyncio.Protocol):
         self._state = _State.OPEN
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         refused = self._limits.admit(self, transport)
-        self._transfer_counts_to_owner()
+        self._transfer_counts_to_tenant()
         self._deadlines.expect_token(self._loop.time())
         if refused is None:
             return
@@ -189,7 +191,7 @@ class Connection(asyncio.Protocol):
         deadlines = self._deadlines
         if self._state is _State.OPEN:
             deadlines.record_incomplete(now_s, self._parser.held_bytes, is_reading=self._is_reading)
-            error = deadlines.timeout_error(now_s, needs_token=self.owner is None)
+            error = deadlines.timeout_error(now_s, needs_token=self.tenant is None)
             if error is not None:
                 self._end_with(replies.error(NO_RID, error))
                 self._proceed()
@@ -235,30 +237,30 @@ class Connection(asyncio.Protocol):
         if is_timed:
             pacer.record_batch(len(requests), thread_time() - began_s)
             if pacer.was_long and self._session.in_flight:
-                pacer.throttle(self._received.owner)
+                pacer.throttle(self._received.tenant)
         self._flush()
         if final_response:
             self._end_with(final_response)
 
-    def _assign_owner(self, owner: str | None) -> Refused | None:
+    def _assign_tenant(self, tenant: str | None) -> Refused | None:
         """Assign the connection to a token's owner, or to nobody. Return a refusal if it has too many connections."""
-        had_owner = self.owner is not None
-        refused = self._limits.assign_owner(self, owner)
-        if had_owner and self.owner is None:  # further wrong tokens must not extend the time
+        had_tenant = self.tenant is not None
+        refused = self._limits.assign_tenant(self, tenant)
+        if had_tenant and self.tenant is None:  # further wrong tokens must not extend the time
             self._deadlines.expect_token(self._loop.time())
-        self._transfer_counts_to_owner()
+        self._transfer_counts_to_tenant()
         return refused
 
-    def _transfer_counts_to_owner(self) -> None:
+    def _transfer_counts_to_tenant(self) -> None:
         """Move the byte counts of this connection to its current owner."""
-        shares, owner = self._shares, self.owner or NO_TOKEN
+        quotas, tenant = self._quotas, self.tenant or NO_TOKEN
         received_bytes, unread_bytes = self._received.amount, self._unread.amount
         self._received.release()
         self._unread.release()
-        is_unauthenticated = self.owner is None
-        received = shares.received_unauthenticated if is_unauthenticated else shares.received
-        self._received = Holding(received, owner)
-        self._unread = Holding(shares.unread, owner)
+        is_unauthenticated = self.tenant is None
+        received = quotas.received_unauthenticated if is_unauthenticated else quotas.received
+        self._received = Reservation(received, tenant)
+        self._unread = Reservation(quotas.unread, tenant)
         self._received.set(received_bytes)
         self._unread.set(unread_bytes)
 
@@ -348,7 +350,7 @@ class Connection(asyncio.Protocol):
             return
         self._is_start_scheduled = True
         if self._pacer.was_long:
-            self._shares.change_turns.schedule(self._received.owner, self._start_pending)
+            self._quotas.write_scheduler.schedule(self._received.tenant, self._start_pending)
         else:
             self._loop.call_soon(self._start_pending)
 
@@ -392,7 +394,7 @@ class Connection(asyncio.Protocol):
         """Write replies as long as the client reads them. Replies are rendered only when they can be written."""
         try:
             while self._outbox and self._is_writable:
-                if self._shares.unread.has_room(self._unread.owner):
+                if self._quotas.unread.has_capacity(self._unread.tenant):
                     self._write(self._next_replies())
                 else:  # this owner has too many unread replies on its connections
                     self._stop_writing()

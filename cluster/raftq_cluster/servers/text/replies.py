@@ -15,7 +15,7 @@ from raftq_cluster.core.operations import JSON
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone, Outcome, Refused, Settled
 from raftq_cluster.service.protocol.long_replies import encoded
 from raftq_cluster.service.protocol.numbered_tasks import NO_SUCH_TASK, NO_TASK
-from raftq_cluster.service.quotas import Holding
+from raftq_cluster.service.quotas import Reservation
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import OperationVerb
 
@@ -103,7 +103,7 @@ def answer(rid: bytes, fmt: Format, index: int, reply: Reply) -> bytes:
 
 
 async def long_answer(
-    rid: bytes, fmt: Format, index: int, reply: Reply, unread: Holding
+    rid: bytes, fmt: Format, index: int, reply: Reply, unread: Reservation
 ) -> list[bytes]:
     """Like :func:`answer`, but return the reply in pieces and add their size to ``unread``."""
     if isinstance(reply, TopLevelReply):

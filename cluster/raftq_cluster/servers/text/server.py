@@ -5,7 +5,7 @@ from ssl import SSLContext
 
 from raftq_cluster.servers.connection_limits import ConnectionLimits
 from raftq_cluster.servers.server import Server
-from raftq_cluster.servers.text.connection import AckedEnds, Connection
+from raftq_cluster.servers.text.connection import AckTerminator, Connection
 from raftq_cluster.servers.text.limits import Timeouts
 from raftq_cluster.servers.text.parser import NO_RID
 from raftq_cluster.servers.text.replies import error
@@ -20,7 +20,7 @@ class TextServer(Server):
         authenticator: finds the permissions of a client and gives access to the service.
         host: the address to listen on.
         port: the port to listen on; with 0 the system chooses one.
-        acked_ends: whether ``acked`` replies end with a line feed or a space; see :data:`AckedEnds`.
+        ack_terminator: whether ``acked`` replies end with a line feed or a space; see :data:`AckTerminator`.
         tls: as for :class:`Server`.
         timeouts: how long the server waits for a client.
     """
@@ -31,7 +31,7 @@ class TextServer(Server):
         host: str,
         port: int,
         *,
-        acked_ends: AckedEnds = "auto",
+        ack_terminator: AckTerminator = "auto",
         tls: Callable[[], SSLContext] | None = None,
         timeouts: Timeouts | None = None,
     ) -> None:
@@ -43,7 +43,7 @@ class TextServer(Server):
         )
 
         def connect() -> Connection:
-            return Connection(authenticator, limits, acked_ends)
+            return Connection(authenticator, limits, ack_terminator)
 
         super().__init__(service, limits, connect, (host, port), tls, _tls_required_error)
 

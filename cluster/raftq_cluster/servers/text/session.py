@@ -22,10 +22,10 @@ from raftq_cluster.servers.text.limits import QUERIES_AT_ONCE
 from raftq_cluster.servers.text.parser import Request
 from raftq_cluster.servers.text.replies import AckEnding
 from raftq_cluster.service.access.authentication import Admission, Authenticator
-from raftq_cluster.service.protocol.long_replies import drain_pieces
-from raftq_cluster.service.quotas import Holding
+from raftq_cluster.service.protocol.long_replies import drain_chunks
+from raftq_cluster.service.quotas import Reservation
 from raftq_cluster.service.refusals import INTERNAL, Refusal, refusal_of
-from raftq_cluster.service.service import cancel_nothing
+from raftq_cluster.service.service import noop_cancel
 from raftq_cluster.service.waiters import NO_TASKS
 
 _WAIT_ENDED: Final = Refusal("unavailable", "the wait was ended")
@@ -40,7 +40,7 @@ class Session:
         authenticator: finds the permissions of the client and gives access to the service.
         send: takes an iterator of lists of replies, and consumes it as fast as the client reads. It can be called
             before ``begin`` returns. It must not raise, because it runs inside a callback of the service.
-        assign_owner: assigns the connection to the owner of a token, or to None for a client without a token. Returns a
+        assign_tenant: assigns the connection to the owner of a token, or to None for a client without a token. Returns a
             refusal if the token has too many connections.
     """
 
@@ -48,7 +48,7 @@ class Session:
         self,
         authenticator: Authenticator,
         send: Callable[[Iterator[list[bytes]]], None],
-        assign_owner: Callable[[str | None], Refused | None],
+        assign_tenant: Callable[[str | None], Refused | None],
     ) -> None:
         self.ack_ending = AckEnding()
         # For the connection's flow control. It reads the counts, and sets ``is_paused``.
@@ -61,9 +61,11 @@ class Session:
         self._admission: Admission | None = None  # None until the client has sent a valid token
         # The callbacks of the connection.
         self._send = send
-        self._assign_owner = assign_owner
+        self._assign_tenant = assign_tenant
         # What ``abandon`` must end. Submitted operations are not listed, because they cannot be cancelled.
-        self._unread: set[Holding] = set()  # the memory of query replies that are not written yet
+        self._unread: set[Reservation] = (
+            set()
+        )  # the memory of query replies that are not written yet
         self._waits: set[_WaitingClaim] = set()
         self._queued_queries: deque[Query] = deque()
         self._running_queries: set[asyncio.Task[list[bytes]]] = set()
@@ -140,7 +142,7 @@ class Session:
             self._authenticator.is_open
         ):  # the node has no tokens, so every client has all permissions
             return None
-        refused = self._assign_owner(None if admission is None else admission.service.owner)
+        refused = self._assign_tenant(None if admission is None else admission.service.tenant)
         if admission is None or refused is not None:
             self._admission, self._service = None, self._authenticator.without_token
         else:
@@ -174,7 +176,7 @@ class Session:
         """Send no more replies, and cancel waiting claims and all queries. Submitted operations still take effect."""
         self._is_abandoned = True
         # Break the reference cycle with the connection, because the garbage collector seldom scans old objects.
-        self._send, self._assign_owner = _send_nothing, _assign_nothing
+        self._send, self._assign_tenant = _send_nothing, _assign_nothing
         for waiting in self._waits:
             waiting.cancel()
         self._waits.clear()
@@ -198,7 +200,7 @@ class Session:
         self._long_polls[task] = query
         task.add_done_callback(partial(self._on_long_poll_done, unread))
 
-    def _on_long_poll_done(self, unread: Holding, task: asyncio.Task[list[bytes]]) -> None:
+    def _on_long_poll_done(self, unread: Reservation, task: asyncio.Task[list[bytes]]) -> None:
         query = self._long_polls.pop(task)
         pieces = [query.refused(_WAIT_ENDED)] if task.cancelled() else task.result()
         self._deliver_pieces(pieces, unread)
@@ -217,26 +219,26 @@ class Session:
         render, rid, extra = waiting.reply_spec
         self._deliver([render(rid, extra, index, outcome)] for outcome in outcomes)
 
-    def _on_query_done(self, unread: Holding, task: asyncio.Task[list[bytes]]) -> None:
+    def _on_query_done(self, unread: Reservation, task: asyncio.Task[list[bytes]]) -> None:
         self._running_queries.discard(task)
         self.in_flight -= 1
         if not task.cancelled():
             self._deliver_pieces(task.result(), unread)
             self.start_queries()
 
-    def _new_unread(self) -> Holding:
+    def _new_unread(self) -> Reservation:
         """Return an account for the memory of one query's reply, which counts against the token's share of the node."""
-        unread = Holding(self._authenticator.service.shares.unread, self._service.owner)
+        unread = Reservation(self._authenticator.service.quotas.unread, self._service.tenant)
         self._unread.add(unread)
         return unread
 
-    def _deliver_pieces(self, pieces: list[bytes], unread: Holding) -> None:
+    def _deliver_pieces(self, pieces: list[bytes], unread: Reservation) -> None:
         if not self._is_abandoned:
             unread.set(sum(map(len, pieces)))
             self._send(self._drain(pieces, unread))
 
-    def _drain(self, pieces: list[bytes], unread: Holding) -> Iterator[list[bytes]]:
-        for piece in drain_pieces(pieces, unread):
+    def _drain(self, pieces: list[bytes], unread: Reservation) -> Iterator[list[bytes]]:
+        for piece in drain_chunks(pieces, unread):
             yield [piece]
         self._unread.discard(unread)
 
@@ -252,10 +254,10 @@ class _WaitingClaim:
 
     def __init__(self, reply_spec: ReplySpec) -> None:
         self.reply_spec = reply_spec
-        self.cancel: Callable[[], None] = cancel_nothing
+        self.cancel: Callable[[], None] = noop_cancel
 
 
-async def _run_query(query: Query, unread: Holding) -> list[bytes]:
+async def _run_query(query: Query, unread: Reservation) -> list[bytes]:
     """Run a query and return its reply in pieces. Their size is added to ``unread``."""
     try:
         index, reply = await query.run()
@@ -271,5 +273,5 @@ def _send_nothing(_texts: Iterator[list[bytes]]) -> None:
     """Stand in for ``send`` after the connection is closed."""
 
 
-def _assign_nothing(_owner: str | None) -> None:
-    """Stand in for ``assign_owner`` after the connection is closed."""
+def _assign_nothing(_tenant: str | None) -> None:
+    """Stand in for ``assign_tenant`` after the connection is closed."""

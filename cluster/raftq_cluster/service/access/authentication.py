@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, NoReturn
 
 from raftq.wire.tokens import ALL_PERMISSIONS, TokenReply
 from raftq_cluster.auth import sign_in
-from raftq_cluster.auth.issuer import NoAnswerError
+from raftq_cluster.auth.issuer import ProviderUnavailableError
 from raftq_cluster.auth.signed_tokens import TokenRefusedError
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.auth.tokens import Principal, grant_texts
@@ -130,7 +130,7 @@ class Authenticator:
     def _token_errors_as_refusals(self) -> Iterator[None]:
         try:
             yield
-        except NoAnswerError as error:
+        except ProviderUnavailableError as error:
             raise Refusal("unavailable", str(error)) from None
         except TokenRefusedError as error:
             self.refused += 1
@@ -183,22 +183,22 @@ class Unauthenticated(AuthorizedService):
     def cluster(self) -> NoReturn:
         raise self._refusal()
 
-    def _require(self, right: int, pattern: str) -> NoReturn:
-        del right, pattern
+    def _require(self, permission: int, pattern: str) -> NoReturn:
+        del permission, pattern
         raise self._refusal()
 
     def _refusal(self) -> Refusal:
         return Refusal(UNAUTHENTICATED, _MISSING_DETAIL, index=self._service.status().index)
 
 
-def require_overview(service: ServiceApi) -> None:
+def require_metrics_access(service: ServiceApi) -> None:
     """Refuse a client that may not see the metrics, which cover the whole node.
 
     Raises:
         Refusal: ``forbidden``.
     """
     if isinstance(service, AuthorizedService):
-        service.require_overview()
+        service.require_metrics_access()
 
 
 def token_of(service: ServiceApi) -> TokenReply:

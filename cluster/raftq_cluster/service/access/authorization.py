@@ -30,7 +30,7 @@ from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers, o
 from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller, key_suffix_of
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.refusals import refusal_of
-from raftq_cluster.service.service import Service, cancel_nothing
+from raftq_cluster.service.service import Service, noop_cancel
 
 
 class _Wait(NamedTuple):
@@ -52,9 +52,9 @@ class AuthorizedWaits:
         return len(self._waits)
 
     def begin(
-        self, owner: str, digest: str, claim: Claim, wait_ms: int, sink: Sink
+        self, tenant: str, digest: str, claim: Claim, wait_ms: int, sink: Sink
     ) -> Callable[[], None]:
-        """Start :meth:`Service.claim` for the token named ``owner``, whose hash is ``digest``. Return how to cancel."""
+        """Start :meth:`Service.claim` for the token named ``tenant``, whose hash is ``digest``. Return how to cancel."""
         self._last_number += 1
         number = self._last_number
         is_answered = False  # ``Service.claim`` can call the sink before it returns
@@ -65,7 +65,7 @@ class AuthorizedWaits:
             self._waits.pop(number, None)
             sink(index, outcomes)
 
-        cancel = self._service.claim(claim, wait_ms, on_outcomes, owner)
+        cancel = self._service.claim(claim, wait_ms, on_outcomes, tenant)
         if not is_answered:
             self._waits[number] = _Wait(digest, claim, sink, cancel)
 
@@ -109,10 +109,10 @@ class AuthorizedService:
         self.status = service.status
         self.shards = service.shards
         self.principal = principal
-        self.owner = principal.name
-        self.wait_for_turn = partial(service.shares.turns.wait_for_turn, self.owner)
+        self.tenant = principal.name
+        self.wait_for_slot = partial(service.quotas.read_scheduler.wait_for_slot, self.tenant)
         self._service = service
-        self._read = partial(service.read, owner=self.owner)
+        self._read = partial(service.read, tenant=self.tenant)
         self._grants = principal.grants
         self._caller = Caller(principal.name, principal.grants, key_suffix_of(principal))
         self._digest = digest
@@ -175,16 +175,16 @@ class AuthorizedService:
         checked = self.checked(claim)
         if isinstance(checked, Refused):
             sink(self._service.status().index, [checked])
-            return cancel_nothing
+            return noop_cancel
         assert isinstance(checked, Claim)
-        return self._waits.begin(self.owner, self._digest, checked, wait_ms, sink)
+        return self._waits.begin(self.tenant, self._digest, checked, wait_ms, sink)
 
     async def wait_claim(self, claim: Claim, wait_ms: int) -> tuple[int, Outcome]:
         checked = self.checked(claim)
         if isinstance(checked, Refused):
             return self._service.status().index, checked
         assert isinstance(checked, Claim)
-        begin = partial(self._waits.begin, self.owner, self._digest, checked, wait_ms)
+        begin = partial(self._waits.begin, self.tenant, self._digest, checked, wait_ms)
         return await self._service.result_of_wait(checked, begin)
 
     # --- queries and events -------------------------------------------------------------------
@@ -283,11 +283,11 @@ class AuthorizedService:
 
     def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:
         """Return a future as :meth:`Service.next_change` does. It needs no right, because it carries no task data."""
-        return self._service.next_change(id_, self.owner, any_change=any_change)
+        return self._service.next_change(id_, self.tenant, any_change=any_change)
 
     def events(self) -> EventView:
         """Return a view of the recent events in the queues that the token may read."""
-        return self._service.events().restricted(self._grants, self.owner)
+        return self._service.events().restricted(self._grants, self.tenant)
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:
         """Return the workers of the queues that the token may read, without their other queues."""
@@ -309,7 +309,7 @@ class AuthorizedService:
     async def can_commit(self) -> bool:
         return await self._service.can_commit()
 
-    def require_overview(self) -> None:
+    def require_metrics_access(self) -> None:
         """Raise ``forbidden`` unless the token has read or admin everywhere, because metrics cover all queues."""
         if not covers(self._grants, permissions.ADMIN, EVERYWHERE):
             self._require(permissions.READ, EVERYWHERE)
@@ -327,7 +327,7 @@ class AuthorizedService:
     def export(self, *, stale: bool = False) -> AsyncIterator[bytes]:
         """Export the whole state as a file. Raises ``forbidden`` without admin everywhere."""
         self._require(permissions.ADMIN, EVERYWHERE)
-        return self._service.export(stale=stale, owner=self.owner)
+        return self._service.export(stale=stale, tenant=self.tenant)
 
     async def import_state(
         self, chunks: AsyncIterator[bytes], *, is_paused: bool = False, replaces: bool = False
@@ -341,9 +341,9 @@ class AuthorizedService:
         self._require(permissions.ADMIN, EVERYWHERE)
         return await self._service.abandon_import()
 
-    def _require(self, right: int, pattern: str) -> None:
-        if not covers(self._grants, right, pattern):
-            raise refusal_of(forbidden(right, pattern), self._service.status().index)
+    def _require(self, permission: int, pattern: str) -> None:
+        if not covers(self._grants, permission, pattern):
+            raise refusal_of(forbidden(permission, pattern), self._service.status().index)
 
 
 def readable(query: queries.Queues, grants: Grants) -> queries.Queues | None:

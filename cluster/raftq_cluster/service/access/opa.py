@@ -14,14 +14,14 @@ check them as usual, so a task that moves to another queue meanwhile cannot be u
 
 The agent is not asked about ``admin``, nor about requests that name no queue and no task, such as one for all events.
 
-In this module, a ``Need`` is one right on one queue pattern or namespace.
+In this module, a ``Requirement`` is one right on one queue pattern or namespace.
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
-from raftq_cluster.auth.policy_agent import Need, PolicyAgent
+from raftq_cluster.auth.policy_agent import PolicyAgent, Requirement
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import ReadRequest, ReadResult, Sink, TaskPage, WorkerStatus
 from raftq_cluster.core import dialect_operations as dialect
@@ -33,7 +33,7 @@ from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.core.permissions import CLAIM, READ, Grants, covers
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
-from raftq_cluster.service.access.permissions import RIGHT_TO_SETTLE, permissions_for_docs
+from raftq_cluster.service.access.permissions import PERMISSION_TO_SETTLE, permissions_for_docs
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.waiters import NO_TASKS
@@ -150,11 +150,15 @@ class PolicyService(AuthorizedService):
         Raises:
             Refusal: ``unavailable``: the agent or the leader does not answer; ``forbidden``: a listing is too wide.
         """
-        needs: set[Need] = set()
+        requirements: set[Requirement] = set()
         for request in map(_unwrap, requests):
             queues = await self._queues_of(_tasks_in(request))
-            needs.update(_needs(request, queues))
-        missing = [need for need in needs if not covers(self._grants, need.right, need.pattern)]
+            requirements.update(_requirements(request, queues))
+        missing = [
+            requirement
+            for requirement in requirements
+            if not covers(self._grants, requirement.permission, requirement.pattern)
+        ]
         claimant = _caller_of(_unwrap(requests[-1]))
         is_listing = isinstance(requests[-1], _Listing)
         granted = (
@@ -166,7 +170,7 @@ class PolicyService(AuthorizedService):
         return AuthorizedService(self._service, principal, digest=self._digest, waits=self._waits)
 
     async def _granted_permissions(
-        self, claimant: str, missing: Sequence[Need], *, is_listing: bool
+        self, claimant: str, missing: Sequence[Requirement], *, is_listing: bool
     ) -> Grants:
         """Return the permissions that the agent grants."""
         if await self._ask_agent(claimant, missing):
@@ -178,22 +182,28 @@ class PolicyService(AuthorizedService):
             raise Refusal("forbidden", _LISTING_TOO_WIDE)
         return ()
 
-    async def _permissions_granted_alone(self, claimant: str, missing: Sequence[Need]) -> Grants:
+    async def _permissions_granted_alone(
+        self, claimant: str, missing: Sequence[Requirement]
+    ) -> Grants:
         """Ask about each of the permissions that the agent has refused together, and grant those that it allows."""
         # Also ask about reading, because an error may give details only about queues that the client may read. The
         # request does not need these extra permissions, so they are no part of the combination that is checked below.
-        reads = [need._replace(right=READ) for need in missing]
-        allowed = [need for need in {*missing, *reads} if await self._ask_agent(claimant, [need])]
-        refused = [need for need in missing if need not in allowed]
-        combination = [need for need in missing if need in allowed]
+        reads = [requirement._replace(permission=READ) for requirement in missing]
+        allowed = [
+            requirement
+            for requirement in {*missing, *reads}
+            if await self._ask_agent(claimant, [requirement])
+        ]
+        refused = [requirement for requirement in missing if requirement not in allowed]
+        combination = [requirement for requirement in missing if requirement in allowed]
         if len(combination) > 1 and not await self._ask_agent(claimant, combination):
             return ()  # the agent objects to their combination, so granting each would evade it
         # A grant for the queue "/a" also covers the namespace "/a". So drop it if the agent has refused either one.
         refused_grants = _grants_of(refused)
         return [grant for grant in _grants_of(allowed) if grant not in refused_grants]
 
-    async def _ask_agent(self, claimant: str, needs: Sequence[Need]) -> bool:
-        answer = await self._agent.allows(self.principal, claimant, needs)
+    async def _ask_agent(self, claimant: str, requirements: Sequence[Requirement]) -> bool:
+        answer = await self._agent.allows(self.principal, claimant, requirements)
         if answer is None:
             raise Refusal("unavailable", "the policy agent of this node does not answer")
         return answer
@@ -205,13 +215,13 @@ class PolicyService(AuthorizedService):
             query = queries.Tasks(
                 queue="", claimant="", ids=tuple(ids), limit=len(ids), omit_values=True
             )
-            rows = (await self._service.read(query, owner=self.owner)).value
+            rows = (await self._service.read(query, tenant=self.tenant)).value
             queues.update((row.id, row.queue) for row in rows)
         return queues
 
 
-def _grants_of(needs: Iterable[Need]) -> Grants:
-    return [(need.pattern, need.right) for need in needs]
+def _grants_of(requirements: Iterable[Requirement]) -> Grants:
+    return [(requirement.pattern, requirement.permission) for requirement in requirements]
 
 
 def _unwrap(request: Any) -> Any:
@@ -246,42 +256,46 @@ def _tasks_in(request: Any) -> Sequence[str]:
     return ()
 
 
-def _needs(request: Any, queues: Mapping[str, str]) -> Iterator[Need]:
+def _requirements(request: Any, queues: Mapping[str, str]) -> Iterator[Requirement]:
     """Yield the permissions that a request needs. ``queues`` maps its task ids to queues."""
     match request:
         case op.Modify() | op.Transact():
             # Stored values are not read, because they can be large and in another shard. So a move of a job's recorded
             # steps is refused unless it sends the value, or the token itself has ``change`` on the destination.
             required = required_permissions(request, lambda id_: queues.get(id_, ""))
-            for _id, right, queue, _is_source in required:
-                yield Need(right, queue)
-            for right, namespace in permissions_for_docs(getattr(request, "docs", op.DocParts())):
-                yield Need(right, namespace, is_namespace=True)
+            for _id, permission, queue, _is_source in required:
+                yield Requirement(permission, queue)
+            for permission, namespace in permissions_for_docs(
+                getattr(request, "docs", op.DocParts())
+            ):
+                yield Requirement(permission, namespace, is_namespace=True)
         case op.Renew():
-            yield from (Need(CLAIM, queue) for queue in queues.values())
+            yield from (Requirement(CLAIM, queue) for queue in queues.values())
         case op.ClaimDocs():
-            yield from (Need(READ, queue) for queue in queues.values())
-            yield from (Need(CLAIM, part.namespace, is_namespace=True) for part in request.sets)
+            yield from (Requirement(READ, queue) for queue in queues.values())
+            yield from (
+                Requirement(CLAIM, part.namespace, is_namespace=True) for part in request.sets
+            )
         case Claim():
-            yield from (Need(CLAIM, queue) for queue in request.queues)
+            yield from (Requirement(CLAIM, queue) for queue in request.queues)
         case dialect.Settle():
-            yield Need(RIGHT_TO_SETTLE[request.action], request.queue)
+            yield Requirement(PERMISSION_TO_SETTLE[request.action], request.queue)
         case _:
-            yield from _needs_to_read(request, queues)
+            yield from _read_requirements(request, queues)
 
 
-def _needs_to_read(query: Any, queues: Mapping[str, str]) -> Iterator[Need]:
+def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requirement]:
     match query:
         case queries.Tasks(queue=""):
-            yield from (Need(READ, queue) for queue in queues.values())
+            yield from (Requirement(READ, queue) for queue in queues.values())
         case queries.Tasks() | queries.GroupUse():
-            yield Need(READ, query.queue)
+            yield Requirement(READ, query.queue)
         case queries.Docs():
-            yield Need(READ, query.namespace, is_namespace=True)
+            yield Requirement(READ, query.namespace, is_namespace=True)
         case queries.Queues() | queries.LargestQueues() | queries.Namespaces():
             # The prefix "/shop" needs "/shop*", which a policy for "/shop/" refuses because it matches "/shopping". So
             # ask for "/shop/*" too: step 3 can grant it alone, and the listing then has the queues below "/shop/".
             patterns = [f"{prefix}*" for prefix in query.prefixes]
             patterns += [f"{prefix.removesuffix('/')}/*" for prefix in query.prefixes]
             for pattern in (*query.names, *patterns):
-                yield Need(READ, pattern, is_namespace=isinstance(query, queries.Namespaces))
+                yield Requirement(READ, pattern, is_namespace=isinstance(query, queries.Namespaces))

@@ -25,7 +25,7 @@ from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers
 
 _MARK_BYTES: Final = 8  # the same length as in ``requests``
 # The right that each action needs. Ack deletes the task; touch and nack only change its lease.
-RIGHT_TO_SETTLE: Final = {
+PERMISSION_TO_SETTLE: Final = {
     dialect.ACK: permissions.DELETE,
     dialect.TOUCH: permissions.CLAIM,
     dialect.NACK: permissions.CLAIM,
@@ -56,9 +56,9 @@ def claim_refusal(principal: Principal | Caller, claim: op.Claim) -> Refused | N
 
 def _insert_refusal(grants: Grants, inserts: Sequence[op.Insert]) -> Refused | None:
     for insert in inserts:
-        right = permissions.right_to_insert(insert.queue)
-        if not allows(grants, right, insert.queue):
-            return forbidden(right, insert.queue)
+        permission = permissions.right_to_insert(insert.queue)
+        if not allows(grants, permission, insert.queue):
+            return forbidden(permission, insert.queue)
         # Workers trust the recorded steps of a job, so a client that may only insert must not forge them.
         if permissions.has_steps(insert.value) and not allows(
             grants, permissions.CHANGE, insert.queue
@@ -98,17 +98,17 @@ def _authorize_transact(caller: Caller, transact: op.Transact) -> Operation | Re
     refused = _insert_refusal(caller.grants, transact.inserts)
     if refused is not None:
         return refused
-    for right, namespace in permissions_for_docs(transact.docs):
-        if not allows(caller.grants, right, namespace):
-            return forbidden(right, namespace)
+    for permission, namespace in permissions_for_docs(transact.docs):
+        if not allows(caller.grants, permission, namespace):
+            return forbidden(permission, namespace)
     if transact.changes or transact.deletes or transact.depends or transact.links:
         return _restricted(caller, transact)
     return _with_token_key(caller, transact)
 
 
 def permissions_for_docs(docs: op.DocParts) -> Iterator[tuple[int, str]]:
-    """Yield ``(right, namespace)`` for each part of a transaction that concerns docs."""
-    for right, parts in (
+    """Yield ``(permission, namespace)`` for each part of a transaction that concerns docs."""
+    for permission, parts in (
         (permissions.INSERT, docs.inserts),
         (permissions.CHANGE, docs.changes),
         (permissions.DELETE, docs.deletes),
@@ -116,7 +116,7 @@ def permissions_for_docs(docs: op.DocParts) -> Iterator[tuple[int, str]]:
         (permissions.CLAIM, docs.leases),
     ):
         for part in parts:
-            yield right, part.namespace
+            yield permission, part.namespace
 
 
 def _authorize_claim_docs(caller: Caller, claim: op.ClaimDocs) -> Operation | Refused:
@@ -144,9 +144,9 @@ def _authorize_renew(caller: Caller, renew: op.Renew) -> Operation | Refused:
 
 
 def _authorize_settle(caller: Caller, settle: dialect.Settle) -> Operation | Refused:
-    right = RIGHT_TO_SETTLE[settle.action]
-    if not allows(caller.grants, right, settle.queue):
-        return forbidden(right, settle.queue)
+    permission = PERMISSION_TO_SETTLE[settle.action]
+    if not allows(caller.grants, permission, settle.queue):
+        return forbidden(permission, settle.queue)
     return _with_token_key(caller, settle)
 
 
@@ -187,7 +187,11 @@ AUTHORIZERS: Final[dict[int, Callable[[Caller, Any], Operation | Refused]]] = {
 
 def _has_everywhere(grants: Grants, wanted: int) -> bool:
     """Return whether the grants have all permissions of the bit mask ``wanted`` in every queue."""
-    return all(covers(grants, right, EVERYWHERE) for right in permissions.NAMES if right & wanted)
+    return all(
+        covers(grants, permission, EVERYWHERE)
+        for permission in permissions.NAMES
+        if permission & wanted
+    )
 
 
 def _restricted(caller: Caller, operation: Any) -> op.Restricted:

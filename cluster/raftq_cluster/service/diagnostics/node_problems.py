@@ -1,6 +1,6 @@
 """Report the problems of nodes: no leader, lost or lagging nodes, bad disks and clocks, and writes that hang.
 
-Each problem is a ``Need`` in the list that ``diagnostics.problems`` makes for operators.
+Each problem is a ``Problem`` in the list that ``diagnostics.problems`` makes for operators.
 
 All nodes report the same problems, because each has the status reports of all members that run, directly or relayed by
 a third one. Only a node that reaches no member with a leader cannot tell its own isolation from an outage.
@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftq.wire.command_line import command_line
-from raftq.wire.diagnosis import Need
+from raftq.wire.diagnosis import Problem
 from raftq.wire.durations import format_duration
 from raftq_cluster.backends.api import MemberStatus, Status
 from raftq_cluster.service.api import ServiceApi
@@ -25,14 +25,14 @@ STARTING_MS: Final = (
 )
 
 
-def node_needs(status: Status, now_ms: int) -> Iterator[Need]:
+def node_problems(status: Status, now_ms: int) -> Iterator[Problem]:
     """Report the problems of all nodes that ``status``, the view of one node, shows."""
     view = _cluster_view(status)
-    yield from _leader_needs(view)
-    yield from _member_needs(view, now_ms)
-    yield from _link_needs(view, has_leader=bool(status.leader))
-    yield from _disk_and_clock_needs(view, now_ms)
-    yield from _warning_needs(view)
+    yield from _leader_problems(view)
+    yield from _member_problems(view, now_ms)
+    yield from _link_problems(view, has_leader=bool(status.leader))
+    yield from _disk_and_clock_problems(view, now_ms)
+    yield from _warning_problems(view)
 
 
 def _cluster_view(status: Status) -> Status:
@@ -49,7 +49,7 @@ def _cluster_view(status: Status) -> Status:
     return replace(status, leader=status.leader or next(leaders, ""), members=members)
 
 
-def _link_needs(view: Status, *, has_leader: bool) -> Iterator[Need]:
+def _link_problems(view: Status, *, has_leader: bool) -> Iterator[Problem]:
     """Report the running nodes that cannot reach each other. ``has_leader``: whether this node itself knows a leader."""
     running = [member for member in view.members if member.role != "lost"]
     settled = {member.id for member in running if (member.up_ms or 0) > STARTING_MS}
@@ -66,16 +66,16 @@ def _link_needs(view: Status, *, has_leader: bool) -> Iterator[Need]:
         member._replace(role="lost") if member.id in cut_off else member for member in view.members
     ]
     for id_ in sorted(cut_off):
-        yield Need(
-            kind="lost",
+        yield Problem(
+            kind="node_lost",
             what=f"{id_} is cut off from the leader {view.leader}",
             why=f"It runs, but serves no client. {_fault_tolerance_text(serving)}".strip(),
             do=f"check the network between {id_} and {view.leader}, and the logs of both",
             node=id_,
         )
     for one, other in sorted(sorted(link) for link in broken if view.leader not in link):
-        yield Need(
-            kind="warning",
+        yield Problem(
+            kind="node_warning",
             what=f"{one} and {other} cannot reach each other",
             why="They cannot vote for each other in an election.",
             do=f"check the network between {one} and {other}, and the logs of both",
@@ -83,7 +83,7 @@ def _link_needs(view: Status, *, has_leader: bool) -> Iterator[Need]:
         )
 
 
-def _warning_needs(view: Status) -> Iterator[Need]:
+def _warning_problems(view: Status) -> Iterator[Problem]:
     """Report each warning once, with the nodes that have it."""
     nodes_with: dict[str, list[str]] = {}
     for member in sorted(view.members, key=lambda member: member.id):
@@ -91,8 +91,8 @@ def _warning_needs(view: Status) -> Iterator[Need]:
             for warning in view.warnings if member.id == view.node else member.warnings:
                 nodes_with.setdefault(warning, []).append(member.id)
     for warning, nodes in nodes_with.items():
-        yield Need(
-            kind="warning",
+        yield Problem(
+            kind="node_warning",
             what=f"{warning[:1].upper()}{warning[1:]}",
             why=f"On {', '.join(nodes)}." if len(view.members) > 1 else "",
             do="",
@@ -100,10 +100,10 @@ def _warning_needs(view: Status) -> Iterator[Need]:
         )
 
 
-def _leader_needs(status: Status) -> Iterator[Need]:
+def _leader_problems(status: Status) -> Iterator[Problem]:
     if not status.leader and status.backend == "postgres":
-        yield Need(
-            kind="leader",
+        yield Problem(
+            kind="no_leader",
             severity="critical",
             what=f"PostgreSQL does not answer {status.node}",
             why="Until it does, nothing can be changed at this node.",
@@ -113,8 +113,8 @@ def _leader_needs(status: Status) -> Iterator[Need]:
     elif not status.leader:
         voters = [member for member in status.members if member.is_voter]
         lost = " or ".join(member.id for member in voters if member.role == "lost")
-        yield Need(
-            kind="leader",
+        yield Problem(
+            kind="no_leader",
             severity="critical",
             what="The cluster has no leader, so nothing can be claimed or changed",
             why="More than half of its nodes must run and reach each other. No task is lost.",
@@ -122,7 +122,7 @@ def _leader_needs(status: Status) -> Iterator[Need]:
         )
 
 
-def _member_needs(status: Status, now_ms: int) -> Iterator[Need]:
+def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
     for member in status.members:
         if member.role == "lost":
             why = (
@@ -130,8 +130,8 @@ def _member_needs(status: Status, now_ms: int) -> Iterator[Need]:
             )
             if member.disk_stalled:
                 why = "Its last report was that its disk does not finish writing."
-            yield Need(
-                kind="lost",
+            yield Problem(
+                kind="node_lost",
                 what=f"{member.id} is lost",
                 why=f"{why} {_fault_tolerance_text(status.members)}".strip(),
                 do=_advice_for_lost_node(member, status),
@@ -139,8 +139,8 @@ def _member_needs(status: Status, now_ms: int) -> Iterator[Need]:
                 node=member.id,
             )
         elif member.lag > BEHIND_ENTRIES:
-            yield Need(
-                kind="behind",
+            yield Problem(
+                kind="node_lagging",
                 what=f"{member.id} falls behind",
                 why=f"It still has {member.lag} changes to apply.",
                 do=f"check whether the disk, the network or the CPU of {member.id} is slow",
@@ -148,7 +148,7 @@ def _member_needs(status: Status, now_ms: int) -> Iterator[Need]:
             )
 
 
-def _disk_and_clock_needs(status: Status, now_ms: int) -> Iterator[Need]:
+def _disk_and_clock_problems(status: Status, now_ms: int) -> Iterator[Problem]:
     reachable = [member for member in status.members if member.role != "lost"]
     has_room = any(member.is_voter and not member.is_full for member in reachable)
     meanwhile = "other nodes lead and take the new tasks" if has_room else "new tasks are refused"
@@ -156,8 +156,8 @@ def _disk_and_clock_needs(status: Status, now_ms: int) -> Iterator[Need]:
         id_, offset_ms = member.id, member.clock_offset_ms
         since = 0 if member.disk_ms is None else now_ms - member.disk_ms
         if member.is_full:
-            yield Need(
-                kind="warning",
+            yield Problem(
+                kind="node_warning",
                 what=f"The disk of {id_} is nearly full",
                 why=f"Until it has room again, {meanwhile}.",
                 do=f"free some space on the machine of {id_} (df shows its disks)",
@@ -165,8 +165,8 @@ def _disk_and_clock_needs(status: Status, now_ms: int) -> Iterator[Need]:
                 node=id_,
             )
         if member.disk_stalled:
-            yield Need(
-                kind="warning",
+            yield Problem(
+                kind="node_warning",
                 what=f"The disk of {id_} does not finish writing",
                 why=_fault_tolerance_text(status.members),
                 do=f"look for disk errors on the machine of {id_} (dmesg), or restart it",
@@ -175,16 +175,16 @@ def _disk_and_clock_needs(status: Status, now_ms: int) -> Iterator[Need]:
             )
         if member.clock == "off" and offset_ms is not None:
             direction = "fast" if offset_ms > 0 else "slow"
-            yield Need(
-                kind="warning",
+            yield Problem(
+                kind="node_warning",
                 what=f"The clock of {id_} is {format_duration(abs(offset_ms))} {direction}",
                 why=f"{id_} does not lead while others can.",
                 do=f"set the clock on the machine of {id_}",
                 node=id_,
             )
     if any(member.clock == "split" for member in reachable):
-        yield Need(
-            kind="warning",
+        yield Problem(
+            kind="node_warning",
             what="No majority of the nodes agrees on the time",
             why="Delayed tasks can start too early or too late.",
             do="set the clocks on the machines of all nodes",
@@ -220,9 +220,9 @@ def _has_working_majority(status: Status) -> bool:
     return status.leader in working and 2 * len(working) > len(voters)
 
 
-def _slow_writes(status: Status) -> Need:
-    return Need(
-        kind="warning",
+def _slow_writes(status: Status) -> Problem:
+    return Problem(
+        kind="node_warning",
         severity="critical" if status.slow_sync_ms > MAX_SLOW_SYNC_MS else "warning",
         what="Writes are slow because the disks are slow",
         why=f"A disk sync takes {status.slow_sync_ms} ms, and a write needs up to four.",
@@ -231,7 +231,7 @@ def _slow_writes(status: Status) -> Need:
     )
 
 
-async def commit_needs(service: ServiceApi, status: Status) -> list[Need]:
+async def commit_problems(service: ServiceApi, status: Status) -> list[Problem]:
     """Make a test write, and report it if the cluster has a leader but cannot commit."""
     hanging = {member.id for member in status.members if member.disk_stalled}
     if status.node in hanging and status.leader != status.node:
@@ -252,4 +252,6 @@ async def commit_needs(service: ServiceApi, status: Status) -> list[Need]:
         why = f"{leader} leads, but cannot commit a change. Other nodes may be down, or its disk may hang."
         do = f"look at the nodes (raftq cluster), and at the disk of {leader}"
     what = "Nothing can be changed"
-    return [Need(kind="writes", severity="critical", what=what, why=why, do=do, node=leader)]
+    return [
+        Problem(kind="cannot_commit", severity="critical", what=what, why=why, do=do, node=leader)
+    ]

@@ -1,10 +1,10 @@
 """Find what needs an operator's attention now: lost nodes, warnings, new errors, late or paused queues.
 
-Each problem is a ``Need``: what is wrong, why, and what to do about it. The web page, ``raftq check`` and the alerts
+Each problem is a ``Problem``: what is wrong, why, and what to do about it. The web page, ``raftq check`` and the alerts
 all show this list. All reads use this node's own state, so the list is also available when there is no leader. The
 node also writes an empty entry, to test whether the log still commits.
 
-``needs_of`` makes the whole list. The problems of nodes come from ``node_problems``, and failing tasks from
+``find_problems`` makes the whole list. The problems of nodes come from ``node_problems``, and failing tasks from
 ``task_problems``. The rest of this module finds the problems of queues.
 """
 
@@ -13,13 +13,13 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from raftq.wire.command_line import command_line
-from raftq.wire.diagnosis import Need
+from raftq.wire.diagnosis import Problem
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import StuckQueues, Tasks, Time
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.diagnostics.node_problems import commit_needs, node_needs
-from raftq_cluster.service.diagnostics.task_problems import MAX_NEEDS_PER_KIND, error_needs
+from raftq_cluster.service.diagnostics.node_problems import commit_problems, node_problems
+from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND, task_problems
 from raftq_cluster.service.diagnostics.waiting_reasons import (
     UNSERVED_MS,
     blocking_limit,
@@ -39,7 +39,9 @@ MAX_QUEUES: Final = 2_000  # queues examined, those with the oldest ready tasks 
 SEVERITIES: Final = ("critical", "warning", "note")
 
 
-async def needs_of(service: ServiceApi, only: Collection[str] = ()) -> tuple[int, list[Need]]:
+async def find_problems(
+    service: ServiceApi, only: Collection[str] = ()
+) -> tuple[int, list[Problem]]:
     """Return the log index and the current problems, the most severe first.
 
     If ``only`` names queues, the problems of other queues are left out.
@@ -54,12 +56,12 @@ async def needs_of(service: ServiceApi, only: Collection[str] = ()) -> tuple[int
         if refusal.code != "unavailable":
             raise
         what = "The node cannot read its tasks"
-        need = Need(
-            kind="leader", severity="critical", what=what, why=refusal.detail, do="raftq check"
+        problem = Problem(
+            kind="no_leader", severity="critical", what=what, why=refusal.detail, do="raftq check"
         )
-        return status.index, [need]
+        return status.index, [problem]
     # This writes to the log, which also advances the log time. So the read below sees tasks that became due.
-    write_needs = await commit_needs(service, status)
+    write_problems = await commit_problems(service, status)
     status = service.cluster()  # the leader may have stepped down during the test write
     answer = await service.read(StuckQueues(now_ms - UNSERVED_MS, MAX_QUEUES), stale=True)
     queues: list[QueueStats] = [queue for queue in answer.value if not only or queue.name in only]
@@ -71,18 +73,18 @@ async def needs_of(service: ServiceApi, only: Collection[str] = ()) -> tuple[int
         for queue in queues
         if queue not in unserved and queue.oldest_ready_at is not None and not queue.paused
     ]
-    needs = [
-        *node_needs(status, now_ms),
-        *(write_needs if status.leader else ()),  # ``node_problems`` reports a missing leader
-        *_unserved_queue_needs(unserved),
-        *await error_needs(service, status, now_ms, only),
-        *await _late_queue_needs(service, maybe_late, now_ms),
-        *_paused_queue_needs(queues, now_ms),
+    problems = [
+        *node_problems(status, now_ms),
+        *(write_problems if status.leader else ()),  # ``node_problems`` reports a missing leader
+        *_unserved_queue_problems(unserved),
+        *await task_problems(service, status, now_ms, only),
+        *await _late_queue_problems(service, maybe_late, now_ms),
+        *_paused_queue_problems(queues, now_ms),
     ]
-    return answer.index, sorted(needs, key=lambda need: SEVERITIES.index(need.severity))
+    return answer.index, sorted(problems, key=lambda problem: SEVERITIES.index(problem.severity))
 
 
-def _unserved_queue_needs(unserved: Mapping[QueueStats, WorkerStatus]) -> Iterator[Need]:
+def _unserved_queue_problems(unserved: Mapping[QueueStats, WorkerStatus]) -> Iterator[Problem]:
     """Report the queues that have lost all their workers, grouped by their last worker."""
     left_by = defaultdict[WorkerStatus, list[QueueStats]](list)
     for queue, worker in unserved.items():
@@ -90,8 +92,8 @@ def _unserved_queue_needs(unserved: Mapping[QueueStats, WorkerStatus]) -> Iterat
     for worker, queues in sorted(left_by.items(), key=lambda item: -seen_at(item[0])):
         largest = max(queues, key=lambda queue: queue.ready)
         others = f" and {len(queues) - 1} more" if len(queues) > 1 else ""
-        yield Need(
-            kind="unserved",
+        yield Problem(
+            kind="no_worker",
             severity="critical",
             what=f"No worker takes tasks from {largest.name}{others}",
             why=f"The last one has ended: {place_of(worker.name)}.",
@@ -102,9 +104,9 @@ def _unserved_queue_needs(unserved: Mapping[QueueStats, WorkerStatus]) -> Iterat
         )
 
 
-async def _late_queue_needs(
+async def _late_queue_problems(
     service: ServiceApi, queues: Sequence[QueueStats], now_ms: int
-) -> list[Need]:
+) -> list[Problem]:
     """Report the queues whose tasks wait too long, or soon will because more are inserted than claimed."""
     growing = service.events().statistics().growing()
     late: list[tuple[int, QueueStats, Pace | None]] = []  # with a pace if the queue falls behind
@@ -115,11 +117,11 @@ async def _late_queue_needs(
         is_behind = pace is not None and queue.ready * 60_000 > pace.claimed * BACKLOG_MS
         if is_behind or since < now_ms - LATE_MS:
             late.append((since, queue, pace if is_behind else None))
-    needs = []
-    for since, queue, pace in sorted(late)[:MAX_NEEDS_PER_KIND]:
+    problems = []
+    for since, queue, pace in sorted(late)[:MAX_PROBLEMS_PER_KIND]:
         why, do = await _why_late(service, queue, now_ms)
-        need = Need(
-            kind="late",
+        problem = Problem(
+            kind="queue_backlog",
             what=f"{queue.name} falls behind" if pace else f"{queue.name} is late",
             why=f"{_pace_text(pace)}{why}",
             do=do,
@@ -127,8 +129,8 @@ async def _late_queue_needs(
             tasks=queue.ready,
             queue=queue.name,
         )
-        needs.append(need)
-    return needs
+        problems.append(problem)
+    return problems
 
 
 def _pace_text(pace: Pace | None) -> str:
@@ -147,15 +149,15 @@ async def _why_late(service: ServiceApi, queue: QueueStats, now_ms: int) -> tupl
     return f"{reason.text[0].upper()}{reason.text[1:]}.", reason.do
 
 
-def _paused_queue_needs(queues: list[QueueStats], now_ms: int) -> Iterator[Need]:
+def _paused_queue_problems(queues: list[QueueStats], now_ms: int) -> Iterator[Problem]:
     paused = [
         queue
         for queue in queues
         if queue.paused and (queue.oldest_ready_at or now_ms) < now_ms - LATE_MS
     ]
-    for queue in sorted(paused, key=lambda item: -item.ready)[:MAX_NEEDS_PER_KIND]:
-        yield Need(
-            kind="paused",
+    for queue in sorted(paused, key=lambda item: -item.ready)[:MAX_PROBLEMS_PER_KIND]:
+        yield Problem(
+            kind="queue_paused",
             severity="note",
             what=f"{queue.name} is paused",
             why="Its tasks wait until it is resumed.",

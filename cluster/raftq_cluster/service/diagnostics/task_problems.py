@@ -1,4 +1,4 @@
-"""Report the errors with which tasks fail, as ``Need`` items for the list that ``diagnostics.problems`` makes for operators.
+"""Report the errors with which tasks fail, as ``Problem`` items for the list that ``diagnostics.problems`` makes for operators.
 
 There are two kinds of report:
 
@@ -15,13 +15,13 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftq.wire.command_line import command_line, quoted
-from raftq.wire.diagnosis import Need
+from raftq.wire.diagnosis import Problem
 from raftq_cluster.backends.api import Status, WorkerStatus
 from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.queries import Failures
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.events.rates import STEP_MS
-from raftq_cluster.service.events.releases import PAUSE_MAX_MS
+from raftq_cluster.service.events.releases import MAX_IDLE_MS
 from raftq_cluster.service.events.trends import FailingQueue
 from raftq_cluster.service.workers import place_of, release_of
 
@@ -31,7 +31,7 @@ SUSPECT_MS: Final = 120_000  # a worker that started less than this before an er
 RELEASE_LINGERS_MS: Final = STEP_MS
 RECONNECT_MS: Final = 30_000  # time that workers need to reconnect to a restarted node
 MAX_FAILURES: Final = 10_000  # distinct errors examined; more than a node keeps
-MAX_NEEDS_PER_KIND: Final = 20  # problems of one kind that are reported
+MAX_PROBLEMS_PER_KIND: Final = 20  # problems of one kind that are reported
 
 
 class _Suspect(NamedTuple):
@@ -43,9 +43,9 @@ class _Suspect(NamedTuple):
     until: int | None  # None if the worker still runs
 
 
-async def error_needs(
+async def task_problems(
     service: ServiceApi, status: Status, now_ms: int, only: Collection[str]
-) -> list[Need]:
+) -> list[Problem]:
     """Report errors of tasks that have failed for good, then those of tasks that will be retried; each error once.
 
     If ``only`` names queues, report only tasks that failed in them or are in them now.
@@ -68,10 +68,12 @@ async def error_needs(
         _Suspect(period.worker, [queue], period.since, period.until + RELEASE_LINGERS_MS)
         for queue, period in statistics.new_releases()
     ]
-    needs = list(_failed_needs(failed_for_good, failing, suspects, now_ms))
-    reported = {(need.queue, need.error) for need in needs}
-    retried_needs = _retried_needs(failing, retried, suspects)
-    return needs + [need for need in retried_needs if (need.queue, need.error) not in reported]
+    problems = list(_failed_problems(failed_for_good, failing, suspects, now_ms))
+    reported = {(problem.queue, problem.error) for problem in problems}
+    retried_problems = _retried_problems(failing, retried, suspects)
+    return problems + [
+        problem for problem in retried_problems if (problem.queue, problem.error) not in reported
+    ]
 
 
 def _workers_with_new_code(
@@ -79,7 +81,7 @@ def _workers_with_new_code(
 ) -> list[_Suspect]:
     """Return the workers that may run new code.
 
-    A worker's code is not new if another worker with the same release and queues ran within ``PAUSE_MAX_MS`` before it
+    A worker's code is not new if another worker with the same release and queues ran within ``MAX_IDLE_MS`` before it
     started. Without a release, it always counts as new. Workers that appeared right after their node started are left
     out, because they may only have reconnected.
     """
@@ -89,7 +91,7 @@ def _workers_with_new_code(
     for node, worker in sorted(workers, key=lambda item: item[1].since):
         release = release_of(worker.name)
         code = release, frozenset(worker.queues)
-        is_new = not release or ran_until.get(code, 0) < worker.since - PAUSE_MAX_MS
+        is_new = not release or ran_until.get(code, 0) < worker.since - MAX_IDLE_MS
         may_have_reconnected = worker.since <= node_started.get(node, 0) + RECONNECT_MS
         if is_new and not may_have_reconnected:
             suspects.append(
@@ -129,12 +131,12 @@ def _remedy(suspect: _Suspect | None, queue: str, error: str) -> str:
     return f"correct the cause{rollback}; then: {command_line('raftq requeue', queue, options=options)}"
 
 
-def _failed_needs(
+def _failed_problems(
     failed_for_good: list[Failure],
     failing: Sequence[FailingQueue],
     suspects: Sequence[_Suspect],
     now_ms: int,
-) -> Iterator[Need]:
+) -> Iterator[Problem]:
     """Report new errors, and old errors that still occur while many attempts in their queue fail.
 
     Here ``failure.queue`` is the dead-letter queue, and ``failure.origin`` the queue in which the tasks failed.
@@ -147,10 +149,10 @@ def _failed_needs(
         return is_new or (since is not None and failure.last >= since)
 
     current = [failure for failure in failed_for_good if is_current(failure)]
-    for failure in current[:MAX_NEEDS_PER_KIND]:
+    for failure in current[:MAX_PROBLEMS_PER_KIND]:
         suspect = _newest_suspect(suspects, failure.origin, failure.first)
-        yield Need(
-            kind="failed",
+        yield Problem(
+            kind="tasks_failed",
             what=f"Tasks of {failure.origin} have failed for good",
             why=failure.error or "Their error has no message.",
             before=_what_happened_before(suspect, failure.first),
@@ -162,21 +164,21 @@ def _failed_needs(
         )
 
 
-def _retried_needs(
+def _retried_problems(
     failing: Sequence[FailingQueue], retried: Sequence[Failure], suspects: Sequence[_Suspect]
-) -> Iterator[Need]:
+) -> Iterator[Problem]:
     """Report the failing queues in which tasks wait for a retry."""
     retried_in = defaultdict[str, list[Failure]](list)
     for failure in retried:
         retried_in[failure.queue].append(failure)
-    for queue in failing[:MAX_NEEDS_PER_KIND]:
+    for queue in failing[:MAX_PROBLEMS_PER_KIND]:
         if queue.name in retried_in:
-            yield _retried_need(queue, retried_in[queue.name], suspects)
+            yield _retried_problem(queue, retried_in[queue.name], suspects)
 
 
-def _retried_need(
+def _retried_problem(
     queue: FailingQueue, retried: Sequence[Failure], suspects: Sequence[_Suspect]
-) -> Need:
+) -> Problem:
     error = retried[0].error  # the most frequent one
     tasks_to_retry = sum(failure.tasks for failure in retried)
     subject = _share_text(tasks_to_retry + queue.given_up, queue.done)
@@ -184,8 +186,8 @@ def _retried_need(
     # With the earlier ``since``, a worker that started just before the first failure could seem to have come after it.
     began_at = queue.since_at_latest
     suspect = _newest_suspect(suspects, queue.name, began_at)
-    return Need(
-        kind="retried",
+    return Problem(
+        kind="tasks_retrying",
         what=f"{subject} of {queue.name} fail",
         why=f"{error or 'Their error has no message'}. They will be tried again; {others} since then.",
         before=_what_happened_before(suspect, began_at),

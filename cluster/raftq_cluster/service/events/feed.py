@@ -9,9 +9,9 @@ from typing import Final
 
 from raftq_cluster.core.events import CHANGED, Raw
 from raftq_cluster.service.events.rates import WorkRates
-from raftq_cluster.service.events.reader_scheduler import ReaderTurns
+from raftq_cluster.service.events.reader_scheduler import ReaderScheduler
 from raftq_cluster.service.events.window import EventWindow
-from raftq_cluster.service.quotas import SharedLimit
+from raftq_cluster.service.quotas import Quota
 from raftq_cluster.service.refusals import refusal_of
 
 RECHECK_S: Final = 5.0  # a watched task is read again after this long without an event
@@ -85,13 +85,13 @@ class EventFeed:
 
     It passes the events to ``window``, which stores them, and to ``rates``, which counts them. Then it wakes two kinds
     of callers: ``watches`` of single tasks, and *readers*, which follow all events. A reader's search of the window
-    blocks the event loop, so ``turns`` admits one at a time.
+    blocks the event loop, so ``scheduler`` admits one at a time.
     """
 
-    def __init__(self, readers_limit: SharedLimit) -> None:
+    def __init__(self, readers_limit: Quota) -> None:
         self.window = EventWindow()
         self.rates = WorkRates()
-        self.turns = ReaderTurns()
+        self.scheduler = ReaderScheduler()
         self.is_closed = False
         self.watches = Watches()
         self._readers_limit = readers_limit
@@ -119,29 +119,29 @@ class EventFeed:
     def close(self) -> None:
         """Wake all readers and watches, and mark the feed as closed, because the node is stopping."""
         self.is_closed = True
-        self.turns.close()
+        self.scheduler.close()
         self.watches.wake_all()
         self._wake_readers()
 
-    def next_events(self, owner: str) -> asyncio.Future[None]:
+    def next_events(self, tenant: str) -> asyncio.Future[None]:
         """Return a future that completes when there may be new events. Cancel it when you stop waiting.
 
-        Until then it counts towards the share of ``owner`` in the limit on readers.
+        Until then it counts towards the share of ``tenant`` in the limit on readers.
 
         Raises:
             Refusal: ``too_busy``.
         """
-        refused = self._readers_limit.take(owner)
+        refused = self._readers_limit.acquire(tenant)
         if refused is not None:
             raise refusal_of(refused)
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._readers.add(future)
-        future.add_done_callback(partial(self._remove_reader, owner))
+        future.add_done_callback(partial(self._remove_reader, tenant))
         return future
 
-    def _remove_reader(self, owner: str, future: asyncio.Future[None]) -> None:
+    def _remove_reader(self, tenant: str, future: asyncio.Future[None]) -> None:
         self._readers.discard(future)
-        self._readers_limit.give_back(owner)
+        self._readers_limit.release(tenant)
 
     def _wake_readers(self) -> None:
         for future in self._readers:

@@ -7,28 +7,28 @@ from contextlib import asynccontextmanager, nullcontext
 from typing import Final
 
 # Fraction of a CPU core for all readers; if they need more, they fall behind.
-CPU_SHARE: Final = 0.1
+MAX_CPU_FRACTION: Final = 0.1
 BURST_S: Final = 1.0  # burst allowance: the CPU share of this many seconds can be used at once
 
 
-class ReaderTurns:
+class ReaderScheduler:
     """Gives one reader at a time its turn. Between two turns, other requests are served.
 
     A reader passes up to four locks. Each lock lets one reader of a group go on, so that a large group does not delay
     the other readers:
 
-    1. of the readers of one owner (token) that are far behind,
+    1. of the readers of one tenant (token) that are far behind,
     2. of all readers that are far behind,
-    3. of the readers of one owner,
+    3. of the readers of one tenant,
     4. of all readers. The holder of this lock searches.
 
     A reader that is up to date skips the first two.
     """
 
     def __init__(self) -> None:
-        self._behind_by_owner: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._behind_by_tenant: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._behind = asyncio.Lock()
-        self._by_owner: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._by_tenant: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._searching = asyncio.Lock()
         # The CPU share is used up until this time of the event loop. A turn of 1 ms moves it on by 10 ms. While it is
         # more than BURST_S in the future, readers pause.
@@ -40,12 +40,12 @@ class ReaderTurns:
         self._is_closed = True
 
     @asynccontextmanager
-    async def wait_for_turn(self, owner: str, *, is_behind: bool) -> AsyncIterator[None]:
+    async def wait_for_slot(self, tenant: str, *, is_behind: bool) -> AsyncIterator[None]:
         """Wait for a turn, which lasts until the context exits. Do not await in it: all its time counts as CPU time."""
         async with (
-            self._behind_by_owner[owner] if is_behind else nullcontext(),
+            self._behind_by_tenant[tenant] if is_behind else nullcontext(),
             self._behind if is_behind else nullcontext(),
-            self._by_owner[owner],
+            self._by_tenant[tenant],
             self._searching,
         ):
             loop = asyncio.get_running_loop()
@@ -56,4 +56,4 @@ class ReaderTurns:
                 yield
             finally:
                 turn_s = loop.time() - began_at
-                self._used_until = max(self._used_until, began_at) + turn_s / CPU_SHARE
+                self._used_until = max(self._used_until, began_at) + turn_s / MAX_CPU_FRACTION

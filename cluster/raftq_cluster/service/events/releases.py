@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from raftq_cluster.service.workers import release_of
 
-PAUSE_MAX_MS: Final = 120_000  # a release that has not worked for longer counts as gone
+MAX_IDLE_MS: Final = 120_000  # a release that has not worked for longer counts as gone
 MAX_PERIODS: Final = 8  # periods that are kept for each queue
 
 
@@ -19,7 +19,7 @@ class Period(NamedTuple):
     worker: str  # the name of the release's first worker
     since: int
     until: int
-    is_change: bool  # another release was seen on the queue within ``PAUSE_MAX_MS`` before
+    is_change: bool  # another release was seen on the queue within ``MAX_IDLE_MS`` before
 
 
 def update_periods(periods: list[Period], at: int, workers: Iterable[str]) -> None:
@@ -30,7 +30,7 @@ def update_periods(periods: list[Period], at: int, workers: Iterable[str]) -> No
     recent = {  # release -> position of its current period
         release_of(period.worker): position
         for position, period in enumerate(periods)
-        if period.until >= at - PAUSE_MAX_MS
+        if period.until >= at - MAX_IDLE_MS
     }
     for worker in workers:
         release = release_of(worker)

@@ -19,10 +19,10 @@ from raftq_cluster.service.events.rates import STEP_MS, STEPS, QueueHistory, Ser
 # A queue fails always after this many retries in a row. One or two may be chance.
 MIN_FAILED_IN_A_ROW: Final = 3
 # A queue fails often if, in the last RECENT_STEPS (five minutes), at least MIN_FAILED attempts and at least
-# MIN_FAILED_SHARE of all attempts have failed. Fewer failures are normal.
+# MIN_FAILURE_RATIO of all attempts have failed. Fewer failures are normal.
 RECENT_STEPS: Final = 20
 MIN_FAILED: Final = 5
-MIN_FAILED_SHARE: Final = 0.1
+MIN_FAILURE_RATIO: Final = 0.1
 # A queue has recovered if this many tasks were done since its last failure, for example after a rollback.
 MIN_RECOVERED: Final = 50
 # A queue must grow for this many steps to be reported, so that a single bulk insert does not count.
@@ -98,7 +98,7 @@ def _first_failing_step(series: Series, step: int) -> int | None:
 def _have_many_failed(series: Series, steps: range) -> bool:
     failed = _count_in(series, RETRIED, steps) + _count_in(series, FAILED, steps)
     attempts = failed + _count_in(series, DONE, steps)
-    return failed >= MIN_FAILED and failed >= MIN_FAILED_SHARE * attempts
+    return failed >= MIN_FAILED and failed >= MIN_FAILURE_RATIO * attempts
 
 
 def _has_recovered(series: Series, step: int) -> bool:

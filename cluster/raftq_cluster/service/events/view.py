@@ -32,7 +32,7 @@ COUNTS: Final = KINDS.index("counts")
 _ALL_BUT_COUNTS: Final = frozenset(range(len(KINDS))) - {COUNTS}
 COUNTS_POLL_S: Final = 1.0  # how often a waiting reader polls for the counts of a finished second
 SCAN_BYTES: Final = 32 * 1024  # bytes of events decoded in one turn; takes 1 to 2 ms
-BEHIND_ENTRIES: Final = 100  # a reader with more unread entries is far behind; see ReaderTurns
+BEHIND_ENTRIES: Final = 100  # a reader with more unread entries is far behind; see ReaderScheduler
 MAX_SCAN_EVENTS: Final = 1_000  # events returned by one turn of a search
 MAX_SCANS: Final = 50  # turns after which a search by time gives up
 _SETTINGS: Final = frozenset({ev.CONFIGURED, ev.PAUSED, ev.RESUMED})
@@ -86,7 +86,7 @@ class EventView:
         now_ms: returns the log's time.
         latest_index: returns the index of the last log entry that is certainly committed.
         grants: the client's permissions; None: it can read everything.
-        owner: the name of its token, see ``service.quotas``.
+        tenant: the name of its token, see ``service.quotas``.
     """
 
     def __init__(
@@ -95,10 +95,10 @@ class EventView:
         now_ms: Callable[[], int],
         latest_index: Callable[[], Awaitable[int]],
         grants: Grants | None = None,
-        owner: str = NO_TOKEN,
+        tenant: str = NO_TOKEN,
     ) -> None:
         self._feed = feed
-        self._owner = owner
+        self._tenant = tenant
         self._now_ms = now_ms
         self._latest_index = latest_index
         if grants is not None and covers(grants, READ, EVERYWHERE):
@@ -115,9 +115,9 @@ class EventView:
         """The time before which no events are known."""
         return self._feed.window.since_ms
 
-    def restricted(self, grants: Grants, owner: str = NO_TOKEN) -> "EventView":
+    def restricted(self, grants: Grants, tenant: str = NO_TOKEN) -> "EventView":
         """Return the view for a client with these permissions."""
-        return EventView(self._feed, self._now_ms, self._latest_index, grants, owner)
+        return EventView(self._feed, self._now_ms, self._latest_index, grants, tenant)
 
     def statistics(self) -> StatisticsView:
         """Return the counts and durations that this client may see."""
@@ -146,10 +146,10 @@ class EventView:
         deadline = loop.time() + request.wait_ms / 1_000
         while True:
             # Subscribe before the scan, so that no event is missed between the scan and the wait.
-            new_events = self._feed.next_events(self._owner)
+            new_events = self._feed.next_events(self._tenant)
             try:
                 is_behind = self._feed.window.count_after(cursor) > BEHIND_ENTRIES
-                async with self._feed.turns.wait_for_turn(self._owner, is_behind=is_behind):
+                async with self._feed.scheduler.wait_for_slot(self._tenant, is_behind=is_behind):
                     if self._feed.is_closed:
                         return EventsReply(events=[], cursor=cursor_text(cursor))
                     if not must_miss_nothing:  # skip what the window has dropped meanwhile
@@ -179,7 +179,7 @@ class EventView:
         cursor, is_end = window.since, False
         while not is_end:
             # The request is interactive, so it does not queue with the readers that are far behind.
-            async with self._feed.turns.wait_for_turn(self._owner, is_behind=False):
+            async with self._feed.scheduler.wait_for_slot(self._tenant, is_behind=False):
                 begin = max(cursor, window.since)
                 found, cursor, is_end = self._scan(begin, event_filter, MAX_SCAN_EVENTS)
             events += [event for _, event in found]
@@ -216,7 +216,7 @@ class EventView:
             if cursor >= end or len(found) == limit:
                 break
             # The request is interactive, so it does not queue with the readers that are far behind.
-            async with self._feed.turns.wait_for_turn(self._owner, is_behind=False):
+            async with self._feed.scheduler.wait_for_slot(self._tenant, is_behind=False):
                 begin = max(cursor, window.since)
                 room = limit - len(found)
                 events, cursor, _ = self._scan(begin, event_filter, room)

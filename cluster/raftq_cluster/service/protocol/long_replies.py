@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from raftq.wire.documents import Reply
 from raftq.wire.formats import Format, encode
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.quotas import Holding
+from raftq_cluster.service.quotas import Reservation
 
 Row = TypeVar("Row")
 Converted = TypeVar("Converted")
 
-ROWS_AT_ONCE: Final = 1_000
+BATCH_ROWS: Final = 1_000
 PIECE_BYTES: Final = 256 * 1024
 # A cap on the estimated size of a reply, because one large first item can make the estimate a thousand times too high.
 _MAX_ESTIMATE_BYTES: Final = Limits().max_listing_bytes
@@ -29,14 +29,14 @@ _SEPARATOR: Final[dict[Format, bytes]] = {"json": b",", "msgpack": b""}  # betwe
 async def convert_rows(rows: Sequence[Row], convert: Callable[[Row], Converted]) -> list[Converted]:
     """Convert each row with ``convert``, and yield to the event loop between batches."""
     converted: list[Converted] = []
-    for begin in range(0, len(rows), ROWS_AT_ONCE):
-        if len(rows) > ROWS_AT_ONCE:
+    for begin in range(0, len(rows), BATCH_ROWS):
+        if len(rows) > BATCH_ROWS:
             await asyncio.sleep(0)  # before the first batch too, because the query was slow already
-        converted += map(convert, rows[begin : begin + ROWS_AT_ONCE])
+        converted += map(convert, rows[begin : begin + BATCH_ROWS])
     return converted
 
 
-async def encoded(reply: Reply, fmt: Format, unread: Holding) -> list[bytes]:
+async def encoded(reply: Reply, fmt: Format, unread: Reservation) -> list[bytes]:
     """Encode a reply as a list of pieces, usually just one.
 
     ``unread`` counts the bytes that the client has yet to read. Its amount must be 0, and is set to the reply's size.
@@ -65,7 +65,7 @@ async def encoded(reply: Reply, fmt: Format, unread: Holding) -> list[bytes]:
     return pieces
 
 
-def drain_pieces(pieces: list[bytes], unread: Holding) -> Iterator[bytes]:
+def drain_chunks(pieces: list[bytes], unread: Reservation) -> Iterator[bytes]:
     """Yield the pieces in order, removing each from the list and from ``unread``, so that its memory can be freed."""
     pieces.reverse()
     while pieces:
@@ -91,7 +91,7 @@ def _encode_pieces(reply: Reply, name: str, fmt: Format) -> Iterator[tuple[bytes
     portion = [opening + encode(items[0], fmt)]
     size = len(portion[0])
     for number, item in enumerate(items[1:], 1):
-        if size > PIECE_BYTES or not number % ROWS_AT_ONCE:
+        if size > PIECE_BYTES or not number % BATCH_ROWS:
             yield b"".join(portion), number
             portion, size = [], 0
         text = encode(item, fmt)

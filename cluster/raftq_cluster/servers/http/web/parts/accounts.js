@@ -10,7 +10,7 @@ const base64url = (bytes) => btoa(String.fromCharCode(...new Uint8Array(bytes)))
 export const hostOf = (issuer) => new URL(issuer).host
 
 // Sends the reader to a provider, as the node lists it.
-export async function leaveTo({ issuer, names_itself: isNamed, authorization_endpoint: address, parameters }) {
+export async function leaveTo({ issuer, sends_iss: isNamed, authorization_endpoint: address, parameters }) {
   const verifier = base64url(crypto.getRandomValues(new Uint8Array(32)))
   // The hash is known only to this tab and the provider. So it also tells whether an answer and its token belong to this
   // sign-in.

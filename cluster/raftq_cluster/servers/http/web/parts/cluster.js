@@ -126,11 +126,11 @@ function spare({ members: all, leader }) {
   return leader ? Math.min(well, voters.length) - (Math.floor(voters.length / 2) + 1) : -1
 }
 
-// What the failure of a node would do. If something is wrong with a node, the needs say that.
-export function bears(cluster, needs) {
+// What the failure of a node would do. If something is wrong with a node, the problems say that.
+export function bears(cluster, problems) {
   const { backend, leader, members: all, shard } = cluster
   const left = spare(cluster)
-  if (left < 0 || needs.some(({ queue, severity }) => !queue || severity === 'critical')) return ''
+  if (left < 0 || problems.some(({ queue, severity }) => !queue || severity === 'critical')) return ''
   if (backend === 'postgres') return 'PostgreSQL has every task.'
   if (backend === 'memory') return 'Tasks are in memory, and gone when the node stops.'
   if (all.length === 1 && shard) return `The tasks of the shard ${shard} are on the disk of ${leader}, its only node.`

@@ -8,7 +8,7 @@ import { progress, told } from '../parts/progress.js'
 import { reach } from '../parts/drawings.js'
 import { change, download, get, Problem } from '../parts/api.js'
 import { bears, MAX_LAG, members } from '../parts/cluster.js'
-import { needList } from '../parts/needs.js'
+import { problemList } from '../parts/problems.js'
 import { Screen } from '../parts/screen.js'
 
 const HEADS = [
@@ -64,8 +64,8 @@ class Cluster extends Screen {
   tellsOfLeader = true
 
   async look() {
-    const [cluster, { needs }] = await Promise.all([members(), get('/v1/needs')])
-    return { ...cluster, needs: needs.filter(({ queue }) => !queue) }
+    const [cluster, { problems }] = await Promise.all([members(), get('/v1/problems')])
+    return { ...cluster, problems: problems.filter(({ queue }) => !queue) }
   }
 
   view(cluster) {
@@ -73,7 +73,7 @@ class Cluster extends Screen {
     return html`
       ${head({
         title: headline(cluster),
-        says: `${cluster.leader && `${cluster.leader} leads. `}${bears(cluster, cluster.needs)}`,
+        says: `${cluster.leader && `${cluster.leader} leads. `}${bears(cluster, cluster.problems)}`,
         presses: [
           press('backUp', 'Back up', { needs: ALL }),
           cluster.backend === 'raft' && [
@@ -83,7 +83,7 @@ class Cluster extends Screen {
           ],
         ],
       })}
-      ${needList(cluster.needs)}
+      ${problemList(cluster.problems)}
       <div class="notices">${cluster.notes.map((note) => notice('held', 'New in this version', note))}</div>
       ${section('Nodes', `as ${cluster.node} sees them`, table('nodes', HEADS, cluster.members.map(row(cluster))))}
       <dl class="facts section">

@@ -8,14 +8,14 @@ import '../parts/chart.js'
 import { get, read, SHORT } from '../parts/api.js'
 import { series as seriesOf } from '../parts/series.js'
 import { bears, listed, members, now, queues, remembered, seen, seesAll, whole } from '../parts/cluster.js'
-import { needList } from '../parts/needs.js'
+import { problemList } from '../parts/problems.js'
 import { isSchedules, scheduleOf } from '../parts/places.js'
 import { queuePage } from '../parts/screens.js'
 import { questionsSection } from '../parts/steps.js'
 import { Screen } from '../parts/screen.js'
 
-const WORDS = ['All is well', 'One thing needs you', 'Two things need you', 'Three things need you', 'Four things need you']
-const NEEDS_SHOWN = 4
+const WORDS = ['All is well', 'One problem needs attention', 'Two problems need attention', 'Three problems need attention', 'Four problems need attention']
+const PROBLEMS_SHOWN = 4
 const MANY = 20 // the node tells no more of a kind
 const BUSIEST = 7
 const SOONEST = 5
@@ -41,10 +41,10 @@ const scheduleRow = (task) => html`
 const HEADS = [['Queue'], ['Waiting', 'n'], ['Longest wait', 'n wide'], ['Done, last hour', 'wide'], ['Failed', 'n']]
 
 // Errors that are new need somebody; older ones are told where nothing does.
-function headline(needs, failed, isUrgent) {
-  if (isUrgent) return `Urgent: ${headline(needs, failed).toLowerCase()}`
-  if (!needs && failed) return `${tasks(failed)} ${failed === 1 ? 'has' : 'have'} failed, nothing else needs you`
-  return WORDS[needs] ?? (needs < MANY ? `${needs} things need you` : 'Many things need you')
+function headline(problems, failed, isUrgent) {
+  if (isUrgent) return `Urgent: ${headline(problems, failed).toLowerCase()}`
+  if (!problems && failed) return `${tasks(failed)} ${failed === 1 ? 'has' : 'have'} failed, nothing else needs attention`
+  return WORDS[problems] ?? (problems < MANY ? `${problems} problems need attention` : 'Many problems need attention')
 }
 
 async function nextRuns(list) {
@@ -63,29 +63,29 @@ class Overview extends Screen {
   }, TRENDS_MS)
 
   async look() {
-    const [cluster, list, { needs }, series] = await Promise.all([
-      members(), queues(), get('/v1/needs'), seriesOf(),
+    const [cluster, list, { problems }, series] = await Promise.all([
+      members(), queues(), get('/v1/problems'), seriesOf(),
     ])
     this.list = list
     const trends = await this.trends()
     const rows = await whole(this.busiest.map((each) => list.find(({ name }) => name === each.name) ?? each))
     const next = listed.isPart ? [] : await nextRuns(list) // all schedules have to be known
-    return { cluster, total: listed.total, needs, series, rows, trends, next }
+    return { cluster, total: listed.total, problems, series, rows, trends, next }
   }
 
-  view({ cluster, total, needs, series, rows, trends, next }) {
+  view({ cluster, total, problems, series, rows, trends, next }) {
     const { ready, failed, oldest_ready_at: oldest } = total
-    const isUrgent = needs.some(({ severity }) => severity === 'critical')
+    const isUrgent = problems.some(({ severity }) => severity === 'critical')
     return html`
       ${head({
-        title: headline(needs.filter(({ severity }) => severity !== 'note').length, failed, isUrgent),
+        title: headline(problems.filter(({ severity }) => severity !== 'note').length, failed, isUrgent),
         says: html`${ready
           ? html`${waiting(ready)}, the oldest for <b>${span(now() - oldest)}</b>.`
-          : !isUrgent && 'No task waits for a worker.'} ${bears(cluster, needs)} ${!seesAll() && `Your token sees ${seen().join(', ')}.`}`,
+          : !isUrgent && 'No task waits for a worker.'} ${bears(cluster, problems)} ${!seesAll() && `Your token sees ${seen().join(', ')}.`}`,
       })}
-      ${needList(needs.slice(0, this.isWhole ? undefined : NEEDS_SHOWN))}
-      ${needs.length > NEEDS_SHOWN && !this.isWhole && html`<p class="rest">
-        ${press('whole', `Show ${needs.length}`, { kind: 'bare' })}</p>`}
+      ${problemList(problems.slice(0, this.isWhole ? undefined : PROBLEMS_SHOWN))}
+      ${problems.length > PROBLEMS_SHOWN && !this.isWhole && html`<p class="rest">
+        ${press('whole', `Show ${problems.length}`, { kind: 'bare' })}</p>`}
       <dl class="figures">
         ${figure('Done a second', rate(series.rate))}
         ${figure('Running', count(total.claimed))}
