@@ -1,4 +1,4 @@
-"""raftq: a task queue that loses no task when machines fail. This package is the client.
+"""raftq: a distributed task queue, replicated with Raft. This package is the client.
 
 ``import raftq`` takes almost no time: each name is loaded when it is first used.
 """

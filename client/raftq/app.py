@@ -1,7 +1,7 @@
 """The class ``App``: the jobs of an application, its client, and the code that runs around each job.
 
 An app registers functions and finds their jobs. :mod:`raftq.jobs.functions` enqueues the jobs, and
-:mod:`raftq.jobs.worker_setup` makes the worker that runs them.
+:mod:`raftq.jobs.worker_setup` creates the worker that runs them.
 """
 
 import sys
@@ -69,12 +69,12 @@ class _Decorator:
     @overload
     def __call__(self, function: Callable[P, R], /) -> SyncFunction[P, R]: ...
     def __call__(self, function: Callable[..., Any], /) -> Any:
-        """Make a job of a function."""
+        """Register a function as a job."""
         return self._make(function)
 
 
 class App(MigrationHints):
-    """A group of jobs: functions that workers run later.
+    """A registry of jobs: functions that workers run in the background.
 
         app = raftq.App("/shop")
 
@@ -103,9 +103,7 @@ class App(MigrationHints):
         timeout: Duration = TIMEOUT_S,
     ) -> None:
         if "://" in path:
-            raise ValueError(
-                'the path of the jobs comes first, then the address: App("/shop", "raftq://…")'
-            )
+            raise ValueError('the path comes first, then the URL: App("/shop", "raftq://…")')
         self.path = path.rstrip("/")
         self.functions: dict[str, JobFunction[..., Any]] = {}
         """The job functions, by the names of their queues."""
@@ -164,28 +162,29 @@ class App(MigrationHints):
         external: bool = False,
     ) -> _Decorator: ...
     def job(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:  # noqa: D417 - the overloads list the options
-        """Make a function a job, which you can enqueue.
+        """Register a function as a job.
 
         Args:
             name: the name of the job; its queue is ``PATH/NAME``. Default: the name of the function.
-            attempts: how often the job can fail before it moves to the dead-letter queue ``PATH/NAME/err``; 0 means no limit.
-            backoff: the longest pause after the first failure; default 1 s. It doubles with each failure, up to an
+            attempts: how many times the job can fail before it moves to the dead-letter queue ``PATH/NAME/err``; 0
+                means no limit.
+            backoff: the maximum delay before the first retry; default 1 s. It doubles with each failure, up to an
                 hour.
-            retry_on: exceptions after which the job runs again. After any other, it moves to the
+            retry_on: the exceptions on which the job is retried. After any other, it moves to the
                 dead-letter queue at once.
-            expires: cancel the job if no worker has started it in this time after it was due.
+            expires: cancel the job if no worker has started it within this time after it was due.
             timeout: how long one run may take; 0: no limit.
             keep: how long a finished job is kept with its result and its key; up to 5 seconds
                 longer. Default: it is deleted at once.
-            max_running: how many of these jobs can run at the same time, in all workers together.
+            max_running: the maximum number of these jobs that run concurrently, across all workers.
                 Workers write this limit into the settings of the queue.
-            rate: how many of these jobs can start in a second, minute or hour: ``"100/s"``,
+            rate: a rate limit on job starts, per second, minute or hour: ``"100/s"``,
                 ``"20/m"``, ``"5000/h"``. Stored like ``max_running``.
-            max_running_per_group: how many of these jobs can run at the same time for each group; see
+            max_running_per_group: like ``max_running``, but for each group; see
                 :meth:`JobFunction.options`. Stored like ``max_running``.
             rate_per_group: like ``rate``, but for each group.
             order: ``"priority"`` or ``"fifo"``; by default, jobs run in random order. Stored like ``max_running``.
-            schedule: run the job regularly, without arguments: a cron expression with five fields, or an
+            schedule: run the job periodically, without arguments: a cron expression with five fields, or an
                 interval such as ``"15m"``. :class:`~raftq.Schedule` has more options.
             timezone: the time zone of the cron expression, such as ``"Europe/Berlin"``.
             external: workers do not run this job. A person or another program finishes it.
@@ -196,7 +195,7 @@ class App(MigrationHints):
                 of a type hint apart, such as ``str | UUID``.
         """
         if not (function is None or callable(function)):
-            raise TypeError(f"@app.job takes its options by name: @app.job(name={function!r})")
+            raise TypeError(f"@app.job takes only keyword options: @app.job(name={function!r})")
         if isinstance(function, type):
             raise TypeError(
                 f"a job is a function: {function.__name__} is a class, which a worker would only instantiate"
@@ -302,7 +301,7 @@ class App(MigrationHints):
         return worker_of([self, *others], **options)
 
     def batch(self) -> Batch:
-        """Collect the jobs that you enqueue in a ``with`` or ``async with`` block, and send them with few requests.
+        """Collect the jobs that you enqueue in a ``with`` or ``async with`` block, and send them in bulk.
 
         The block also collects the jobs of other apps that have the same nodes.
 
@@ -369,7 +368,9 @@ class App(MigrationHints):
             for function, queue in self._job_queues(None):
                 if queue == task_queue:
                     return Job(function, id_)
-        message = f"{self.path} has no job {id_!r}: it is over and not kept, or was never enqueued"
+        message = (
+            f"{self.path} has no job {id_!r}: it has ended and was not kept, or was never enqueued"
+        )
         raise await job_not_found(client, id_, self.functions, message)
 
     def _job_queues(self, state: State | None) -> list[tuple[JobFunction[..., Any], str]]:
@@ -395,7 +396,7 @@ def _check_needs_no_arguments(function: JobFunction[..., Any]) -> None:
         function.arguments.encode((), {}, encode_custom, decode_custom)
     except TypeError as error:
         raise TypeError(
-            f"{error}. A schedule gives no arguments: write a job without parameters that calls {function.name}"
+            f"{error}. A schedule passes no arguments: write a job without parameters that calls {function.name}"
         ) from None
 
 

@@ -1,4 +1,4 @@
-"""An agent that calls tools, and asks a person before it answers."""
+"""An agent that calls tools, and waits for human approval before it answers."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ app = raftq.App("/agents")
 
 
 async def ask_model(question: str, found: list[str]) -> list[str]:
-    """Replace this by a call of your model."""
+    """Replace this with a call to your model."""
     return ["The parcel comes on Monday."] if found else ["the order of Ada", "where the parcel is"]
 
 

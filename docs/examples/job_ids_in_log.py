@@ -1,4 +1,4 @@
-"""Write the id of the job into each line of the log."""
+"""Add the job id to each log line."""
 
 import logging
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ job_id = ContextVar("job_id", default="-")
 
 
 @app.middleware
-def with_its_id(job: raftq.CurrentJob) -> Iterator[None]:
+def set_job_id(job: raftq.CurrentJob) -> Iterator[None]:
     job_id.set(job.id)  # the job and all that it calls can read it
     yield
 

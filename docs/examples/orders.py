@@ -1,4 +1,4 @@
-"""Send orders to an API that limits its callers."""
+"""Send orders to a rate-limited API."""
 
 import raftq
 from raftq.testing import InMemoryApp
@@ -8,7 +8,7 @@ sent = []
 
 
 def send(customer: str, order: int) -> float:
-    """Replace this by a request to the API. Return 0, or the seconds in its header Retry-After."""
+    """Replace this with a request to the API. Return 0, or the seconds in its Retry-After header."""
     sent.append(customer)
     return 0
 

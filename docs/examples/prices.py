@@ -1,4 +1,4 @@
-"""Import many rows every night, on all workers. What is done stays done if one of them dies."""
+"""Import many rows every night, on all workers. Finished batches survive a worker crash."""
 
 import sqlite3
 from contextlib import closing
@@ -8,7 +8,7 @@ import raftq
 app = raftq.App("/prices")
 
 
-def fetch(first: int) -> list[tuple[int, int]]:  # replace this by a request for 500 rows
+def fetch(first: int) -> list[tuple[int, int]]:  # replace this with a request for 500 rows
     return [(item, item % 100) for item in range(first, first + 500)]
 
 

@@ -1,4 +1,4 @@
-"""Make small copies of pictures."""
+"""Generate image thumbnails."""
 
 import sys
 import tempfile

@@ -56,8 +56,8 @@ __all__ = ["RaftqBackend", "task_backends"]  # task_backends is that of django.t
 RUNS: Final = "runs"
 # Only this many runs are recorded, because a task that keeps raising Snooze can run any number of times.
 MAX_RUNS: Final = 100
-# Only the end of a worker's name is recorded, which identifies the process. Each run adds one name to the job, and a full
-# node lets a value grow by only 400 bytes in one write.
+# Only the end of a worker's name is recorded, which identifies the process. Each run adds one name to the job, and a
+# full node lets a value grow by only 400 bytes in one write.
 MAX_WORKER_CHARS: Final = 40
 # Finds the class in an error that format_error has written: "CLASS: MESSAGE", an empty line, and the traceback.
 _EXCEPTION_NAME: Final = re.compile(
@@ -132,8 +132,8 @@ class RaftqBackend(BaseTaskBackend):
                 f"TASKS[{alias!r}]: list the queues in QUEUES, because workers claim only from those"
             )
         key = repr((alias, params))
-        # With setdefault, two threads get the same app. The app calls ``_run`` and ``_arun`` of the first backend, in any
-        # thread, so these methods must use no state that belongs to a thread.
+        # With setdefault, two threads get the same app. The app calls ``_run`` and ``_arun`` of the first backend, in
+        # any thread, so these methods must use no state that belongs to a thread.
         self.app = _apps.get(key) or _apps.setdefault(key, self._new_app())
 
     def _new_app(self) -> App:
@@ -175,8 +175,8 @@ class RaftqBackend(BaseTaskBackend):
         """Enqueue an ``async def`` task inline, so that it runs in the caller's event loop.
 
         Django sends the ORM calls of such a task to the test's thread, which holds the transaction of the ``TestCase``.
-        That thread serves them while it waits in ``async_to_sync``. The blocking ``function.enqueue`` would run the task
-        in the event loop of raftq's client while the test's thread serves nothing, so the task would wait forever.
+        That thread serves them while it waits in ``async_to_sync``. The blocking ``function.enqueue`` would run the
+        task in the event loop of raftq's client while the test's thread serves nothing, so the task would wait forever.
         """
         function, job_args = self._prepare(task, args, kwargs)
         job = await function.aenqueue(*job_args)

@@ -1,4 +1,4 @@
-"""Jobs: functions that your program calls now and a worker runs later. A job is a task in the queue of its function.
+"""Jobs: function calls that a worker runs in the background. A job is a task in the queue of its function.
 
 See ``docs/jobs.md``.
 """

@@ -1,11 +1,12 @@
-"""Enqueue many jobs in few requests.
+"""Enqueue jobs in bulk.
 
 ``Batch`` collects the jobs of a ``with`` block, and ``_Unsent`` sends them at its end. Each request is atomic, but the
 batch is not. If a request fails when some jobs may be enqueued already, repeating the block would run those twice. So
-the caller gets ``PartialEnqueueError``, which holds the ``_Unsent`` and continues where it has stopped.
+the caller gets ``PartialEnqueueError``, which holds the ``_Unsent`` and resumes with the remaining jobs.
 
-The id of a job is made from its ``key=``. A job *conflicts* if a task with its id exists already. The node then refuses
-the whole request, so that job is sent alone by :func:`raftq.jobs.enqueue.send`, which keeps or replaces the existing one.
+The id of a job is derived from its ``key=``. A job conflicts if a task with its id exists already. The node then
+refuses the whole request, so that job is sent alone by :func:`raftq.jobs.enqueue.send`, which keeps or replaces the
+existing one.
 """
 
 import threading
@@ -22,13 +23,13 @@ from raftq.jobs.definition import JobApp, inline_runner
 from raftq.jobs.handles import Job
 from raftq.model.tasks import Insert
 
-MAX_JOBS: Final = 1_000  # the most jobs in one request
+MAX_JOBS: Final = 1_000  # per request
 
 PreparedJob: TypeAlias = tuple[Job[Any], Insert]
 
 
 class Batch:
-    """A block that collects jobs and enqueues them together. Made by ``App.batch``.
+    """A block that collects jobs and enqueues them together. Created by ``App.batch``.
 
     It also collects the jobs of other apps whose clients have the same nodes and credentials, because such a job may
     depend on another job in the batch.
@@ -96,7 +97,7 @@ current_batch: Final = ContextVar[Batch | None]("raftq_batch", default=None)
 
 
 class PartialEnqueueError(RaftqError):
-    """Some jobs of a batch are enqueued, or may be, and the others are not. Do not repeat the batch: call ``enqueue_remaining``.
+    """A batch was only partly enqueued, or may have been. Do not repeat it: call ``enqueue_remaining``.
 
     ``remaining`` lists the jobs that are not enqueued. It includes those of the failed request, even if its outcome is
     unknown.
@@ -112,14 +113,14 @@ class PartialEnqueueError(RaftqError):
             else f"Some of {unsent.total:,} jobs may be"
         )
         super().__init__(
-            f"{state} enqueued, and then a request has failed: {error.detail}. To enqueue the others, call enqueue_remaining() of"
+            f"{state} enqueued, and then a request failed: {error.detail}. To enqueue the others, call enqueue_remaining() of"
             " this error"
         )
         self.remaining = unsent.jobs
         self._unsent = unsent
 
     def enqueue_remaining(self) -> None:
-        """Enqueue the other jobs. If this fails, you can call it again.
+        """Enqueue the remaining jobs. If this fails, you can call it again.
 
         A job that is always refused, such as one that is too large, blocks the jobs behind it in ``remaining``.
 

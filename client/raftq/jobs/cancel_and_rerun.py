@@ -1,9 +1,9 @@
 """Cancel or rerun a job whose task a worker may hold.
 
-A running job cannot just be moved or deleted. Its task must stay until the function has stopped, because otherwise a new
-job with the same ``key=`` could run at the same time. So another client only writes a request into the job's header
+A running job cannot just be moved or deleted. Its task must stay until the function has stopped, because otherwise a
+new job with the same ``key=`` could run at the same time. So another client only writes a request into the job's header
 (:mod:`raftq.jobs.job_state`). The worker notices the change, and asks :func:`replacement` what to commit instead of the
-result. A request names a run by its *number*, which is ``task.claims``. For a job in its third run:
+result. A request names a run by its number, ``task.claims``. For a job in its third run:
 
 - ``{CANCELLED: True}``: stop the function, then move the job to the done queue or delete it.
 - ``{RERUN: 3}``: let the function return, then make the job ready again, or due at ``RUN_AT`` if that is set.
@@ -47,8 +47,8 @@ from raftq.jobs.job_state import (
 from raftq.model.tasks import Change, Task
 from raftq.worker.completions import Replacement
 
-MAX_TRIES: Final = 50  # how often a change is tried if it conflicts with other clients' changes
-RETRY_PAUSE_S: Final = 0.02  # the pause between two tries
+MAX_TRIES: Final = 50  # for a change that conflicts with other clients' changes
+RETRY_PAUSE_S: Final = 0.02  # the backoff after a conflict
 
 DELETE: Final = "delete"
 Decision: TypeAlias = Change | Literal["delete"] | None
@@ -56,15 +56,15 @@ Decision: TypeAlias = Change | Literal["delete"] | None
 
 def cancel_running(task: Task) -> Change:
     """Return the change that cancels a running job. The job keeps its queue and its lease."""
-    # If the worker dies, the next one must not run the job, even if its release does not know CANCELLED. Every release
-    # cancels a job that has not begun by START_DEADLINE, and a job with the field INCOMPATIBLE_SINCE counts as not begun (``has_started``).
+    # If the worker dies, the next one must not run the job. It cancels a job that has not started by START_DEADLINE,
+    # and a job with INCOMPATIBLE_SINCE counts as not started (``has_started``).
     fields = {CANCELLED: True, START_DEADLINE: 0, INCOMPATIBLE_SINCE: 0}
     header = without_fields(header_of(task), *TEMPORARY_FIELDS) | fields
     return task.change(value=with_header(task.value, header))
 
 
 def request_rerun(task: Task, value: object, at: int | None = None) -> Change | None:
-    """Return the change that makes a running job run again with ``value``; None if just that is requested already."""
+    """Return the change that makes a running job run again with ``value``; None if that is already requested."""
     header = header_of_value(value) | {RERUN: task.claims}
     before = header_of(task)
     # The new header replaces the old one, but a run that was cancelled must stay cancelled.
@@ -108,8 +108,8 @@ def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Ch
     """Return the change that runs a job again with ``attempt`` reset, or None if there is nothing to change.
 
     With ``step``, any job resumes at that step, counted from 1. Without it, a job that has failed or waits for a retry
-    resumes after its last stored step, a finished or cancelled job starts from the beginning, and others are left alone.
-    If a worker holds the job, the change is only a request to that worker.
+    resumes after its last stored step, a finished or cancelled job starts from the beginning, and others are left
+    alone. If a worker holds the job, the change is only a request to that worker.
     """
     was_done = is_done(task, queue)
     waits_for_retry = task.err and not task.claimant

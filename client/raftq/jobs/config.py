@@ -1,4 +1,4 @@
-"""The options of ``@app.job``, and their checks. Most of them decide when a job is retried, cancelled or deleted."""
+"""The options of ``@app.job``, and their validation."""
 
 import re
 from collections.abc import Collection, Sequence
@@ -35,7 +35,7 @@ class JobConfig:
     def __post_init__(self) -> None:
         """Check ``attempts`` now, because a string, say from the environment, would crash the worker at a failure."""
         if not isinstance(self.attempts, int):
-            raise TypeError(f"attempts= is a whole number, 0 for no limit, not {self.attempts!r}")
+            raise TypeError(f"attempts= must be an integer, 0 for no limit, not {self.attempts!r}")
 
     def is_final(self, error: BaseException | None, attempt: int) -> bool:
         """Return whether a job is not retried after this error. ``attempt`` is the number of earlier failures."""

@@ -25,7 +25,7 @@ MAX_PROGRESS_BYTES: Final = 300  # as JSON; a full node refuses to grow a value 
 
 
 class CurrentJob(MigrationHints):
-    """The job that runs now, from :func:`current_job`."""
+    """The running job, from :func:`current_job`."""
 
     _kind: ClassVar[str] = "the current job"
     _equivalents: ClassVar[Equivalents] = CURRENT_JOB_EQUIVALENTS
@@ -54,12 +54,12 @@ class CurrentJob(MigrationHints):
 
     @property
     def created(self) -> datetime:
-        """When the job was enqueued. Jobs from before a deploy can skip a new step with ``if job.created > DEPLOYED:``."""
+        """When the job was enqueued. Older jobs can skip a new step with ``if job.created > DEPLOYED:``."""
         return datetime.fromtimestamp(self.task.created / 1_000, UTC)
 
     @property
     def unique_id(self) -> str:
-        """A text of 32 characters that is the same in each run of this job, and in no other job.
+        """A 32-character string that is unique to this job and stable across its retries.
 
         Send it to other services as the idempotency key. ``id`` is not enough, because the next job with the same
         ``key`` has the same ``id``.
@@ -68,14 +68,13 @@ class CurrentJob(MigrationHints):
 
     @property
     def progress(self) -> Any:
-        """The job's progress: a number, a text, or other JSON of up to 300 bytes. None if there is no progress.
+        """The job's progress: any JSON value of up to 300 bytes, or None if it is not set.
 
-        You can set it as often as you like. Others see the last progress of each second, in
-        ``job.status().progress`` and ``raftq get``. If the job runs again, it starts with the last
-        progress.
+        You can set it as often as you like. The latest value is stored once a second, and appears in
+        ``job.status().progress`` and ``raftq get``. A retry starts with the last stored value.
 
         Raises:
-            TypeError: the progress cannot be expressed in JSON.
+            TypeError: the progress is not JSON-serializable.
             ValueError: the progress has more than 300 bytes. Use docs for more.
         """
         return self.header.get(job_state.PROGRESS)
@@ -86,7 +85,7 @@ class CurrentJob(MigrationHints):
         size_bytes = len(msgspec.json.encode(encoded))
         if size_bytes > MAX_PROGRESS_BYTES:
             raise ValueError(
-                f"the progress has {size_bytes} bytes; it may have {MAX_PROGRESS_BYTES}"
+                f"the progress has {size_bytes} bytes; the limit is {MAX_PROGRESS_BYTES}"
             )
         self.store(job_state.PROGRESS, encoded)
 
@@ -114,13 +113,13 @@ class CurrentJob(MigrationHints):
         return self._state.context.is_worker_stopping
 
     def is_final(self, error: BaseException) -> bool:
-        """Whether the job moves to the dead-letter queue after this error, and does not run again. For middlewares."""
+        """Whether the job is dead-lettered after this error, instead of being retried. For middlewares."""
         return self._state.is_final(error)
 
     # --- steps ----------------------------------------------------------------------------------
 
     def step(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call a function once. Its result is stored before this returns, and later runs get the stored result.
+        """Run a function as a durable step. Its result is stored before this returns, and later runs reuse it.
 
         If the function raises an exception, the job is retried from this step, up to ``attempts`` times. The result is
         decoded by the function's return type hint, as for jobs.
@@ -142,10 +141,10 @@ class CurrentJob(MigrationHints):
         return await self._steps.call(function, args, kwargs)
 
     def sleep(self, duration: Duration) -> None:
-        """Pause the job without occupying a worker.
+        """Suspend the job without occupying a worker.
 
-        The run ends here. After the pause, the function starts again from the top, and finished steps return their
-        stored results. So ``with`` blocks exit and ``finally`` clauses run at each pause.
+        The run ends here. Afterwards, the function is replayed from the start, and finished steps return their
+        stored results. So ``with`` blocks exit and ``finally`` clauses run at each sleep.
         """
         self._steps.run_sync(self._steps.sleep(duration))
 
@@ -154,10 +153,10 @@ class CurrentJob(MigrationHints):
         await self._steps.sleep(duration)
 
     def map(self, function: JobFunction[..., R], items: Iterable[Any]) -> list[R]:
-        """Run a job for each item, on any workers, and return the results in order.
+        """Run a child job for each item, on any workers, and return the results in order.
 
-        This job occupies no worker while it waits. If one of the jobs moves to the dead-letter queue, this job waits until
-        you requeue that one.
+        This job occupies no worker while it waits. If one of the jobs moves to the dead-letter queue, this job waits
+        until you requeue that one.
         """
         return cast(list[R], self._steps.run_sync(self._steps.map(function, list(items))))
 
@@ -166,11 +165,11 @@ class CurrentJob(MigrationHints):
         return await self._steps.map(function, list(items))
 
     def wait_for(self, name: str, timeout: Duration | None = None) -> Any:
-        """Wait for the answer to a question, without occupying a worker. Return the answer, or None on timeout.
+        """Wait for a signal, without occupying a worker. Return its value, or None on timeout.
 
-        A person answers on the web page or with ``raftq send ID NAME VALUE``, a program with ``job.send``. The answer
-        can also come before the question. Each question of a job needs a name of its own, and has one answer. Without a
-        timeout, the job waits for a year.
+        Send the signal from the dashboard, with ``raftq send ID NAME VALUE``, or with ``job.send``. A signal that
+        arrives early is buffered. Each signal of a job needs a unique name, and is delivered once. Without a timeout,
+        the job waits for a year.
         """
         return self._steps.run_sync(self._steps.wait_for(name, timeout))
 
@@ -187,7 +186,7 @@ class CurrentJob(MigrationHints):
         ``group``.
 
         Raises:
-            TypeError: the arguments do not fit the function, or cannot be expressed in JSON.
+            TypeError: the arguments do not match the function's signature, or are not JSON-serializable.
             Reject: the follow-ups and other changes at the end of this job exceed 999 items or 3 MiB.
         """
         job, insert = function.prepare(args, kwargs)
@@ -196,7 +195,7 @@ class CurrentJob(MigrationHints):
         return job
 
     def modify_on_success(self, modification: Modification) -> None:
-        """Change tasks or docs atomically with the end of this job. Raises ``Reject`` like :meth:`then`."""
+        """Change tasks or docs atomically when this job succeeds. Raises ``Reject`` like :meth:`then`."""
         self._state.add_modification(modification)
 
     # --- for adapters ---------------------------------------------------------------------------
@@ -211,13 +210,13 @@ class CurrentJob(MigrationHints):
 
 
 def current_job() -> CurrentJob:
-    """Return the job that runs now.
+    """Return the running job.
 
     Raises:
         MisuseError: this function was not called by a job.
     """
     run = active_run.get()
     if run is None:
-        raise MisuseError("no job runs here: current_job() is for functions that a worker runs")
+        raise MisuseError("no job is running: current_job() is for functions that a worker runs")
     job: CurrentJob = run.current_job()
     return job

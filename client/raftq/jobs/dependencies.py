@@ -25,7 +25,7 @@ Headers: TypeAlias = Mapping[str, Mapping[str, Any]]
 
 
 class EndedJob(Job[R_co]):
-    """A job that is an argument of the job that runs now. Its result is available."""
+    """A job that is an argument of the running job. Its result is available."""
 
     def __init__(self, function: JobDefinition, id_: str, outcome: R_co) -> None:
         super().__init__(function, id_)
@@ -103,7 +103,7 @@ def _headers_of(ids: Sequence[str], tasks: Sequence[Task]) -> Headers:
 def _header_of(id_: str, task: Task | None) -> Mapping[str, Any]:
     if task is None:
         raise Reject(
-            f"the job {id_}, whose result this one needs, is gone: it was removed, or its keep= is over"
+            f"the job {id_}, whose result this one needs, is gone: it was removed, or its keep= has expired"
         )
     if not task.queue.endswith(job_state.DONE_SUFFIX):
         raise Snooze(RECHECK_DELAY)

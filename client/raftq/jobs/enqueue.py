@@ -1,16 +1,16 @@
 """Enqueue a job, and handle an existing job with the same ``key=``.
 
-The id of a job's task is made from its key, so the insert fails if a job with this key exists. This *old job* is
-replaced if it has failed, waits for a retry or was cancelled, or if the new job has ``rerun=True``. Otherwise it is kept,
-and the new job is not enqueued.
+The id of a job's task is derived from its key, so the insert fails if a job with this key exists. This old job is
+replaced if it has failed, waits for a retry or was cancelled, or if the new job has ``rerun=True``. Otherwise it is
+kept, and the new job is not enqueued.
 
 There are three ways to replace an old job:
 
 1. If a worker still holds it, write the new arguments into its task. The worker makes the task ready again when the
    function has stopped (:mod:`raftq.jobs.cancel_and_rerun`).
-2. Otherwise *reuse* its task: a single change turns it into the new job.
-3. If no change can do that, delete the task and repeat the insert. That takes two requests, because a modify may name an
-   id only once. If the second fails, the old job is gone and the caller gets the error.
+2. Otherwise reuse its task: a single change turns it into the new job.
+3. If no change can do that, delete the task and repeat the insert. That takes two requests, because a modify may name
+   an id only once. If the second fails, the old job is gone and the caller gets the error.
 """
 
 from contextlib import suppress
@@ -24,8 +24,8 @@ from raftq.jobs.handles import Job
 from raftq.jobs.listing import queues_for_state
 from raftq.model.tasks import Change, Insert, Task
 
-# How often to try while other clients keep changing the task with the job's id. A task that the token may not read looks
-# like one that was just deleted, so it uses up all tries too.
+# How often to try while other clients keep changing the task with the job's id. A task that the token may not read
+# looks like one that was just deleted, so it uses up all tries too.
 MAX_TRIES: Final = 50
 POLL_S: Final = 0.5  # how often ``send_follow_up`` checks whether the old job has stopped
 
@@ -74,7 +74,7 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
 
 
 async def send_follow_up(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
-    """Send a *follow-up*, a job from ``current_job().then(…)``. Wait instead of raising ``OldJobStillRunning``.
+    """Send a follow-up from ``current_job().then(…)``. Wait instead of raising ``OldJobStillRunning``.
 
     The job that has called ``then`` has succeeded by now, and an error would make it run again.
     """
@@ -111,8 +111,9 @@ def _should_replace(job: Job[Any], old: Task, now_ms: int) -> bool:
 def _has_after_option(insert: Insert) -> bool:
     """Return whether the user has given ``after=``.
 
-    ``insert.after`` has two sources: that option, and the jobs that are passed as arguments. Replacing an old job may drop
-    the second kind, because a worker that claims the job too early delays it until the results of those jobs exist.
+    ``insert.after`` has two sources: that option, and the jobs that are passed as arguments. Replacing an old job may
+    drop the second kind, because a worker that claims the job too early delays it until the results of those jobs
+    exist.
     """
     argument_ids = job_state.header_of_value(insert.value).get(job_state.JOBS, ())
     return not set(insert.after).issubset(argument_ids)
@@ -129,8 +130,8 @@ async def _replace_when_stopped(
 
 
 def _can_reuse_task(old: Task, insert: Insert) -> bool:
-    """Return whether a single change can give the old job's task all fields of ``insert``, on every cluster."""
-    if insert.after:  # a cluster with a log format below 3 accepts ``after`` only in an insert
+    """Return whether ``insert`` has no ``after``, and a single change can give the old task all its fields."""
+    if insert.after:
         return False
     # No change can set these fields.
     wanted = (insert.group, insert.expires_ms or 0, insert.keep_ms or 0)
@@ -157,7 +158,7 @@ def reuse_for_new_job(old: Task, insert: Insert) -> Change:
 
 
 def _value_for_reuse(old: Task, insert: Insert) -> dict[str, Any]:
-    """Return the new job's value. ``GENERATION`` counts the reuses of the task, so that each job has its own ``unique_id``."""
+    """Return the new job's value. ``GENERATION`` counts the task's reuses, so each job has its own ``unique_id``."""
     generation = job_state.header_of(old).get(job_state.GENERATION, 0) + 1
     header = job_state.header_of_value(insert.value) | {job_state.GENERATION: generation}
     return job_state.with_header(insert.value, header)

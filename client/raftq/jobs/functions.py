@@ -1,7 +1,7 @@
-"""The functions that ``@app.job`` makes, and how they are enqueued.
+"""The functions that ``@app.job`` returns, and how they are enqueued.
 
 ``prepare`` turns a call into the insert of a task. ``enqueue`` then sends that insert to a node, unless a batch, the
-running job or the caller's transaction takes it. The id of the task is random, or is made from the
+running job or the caller's transaction takes it. The id of the task is random, or is derived from the
 job's key, so that the cluster refuses a second job with this key.
 """
 
@@ -135,13 +135,14 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
                 the key runs once more when it has ended. A waiting job gets the new arguments.
             delay: run the job after this delay.
             at: run the job at this time. A datetime without a time zone is local time.
-            after: run the job when these jobs have finished or were cancelled, plus ``delay``. A job in the dead-letter queue
-                blocks it until you requeue that job. Jobs that you pass as arguments are waited for automatically.
+            after: run the job when these jobs have finished or were cancelled, plus ``delay``. A job in the dead-letter
+                queue blocks it until you requeue that job. Jobs that you pass as arguments are waited for
+                automatically.
             priority: jobs with a higher priority run first, if the function has ``order="priority"``.
-            group: a customer, a tenant or the like. Groups take turns, however many jobs one of them has.
+            group: a customer, a tenant or the like. Groups are served round-robin, however many jobs one of them has.
             keep: how long the finished job is kept, with its result and its key. Default: the function's ``keep``.
-            expires: cancel the job if no worker has started it in this time after it was due. Default: the function's
-                ``expires``.
+            expires: cancel the job if no worker has started it within this time after it was due. Default: the
+                function's ``expires``.
             connection: enqueue the job in the transaction of this PostgreSQL connection, so that it exists only if the
                 transaction commits. The cluster must store its tasks in that database. :func:`raftq.postgres.insert`
                 lists the errors.
@@ -186,10 +187,9 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         """Enqueue a job. When the call returns, a majority of the nodes has the job on disk.
 
         Raises:
-            TypeError: the arguments do not fit the function, or cannot be expressed in JSON.
-            Unavailable: no node answered within the app's ``timeout``. The job is not enqueued.
-            OutcomeUnknown: the job may or may not be enqueued. If it has a ``key``, you can repeat
-                the call.
+            TypeError: the arguments do not match the function's signature, or are not JSON-serializable.
+            Unavailable: no node responded within the app's ``timeout``. The job is not enqueued.
+            OutcomeUnknown: the job may or may not be enqueued. If it has a ``key``, it is safe to retry.
         """
         job, insert = self.prepare(args, kwargs)
         with self.app.around_enqueue(job, insert):
@@ -279,7 +279,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
     def _encode_arguments(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[dict[str, Any], list[str]]:
-        """Return the arguments as the value of a task, and the ids of the *parents*: the jobs among the arguments.
+        """Return the arguments as the value of a task, and the ids of the parents: the jobs among the arguments.
 
         A parent needs the type hint ``Job``, because a worker could not decode it otherwise. ``Arguments.encode``
         decodes each argument again as a check: ``encode_hook`` sees all parents, ``decode_hook`` the hinted ones.
@@ -334,15 +334,15 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         return {"expires": expires_ms / 1_000, "keep": (self.keep_ms() or 0) / 1_000}
 
     def _header(self, parents: list[str], *, is_blocked: bool) -> dict[str, Any]:
-        """Return raftq's own fields for the value of a new job. ``parents`` are the ids of the jobs among its arguments."""
+        """Return the header of a new job. ``parents`` are the ids of the jobs among its arguments."""
         options = self._options
         header: dict[str, Any] = {}
         if parents:
             header[job_state.JOBS] = parents
         if "keep_ms" in options:
             header[job_state.KEEP_MS] = options["keep_ms"]
-        # The cluster does not expire the job if its log format is below 3, or if the job is inserted in the caller's
-        # transaction. For these cases, the worker checks this deadline.
+        # The cluster does not expire the job if it is inserted in the caller's transaction, so the worker checks this
+        # deadline too.
         expires_ms = self._expires_ms()
         if expires_ms and not is_blocked:  # the due time of a blocked job is not known yet
             delay_s = options.get("delay_s", 0)
@@ -408,7 +408,8 @@ def _is_running(id_: str) -> bool:
 def id_from_url(app_path: str, id_: str) -> str:
     """Restore the leading slash of an id that was part of a URL, where a proxy may have merged two slashes.
 
-    The id of a job with a key begins with the app's path. So in the app ``/shop``, ``shop/mail:7`` means ``/shop/mail:7``.
+    The id of a job with a key begins with the app's path. So in the app ``/shop``, ``shop/mail:7`` means
+    ``/shop/mail:7``.
     """
     return f"/{id_}" if f"/{id_}".startswith(f"{app_path}/") else id_
 

@@ -35,7 +35,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
             if middlewares:
                 async with _around_async(run.current_job(), middlewares):
                     await _call_async(function, run)
-            else:  # saves the time to make a ``CurrentJob``
+            else:  # saves the time to create a ``CurrentJob``
                 await _call_async(function, run)
         finally:
             active_run.reset(token)

@@ -4,8 +4,7 @@ Each operation is written once, as a private coroutine that takes a client, such
 ``_awaitable`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users. In a test
 with ``app.inline()``, they then run the jobs that have become ready.
 
-The *header* of a job is the part of its task's value that holds raftq's own fields, such as the result and the mark that
-the job was cancelled (:mod:`raftq.jobs.job_state`).
+:mod:`raftq.jobs.job_state` describes the header, which holds the result and the cancellation flag.
 """
 
 import asyncio
@@ -54,7 +53,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 WAIT_S: Final = 20  # how long one request waits for a job to change
 FIRST_READ_S: Final = (
-    1.0  # the least time for the first read of ``result``, so that timeout=0 works
+    1.0  # the minimum timeout for the first read of ``result``, so that timeout=0 works
 )
 KEEP_HINT: Final = 'to keep finished jobs, write @app.job(keep="1h")'
 # Matches QUEUE:KEY if the key looks like a random id. Then someone has probably written job(ID) for job(id=ID).
@@ -67,7 +66,7 @@ class Status:
 
     state: State
     reason: str
-    """A sentence that says why the job is not running; "" while it runs and when it is over."""
+    """A sentence that says why the job is not running; "" while it runs and after it has ended."""
     attempt: int
     """The number of failed runs since the job was enqueued or requeued."""
     error: str
@@ -120,8 +119,8 @@ def _awaitable(
 async def job_not_found(
     client: AsyncClient, id_: str, queues: Container[str], default: str
 ) -> JobNotFound:
-    """Return the error for a job that is gone: with the time of its end if the events show it, else with ``default``."""
-    with suppress(RaftqError):  # the events are only a courtesy
+    """Return the error for a missing job: with its end time if the events show it, else with ``default``."""
+    with suppress(RaftqError):  # best effort
         events = (await client.history(id_)).events
         if events and (last := events[-1]).kind == "done" and last.queue in queues:
             ago = format_duration(max(0, await client.time() - last.at))
@@ -148,7 +147,7 @@ class Job(MigrationHints, Generic[R_co]):
         self.function = function
         self.id = id_
         self.is_new = is_new
-        """False if the key was taken and this is the existing job. Always true with ``connection=``, which cannot tell."""
+        """False if a job with this key already existed. Always true with ``connection=``, which cannot tell."""
         # True within ``with app.batch()``, and after that block if it has raised.
         self.is_in_batch = False
         self.is_rerun = is_rerun
@@ -201,7 +200,7 @@ class Job(MigrationHints, Generic[R_co]):
         )
 
     async def _cancel(self, client: AsyncClient) -> bool:
-        """Cancel the job, also while it runs. Return False if it was over.
+        """Cancel the job, even while it runs. Return False if it had already ended.
 
         Its worker stops the function within half of the lease. Until the function has ended, the job keeps its key and
         still counts towards ``max_running=``.
@@ -209,7 +208,7 @@ class Job(MigrationHints, Generic[R_co]):
         return await self._end(client, {job_state.CANCELLED: True})
 
     async def _finish(self, client: AsyncClient, result: object = None) -> bool:
-        """Finish an ``external`` job with a result, such as an approval. Return False if it was over.
+        """Finish an ``external`` job with a result, such as an approval. Return False if it had already ended.
 
         Raises:
             TypeError: the result does not match the function's return type hint.
@@ -235,11 +234,11 @@ class Job(MigrationHints, Generic[R_co]):
             await cancel_children(client, before, step)
 
     async def _send(self, client: AsyncClient, name: str, value: object = True) -> bool:
-        """Answer a question that the job asks now or later. Return False if it is already answered or the job is over.
+        """Send a signal for the job's ``wait_for``. Return False if it was already sent or the job has ended.
 
         Raises:
-            TypeError: the answer cannot be expressed in JSON.
-            ValueError: the answer is larger than 16 KiB.
+            TypeError: the value is not JSON-serializable.
+            ValueError: the value is larger than 16 KiB.
             JobNotFound: there is no such job.
         """
         return await signals.send(
@@ -261,7 +260,7 @@ class Job(MigrationHints, Generic[R_co]):
     requeue = _blocking(_requeue)
 
     async def _wait_until_done(self, client: AsyncClient, timeout_s: float) -> Task:
-        """Return the job's task once the job is over. Raise the errors of :meth:`result`."""
+        """Return the job's task once the job has ended. Raise the errors of :meth:`result`."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         task = None
         try:
@@ -275,7 +274,7 @@ class Job(MigrationHints, Generic[R_co]):
         return task
 
     def _must_wait(self, task: Task) -> bool:
-        """Return whether the job is not over yet. Raise if waiting is useless or not allowed.
+        """Return whether the job has not ended yet. Raise if waiting is useless or not allowed.
 
         Raises:
             JobFailed: the job is in the dead-letter queue.
@@ -317,20 +316,20 @@ class Job(MigrationHints, Generic[R_co]):
 
     async def _timeout_error(self, client: AsyncClient, last_seen: Task | None) -> TimeoutError:
         """Return a TimeoutError that says what the job is waiting for, and what its last error was."""
-        reason = "no node has answered"
+        reason = "no node has responded"
         if last_seen is not None:
             try:
                 status = await self._status(client)
                 if status.state in {"finished", "cancelled"}:
                     return TimeoutError(f"{self} has ended just after the timeout")
-                reason = status.reason or "it runs"
+                reason = status.reason or "it is running"
                 if error_line := status.error.partition("\n")[0]:
                     reason += f"; last error: {error_line}"
             except JobNotFound:  # the job has ended meanwhile
                 raise
             except RaftqError as error:
                 reason = str(error)
-        return TimeoutError(f"{self} is not over yet: {reason}")
+        return TimeoutError(f"{self} has not finished yet: {reason}")
 
     async def _fetch_task(self, client: AsyncClient, **wait_options: Any) -> Task:
         """Read the job's task. Raise ``JobNotFound`` if there is none, or if the id is that of an unrelated task."""
@@ -347,7 +346,7 @@ class Job(MigrationHints, Generic[R_co]):
         if self.is_in_batch:
             reason = "the jobs of a batch are enqueued at the end of its block, unless that raises an exception"
         elif self.function.config.keep_ms is None:
-            reason = f"it is over, or was never enqueued; {KEEP_HINT}"
+            reason = f"it has ended, or was never enqueued; {KEEP_HINT}"
         else:
             reason = "no such job is waiting, running or kept"
         if _KEY_LIKE_AN_ID.search(self.id):
@@ -355,12 +354,12 @@ class Job(MigrationHints, Generic[R_co]):
         return JobNotFound(f"there is no {self}: {reason}")
 
     async def _end(self, client: AsyncClient, header: dict[str, object]) -> bool:
-        """Cancel or finish the job: keep it with these header fields, or delete it. Return False if it was over."""
+        """Cancel or finish the job: keep it with these header fields, or delete it. Return False if it had ended."""
         is_cancelling = job_state.CANCELLED in header
         queue = self.function.queue
         now_ms = await client.time() if is_cancelling else 0
-        # To cancel a running job, set a mark in its header: the worker sees it, stops the function and ends the job.
-        # The program that holds an external job would not see the mark, so such a job is ended here, as by ``finish``.
+        # To cancel a running job, set a flag in its header: the worker sees it, stops the function and ends the job.
+        # The program that holds an external job would not see the flag, so such a job is ended here, as by ``finish``.
         leaves_end_to_worker = is_cancelling and not self.function.config.is_external
 
         def decide(task: Task) -> Decision:

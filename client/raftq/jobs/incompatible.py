@@ -1,7 +1,8 @@
-"""Handle a job that is *incompatible*: its arguments or stored steps do not match this worker's code.
+"""Handle an incompatible job, whose arguments or stored steps do not match this worker's code.
 
 During a deploy, another worker may have the right code. So the job is released without counting a failure, and moves to
-the dead-letter queue only after an hour. A job with ``attempts=0`` never moves there, and waits for the right code forever.
+the dead-letter queue only after an hour. A job with ``attempts=0`` never moves there, and waits for the right code
+forever.
 """
 
 from typing import Final
@@ -16,13 +17,13 @@ MAX_INCOMPATIBLE_MS: Final = (
     3_600_000  # how long a job may stay incompatible; a deploy is over by then
 )
 INCOMPATIBLE_PAUSE_MS: Final = (
-    1_000  # the first pause; later ones equal the time spent incompatible
+    1_000  # the first retry delay; later ones equal the time spent incompatible
 )
 MAX_INCOMPATIBLE_PAUSE_MS: Final = 60_000
 
 
 def incompatible_error(job: RunState, function: JobDefinition, error: TypeError) -> Exception:
-    """Return the exception that releases an incompatible job or moves it to the dead-letter queue. ``error`` is the mismatch."""
+    """Return the exception that releases or dead-letters an incompatible job. ``error`` is the mismatch."""
     # No version of the code accepts a value that is not a dict, so waiting would not help.
     if not isinstance(job.task.value, dict):
         return Reject(str(error))

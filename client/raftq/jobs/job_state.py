@@ -3,16 +3,16 @@
 A job is a task, and the task's queue shows most of its state. For the function ``mail`` of the app ``/shop``:
 
 - ``/shop/mail`` has the jobs that wait or run.
-- ``/shop/mail/err``, the dead-letter queue, has those that have *failed*.
-- ``/shop/mail/done/gc=0``, the *done queue*, keeps those that have *finished* or were *cancelled*.
+- ``/shop/mail/err``, the dead-letter queue, has those that have failed.
+- ``/shop/mail/done/gc=0``, the done queue, keeps those that have finished or were cancelled.
 
-The task's value holds the arguments by name, and the *header* with raftq's own fields under ``#``. So a finished job
+The task's value holds the arguments by name, and the header with raftq's own fields under ``#``. So a finished job
 may have the value ``{"to": "ada", "#": {"result": 7}}``.
 
-A job with ``expires=`` has a *start deadline*: unless it has begun by then, it is cancelled. The cluster does that
-by the task's ``expires_ms``. Where it cannot, the worker that claims the job does it, by ``START_DEADLINE`` in the header.
-A job is *incompatible* if its arguments or steps do not match a worker's code (:mod:`raftq.jobs.incompatible`). A claim that
-only finds it incompatible is no beginning, so the deadline still applies.
+A job with ``expires=`` has a start deadline: unless it has started by then, it is cancelled. The cluster does that
+by the task's ``expires_ms``. Where it cannot, the worker that claims the job does it, by ``START_DEADLINE`` in the
+header. A job that a worker finds incompatible (:mod:`raftq.jobs.incompatible`) has not started, so the deadline still
+applies.
 """
 
 from collections.abc import Mapping
@@ -32,7 +32,7 @@ State: TypeAlias = Literal[
 # The cluster deletes a task in a gc=0 queue at its arrival time, which is set to the end of the job's keep time.
 DONE_SUFFIX: Final = "/done/gc=0"
 MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(DONE_SUFFIX)
-# Follows a function's queue in the queues of its questions. ``raftq_cluster.core.patterns`` has the same text.
+# Follows a function's queue in the queues of its signals. ``raftq_cluster.core.patterns`` has the same text.
 SIGNAL_INFIX: Final = "/ask="
 _UNIQUE_BYTES: Final = 16
 
@@ -55,7 +55,7 @@ RESULT_ZONES: Final = "result_zones"  # zone names, because JSON stores only UTC
 CANCELLED: Final = "cancelled"
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
-# The exception is EXPIRED_LEASES, which a run that writes its progress sets anew (``base_value``).
+# The exception is EXPIRED_LEASES, which a run that writes its progress sets again (``base_value``).
 EXPIRED_LEASES: Final = "crashes"  # the count that ``expired_leases`` saves across such writes
 INCOMPATIBLE_SINCE: Final = "incompatible_since"  # in ms since the epoch
 # A request to run a running job again (:mod:`raftq.jobs.cancel_and_rerun`).
@@ -90,7 +90,7 @@ def state_of(task: Task, queue: str, now_ms: int) -> State:
 
 
 def is_done(task: Task, queue: str) -> bool:
-    """Return whether a job has finished or was cancelled. A failed job is not over: it may be requeued."""
+    """Return whether a job has finished or was cancelled. A failed job is not done: it may be requeued."""
     return task.queue == done_queue(queue) or bool(header_of(task).get(CANCELLED))
 
 
@@ -106,7 +106,7 @@ def has_failed(task: Task) -> bool:
 
 
 def has_started(task: Task) -> bool:
-    """Return whether a job that was just claimed has begun earlier. While it is marked as incompatible, always return False."""
+    """Return whether a job that was just claimed has started before; always False while it is marked incompatible."""
     return task.claims > 1 and INCOMPATIBLE_SINCE not in header_of(task)
 
 
@@ -163,7 +163,7 @@ def base_value(task: Task) -> dict[str, Any]:
 
 
 def expired_leases(task: Task) -> int:
-    """Return how many leases of a job have expired in a row, which suggests that it crashes its workers.
+    """Return a job's consecutive expired leases. A high count suggests that it crashes its workers.
 
     ``task.expired_leases`` is not enough, because the node resets it when a run writes its progress, even if that run
     then crashes. So each such write saves the count in the header.
@@ -202,9 +202,10 @@ def incompatible_ms(task: Task) -> int:
 
 
 def incompatible_value(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the value for a job that is incompatible for this worker. ``fields`` has the header fields that this run set."""
+    """Return the value for an incompatible job. ``fields`` has the header fields that this run has set."""
     header = header_of(task)
-    # A job that began before it became incompatible has met its start deadline. ``has_started`` will no longer show that.
+    # A job that started before it became incompatible has met its start deadline. ``has_started`` will no longer show
+    # that.
     if has_started(task):
         header = without_fields(header, START_DEADLINE)
     since_ms = header.get(INCOMPATIBLE_SINCE, task.modified)

@@ -35,7 +35,9 @@ def queues_for_state(queue: str, state: State | None) -> list[str]:
         ValueError: there is no such state.
     """
     if state not in {None, *get_args(State)}:
-        raise ValueError(f"no job is ever {state}; the states are {', '.join(get_args(State))}")
+        raise ValueError(
+            f"unknown job state {state}; expected one of: {', '.join(get_args(State))}"
+        )
     if state is None:
         return [queue, dead_letter_queue(queue), done_queue(queue)]
     if state == "failed":
@@ -108,7 +110,7 @@ def is_full(queue: Queue) -> bool:
 def count_jobs(queues: Iterable[Queue], known: Iterable[str] = ()) -> list[JobCounts]:
     """Return the counts of each function, including its dead-letter queue and its done queue, sorted by name.
 
-    The queues in ``known`` are listed even if they are empty. The queues of questions are skipped.
+    The queues in ``known`` are listed even if they are empty. The queues of signals are skipped.
     """
     counts = {name: JobCounts(name) for name in known}
 

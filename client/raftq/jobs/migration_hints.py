@@ -1,4 +1,4 @@
-"""What Celery, RQ, Dramatiq and others call things, and what raftq calls them, for helpful error messages."""
+"""Map the names of Celery, RQ, Dramatiq and others to raftq's equivalents, for error messages."""
 
 import inspect
 from collections.abc import Callable, Mapping
@@ -35,7 +35,7 @@ JOB_OPTION_EQUIVALENTS: Final = _split_keys(
         "ttl max_age misfire_grace_time": "expires=",
         "rate_limit": "rate=",
         "bind": "raftq.current_job() in the function",
-        "acks_late reject_on_worker_lost": "nothing: a job is always there until it has finished",
+        "acks_late reject_on_worker_lost": "nothing: a job is always acknowledged after it has finished",
         "priority": 'order="priority", and FUNCTION.options(priority=…).enqueue(…)',
         "unique lock": "FUNCTION.options(key=…).enqueue(…)",
     }

@@ -1,7 +1,7 @@
 """What a run has changed about its job so far. ``CurrentJob`` is the public view of this state.
 
-A run changes its job in two ways. Header fields, such as the progress and the steps, are written while the function runs.
-Follow-ups and other changes are only collected, and become part of the *final commit*, which finishes the job.
+A run changes its job in two ways. Header fields, such as the progress and the steps, are written while the function
+runs. Follow-ups and other changes are only collected, and become part of the final commit, which finishes the job.
 ``FinalCommitSize`` rejects changes that exceed one request as they are added, while the function can still react.
 """
 
@@ -118,7 +118,7 @@ class RunState:
         self.context.change_value(self.set_field(name, value))
 
     def set_field(self, name: str, value: object) -> dict[str, Any]:
-        """Set a header field in memory. Return the value to write: that of the task, with all fields set by this run."""
+        """Set a header field in memory. Return the task's value with all fields set by this run."""
         self.header[name] = self.new_fields[name] = value
         if self._base_value is None:  # cached, because decoding all stored steps is slow
             self._base_value = job_state.base_value(self.task)
@@ -173,7 +173,8 @@ class RunState:
         }
         commit = Modification(**merged_fields)
         if inserts:
-            # If ids of the inserts exist already, the worker calls ``on_id_conflict(task, error)`` and commits its result.
+            # If ids of the inserts exist already, the worker calls ``on_id_conflict(task, error)`` and commits its
+            # result.
             on_conflict = partial(self._enqueue_conflicting, commit)
             self.context.on_id_conflict = HandlerFunction(on_conflict, is_async=True, arguments=2)
         return commit

@@ -6,9 +6,8 @@
 4. ``set_result`` encodes the result. If that sets ``is_large``, ``check_result_size`` asks the node about its limit.
 5. ``final_commit`` returns the modification that the worker sends to finish the job.
 
-The *header* is the part of the task's value that holds raftq's own fields (:mod:`raftq.jobs.job_state`). These fields
-are typed ``Any`` here, because the optional build with mypyc raises if a value does not match its type, and another
-program may write 1000.0 for 1000.
+Header fields (:mod:`raftq.jobs.job_state`) are typed ``Any`` here, because the optional build with mypyc raises if a
+value does not match its type, and another program may write 1000.0 for 1000.
 """
 
 import logging
@@ -50,7 +49,7 @@ class Run:
         self._created: list[tuple[RunState, Steps, CurrentJob]] = []  # see ``_objects``
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
         self.parent_ids: Any = self._header.get(job_state.JOBS)
-        """The ids of the *parents*, or None: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
+        """The ids of the parents, or None: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
         self.is_large = False
         """Whether the result is larger than the default limit of nodes."""
 
@@ -92,7 +91,7 @@ class Run:
         """Return the commit that ends a job which has missed its start deadline, or None if it has not.
 
         This also ends a job that was cancelled while it ran, and whose worker has died. ``cancel_running``
-        makes such a job look as if it had never begun and missed its deadline.
+        makes such a job look as if it had never started and missed its deadline.
         """
         function, task = self._function, self._task
         deadline_ms = self._header.get(job_state.START_DEADLINE)
@@ -111,8 +110,8 @@ class Run:
     def decode_arguments(self, parents: Headers) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and keyword arguments. ``parents`` has the headers, and so the results, of the parents.
 
-        If the arguments do not fit this worker's code, the job is marked as incompatible, and waits for another worker
-        (:mod:`raftq.jobs.incompatible`). If they fit, such a mark is removed.
+        If the arguments do not match this worker's code, the job is marked as incompatible, and waits for another
+        worker (:mod:`raftq.jobs.incompatible`). If they match, that flag is cleared.
         """
         function = self._function
         try:

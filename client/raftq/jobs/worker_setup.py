@@ -1,7 +1,7 @@
 """Set up a ``Worker`` for the jobs of some apps.
 
 The worker claims from the queue of each function, and from each app's queue of schedules, whose tasks become ready when
-a scheduled job is due. It also stores the schedules and limits from ``@app.job`` in the cluster. An *external* function
+a scheduled job is due. It also stores the schedules and limits from ``@app.job`` in the cluster. An external function
 is only declared in its app: a person or another program finishes its jobs, so no worker claims them.
 """
 
@@ -34,7 +34,7 @@ class WorkerApp(JobApp, Protocol):
 def worker_of(
     apps: Sequence[WorkerApp], *, client: AsyncClient | Client | str | None = None, **options: Any
 ) -> Worker:
-    """Make a worker for the functions of some apps.
+    """Create a worker for the functions of some apps.
 
     Args:
         apps: the apps; at least one of their functions must not be ``external``.
@@ -79,7 +79,7 @@ def runnable_functions(apps: Sequence[WorkerApp]) -> list[tuple[WorkerApp, JobFu
 def handle_jobs(
     worker: Worker, function: JobDefinition, handler: Handler, backoff_s: float | None
 ) -> None:
-    """Register the handler and the retry config of a function with a worker."""
+    """Register the handler and the retry policy of a function with a worker."""
     # The worker calls ``failed_value``, ``expired_leases`` and ``replacement`` with the job's task.
     worker.handle(
         function.queue,

@@ -1,1 +1,1 @@
-"""Start, watch, stop and replace the worker processes of ``raftq work --processes N``."""
+"""Start, monitor, stop and replace the worker processes of ``raftq work --processes N``."""

@@ -21,7 +21,7 @@ from raftq.worker.signals import install_signal_handlers
 HEARTBEATS: Final = {"new": STARTING, "draining": DRAINING}
 # The heartbeat interval during startup. It is short, because the other workers start only after the first one is up.
 START_CHECK_INTERVAL_S: Final = 0.1
-# The worker is replaced if a handler that should have stopped is still running at this many checks in a row.
+# The worker is replaced if a handler that should have stopped is still running at this many consecutive checks.
 MAX_STUCK_CHECKS: Final = 10
 _STATM: Final = Path("/proc/self/statm")
 
@@ -70,7 +70,7 @@ class SupervisedWorker:
             self._stopped.set()  # stops the heartbeats, so a process that fails to exit is killed
 
     def wait_for_change(self, error: BaseException) -> None:
-        """After an error at startup with ``reload``, wait until a loaded source file or one in the traceback changes."""
+        """After a startup error with ``reload``, wait until a loaded source file or one in the traceback changes."""
         assert self._sources is not None
         self._sources.add_traceback_files(error)
         while not self._sources.have_changed():

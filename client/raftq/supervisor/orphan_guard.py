@@ -1,7 +1,7 @@
-"""End what a killed process has left running: the commands of a worker, or the workers of a supervisor.
+"""Terminate what a killed process has left running: the commands of a worker, or the workers of a supervisor.
 
 A process cannot react to ``kill -9``. So a second process, the guard, holds the other end of a pipe and knows the
-process groups to end. The kernel closes the pipe when the first process dies. This module contains both sides.
+process groups to terminate. The kernel closes the pipe when the first process dies. This module contains both sides.
 The guard runs this file with ``python -I -S``, so import only the standard library here, or the guard fails silently.
 
 Each line in the pipe names a group: ``+ID`` guards it, ``=ID`` guards it without SIGTERM, and ``-ID`` releases it.
@@ -36,8 +36,9 @@ class Guard(NamedTuple):
 def start_session(command: list[str], **options: Any) -> int:
     """Start a process in a new session, and return its pid. ``options`` go to ``Popen``. The caller must reap it.
 
-    Ignored signals stay ignored in the process, and it inherits descriptors such as a worker's heartbeat pipe. This does
-    not use ``os.posix_spawn``, which cannot create a session if Python was built for an old C library (conda-forge).
+    Ignored signals stay ignored in the process, and it inherits descriptors such as a worker's heartbeat pipe. This
+    does not use ``os.posix_spawn``, which cannot create a session if Python was built for an old C library
+    (conda-forge).
     """
     process = Popen(  # noqa: S603 - raftq's own commands
         command, start_new_session=True, close_fds=False, restore_signals=False, **options
@@ -76,7 +77,7 @@ def guard(group: int, *, send_sigterm: bool = True) -> None:
 def announcer() -> Callable[[], None]:
     """Return a ``preexec_fn`` that sends the new process's id, which is that of its group, to the guard.
 
-    Call ``guard`` afterwards all the same, so that the group is known to a guard that replaces this one.
+    Call ``guard`` afterwards anyway, so that the group is known to a guard that replaces this one.
     """
     _send_line(_line(_RELEASE, 0))  # a line without effect: sending it restarts a dead guard
     write_end = open_guard(os.getpid()).write_end
@@ -114,7 +115,7 @@ def _send_line(line: bytes) -> None:
 
 
 def main() -> None:
-    """Run the guard: track process groups until the pipe closes, then end those that are still running."""
+    """Run the guard: track process groups until the pipe closes, then kill those that are still running."""
     groups: dict[int, bytes] = {}  # process group -> the kind of its last line
     for line in sys.stdin.buffer:
         kind, group = line[:1], int(line[1:])

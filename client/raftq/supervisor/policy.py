@@ -1,4 +1,4 @@
-"""Decide how long a worker process can be silent, which signals end it, and when the next one starts. Pure."""
+"""The heartbeat timeout, signal escalation and restart backoff of worker processes. Pure."""
 
 import math
 from collections.abc import Iterator
@@ -11,9 +11,7 @@ from raftq.transport.backoff import Backoff
 CHECK_INTERVAL_S: Final = 1.0  # the interval of heartbeats, and of the supervisor's checks
 # The longest wait for a worker's first heartbeat; enough for Python to start on a very busy machine.
 START_TIMEOUT_S: Final = 120.0
-MIN_HEARTBEAT_TIMEOUT_S: Final = (
-    5.0  # callers give a ``HeartbeatTimer`` the lease, but at least this
-)
+MIN_HEARTBEAT_TIMEOUT_S: Final = 5.0  # the timeout is the lease, but at least this
 RELEASE_S: Final = 7.0  # how long a worker may take to release its tasks; its own limit is 5 s
 ABORT_S: Final = 2.0  # between SIGABRT and SIGKILL, to let the worker dump its stacks
 HEALTHY_S: Final = 10.0  # a worker that ran for longer than this resets the restart backoff
@@ -66,8 +64,8 @@ class SignalEscalation:
 class HeartbeatTimer:
     """Measures how long a worker has sent no heartbeat.
 
-    At most two seconds count between two checks by the supervisor. So if the whole machine is overloaded or was
-    suspended, the silence does not add up.
+    At most two seconds count between two checks by the supervisor. So workers do not time out because the whole machine
+    is overloaded or was suspended.
     """
 
     def __init__(self, limit_s: float, now: float) -> None:
@@ -77,7 +75,7 @@ class HeartbeatTimer:
         self._checked_at = now
 
     def check(self, now: float, *, has_heartbeat: bool) -> bool:
-        """Record one check, and return whether the worker has been silent for so long that it counts as frozen."""
+        """Record one check, and return whether the worker has exceeded its heartbeat timeout."""
         if has_heartbeat:
             self._has_started = True
             self.seconds = 0.0
@@ -88,14 +86,14 @@ class HeartbeatTimer:
 
 
 class RestartBackoff:
-    """The pauses between a worker and its successors. ``next_at`` is the earliest time for the next start."""
+    """The delays between a worker and its successors. ``next_at`` is the earliest time for the next start."""
 
     def __init__(self) -> None:
         self.next_at = -math.inf
         self._failures = 0
 
     def record_exit(self, lived_s: float, now: float, *, has_failed: bool) -> float:
-        """Record a worker's exit, and return the pause before its successor starts: 0 unless the worker failed."""
+        """Record a worker's exit, and return the delay before its successor starts: 0 unless the worker failed."""
         if not has_failed or lived_s > HEALTHY_S:
             self._failures = 0
         pause_s = RESTART.delay_s(self._failures) if has_failed else 0.0

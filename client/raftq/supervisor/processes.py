@@ -1,6 +1,6 @@
 """Start one worker process in its own session, with a pipe for its heartbeats, and clean up after it exits.
 
-If the supervisor itself is killed, the *guard*, a process of :mod:`raftq.supervisor.orphan_guard`, kills the worker.
+If the supervisor itself is killed, :mod:`raftq.supervisor.orphan_guard` kills the worker.
 """
 
 import os
@@ -15,14 +15,14 @@ from typing import Final
 from raftq.supervisor import orphan_guard
 
 PIPE_VARIABLE: Final = "RAFTQ_SUPERVISOR_PIPE"
-# A stand-in heartbeat for a worker that has exited, while the processes that it left behind are being ended.
-# Without it, the supervisor would take the worker for frozen.
+# A stand-in heartbeat for a worker that has exited, while the processes that it left behind are being terminated.
+# Without it, the supervisor would consider the worker frozen.
 CLEANING_UP: Final = b"e"
 _READ_BYTES: Final = 4096
 
 
 class WorkerProcess:
-    """A child process. When it has ended, everything that it has left running is ended too.
+    """A child process. When it has ended, everything that it has left running is terminated too.
 
     Raises:
         OSError: the system cannot start another process.

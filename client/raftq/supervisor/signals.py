@@ -1,6 +1,6 @@
 """How ``raftq work`` reacts to signals, with and without a supervisor.
 
-Each signal maps to an *action* and an :class:`StopMode`. The action ``stop`` exits, ``restart`` restarts the workers, and
+Each signal maps to an action and a :class:`StopMode`. The action ``stop`` exits, ``restart`` restarts the workers, and
 ``replace`` also restarts the ``raftq work`` process itself. The mode says whether running tasks are finished or
 released. SIGUSR2 has no action, and only reopens the log files. ``docs/worker.md`` has the table for users.
 

@@ -51,8 +51,8 @@ class SourceWatcher:
             changed_ns = Path(path).stat().st_mtime_ns
         except OSError:  # some editors remove a file briefly while they save it
             return False
-        # A file that was modified since the start may be newer than the loaded code. One that is dated in the future does
-        # not count, because each new process would then restart at once.
+        # A file that was modified since the start may be newer than the loaded code. One that is dated in the future
+        # does not count, because each new process would then restart at once.
         if path not in self._mtimes_ns and self._began_ns < changed_ns < time.time_ns():
             return True
         return self._mtimes_ns.setdefault(path, changed_ns) != changed_ns

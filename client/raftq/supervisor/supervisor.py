@@ -1,9 +1,9 @@
 """Keep a given number of worker processes running: replace those that exit, and kill those that are frozen.
 
-Each worker writes a *heartbeat* to a pipe once a second. The supervisor has N *slots* (:class:`Slot`). Each slot holds
-one worker that claims tasks, and at most one predecessor that is *leaving*: it claims no more tasks, but finishes
-its last ones. During a restart, the predecessor is first *outdated*: it goes on claiming until its successor does.
-``processes`` starts the processes, and ``signals`` runs the main loop.
+Each worker writes a heartbeat to a pipe once a second. The supervisor has N slots (:class:`Slot`). Each slot holds
+one worker that claims tasks, and at most one predecessor that is draining. During a restart, the predecessor is first
+outdated: it keeps claiming until its successor does. ``processes`` starts the processes, and ``signals`` runs the main
+loop.
 """
 
 import logging
@@ -15,15 +15,15 @@ from raftq.supervisor.policy import HeartbeatTimer, RestartBackoff, SignalEscala
 
 STARTING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
 WORKING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks
-# The heartbeat of a worker that only finishes its last tasks. It contains WORKING because it also proves that the
+# The heartbeat of a draining worker. It contains WORKING because it also proves that the
 # worker has started: a worker can begin to drain before it has sent a WORKING heartbeat.
 DRAINING: Final = WORKING + b"l"
 # Exit codes that a restart cannot fix: a wrong command line, and a refused token or certificate (docs/cli.md).
 FATAL_EXIT_CODES: Final = frozenset({2, 6})
-# The most workers in one slot. Otherwise tasks that never end would fill the memory with draining processes.
+# The maximum number of workers in a slot. Otherwise tasks that never end would fill the memory with draining processes.
 MAX_SLOT_WORKERS: Final = 2
-# Once the first worker has been up for this time, the command line is known to be right. A fatal exit code then no longer
-# stops the supervisor.
+# Once the first worker has been up for this time, the command line is known to be right. A fatal exit code then no
+# longer stops the supervisor.
 STARTUP_WINDOW_S: Final = 10.0
 
 _log = logging.getLogger("raftq.supervisor")
@@ -76,7 +76,7 @@ class WatchedWorker:
         is_frozen = self._heartbeat_timer.check(now, has_heartbeat=bool(beats))
         if is_frozen and self._escalation.mode < StopMode.ABORT:
             silent_s = self._heartbeat_timer.seconds
-            _log.error("process %d is frozen: silent for %.0f s", self.process.pid, silent_s)
+            _log.error("process %d is frozen: no heartbeat for %.0f s", self.process.pid, silent_s)
             self._escalation.begin(StopMode.ABORT, now)
         self._send_due_signals(now)
         return None
@@ -149,7 +149,7 @@ class Supervisor:
         start: starts a worker process; can raise OSError.
         count: the number of workers.
         drain_s: how long a worker can continue with its tasks when it must stop.
-        heartbeat_timeout_s: a worker that is silent for longer counts as frozen.
+        heartbeat_timeout_s: a worker that sends no heartbeat for longer counts as frozen.
     """
 
     def __init__(
@@ -221,7 +221,7 @@ class Supervisor:
             process = self._start()
         except OSError as error:
             pause_s = slot.restarts.record_exit(0.0, now, has_failed=True)
-            _log.error("cannot start a process, next try in %.1f s: %s", pause_s, error)
+            _log.error("cannot start a process, retrying in %.1f s: %s", pause_s, error)
         else:
             slot.workers.append(
                 WatchedWorker(process, self._drain_s, self._heartbeat_timeout_s, now)

@@ -1,9 +1,9 @@
-"""A cluster in memory for the tests of your program, and a clock that you control.
+"""An in-memory cluster and a manual clock, for testing your application.
 
     queue = MemoryQueue(clock=ManualClock())
     client = queue.client()            # a raftq.Client; queue.async_client() gives an AsyncClient
     client.put("/mail/out", {"to": "ada@example.org"})
-    queue.clock.jump(30_000)           # a lease ends
+    queue.clock.jump(30_000)           # a lease expires
 
 ``InMemoryApp`` runs the jobs of an app in the same way. ``MemoryQueue`` is a real node without disk and servers.
 """

@@ -12,12 +12,12 @@ START_MS: Final = 1_700_000_000_000  # an arbitrary start time that is easy to r
 # may itself be waiting for the test.
 THREADS_S: Final = 1.0
 SETTLE_TURNS: Final = 400  # event loop iterations; enough for the callbacks that a wake-up triggers
-# The most rounds of waiting for threads in settle(). Limited, because each handler can start another one.
+# The maximum rounds of waiting for threads in settle(). Limited, because each handler can start another one.
 MAX_THREAD_ROUNDS: Final = 1_000
 
 
 class ManualClock:
-    """A :class:`~raftq.transport.clock.Clock` for tests. A :class:`MemoryQueue` can read its time from it. Threads can share it."""
+    """A :class:`~raftq.transport.clock.Clock` for tests, such as with a :class:`MemoryQueue`. Thread-safe."""
 
     def __init__(self, now_ms: int = START_MS) -> None:
         self._start_ms = now_ms

@@ -56,7 +56,7 @@ def inlined(app: WorkerApp) -> Iterator[None]:
 
 
 class InlineJobs(InMemoryApp):
-    """Runs one worker at a time. A job that is enqueued meanwhile, for example by another job, is left to that worker."""
+    """Runs one worker at a time. A job that is enqueued meanwhile, say by another job, is left to that worker."""
 
     _idle_wait_s = 0.0
 

@@ -1,7 +1,7 @@
-"""A cluster in memory: real clients that call a node in this process.
+"""An in-memory cluster: real clients that call a node in this process.
 
-``Node`` encodes and checks each request, and ``_MemoryTransport`` each answer, so what works here can also be sent to a
-real node. Any number of clients, threads and event loops can use it.
+``Node`` encodes and checks each request, and ``_MemoryTransport`` each response, so what works here can also be sent to
+a real node. Any number of clients, threads and event loops can use it.
 """
 
 from collections import deque
@@ -27,7 +27,7 @@ class _Fault(NamedTuple):
 
 
 class MemoryQueue(Generic[ClockT]):
-    """A cluster in memory.
+    """An in-memory cluster.
 
     Args:
         clock: the time of the cluster and its clients; for tests a :class:`~raftq.testing.ManualClock`.
@@ -56,8 +56,8 @@ class MemoryQueue(Generic[ClockT]):
     def fail_next(self, verb: str, error: RaftqError, *, after_applying: bool = False) -> None:
         """Make the next call of ``verb`` (claim, modify, renew, …) raise ``error``.
 
-        With ``after_applying``, the call takes effect before it raises. If you queue several errors, each call raises one.
-        Call this only while no two threads make calls at the same time, because the list of errors has no lock.
+        With ``after_applying``, the call takes effect before it raises. If you queue several errors, each call raises
+        one. Call this only while no two threads make calls at the same time, because the list of errors has no lock.
         """
         self._faults.append(_Fault(verb, error, after_applying))
 
@@ -66,10 +66,10 @@ class MemoryQueue(Generic[ClockT]):
         fault = self._pop_fault(verb)
         if fault is not None and not fault.after_applying:
             raise fault.error
-        answer = await self._node.call(verb, document)
+        response = await self._node.call(verb, document)
         if fault is not None:
             raise fault.error
-        return answer
+        return response
 
     def _pop_fault(self, verb: str) -> _Fault | None:
         for fault in self._faults:

@@ -1,4 +1,4 @@
-"""A node in memory: the service and the state machine of real nodes, without disk and servers.
+"""An in-memory node: the service and the state machine of real nodes, without disk and servers.
 
 ``raftq.testing`` is the only part of the client that imports the node's code. It works without the packages that only
 servers need.
@@ -101,7 +101,7 @@ class Node:
         now_s = self._clock.monotonic()
         if now_s - self._swept_s >= queue_gc.PAUSE_S:
             self._swept_s = now_s
-            NodeTask(self._loop, self._service.collector.sweep())  # making it starts it
+            NodeTask(self._loop, self._service.collector.sweep())  # creating it starts it
             self._run_until_idle()
 
     async def _wait(self, task: NodeTask[Any]) -> None:

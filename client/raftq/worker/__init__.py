@@ -1,4 +1,4 @@
-"""Workers: claim tasks, renew their leases, run a handler on each, and commit the result in one step."""
+"""Workers: claim tasks, renew their leases, run a handler on each, and commit the result atomically."""
 
 from raftq.worker.exceptions import FatalWorkerError, Reject, RetryError, Snooze, StopWorker
 from raftq.worker.handlers import Context

@@ -64,8 +64,8 @@ class FallbackRenewer:
 
     def _is_loop_responsive(self, timeout_s: float) -> bool:
         """Return whether the event loop runs a callback in time. True for a closed loop, which needs no help."""
-        answered = threading.Event()
-        return not self._call_in_loop(answered.set) or answered.wait(timeout_s)
+        responded = threading.Event()
+        return not self._call_in_loop(responded.set) or responded.wait(timeout_s)
 
     def _call_in_loop(self, action: Callable[[], object]) -> bool:
         try:

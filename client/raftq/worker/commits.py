@@ -23,11 +23,11 @@ from raftq.transport.clock import Clock
 from raftq.worker.completions import Operations
 from raftq.worker.stats import WorkerStats
 
-# The most commits that are merged into one request. If all of them only delete their tasks, the limit is MAX_PARTS.
+# The maximum number of commits in one request. If all of them only delete their tasks, the limit is MAX_PARTS.
 MAX_MERGED_COMMITS: Final = 200
-RETRY: Final = Backoff(0.1, 5.0)  # the pauses between retries of a commit
-# If a queue is full, a commit is retried for this fraction of the remaining lease. The last pause can double that time,
-# which still ends before the lease does.
+RETRY: Final = Backoff(0.1, 5.0)  # between retries of a commit
+# If a queue is full, a commit is retried for this fraction of the remaining lease. The last backoff can double that
+# time, which still ends before the lease does.
 FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
 _MERGEABLE: Final = ("inserts", "changes", "deletes")
 _unmergeable_fields = attrgetter(
@@ -54,7 +54,7 @@ class _Commit:
 
 
 class Committer:
-    """Commits modifications. It repeats a commit until its outcome is known, and never applies it twice."""
+    """Commits modifications. It retries a commit until its outcome is known, and never applies it twice."""
 
     def __init__(self, client: AsyncClient, clock: Clock, stats: WorkerStats) -> None:
         self._client = client
@@ -103,7 +103,7 @@ class Committer:
             self._is_sending = False
 
     async def _send(self, commits: Sequence[_Commit]) -> None:
-        """Send commits once. Retries run in the background, because later commits may free the room that they need."""
+        """Send commits once. Retries run in the background, because later commits may free capacity for them."""
         modification = _merge(commits)
         error = await self._send_once(modification, key="")
         if error is None:
@@ -118,10 +118,10 @@ class Committer:
 
         The first case that applies to the error decides:
 
-        1. The outcome is unknown, or an earlier one was and the error is retryable: repeat the same request with the
-           same key, without a limit, because it may have been done.
+        1. The outcome is unknown, or an earlier one was and the error is retryable: retry the request with the
+           same key, without a limit, because it may have been applied.
         2. The request is merged: send each of its commits separately.
-        3. The error is retryable: repeat the request; for a full queue only until ``full_queue_deadline_s``.
+        3. The error is retryable: retry the request; for a full queue only until ``full_queue_deadline_s``.
         4. Otherwise report the error.
         """
         key = ""  # set after an unknown outcome; all further attempts must use it
@@ -137,7 +137,7 @@ class Committer:
             if isinstance(error, OutcomeUnknown):
                 key = error.idempotency_key
             self._stats.commit_retries += 1
-            _log.warning("the commit of %d tasks failed, trying again: %s", len(commits), error)
+            _log.warning("the commit of %d tasks failed, retrying: %s", len(commits), error)
             await self._clock.sleep(RETRY.delay_s(tries))
             tries += 1
             failure = await self._send_once(modification, key)
@@ -158,7 +158,7 @@ class Committer:
         arguments = {
             field.name: getattr(modification, field.name) for field in fields(Modification)
         }
-        token = WAITS_FOR_CAPACITY.set(False)  # waiting for room would delay the other commits
+        token = WAITS_FOR_CAPACITY.set(False)  # waiting for capacity would delay the other commits
         try:
             await self._client.modify(**arguments, idempotency_key=key)
         except Exception as error:  # noqa: BLE001 - every error is passed to the commit's callback
@@ -180,9 +180,7 @@ def _merge(commits: Sequence[_Commit]) -> Modification:
     for commit in commits:
         operations = commit.operations
         if not isinstance(operations, Modification):
-            deletes.append(
-                operations
-            )  # a bare Target: the usual commit, which only deletes its task
+            deletes.append(operations)  # the usual commit: a bare Target to delete
         elif len(commits) == 1:
             return operations
         else:

@@ -5,7 +5,7 @@ to change. This module builds those that only release the task; ``retry_policy``
 
 The task can change between the choice of a completion and its commit, so the worker adapts it just before sending:
 
-    a renewal has raised the task's version        ``Completion.for_version``
+    a renewal has bumped the task's version        ``Completion.for_version``
     another client has asked for a replacement     ``Completion.replaced_by``
 """
 
@@ -21,18 +21,18 @@ from raftq.worker.error_text import truncate
 from raftq.worker.exceptions import IncompatibleCode, Snooze, WaitForTasks
 
 Kind = Literal["done", "retried", "moved", "released", "lost"]
-"""Which counter of ``WorkerStats`` a commit raises. A cancelled task counts as "lost", like one whose lease is lost."""
+"""The counter of ``WorkerStats`` that a commit increments. A cancelled task also counts as lost."""
 Operations = Modification | Target
 """What a run commits. A ``Target`` is a task to delete: most runs need no more, and it is much cheaper to build."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Replacement:
-    """What another client wants to become of a running task, in place of what its handler decides.
+    """The outcome that another client has requested for a running task. It overrides the handler's.
 
-    A client cancels a running job, or enqueues it again with new arguments, by writing a mark into the task's value.
-    The worker keeps the lease. It sees the new version, turns the mark into a replacement (``QueueConfig.replacement``),
-    and commits that when the handler has ended.
+    A client cancels a running job, or enqueues it again with new arguments, by writing a request into the task's value.
+    The worker keeps the lease. It sees the new version, turns the request into a replacement
+    (``QueueConfig.replacement``), and commits that when the handler has ended.
     """
 
     change: Change | None
@@ -132,7 +132,7 @@ def release(
 
 
 def _release_change(task: Task, delay_ms: int) -> Change:
-    # Keep the task's error (None), unless it is only the note that an earlier ``IncompatibleCode`` has left.
+    # Keep the task's error (None), unless it is only the message that an earlier ``IncompatibleCode`` has left.
     return task.change(
         delay=delay_ms / 1_000, err="" if task.err.endswith(OTHER_CODE_SUFFIX) else None
     )

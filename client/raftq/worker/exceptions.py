@@ -1,7 +1,7 @@
-"""The exceptions with which a handler says what becomes of its task. ``docs/worker.md`` has examples.
+"""The exceptions that a handler raises to control the outcome of its task. ``docs/worker.md`` has examples.
 
-``WaitForTasks`` and ``IncompatibleCode`` are internal: only ``raftq.jobs`` raises them. ``only_error`` finds any of these
-exceptions inside an exception group.
+``WaitForTasks`` and ``IncompatibleCode`` are internal: only ``raftq.jobs`` raises them. ``only_error`` finds any of
+these exceptions inside an exception group.
 """
 
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ class RetryError(Exception):
         self.stop_worker = stop_worker
 
 
-class Reject(Exception):  # noqa: N818 - an order, not an error
+class Reject(Exception):  # noqa: N818 - control flow, not an error
     """Raise this to move the task or job to the dead-letter queue at once, or to ``queue``.
 
     It counts as a failure, and the message is stored as the task's error. ``stop_worker`` also stops the worker.
@@ -55,7 +55,8 @@ class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
 class WaitForTasks(Snooze):
     """The job waits for other tasks. The worker releases the job, and inserts the tasks ``inserts`` in the same commit.
 
-    ``after`` has the ids of the tasks to wait for. Once they have ended, the job runs again with the delay ``delay_ms``.
+    ``after`` has the ids of the tasks to wait for. Once they have ended, the job runs again with the delay
+    ``delay_ms``.
     """
 
     def __init__(
@@ -66,10 +67,10 @@ class WaitForTasks(Snooze):
 
 
 class IncompatibleCode(Snooze):
-    """This worker's version of the code cannot run the task, but that of another worker may. No failure is counted.
+    """This worker's code cannot run the task, but another worker's may. No failure is counted.
 
     ``value`` is stored as the task's value, and ``err`` as its error. ``err`` must end with ``OTHER_CODE_SUFFIX`` from
-    ``raftq.wire.diagnosis``, because nodes, clients and workers tell such a note from a real failure by that text.
+    ``raftq.wire.diagnosis``, because nodes, clients and workers distinguish it from a real failure by that text.
     """
 
     def __init__(self, err: str, delay_ms: int, value: object) -> None:
@@ -78,7 +79,7 @@ class IncompatibleCode(Snooze):
         self.value = value
 
 
-class StopWorker(Exception):  # noqa: N818 - an order, not an error
+class StopWorker(Exception):  # noqa: N818 - control flow, not an error
     """Raise this to stop the worker. The task is ready again at once, without a failure counted."""
 
 

@@ -1,16 +1,15 @@
 """Handle one task from its claim to its commit: run the handler while the lease is renewed, then commit the result.
 
-A *run* (:class:`TaskRun`) goes through these phases. It can skip some, for example if its lease is lost.
+A run (:class:`TaskRun`) goes through these phases. It can skip some, for example if its lease is lost.
 
     unstarted    it waits for a free slot of the worker
     working      the handler runs
-    aborting    the lease is lost or the drain is over, and the handler has CANCEL_S to end
+    aborting     the lease is lost or the drain is over, and the handler has CANCEL_S to end
     committing   a ``Completion`` is sent; if it fails on another task or a doc, the run is "working" once more, with
-                 a *dependency handler*: the user's ``on_dependency``, or raftq's own ``Context.on_id_conflict``
-    finalized      it will commit nothing more
+                 a dependency handler: the user's ``on_dependency``, or raftq's own ``Context.on_id_conflict``
+    finalized    it will commit nothing more
 
-The *drain* is the time that a stopping worker gives its handlers. Four events make the worker *interrupt* a handler.
-They decide what is committed; the first line that applies wins:
+Four events make the worker interrupt a handler. They decide what is committed; the first line that applies wins:
 
     event                       the worker waits      and commits
     the lease is lost           up to CANCEL_S        nothing
@@ -18,9 +17,9 @@ They decide what is committed; the first line that applies wins:
     the timeout                 until it has ended    a complete result, or else a failure
     the end of the drain        up to CANCEL_S        a complete result, or else a release
 
-A result is *complete* if the handler has returned it without noticing the interruption. For example, a ``def`` handler
-that returns just as its time is over has done all its work, so its task is done. ``StopWorker`` and ``FatalWorkerError``
-are orders to the worker, so they keep their effect after a timeout.
+A result is complete if the handler has returned it without noticing the interruption. For example, a ``def`` handler
+that returns just as it times out has done all its work, so its task is done. ``StopWorker`` and ``FatalWorkerError``
+are addressed to the worker, so they keep their effect after a timeout.
 
 Another client can cancel a running job, or give it new arguments. The run gets either request as a ``Replacement``,
 which a later change of the task can withdraw. New arguments do not interrupt the handler: the rest of its result is
@@ -51,13 +50,14 @@ from raftq.worker.queue_config import QueueConfig
 from raftq.worker.stats import WorkerStats
 from raftq.worker.threads import DaemonThreads
 
-# The most completions that a run tries to commit: that of the handler, that of on_dependency, and one for the error.
+# The maximum number of completions that a run tries to commit: that of the handler, that of on_dependency, and one for
+# the error.
 MAX_COMMITS: Final = 3
 # How long to wait for a handler to end after its lease is lost or the drain is over.
 CANCEL_S: Final = 1.0
 # How long a handler may keep running after a timeout or a cancellation before it is logged as stuck.
 STUCK_S: Final = 10.0
-# The delay before a task runs again if a full queue has refused its commit. Other tasks may make room meanwhile.
+# The delay before a task runs again if a full queue has refused its commit. Other tasks may free capacity meanwhile.
 FULL_QUEUE_DELAY_MS: Final = 1_000
 
 Phase = Literal["unstarted", "working", "aborting", "committing", "finalized"]
@@ -68,11 +68,11 @@ class WorkTimeoutError(Exception):
     """The handler took longer than ``timeout``."""
 
     def __init__(self, timeout_s: float) -> None:
-        super().__init__(f"no end within {timeout_s:g} s")
+        super().__init__(f"timed out after {timeout_s:g} s")
 
 
 class HandlerCancelledError(Exception):
-    """The handler has raised ``CancelledError`` itself, or was interrupted for a cancellation that no longer holds."""
+    """The handler has raised ``CancelledError`` itself, or was interrupted for a cancellation that was withdrawn."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -88,15 +88,15 @@ class WorkerServices:
     done_log: DoneLog
     contexts: TaskContexts
     config: Callable[[str], QueueConfig]
-    """Returns the handler and the rules of a queue."""
+    """Returns the configuration of a queue."""
     on_dependency: HandlerFunction | None
-    """The user's *dependency handler*, which is called if a commit fails on another task or a doc."""
+    """The user's dependency handler, which is called if a commit fails on another task or a doc."""
     notify: Callable[[], None]
     """Tells the worker that a run is committing, is finalized, or has got stuck."""
     on_stop: Callable[[Exception | None], None]
     """Stops the worker: as a handler has asked, or with an error, which is a FatalWorkerError or a bug in raftq."""
     on_ended: Callable[["TaskRun"], None]
-    """Frees the slot of a run that is finalized, and whose handler has ended or is given up. Idempotent."""
+    """Frees the slot of a run that is finalized, and whose handler has ended or was abandoned. Idempotent."""
 
 
 class TaskRun:
@@ -148,7 +148,7 @@ class TaskRun:
         self._run_step(self._commit, release(self.lease.task, was_started=False))
 
     def abandon(self) -> None:
-        """Commit nothing, and free the slot even if the handler still runs. The task is ready when its lease expires."""
+        """Commit nothing, and free the slot even if the handler still runs. The task's lease then expires."""
         for future in (self._work, self._waiting):
             if future is not None:
                 future.cancel()
@@ -262,7 +262,7 @@ class TaskRun:
             self._interrupt("task_cancelled", FunctionStopped("the task was cancelled"))
 
     def _interrupt(self, cause: _Interruption, reason: BaseException) -> None:
-        """Interrupt a running handler, but only once: a second exception could break off its ``finally`` block."""
+        """Interrupt a running handler, but only once: a second exception could abort its ``finally`` block."""
         if self._work is None or self._work.done() or self._interrupted_by:
             return
         self._interrupted_by = cause
@@ -283,7 +283,7 @@ class TaskRun:
             return
         self._log(
             logging.WARNING,
-            "the function of task %s does not end although it has to stop: it catches every exception, waits for"
+            "the function of task %s is still running after it was interrupted: it catches every exception, waits for"
             " something outside of Python, or takes long to clean up. Until it ends, the task cannot run again",
             self.lease.task.id,
         )
@@ -294,7 +294,7 @@ class TaskRun:
         if self.phase == "working":
             self._run_step(self._commit_work, work)
         else:
-            _ignore_result(work)  # the run was cut short or abandoned
+            _ignore_result(work)  # the run was aborted or abandoned
 
     def _on_lease_end(self) -> None:
         # Deferred, because the caller may be iterating over the leases.
@@ -307,7 +307,7 @@ class TaskRun:
         if work.done() or self.phase != "working":
             return  # the handler has ended first, which is left to ``_on_work_done``
         self._leave_work_phase("aborting")
-        self._interrupt("lease_end", FunctionStopped("the task is not held any more"))
+        self._interrupt("lease_end", FunctionStopped("the worker no longer holds the task"))
         self._wait_for(self._wait_for_interrupted(work), partial(self._commit_work, work))
 
     async def _wait_for_interrupted(self, work: asyncio.Future[Any]) -> None:
@@ -457,9 +457,9 @@ class TaskRun:
             self._commit(self._config.policy.give_up(self.lease.task, error))
 
     def _on_own_task_conflict(self, completion: Completion, error: DependencyError) -> None:
-        """Give the task up as lost, unless its queue has a ``replacement`` rule: then read it and commit again.
+        """Count the task as lost, unless its queue has a ``replacement`` hook: then read it and commit again.
 
-        These repeats do not count towards ``MAX_COMMITS``, because each needs another change by another client.
+        These retries do not count towards ``MAX_COMMITS``, because each needs another change by another client.
         """
         if self._config.replacement is None or self.lease.end_reason == "lost":
             text = "task %s was lost before its commit: %s"

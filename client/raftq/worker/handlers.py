@@ -25,7 +25,7 @@ from raftq.worker.threads import DaemonThreads
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
 Stored: TypeAlias = Callable[[BaseException | None], object]
-"""A callback for the outcome of a write. It gets None if the handler may go on, and otherwise the error."""
+"""A callback for the outcome of a write. It gets None if the handler may continue, and otherwise the error."""
 
 _USES_CONTEXT_CALL: Final = "uses_context_call"
 
@@ -110,8 +110,9 @@ class Context:
         The default cannot be interrupted. ``TaskRun`` replaces it by ``InterruptibleCall.run`` for a ``def`` handler.
         """
 
-        # New values of the task, on their way to the *writer*: the write loop in :mod:`raftq.worker.leases`.
-        # They need no lock, because handlers only append to ``stores``, and until ``is_closed`` only the writer removes.
+        # New values of the task, on their way to the writer, the write loop in :mod:`raftq.worker.leases`.
+        # They need no lock, because handlers only append to ``stores``, and until ``is_closed`` only the writer
+        # removes.
         self.latest_value: object = UNSET  # the last value passed to change_value or store_value
         self.stores: list[Stored] = []
         """Callbacks that wait until the value is written."""
@@ -152,10 +153,10 @@ class Context:
     def resolve_stores(self, count: int, error: BaseException | None = None) -> None:
         """Remove the first ``count`` store callbacks, and call them with the outcome of the write."""
         if self.is_closed:
-            return  # ``fail_stores`` has already answered these callbacks, and answers all later ones
-        answered = self.stores[:count]
+            return  # ``fail_stores`` has already called these callbacks, and calls all later ones
+        resolved = self.stores[:count]
         del self.stores[:count]
-        for on_stored in answered:
+        for on_stored in resolved:
             on_stored(error)
 
     def fail_stores(self) -> None:
@@ -166,7 +167,7 @@ class Context:
                 on_stored = self.stores.pop(0)
             except IndexError:  # ``store_value`` runs this loop too, in another thread
                 return
-            on_stored(FunctionStopped("the task is not held any more"))
+            on_stored(FunctionStopped("the worker no longer holds the task"))
 
     def value_to_write(self) -> object:
         """Return the last value that was set, or UNSET. The next ``change_value`` wakes the writer again."""

@@ -1,24 +1,25 @@
-"""Keep the leases of a worker's tasks alive, and know the current version of each task.
+"""Keep the leases of a worker's tasks alive, and track the current version of each task.
 
-Every request about a held task must name its current version, and raises that version. So only one of these four may
+Every request about a held task must name its current version, and increments it. So only one of these four may
 use a task at a time:
 
     a renewal   once half of any lease has passed, for all leases of which a third has passed
     a write     of a value that the running handler has set, such as its progress
-    a fallback    a renewal by another thread, while a handler blocks the event loop (:mod:`raftq.worker.blocked_loop`)
-    the commit  which first *freezes* the lease: it waits for the other three, and keeps them from starting
+    a fallback  a renewal by another thread, while a handler blocks the event loop (:mod:`raftq.worker.blocked_loop`)
+    the commit  which first freezes the lease: it waits for the other three, and keeps them from starting
 
-The one exception is that a fallback cannot wait for a request of the blocked event loop. Then both may get a new version,
-and the higher one counts.
+The one exception is that a fallback cannot wait for a request of the blocked event loop. Then both may get a new
+version, and the higher one counts.
 
 For example, a task is claimed for 30 s at version 1. After 15 s, a renewal makes that version 2. If the handler returns
 during this renewal, the commit waits for the response, and then deletes version 2. If the response says instead that
-another worker has the task, the lease is *lost*: the handler is told to stop, and nothing is committed.
+another worker has the task, the lease is lost: the handler is told to stop, and nothing is committed.
 
-A handler sets a value in one of two ways. After ``Context.change_value`` it continues, and its latest value is written at
-most once in ``WRITE_S``. ``Context.store_value`` makes a *store*: the value is written at once, and the handler waits
-until the store is *resolved*, which calls its callback in ``context.stores`` with the outcome. The write loop batches the
-values of several tasks into one request (``ValueWrites``), and records the new versions as after a renewal.
+A handler sets a value in one of two ways. After ``Context.change_value`` it continues, and its latest value is written
+at most once in ``WRITE_S``. ``Context.store_value`` is a synchronous store: the value is written at once, and the
+handler waits until the store is resolved, which calls its callback in ``context.stores`` with the outcome. The write
+loop batches the values of several tasks into one request (``ValueWrites``), and records the new versions as after a
+renewal.
 """
 
 import asyncio
@@ -50,8 +51,8 @@ T = TypeVar("T")
 
 RENEW_EARLIEST: Final = 1 / 3  # a task joins a renewal once this fraction of its lease has passed
 RENEW_LATEST: Final = 1 / 2  # a renewal starts once this fraction of any lease has passed
-MAX_BATCH: Final = 1_000  # the most tasks that a node accepts in one renewal
-# The pauses between failed renewals: short, so that several retries fit into the second half of a lease.
+MAX_BATCH: Final = 1_000  # a node's limit on the tasks in one renewal
+# The backoff between failed renewals: short, so that several retries fit into the second half of a lease.
 RETRY: Final = Backoff(0.05, 1.0)
 
 # "lost": the worker no longer holds the task. "drain": the worker stops, and the time for finishing tasks is over.
@@ -103,7 +104,7 @@ class Lease:
         self.held_since = now
         self.expires_at = now + self.granted_s
 
-        # Who uses the task. If nobody does, the lease is *idle*.
+        # Who uses the task. If nobody does, the lease is idle.
         self.is_frozen = False  # a commit waits or is in progress
         self.is_in_request = False  # a renewal or a write is in progress
         self.is_in_fallback = False  # the fallback thread is renewing the lease
@@ -301,7 +302,7 @@ class LeaseRenewer:
             renewing.add_done_callback(partial(self._end_request, batch))
 
     async def _renew(self, batch: list[Lease]) -> None:
-        """Renew leases. A lease is lost if the token has no right to claim from the queue in which its task is now."""
+        """Renew leases. A lease is lost if the token has no permission to claim from its task's current queue."""
         tasks = [lease.task for lease in batch]
 
         def renew(key: str) -> Awaitable[Renewed]:
@@ -423,11 +424,11 @@ class LeaseRenewer:
                 lease.on_task_changed(task)
 
     async def _retry(self, request: Callable[[str], Awaitable[T]], count: int) -> tuple[T, float]:
-        """Retry a request until it succeeds. Return the response and the earliest time at which it may have been done.
+        """Retry a request until it succeeds. Return the response and the earliest time it may have been applied.
 
-        Only a missing right ends the retries: it raises PermissionDenied. An unknown token does not, because a rotated token will
-        soon be in its file. Meanwhile the handlers keep running, and ``freeze`` waits. If another worker has claimed a
-        task by then, the response says so.
+        Only a missing permission ends the retries: it raises PermissionDenied. An unknown token does not, because a
+        rotated token will soon be in its file. Meanwhile the handlers keep running, and ``freeze`` waits. If another
+        worker has claimed a task by then, the response says so.
         """
         key = ""  # set after an unknown outcome; all further attempts must use it
         began_s = self._clock.monotonic()
@@ -441,10 +442,10 @@ class LeaseRenewer:
                 if isinstance(error, OutcomeUnknown):
                     key = error.idempotency_key
                 self._stats.failed_renewals += 1  # writes and reads count as renewals here
-                _log.warning("renewal of %d leases failed, trying again: %s", count, error)
+                _log.warning("renewal of %d leases failed, retrying: %s", count, error)
                 await self._clock.sleep(RETRY.delay_s(tries))
                 tries += 1
-                if not key:  # nothing was done yet
+                if not key:  # nothing was applied yet
                     began_s = self._clock.monotonic()
 
     def _mark_lost(self, lease: Lease, reason: str) -> None:
@@ -487,8 +488,8 @@ def resolve_needless_stores(leases: list[Lease]) -> list[Lease]:
     """Let the stores succeed that need no write. Return the other leases, which have a value to write.
 
     No write is needed if the value is written already, or if another client has cancelled the job or given it new
-    arguments (``Lease.is_replaced``). A write would then overwrite that client's request. The store succeeds all the
-    same, so that the handler can finish: no later run continues from its value.
+    arguments (``Lease.is_replaced``). A write would then overwrite that client's request. The store succeeds anyway, so
+    that the handler can finish: no later run continues from its value.
     """
     unwritten = []
     for lease in leases:
@@ -543,7 +544,7 @@ class ValueWrites:
         - A retryable error is raised, and the caller sends the request again.
         """
         changes = [write.change for write in self._writes]
-        # If the cluster is full (``store_full``), neither the client nor the caller may retry until there is room,
+        # If the cluster is full (``store_full``), neither the client nor the caller may retry until there is capacity,
         # because these leases are not renewed meanwhile.
         token = WAITS_FOR_CAPACITY.set(False)
         try:

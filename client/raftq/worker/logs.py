@@ -18,7 +18,7 @@ from raftq.worker.completions import Completion
 from raftq.worker.contexts import run_in_copy
 from raftq.worker.error_text import frames_of, headline, own_message
 
-# The most "done" lines per second. More would cost as much time as the tasks themselves.
+# The maximum number of "done" lines per second. More would cost as much time as the tasks themselves.
 LINES_PER_S: Final = 100
 MAX_LOGGED_QUEUES: Final = 20  # how many queue names the log line at startup shows
 
@@ -70,10 +70,10 @@ class TaskLog:
     def _log_release(self, name: str, change: Change, took_s: float) -> None:
         pause_s = (change.delay_ms or 0) / 1_000
         if change.err:  # the handler has raised IncompatibleCode
-            text = "%s cannot run here; next try in %g s: %s"
+            text = "%s cannot run here; retrying in %g s: %s"
             self(logging.WARNING, text, name, pause_s, printable(change.err))
         elif change.after:  # it has raised WaitForTasks
-            text = "%s waits for other jobs or an answer, after %.3f s"
+            text = "%s waits for other jobs or a signal, after %.3f s"
             self(logging.INFO, text, name, took_s, seconds=took_s)
         else:
             text = "%s released after %.3f s; it can run again in %g s"
@@ -92,12 +92,12 @@ class TaskLog:
         if is_retried:
             attempt = change.attempt or self.task.attempt + 1
             pause_s = (change.delay_ms or 0) / 1_000
-            text = "%s failed, attempt %s; next try in %g s: %s"
+            text = "%s failed, attempt %s; retrying in %g s: %s"
             values = (name, attempt, pause_s, why)
             self(logging.WARNING, text, *values, exc_info=exc_info, attempt=attempt)
         else:
             attempt = change.attempt or self.task.attempt
-            text = "%s failed for good and is in %s now: %s"
+            text = "%s failed permanently and was moved to %s: %s"
             self(logging.ERROR, text, name, change.queue, why, exc_info=exc_info, attempt=attempt)
 
 

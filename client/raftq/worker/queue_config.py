@@ -1,4 +1,4 @@
-"""Hold what a worker knows about one queue: the arguments of ``Worker.handle``, or else the worker's defaults."""
+"""A worker's configuration for one queue: the arguments of ``Worker.handle``, or else the worker's defaults."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from raftq.worker.retry_policy import RetryPolicy
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class QueueConfig:
-    """The handler and the rules for the tasks of a queue. With ``timeout_s`` None a handler can take any time."""
+    """The handler, retry policy and timeout for the tasks of a queue. ``timeout_s`` None means no limit."""
 
     handler: HandlerFunction
     policy: RetryPolicy
@@ -19,5 +19,5 @@ class QueueConfig:
     replacement: Callable[[Task], Replacement | None] | None = None
     """Gets a running task that another client may have changed, and returns what that client asks for, if anything.
 
-    The queues of jobs have this function. In a queue without it, any such change makes the worker give the task up.
+    The queues of jobs have this function. In a queue without it, any such change means that the task is lost.
     """

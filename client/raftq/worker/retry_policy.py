@@ -1,8 +1,8 @@
-"""Decide what becomes of a task after its handler has returned or failed: delete it, retry it, or move it.
+"""Decide the outcome of a task after its handler has returned or failed: delete it, retry it, or move it.
 
-For example, with ``attempts=3`` a task whose handler always raises is retried twice, each time after a random pause
-(``Backoff``). The third failure moves it to its dead-letter queue. A task that crashes its workers cannot report a failure, so
-``before_work`` counts its expired leases instead.
+For example, with ``attempts=3`` a task whose handler always raises is retried twice, each time after a jittered
+backoff. The third failure moves it to its dead-letter queue. A task that crashes its workers cannot report a failure,
+so ``before_work`` counts its expired leases instead.
 
 Each decision is a ``Completion``, which the caller commits. ``docs/worker.md`` has the rules for users.
 """
@@ -36,8 +36,8 @@ def _expired_leases(task: Task) -> int:
 class RetryPolicy:
     """How often and how soon a task is retried, and where it goes then."""
 
-    attempts: int  # how often a task can fail; 0 means no limit
-    max_expired_leases: int  # how many of its leases can expire in a row; 0 means no limit
+    attempts: int  # how many times a task can fail; 0 means no limit
+    max_expired_leases: int  # consecutive ones; 0 means no limit
     backoff: Backoff
     dead_letter_queue: Callable[[str], str]  # maps a queue to its dead-letter queue
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
@@ -45,7 +45,7 @@ class RetryPolicy:
     failed_value: Callable[[Task], object] = _keep_value
     """Returns the value to store at a retry or a move; UNSET keeps it. Jobs update their header with this."""
     expired_leases: Callable[[Task], int] = _expired_leases
-    """Returns how many leases of a task have expired in a row.
+    """Returns the number of a task's consecutive expired leases.
 
     Jobs keep this number in their header, because each write of their progress resets the task's own count.
     """
@@ -78,7 +78,7 @@ class RetryPolicy:
         return self.give_up(task, error)
 
     def give_up(self, task: Task, error: BaseException) -> Completion:
-        """Move a task to its dead-letter queue at once, because a retry would repeat the work and fail in the same way."""
+        """Dead-letter a task at once, because a retry would repeat the work and fail in the same way."""
         queue, err = self._dead_letter_queue_for(task), format_error(error)
         return self.move(task, queue, err, attempt=task.attempt + 1, error=error)
 
@@ -112,7 +112,7 @@ class RetryPolicy:
         if not self.max_expired_leases or expired_leases < self.max_expired_leases:
             return None
         err = (
-            f"{expired_leases} leases in a row ran out before a worker was done with this task:"
+            f"{expired_leases} consecutive leases expired before a worker finished this task:"
             " it may crash its workers, or block them for longer than a lease"
         )
         if task.err:
@@ -138,7 +138,7 @@ class RetryPolicy:
         )
 
     def _dead_letter_queue_for(self, task: Task) -> str:
-        """Return the task's dead-letter queue. If the user's function raises, fall back to the default dead-letter queue."""
+        """Return the task's dead-letter queue. If the user's function raises, fall back to the default."""
         try:
             return self.dead_letter_queue(task.queue) or default_dead_letter_queue(task.queue)
         except Exception:  # noqa: BLE001 - the user's function may raise anything
@@ -153,7 +153,7 @@ class RetryPolicy:
 def dead_letter_queue_of(
     option: Mapping[str, str] | Callable[[str], str] | None,
 ) -> Callable[[str], str]:
-    """Turn the argument ``dead_letter_queue`` of ``Worker`` into that of ``RetryPolicy``. The default is ``QUEUE/err``."""
+    """Convert the ``dead_letter_queue`` argument of ``Worker`` to a function. The default is ``QUEUE/err``."""
     if option is None:
         return default_dead_letter_queue
     if isinstance(option, Mapping):

@@ -73,7 +73,8 @@ def install_signal_handlers(handlers: Mapping[int, Callable[[], object]]) -> Non
 
 
 # A forked child inherits the worker's signal handlers, so a signal for the child would wake the worker's event loop
-# instead of terminating the child. These hooks reset the handlers in the child, and block the signals until that is done.
+# instead of terminating the child. These hooks reset the handlers in the child, and block the signals until that is
+# done.
 
 
 def _before_fork() -> None:

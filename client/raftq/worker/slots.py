@@ -1,4 +1,4 @@
-"""Keep a worker's *runs*, one for each claimed task (see ``execution``), and let ``concurrency`` of them run at once.
+"""Keep a worker's runs, one for each claimed task (see ``execution``), and let ``concurrency`` of them run at once.
 
 The worker claims the next task while it still commits the last result. So a run may have to wait for another's slot.
 """

@@ -3,7 +3,7 @@
 The pool wakes one thread at a time. If more calls are queued, that thread wakes the next one before it runs its own
 call. So fast handlers share a few threads, and a handler that blocks does not delay the others.
 
-A thread is *idle*, *seeking* (about to look into the queue), or running a call. It becomes seeking when it is started
+A thread is idle, seeking (about to check the queue), or running a call. It becomes seeking when it is started
 or woken, and after each call. While any thread is seeking, a new call needs no wake-up.
 
 The threads are daemon threads, unlike those of ``concurrent.futures``. So a handler that hangs cannot keep the process

@@ -1,12 +1,13 @@
-"""The worker: claims as many tasks as it can start, and gives back the unfinished ones when it stops.
+"""The worker: claims as many tasks as it can start, and releases the unfinished ones when it stops.
 
-:mod:`raftq.worker.execution` handles each task, as a *run*. A run is *finalized* when its task is committed or lost, and
-has *ended* when its handler has ended too. The worker claims the next task as soon as a commit is on its way, but
-starts it only when the run has ended. A stopping worker first *drains*: it lets its runs finish.
+:mod:`raftq.worker.execution` handles each task, as a run. A run is finalized when its task is committed or lost, and
+ends when its handler has ended too. The worker claims the next task as soon as a commit is on its way, but starts it
+only when the run has ended. A stopping worker first drains: it lets its runs finish.
 
 Two loops run beside the claims. ``log_outages`` probes the cluster, because claims wait and are retried, and would show
-an outage only after most of a minute. ``keep_presence`` keeps a claim with the limit 0 waiting while the worker is full.
-The node detects a dead worker by the broken connection of a waiting claim; otherwise it would wait for the leases to expire.
+an outage only after most of a minute. ``keep_presence`` keeps a claim with the limit 0 waiting while the worker is
+full. The node detects a dead worker by the broken connection of a waiting claim; otherwise it would wait for the leases
+to expire.
 """
 
 import asyncio
@@ -48,20 +49,20 @@ WAIT_S: Final = 60  # how long one claim waits for a task before the worker clai
 DRAIN_S: Final = 20.0  # service managers kill after 30 s; this leaves time to release tasks
 GRACE_S: Final = 5.0  # how long the worker waits after the drain for its tasks to be released
 MAX_ATTEMPTS: Final = 20  # with the default backoff, a task is retried for about six hours
-MAX_EXPIRED_LEASES: Final = 10  # in a row; so many suggest that the task crashes its workers
+MAX_EXPIRED_LEASES: Final = 10  # consecutive; so many suggest that the task crashes its workers
 RETRY_S: Final = 1
 MAX_RETRY_S: Final = 3_600
-MAX_CONCURRENCY: Final = 1_000  # the most tasks that one claim or one renewal can have
-RECONNECT: Final = Backoff(0.1, 5.0)  # the pauses between failed claims
+MAX_CONCURRENCY: Final = 1_000  # the limit on tasks in one claim or one renewal
+RECONNECT: Final = Backoff(0.1, 5.0)  # between failed claims
 
 
 State = Literal["new", "running", "retrying", "draining", "stopped"]
 
-PROBE_INTERVAL_S: Final = 9.0  # the shortest pause between a response and the next probe
-PROBE_TIMEOUT_S: Final = 5  # a probe unanswered for this long is an outage; an election is shorter
-RETRY_PAUSE_S: Final = 1.0  # the pause before a failed probe is repeated
+PROBE_INTERVAL_S: Final = 9.0  # the minimum time between a response and the next probe
+PROBE_TIMEOUT_S: Final = 5  # a slower probe means an outage; an election is shorter
+RETRY_PAUSE_S: Final = 1.0  # before a failed probe is retried
 
-PRESENCE_WAIT_S: Final = 60  # how long one claim waits, and the pause after an error
+PRESENCE_WAIT_S: Final = 60  # how long one claim waits, and the backoff after an error
 
 CLOSE_S: Final = 5.0  # how long cancelled asyncio tasks have to clean up, e.g. close connections
 
@@ -87,11 +88,12 @@ class Worker:
         client: URLs, an :class:`~raftq.AsyncClient` or a :class:`~raftq.Client`. With an
             ``AsyncClient``, leases are not renewed while a handler blocks the event loop.
         queues: the queues to claim tasks from; at least one.
-        concurrency: tasks that run at the same time, 1 to 1,000.
+        concurrency: the number of concurrent tasks, 1 to 1,000.
         lease: how long other workers wait for the tasks of a worker that has died.
-        attempts: how often a task can fail before it moves to the dead-letter queue; 0 means no limit.
-        max_expired_leases: how many leases of a task can expire in a row before it moves to the dead-letter queue; 0 means no limit.
-        backoff: the longest pause after the first failure. It doubles with each failure, up to an
+        attempts: how many times a task can fail before it moves to the dead-letter queue; 0 means no limit.
+        max_expired_leases: how many consecutive leases of a task can expire before it moves to the dead-letter queue; 0
+            means no limit.
+        backoff: the maximum delay before the first retry. It doubles with each failure, up to an
             hour.
         dead_letter_queue: the dead-letter queue of a queue, as a dict or a function. Default: ``QUEUE/err``.
         timeout: how long a handler can run; then it is stopped, and its task counts as failed. None: no limit.
@@ -99,7 +101,7 @@ class Worker:
         max_tasks: stop after this number of tasks; 0: no limit.
         on_dependency: called with the task and the DependencyError if the result cannot be stored
             because another task or doc has changed. It can return and raise what a handler can.
-        clock: measures leases and pauses, for tests.
+        clock: the time source for leases and backoffs, for tests.
     """
 
     is_interrupted = False  # whether the worker has received SIGTERM or SIGINT
@@ -156,7 +158,7 @@ class Worker:
         self._fatal_error: Exception | None = None  # what ``serve`` raises when it has stopped
         # Claims and runs.
         self._slots = Slots(concurrency)
-        self._is_full = asyncio.Event()  # set while the worker has no capacity to claim a task
+        self._is_full = asyncio.Event()  # set while the worker has no free slot
         self._has_claimed = self._is_authenticated = False  # see ``_is_fatal``
 
     def handler(self, function: HandlerT) -> HandlerT:
@@ -164,7 +166,7 @@ class Worker:
         self._handler = wrap_handler(function)
         return function
 
-    def handle(  # noqa: PLR0913 - the rules of a queue, each with a default
+    def handle(  # noqa: PLR0913 - the options of a queue, each with a default
         self,
         queue: str,
         handler: Handler,
@@ -177,13 +179,13 @@ class Worker:
         expired_leases: Callable[[Task], int] | None = None,
         replacement: Callable[[Task], Replacement | None] | None = None,
     ) -> None:
-        """Give one of the worker's queues its own handler and retry rules. Call this before the worker runs.
+        """Give one of the worker's queues its own handler and retry policy. Call this before the worker runs.
 
         ``attempts`` and ``backoff`` default to the worker's, but ``timeout`` defaults to no limit. An exception that is
         not in ``retry_on`` moves the task to the dead-letter queue at once.
 
-        The last three arguments are hooks for jobs, which keep their state in the task's value. ``failed_value`` returns
-        the value to store in a failed task. ``expired_leases`` returns how many of its leases have expired in a row.
+        The last three arguments are hooks for jobs, which keep their state in the task's value. ``failed_value``
+        returns the value to store in a failed task. ``expired_leases`` returns its count of consecutive expired leases.
         ``replacement`` returns what to commit for a running task that another client has changed, say to cancel it.
 
         Raises:
@@ -336,7 +338,7 @@ class Worker:
     async def _shut_down(
         self, claiming: list[asyncio.Task[None]], services: WorkerServices
     ) -> None:
-        """Stop claiming, and wait for the runs: without a limit until ``stop`` is called, and then as ``_drain`` does."""
+        """Stop claiming, and wait for the runs: without a limit until ``stop`` is called, then as ``_drain`` does."""
         self.state = "draining"
         for claims in claiming:
             claims.cancel()
@@ -393,7 +395,7 @@ class Worker:
         """Return whether the node refuses the claim for a reason that a retry cannot fix.
 
         An unknown token is fatal only if no call has succeeded yet; later, it may just be in the middle of a rotation.
-        A missing right is fatal only if no claim has succeeded yet; later, an operator may grant the right again.
+        A missing permission is fatal only if no claim has succeeded yet; later, an operator may grant it again.
         """
         if error.code == "unauthenticated":
             return not (self._is_authenticated or self._has_claimed)
@@ -409,7 +411,7 @@ class Worker:
             self._stop_after(error)
         else:
             self.state = "retrying"
-            _log.warning("cannot claim, trying again: %s", error)
+            _log.warning("cannot claim, retrying: %s", error)
 
     def _stop_after(self, error: Exception | None) -> None:
         """Stop the worker. ``serve`` then raises the first error that was given here, if any."""
@@ -434,13 +436,13 @@ class Worker:
         for run in self.active_runs:
             if run.phase != "finalized":
                 _log.warning(
-                    "no node has confirmed the end of task %s: it runs again when its lease is over",
+                    "no node has acknowledged the commit of task %s: it runs again when its lease expires",
                     run.lease.task.id,
                 )
             run.abandon()
 
     async def _wait_for_runs(self, *limits: Coroutine[Any, Any, object]) -> None:
-        """Wait until each run is finalized or its interrupted handler is stuck, or until one of ``limits`` completes."""
+        """Wait until each run is finalized or its interrupted handler is stuck, or one of ``limits`` completes."""
         waits = {
             asyncio.ensure_future(wait) for wait in (self._until_no_run_delays_shutdown(), *limits)
         }
@@ -508,19 +510,19 @@ async def log_outages(
             if not probe.done() and not is_outage:
                 is_outage = True
                 _log.warning(
-                    "the cluster does not answer: check that a majority of its nodes is running, and that the worker has their URL"
+                    "the cluster is not responding: check that a majority of its nodes is running, and that the worker has their URL"
                 )
             has_succeeded = await probe
         finally:
             probe.cancel()
         if has_succeeded and is_outage:
             is_outage = False
-            _log.info("the cluster answers again")
+            _log.info("the cluster is responding again")
         await clock.sleep(PROBE_INTERVAL_S)
 
 
 async def _probe(client: AsyncClient, on_success: Callable[[], None], clock: Clock) -> bool:
-    """Repeat the probe until a node answers. Return False if the answer is an error."""
+    """Retry the probe until a node responds. Return False if the response is an error."""
     while True:
         try:
             await client.time()

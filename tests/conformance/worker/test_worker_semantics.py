@@ -1,4 +1,4 @@
-"""What EntroQ's workers promise, re-created over every way to a cluster (cases 53 to 59 of its suite)."""
+"""EntroQ's worker guarantees (cases 53 to 59 of its suite), over every transport."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Nodes that die, fall silent and come back under load lose nothing that they acknowledged."""
+"""Nodes that crash, stall and restart under load lose no acknowledged write."""
 
 from pathlib import Path
 

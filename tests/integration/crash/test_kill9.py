@@ -1,4 +1,4 @@
-"""``scripts/e2e crash`` kills nodes, and says what came of it."""
+"""``scripts/e2e crash`` kills nodes and reports the result."""
 
 import subprocess
 

@@ -1,4 +1,4 @@
-"""Jobs of several steps while workers and the leader are killed: those of the documents end, and each step has one result."""
+"""Workflows while workers and the leader are killed: the manual's examples finish, and each step has one result."""
 
 import asyncio
 import re
@@ -29,7 +29,7 @@ KILL_AT: Final = (1, 5_000)  # imported rows
 
 
 def programs(folder: Path) -> dict[str, dict[str, Any]]:
-    """Write the programs of the documents into a folder, and give what they define."""
+    """Write the programs of the manual into a directory, and return what they define."""
     page = re.search(
         r"^```python\n(.*?)^```", (DOCS / "steps.md").read_text("utf-8"), re.MULTILINE | re.DOTALL
     )
@@ -70,7 +70,7 @@ def imported(folder: Path) -> int:
 
 
 def has_ended(client: raftq.Client, job: raftq.Job[Any]) -> bool:
-    """Tell whether a job has finished. If it pauses, it goes on now: nobody waits for three days."""
+    """Return whether a job has finished. If it sleeps, wake it now."""
     state = job.status().state
     if state == "scheduled":
         with suppress(raftq.DependencyError):  # it runs by now
@@ -115,7 +115,7 @@ def test_step_has_one_result_despite_worker_and_leader_kills(tmp_path: Path, nod
 
 
 class Killing:
-    """The connection of a worker, whose leader is killed while each change is under way, and again after its answer."""
+    """The connection of a worker, whose leader is killed while each change is in flight, and again after its response."""
 
     def __init__(self, client: raftq.AsyncClient, cluster: ClusterProcess) -> None:
         self.kills = 0

@@ -1,4 +1,4 @@
-"""Django in ``docs/frameworks.md`` as a project: its tests pass, and a worker sends the mails of an order, by a task and by a job."""
+"""The Django project of ``docs/frameworks.md``: its tests pass, and a worker runs its task and its job."""
 
 import os
 import re

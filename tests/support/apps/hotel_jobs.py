@@ -34,7 +34,7 @@ def write_to(guest: str, text: str = "See you soon!") -> None:
 
 
 def book_on_the_web(guest: str) -> int:
-    """Answer a request with a status, also when no node answers."""
+    """Return an HTTP status, even if no node responds."""
     try:
         write_to.enqueue(guest, text="Your room is booked.")
     except (raftq.Unavailable, raftq.ConnectionLost):
@@ -76,7 +76,7 @@ async def charge(card: str) -> str:
 
 
 def try_failed_ones_again() -> int:
-    """Run all again that has failed for good, once the cause is mended."""
+    """Requeue all dead-lettered jobs, once the cause is fixed."""
     return len([job.requeue() for job in app.jobs("failed")])
 
 
@@ -140,7 +140,7 @@ def open_floor(rooms: list[Job[Stay]], name: str = "") -> int:
 
 
 def open_floors() -> int:
-    """Fan out and in, and go on with what came of it."""
+    """Fan out and in, and continue with the results."""
     floor = open_floor.enqueue([clean.enqueue(room) for room in (11, 12, 13)], name="first")
     report_floors.enqueue([floor])
     return floor.result(timeout=30)
@@ -207,7 +207,7 @@ def press_button(guest: str, is_allowed: bool) -> None:
 
 @app.job(keep="1h", max_running=2)
 def paint(rooms: int) -> int:
-    """Say how far it is, and stop if nobody wants it any more. Two at a time, in all workers."""
+    """Report progress, and stop if cancelled. Two at a time, in all workers."""
     job = raftq.current_job()
     for room in range(job.progress or 0, rooms):
         job.progress = room + 1

@@ -10,25 +10,25 @@ from typing import Final
 import raftq
 
 LOG_VARIABLE: Final = "STEPS_LOG"  # names the file in which the function writes what it got
-RESULTS: Final = 8  # of steps and parts, besides the answer
+RESULTS: Final = 8  # of steps and child jobs, besides the signal
 
 app = raftq.App("/stepping")
 
 
 def token(_step: int) -> str:
-    """Give what no other run gives."""
+    """Return a value that is unique to this run."""
     return secrets.token_hex(8)
 
 
 @app.job
 def part(step: int) -> str:
-    """Give it in a job of its own."""
+    """Return it from a job of its own."""
     return token(step)
 
 
 @app.job(keep="1d", attempts=0)
 def flow(number: int) -> list[str]:
-    """Do some steps and parts, pause, and wait for an answer."""
+    """Run some steps and child jobs, sleep, and wait for a signal."""
     job = raftq.current_job()
     results: list[str] = []
 
@@ -48,7 +48,7 @@ def flow(number: int) -> list[str]:
 
 
 def step_violations(results: Mapping[int, list[str]], seen: Path) -> Iterator[str]:
-    """Give a sentence for each step of which a function has ever got another result than the one in the job's result."""
+    """Return a violation for each step whose result ever differed from the one in the job's result."""
     got: defaultdict[tuple[int, int], set[str]] = defaultdict(set)
     for line in seen.read_text("ascii").splitlines():
         job, place, given = line.split()

@@ -1,4 +1,4 @@
-"""Workers in tests: one that serves in the background, handlers that wait to be told, and patience without sleeping."""
+"""Workers in tests: one that serves in the background, handlers that wait to be told, and polling without sleeps."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -11,7 +11,7 @@ WAIT_TIMEOUT_S: Final = 60.0  # a loaded machine gets there well within it
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Let the loop run until something is so."""
+    """Let the loop run until a condition holds."""
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0)
@@ -33,7 +33,7 @@ async def serving(worker: Worker) -> AsyncIterator["asyncio.Task[None]"]:
 
 
 class Held:
-    """An async handler whose every call waits until the test lets it go on."""
+    """An async handler whose every call waits until the test releases it."""
 
     def __init__(self, result: Modification | None = None) -> None:
         self.result = result

@@ -1,4 +1,4 @@
-"""Middlewares that are ``async def``, around jobs that are."""
+"""``async def`` middlewares around ``async def`` jobs."""
 
 import asyncio
 import contextlib

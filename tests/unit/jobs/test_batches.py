@@ -1,4 +1,4 @@
-"""Jobs that are enqueued together or with several options, and what other tasks and threads enqueue meanwhile."""
+"""``app.batch()``, combined enqueue options, and concurrent enqueues from other tasks and threads."""
 
 import asyncio
 from collections.abc import Iterator
@@ -149,7 +149,7 @@ def enqueue(count: int) -> None:
             note.enqueue(str(number))
 
 
-def test_batch_raises_partly_enqueued_and_can_enqueue_rest(
+def test_batch_raises_partial_enqueue_and_can_enqueue_remaining(
     jobs: InMemoryApp,
 ) -> None:
     app.client.configure(note.queue, max_tasks=11)
@@ -165,7 +165,7 @@ def test_batch_raises_partly_enqueued_and_can_enqueue_rest(
 
 
 @pytest.mark.asyncio
-async def test_aenqueue_rest_completes_partial_batch(jobs: InMemoryApp) -> None:
+async def test_aenqueue_remaining_completes_partial_batch(jobs: InMemoryApp) -> None:
     app.client.configure(note.queue, max_tasks=10)
 
     async def aenqueue() -> None:
@@ -193,7 +193,7 @@ def test_batch_raises_original_error_if_nothing_was_enqueued(jobs: InMemoryApp) 
     ("lost", "says"),
     [(1, "^Some of 12 jobs may be enqueued"), (2, "^10 of 12 jobs are enqueued")],
 )
-def test_enqueue_rest_does_not_duplicate_jobs_of_unknown_outcome(
+def test_enqueue_remaining_does_not_duplicate_jobs_of_unknown_outcome(
     jobs: InMemoryApp, monkeypatch: pytest.MonkeyPatch, lost: int, says: str
 ) -> None:
     modify, calls = AsyncClient.modify, count(1)
@@ -215,7 +215,7 @@ def test_enqueue_rest_does_not_duplicate_jobs_of_unknown_outcome(
     assert len(runs) == 12
 
 
-def test_enqueue_rest_after_unknown_outcome_keeps_raising_partly_enqueued(
+def test_enqueue_remaining_after_unknown_outcome_keeps_raising_partial_enqueue(
     jobs: InMemoryApp,
 ) -> None:
     jobs.queue.fail_next("modify", OutcomeUnknown(idempotency_key="k"))

@@ -1,4 +1,4 @@
-"""What others do to a job while its function runs: it is cancelled, requeued, or enqueued again with its key."""
+"""Cancelling, requeuing and re-enqueuing a running job."""
 
 import asyncio
 import threading
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.usefixtures("waiting_threads")
 
 
 class Index:
-    """A function that runs until the test lets it go on, once for each run."""
+    """A function that runs until the test releases it, once for each run."""
 
     def __init__(self) -> None:
         self.began: list[object] = []
@@ -245,7 +245,7 @@ async def test_rerun_starts_immediately_when_current_run_fails(app, client):
 
 
 @pytest.mark.asyncio
-async def test_progress_note_does_not_overwrite_concurrent_change(app, client, clock):
+async def test_progress_does_not_overwrite_concurrent_change(app, client, clock):
     index = Index()
 
     @app.job

@@ -1,4 +1,4 @@
-"""Jobs that run a part for each item of a list, and go on with the results."""
+"""Child jobs: ``map`` runs one for each item, and the parent resumes with their results."""
 
 from collections.abc import Iterator
 from datetime import datetime
@@ -171,12 +171,12 @@ def test_cancel_stops_child_claimed_or_renewed_concurrently(jobs, monkeypatch, w
 
 
 @app.job
-def unfit() -> None:
+def mismatched() -> None:
     current_job().map(pack, ["one"])
 
 
 def test_map_with_invalid_item_dead_letters_job(jobs):
-    job = unfit.enqueue()
+    job = mismatched.enqueue()
     jobs.advance()
     assert "map(" in job.status().error
 

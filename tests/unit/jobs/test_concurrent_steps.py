@@ -1,4 +1,4 @@
-"""Steps of one job that run at the same time, as agents call their tools."""
+"""Concurrent steps of one job, such as an agent's tool calls."""
 
 import asyncio
 from collections.abc import Iterator
@@ -189,7 +189,7 @@ def test_step_can_be_called_from_threads_of_sync_job(jobs):
 def asks_in_threads() -> list[str]:
     job = current_job()
     with ThreadPoolExecutor(2) as threads:
-        # Not ``threads.map``: when the first question ends the run, it cancels a call that has not begun.
+        # Not ``threads.map``: when the first ``wait_for`` ends the run, it cancels a call that has not begun.
         answers = [threads.submit(job.wait_for, name) for name in ("ada", "bob")]
         return [answer.result() for answer in answers]
 

@@ -1,4 +1,4 @@
-"""A run makes its ``CurrentJob`` only when somebody asks for it. Nobody must notice that."""
+"""A run creates its ``CurrentJob`` lazily, with no visible effect."""
 
 from collections.abc import Iterator
 from contextvars import Context, copy_context

@@ -1,4 +1,4 @@
-"""Jobs that no worker begins in time are cancelled by the cluster, also if there is no worker."""
+"""The cluster cancels jobs that miss their start deadline, even without a worker."""
 
 import pytest
 

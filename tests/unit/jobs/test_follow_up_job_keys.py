@@ -1,4 +1,4 @@
-"""Jobs that enqueue others by key when they finish: a key that is taken is no reason to do their work again."""
+"""Follow-up jobs with keys: a key conflict does not run the parent again."""
 
 from collections.abc import Iterator
 

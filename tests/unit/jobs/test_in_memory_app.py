@@ -1,4 +1,4 @@
-"""Jobs in the tests of those who write them: days pass at once."""
+"""``InMemoryApp``: running jobs on a manual clock."""
 
 import asyncio
 import threading
@@ -56,7 +56,7 @@ def test_advance_runs_retries_and_schedules(raftq_jobs):
 
 def test_result_times_out_while_clock_is_stopped(monkeypatch):
     monkeypatch.setattr(jobs, "IDLE_TIMEOUT_S", 0.01)
-    with InMemoryApp(app), pytest.raises(TimeoutError, match="is not over yet"):
+    with InMemoryApp(app), pytest.raises(TimeoutError, match="has not finished yet"):
         fail.enqueue(7).result()
 
 

@@ -1,4 +1,4 @@
-"""Jobs that run where they are enqueued, for tests: their handles answer as those of real jobs, and ask no node."""
+"""``app.inline()``: jobs run as they are enqueued, and their handles work without a node."""
 
 import asyncio
 import contextvars
@@ -93,7 +93,7 @@ def test_inline_job_without_keep_is_not_found() -> None:
 def test_inline_snoozed_job_stays_scheduled() -> None:
     job = put_off.enqueue()
     assert job.status().state == "scheduled"
-    with pytest.raises(TimeoutError, match="is not over yet: it is due in"):
+    with pytest.raises(TimeoutError, match="has not finished yet: it is due in"):
         job.result()
     assert ran == ["put off"]
     assert job.cancel()
@@ -267,7 +267,7 @@ def test_inline_job_fails_on_timeout() -> None:
             pass
 
     for job in (wait, turn):
-        with other.inline(), pytest.raises(WorkTimeoutError, match=r"no end within 0\.01 s"):
+        with other.inline(), pytest.raises(WorkTimeoutError, match=r"timed out after 0\.01 s"):
             job.enqueue()
 
 

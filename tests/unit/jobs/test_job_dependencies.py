@@ -243,7 +243,7 @@ async def test_job_not_found_mentions_keep_only_if_function_lacks_it() -> None:
 @pytest.mark.asyncio
 async def test_result_error_explains_why_no_result_came() -> None:
     job = await thumbnail.options(delay="1h").aenqueue(Path("a.png"))
-    with pytest.raises(TimeoutError, match="is not over yet"):
+    with pytest.raises(TimeoutError, match="has not finished yet"):
         await job.aresult(timeout="1ms")
     with pytest.raises(JobNotFound, match="to keep finished jobs"):
         await (await clean_up.options(delay="1h").aenqueue()).aresult()

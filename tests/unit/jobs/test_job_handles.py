@@ -1,4 +1,4 @@
-"""What a handle of a job answers when something is wrong: no node, no such job, nobody to run it."""
+"""Job handles in error cases: no node, no such job, no worker."""
 
 import asyncio
 import inspect
@@ -25,7 +25,7 @@ NODE_IS_DOWN = "connection refused"
 
 
 class LostTransport:
-    """Reaches no node, and remembers how long each call would have tried."""
+    """Reaches no node, and records the timeout of each call."""
 
     def __init__(self) -> None:
         self.tried_s: list[float] = []

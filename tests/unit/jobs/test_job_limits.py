@@ -1,4 +1,4 @@
-"""How many jobs of a function, or of one of its groups, run at once and begin in a time. Over the double of a node."""
+"""Concurrency and rate limits, per function and per group, on an in-memory node."""
 
 import pytest
 from tests.support.client.recording_client import RecordingClient

@@ -1,4 +1,4 @@
-"""Mistakes in functions that are jobs: the error says what is wrong, and no work is lost or done again for it."""
+"""Misused job functions: the error names the mistake, and no work is lost or duplicated."""
 
 import asyncio
 import copy
@@ -147,8 +147,8 @@ def test_job_can_be_redefined_in_repl(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="there are two jobs /prompt/print"):
         prompted.job(print)
     monkeypatch.setattr("sys.ps1", ">>> ", raising=False)
-    anew = prompted.job(print)
-    assert prompted.functions["/prompt/print"] is anew
+    redefined = prompted.job(print)
+    assert prompted.functions["/prompt/print"] is redefined
 
 
 @pytest.mark.parametrize("order", [raftq.Reject("no such address"), raftq.Snooze("1h")])
@@ -176,7 +176,9 @@ def test_inline_async_job_can_snooze() -> None:
 
 
 def test_jobs_rejects_unknown_state() -> None:
-    with pytest.raises(ValueError, match="no job is ever done; the states are waiting, scheduled"):
+    with pytest.raises(
+        ValueError, match="unknown job state done; expected one of: waiting, scheduled"
+    ):
         list(app.jobs("done"))  # type: ignore[arg-type]
 
 
@@ -189,7 +191,7 @@ def test_job_decorator_rejects_class() -> None:
     ("options", "error"),
     [
         ({"retry_on": "ConnectionError"}, "retry_on= is an exception class, or several in a tuple"),
-        ({"attempts": "5"}, "attempts= is a whole number, 0 for no limit, not '5'"),
+        ({"attempts": "5"}, "attempts= must be an integer, 0 for no limit, not '5'"),
         ({"keep": True}, "True is not a duration"),
         ({"timeout": datetime(2030, 1, 1, tzinfo=UTC)}, r"datetime\(.* is not a duration"),
         ({"rate": 10}, "a rate is a number from 1 to 999999, and /s"),

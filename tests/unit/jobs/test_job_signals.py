@@ -1,4 +1,4 @@
-"""Jobs that wait for an answer: of a person, or of another program."""
+"""Jobs that wait for a signal."""
 
 import asyncio
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""The time of a ``def`` job: what is interrupted when it is over, and what holds until the function has ended."""
+"""Timeouts of ``def`` jobs: what is interrupted, and what holds until the function has ended."""
 
 import asyncio
 import threading
@@ -107,7 +107,7 @@ async def test_timeout_is_reported_to_middleware_without_interrupting_it(app, cl
         await asyncio.sleep(0)
         await clock.advance(1_000)
         await until(lambda: worker.stats.retried)
-    assert seen == ["done", "no end within 1 s"]
+    assert seen == ["done", "timed out after 1 s"]
 
 
 @pytest.mark.asyncio
@@ -129,7 +129,7 @@ async def test_timeout_of_async_job_is_reported_to_middleware(app, client, clock
     async with serving(app.worker(client=client)):
         job = await wait.aenqueue()
         await clock.advance(1_000)
-        assert seen == ["no end within 1 s"]
+        assert seen == ["timed out after 1 s"]
         error = (await job.astatus()).error
-        assert "WorkTimeoutError: no end within 1 s" in error
+        assert "WorkTimeoutError: timed out after 1 s" in error
         assert "await asyncio.Event().wait()" in error  # where it was

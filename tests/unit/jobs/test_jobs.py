@@ -1,4 +1,4 @@
-"""Functions that run later: enqueued, run by a worker, retried, kept, ended. Over the double of a node, with its clock."""
+"""The job lifecycle on an in-memory node: enqueue, run, retry, retention and cancellation."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator

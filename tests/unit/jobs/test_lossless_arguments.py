@@ -1,4 +1,4 @@
-"""What a function gets, and what it gives, is what was given: nothing of it is lost on the way through JSON."""
+"""Arguments and results survive the JSON round trip without data loss."""
 
 import dataclasses
 from collections import OrderedDict
@@ -105,7 +105,7 @@ class Secretive:
 
 
 def sent(hint: Any, value: object) -> Any:
-    """Enqueue a value for a function with this type hint, and give what the function gets."""
+    """Enqueue a value for a function with this type hint, and return what the function receives."""
     app, got = App("/shop"), list[object]()
 
     def take(value: Any) -> None:

@@ -1,4 +1,4 @@
-"""A run that fails keeps nothing alive: its local variables can be as large as the memory of the machine."""
+"""A failed run releases its local variables, which can be very large."""
 
 import gc
 import logging

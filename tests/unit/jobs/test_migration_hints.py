@@ -1,4 +1,4 @@
-"""What newcomers write who know another library, and what they are told."""
+"""Error messages for users who write another library's names."""
 
 import inspect
 from collections.abc import Iterable
@@ -45,7 +45,7 @@ def test_attribute_error_suggests_equivalent_of_other_library_name(write: Any, t
             lambda: app.job(colour=3)(print),
             "has no option colour: expected one of: name, attempts, ",
         ),
-        (lambda: app.job("mail"), r"by name: @app\.job\(name='mail'\)"),
+        (lambda: app.job("mail"), r"keyword options: @app\.job\(name='mail'\)"),
         (lambda: send_mail.options(countdown=3), "has no option countdown: in raftq it is delay="),
         (lambda: send_mail.enqueue("ada", countdown=3), "'countdown'; .* this one is delay="),
         (lambda: send_mail.enqueue("ada", colour=3), "'colour'; expected one of: to, retries"),

@@ -1,4 +1,4 @@
-"""What a function says of how far it is: seen by others, and by its next attempt."""
+"""Job progress: visible to other clients and to the next attempt."""
 
 import asyncio
 import time
@@ -43,7 +43,7 @@ def empty() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_progress_note_is_visible_and_keeps_lease() -> None:
+async def test_progress_is_visible_and_keeps_lease() -> None:
     async with queue.async_client() as client, serving(app.worker(client=client, concurrency=4)):
         job = await convert.aenqueue(100)
         await clock.advance(20_100)
@@ -56,7 +56,7 @@ async def test_progress_note_is_visible_and_keeps_lease() -> None:
 
 
 @pytest.mark.asyncio
-async def test_progress_note_is_passed_to_next_attempt() -> None:
+async def test_progress_is_passed_to_next_attempt() -> None:
     async with queue.async_client() as client, serving(app.worker(client=client, concurrency=4)):
         job = await convert.options(expires="1h").aenqueue(10, fails_at=7)
         await clock.advance(60_000)
@@ -96,7 +96,7 @@ async def test_job_sees_worker_shutdown_and_hands_over_progress() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_progress_note_does_not_prevent_dead_lettering_after_crashes() -> None:
+async def test_progress_does_not_prevent_dead_lettering_after_crashes() -> None:
     job = await convert.aenqueue(10)
     for _ in range(10):
         async with queue.async_client() as client:
@@ -111,14 +111,14 @@ async def test_progress_note_does_not_prevent_dead_lettering_after_crashes() -> 
         await clock.advance(0)
         status = await job.astatus()
         assert status.state == "failed"
-        assert "10 leases in a row ran out" in status.error
+        assert "10 consecutive leases expired" in status.error
         assert len(begun_at) == 10
         await job.arequeue()
         await clock.advance(0)
         assert (await job.astatus()).state == "running"
 
 
-def test_progress_note_of_maximum_size_fits_full_store() -> None:
+def test_progress_of_maximum_size_fits_full_store() -> None:
     task = Task(id="x", version=1, queue="q", at=0, expired_leases=9, value_json=Raw(b'{"a":1}'))
     value = base_value(task)
     value["#"][PROGRESS] = "x" * (MAX_PROGRESS_BYTES - 2)
@@ -127,9 +127,9 @@ def test_progress_note_of_maximum_size_fits_full_store() -> None:
 
 @pytest.mark.parametrize(
     ("progress", "told"),
-    [(object(), "progress cannot be written"), ("x" * 299, "301 bytes; it may have")],
+    [(object(), "progress cannot be written"), ("x" * 299, "301 bytes; the limit is")],
 )
-def test_progress_note_must_be_short_json(progress: object, told: str) -> None:
+def test_progress_must_be_short_json(progress: object, told: str) -> None:
     other = App("/other", queue.client())
 
     @other.job

@@ -1,4 +1,4 @@
-"""Jobs that run again: after they have failed, by any client, and by their keys. Over the double of a node."""
+"""Requeuing failed jobs, from any client and by key, on an in-memory node."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""What is opened for jobs that are ``async def``: a pool of connections, an HTTP session."""
+"""Async resources, such as a connection pool or an HTTP session."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator

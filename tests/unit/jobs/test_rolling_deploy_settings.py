@@ -1,4 +1,4 @@
-"""Old and new code side by side: which of them decides about schedules and limits."""
+"""Which code version decides schedules and limits during a rolling deploy."""
 
 from collections.abc import AsyncIterator
 
@@ -40,7 +40,7 @@ async def pass_minutes(count: int) -> None:
 
 
 async def stored(client: AsyncClient) -> tuple[object, ...]:
-    """Give what the cluster has: the schedule, whether the code still has it, and the limit."""
+    """Return what is stored: the schedule, whether the code still has it, and the limit."""
     found = [
         (task.value["schedule"], "unused_since" not in task.value)
         for task in await client.tasks("/shop/schedules")

@@ -1,4 +1,4 @@
-"""When schedules run: the nights in which clocks change, and one job for each time whatever happens to workers."""
+"""Schedules: daylight saving time, and one job per run despite worker failures."""
 
 import asyncio
 from datetime import UTC, datetime, timedelta
@@ -107,7 +107,7 @@ class Hourly:
         return app
 
     def other_app(self) -> raftq.App:
-        """Give the same app without the function, as a later version has it, or another worker."""
+        """Return the same app without the function, as a later version has it, or another worker."""
         app = raftq.App("/shop", self.queue.client())
 
         @app.job
@@ -315,7 +315,7 @@ async def test_schedule_cannot_enqueue_outside_its_app(queue: str) -> None:
 
 
 def test_schedule_rejects_function_with_required_arguments() -> None:
-    with pytest.raises(TypeError, match=r"'to'; .* A schedule gives no arguments: .* calls mail"):
+    with pytest.raises(TypeError, match=r"'to'; .* A schedule passes no arguments: .* calls mail"):
 
         @raftq.App("/shop").job(schedule="1h")
         def mail(to: str) -> None: ...

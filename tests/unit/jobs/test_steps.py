@@ -1,4 +1,4 @@
-"""Functions that go on where they stopped: each step is done once, and its result is stored."""
+"""Durable workflows: each step is checkpointed, and a job resumes after the last one."""
 
 import time
 from collections.abc import Iterator
@@ -116,7 +116,7 @@ def test_requeue_retries_permanently_failed_step(jobs):
     jobs.advance("1h")
     with pytest.raises(JobFailed, match=r"charge\(7\) has failed: ConnectionError: bank"):
         job.result()
-    app.client.requeue(id=job.id)  # as the web page and other languages do it
+    app.client.requeue(id=job.id)  # as the dashboard and other languages do it
     jobs.advance("4d")
     assert job.result() == "refunded"
     assert done == ["charge"] * 4 + ["refund receipt 7"]
@@ -178,7 +178,7 @@ def test_step_can_snooze(jobs):
 def test_sleep_ends_early_when_task_is_made_ready(jobs):
     job = order.enqueue(7)
     jobs.advance("1h")
-    app.client.modify(changes=[app.client.task(job.id).change(delay=0)])  # as the web page does
+    app.client.modify(changes=[app.client.task(job.id).change(delay=0)])  # as the dashboard does
     jobs.advance()
     assert job.result() == "refunded"
 
@@ -277,7 +277,7 @@ def counts() -> object:
     return job.progress
 
 
-def test_progress_notes_and_steps_do_not_overwrite_each_other(jobs):
+def test_progress_and_steps_do_not_overwrite_each_other(jobs):
     job = counts.enqueue()
     jobs.advance("1m")
     assert job.status().progress == "charged"
@@ -418,7 +418,7 @@ def test_inline_job_runs_steps_immediately():
         job = order.enqueue(7)
         assert job.result() == "refunded"
         assert done == ["charge", "refund receipt 7"]
-        job.requeue()  # one that has finished begins anew
+        job.requeue()  # a finished job starts over
         assert done.count("charge") == 2
 
 

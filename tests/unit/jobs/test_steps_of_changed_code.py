@@ -1,4 +1,4 @@
-"""Jobs that have begun with other code: they stop before they do anything wrong, and there is a way on."""
+"""Workflows that started with other code: the mismatch is detected in time, and the job can be recovered."""
 
 import asyncio
 from collections.abc import Callable, Iterator

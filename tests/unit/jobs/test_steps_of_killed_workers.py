@@ -1,7 +1,7 @@
 """Nothing is lost or stored twice if workers die just before or just after any of their requests.
 
-The functions are made by chance. Each step gives something else whenever it runs, and each place of the function notes what
-it got, in all runs.
+The functions are generated randomly. Each step returns a new value whenever it runs, and the function records every
+result that it gets, across all runs.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ Place: TypeAlias = tuple[str, int, Any]
 
 
 def function_of(chance: Random, numbers: "count[int]", depth: int = 0) -> list[Place]:
-    """Make a function: what it does, one after the other. Branches run side by side."""
+    """Generate a function as a sequence of actions. Branches run concurrently."""
     kinds = (*LEAVES, "map", "branches", "branches") if depth < 2 else LEAVES
     return [
         (kind, next(numbers), [function_of(chance, numbers, depth + 1) for _ in range(2)])

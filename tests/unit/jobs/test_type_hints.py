@@ -1,4 +1,4 @@
-"""Type hints that are texts, as with ``from __future__ import annotations``, some of which only type checkers know."""
+"""String type hints, as with ``from __future__ import annotations``, including those that only type checkers resolve."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The end of the processes that a worker has left behind."""
+"""Terminating the processes that a worker has left behind."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""What a process tells its guard. The guards here are only pipes."""
+"""The messages that a process sends to its orphan guard. The guards here are only pipes."""
 
 import os
 from functools import cache

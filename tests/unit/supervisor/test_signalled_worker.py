@@ -1,4 +1,4 @@
-"""A worker without a supervisor: signals do to it what they do to worker processes."""
+"""A worker without a supervisor handles the same signals as a supervised one."""
 
 import asyncio
 import logging
@@ -31,7 +31,7 @@ def _own_signals(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def work_under(*sent: Signals) -> tuple[Worker, SignalledWorker]:
-    """Let a worker stop at signals that come while it has a task, which then ends or is given back."""
+    """Let a worker stop at signals that come while it has a task, which then ends or is released."""
     signalled = SignalledWorker()
     with MemoryQueue().client() as client:
         client.put("q")
@@ -42,7 +42,7 @@ def work_under(*sent: Signals) -> tuple[Worker, SignalledWorker]:
             for number in sent:
                 os.kill(os.getpid(), number)
             await until(lambda: worker.state == "draining")
-            for _ in range(100):  # turns, in which it can be cancelled
+            for _ in range(100):  # loop iterations, in which it can be cancelled
                 await asyncio.sleep(0)
 
         signalled.run(worker)

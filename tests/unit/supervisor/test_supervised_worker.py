@@ -1,4 +1,4 @@
-"""A worker's side of supervision: its signs of life, and the limits at which it leaves."""
+"""The worker's side of supervision: heartbeats, and the limits at which it exits."""
 
 import asyncio
 import logging
@@ -56,7 +56,7 @@ async def test_heartbeat_stops_when_handler_blocks_loop_past_timeout(client, clo
 
 
 @pytest.mark.asyncio
-async def test_heartbeat_reports_draining_worker_as_leaving(client, pipe):
+async def test_heartbeat_reports_draining_worker(client, pipe):
     handler = Held()
     await client.put("q")
     worker = Worker(client, "q", handler=handler)

@@ -1,4 +1,4 @@
-"""The supervisor of worker processes, without processes: when it starts, ends and replaces them."""
+"""The supervisor, with fake processes: when it starts, stops and replaces workers."""
 
 import signal
 from signal import Signals
@@ -54,10 +54,10 @@ class Machine:
         self.started.append(Scripted(len(self.started), self.beat))
         return self.started[-1]
 
-    def pass_s(self, seconds: float, *, between_looks_s: float = 1.0) -> None:
+    def pass_s(self, seconds: float, *, between_checks_s: float = 1.0) -> None:
         until = self.now + seconds
         while self.now < until:
-            self.now = min(until, self.now + between_looks_s)
+            self.now = min(until, self.now + between_checks_s)
             self.supervisor.check(self.now)
 
     def send(self, number: Signals) -> None:
@@ -71,7 +71,7 @@ def test_supervisor_replaces_crashed_worker_with_backoff() -> None:
         machine.started[-1].code = -signal.SIGKILL
         began, count = machine.now, len(machine.started)
         while len(machine.started) == count:
-            machine.pass_s(0.1, between_looks_s=0.1)
+            machine.pass_s(0.1, between_checks_s=0.1)
         lives.append(machine.now - began)
     assert lives[0] < 1
     assert 5 <= lives[-1] < 11
@@ -97,7 +97,7 @@ def test_supervisor_retries_failed_spawn() -> None:
     assert len(machine.supervisor.workers) == 2
 
 
-def test_supervisor_aborts_then_kills_silent_worker() -> None:
+def test_supervisor_aborts_then_kills_frozen_worker() -> None:
     machine = Machine()
     frozen, other = machine.started
     frozen.beat = b""
@@ -110,12 +110,11 @@ def test_supervisor_aborts_then_kills_silent_worker() -> None:
     assert other.signals == []
 
 
-def test_supervisor_does_not_count_own_suspension_as_silence() -> None:
+def test_supervisor_does_not_count_own_suspension_toward_heartbeat_timeout() -> None:
     machine = Machine()
     machine.started[0].beat = b""
-    machine.pass_s(
-        10 * HEARTBEAT_TIMEOUT_S, between_looks_s=HEARTBEAT_TIMEOUT_S
-    )  # a suspended or overloaded machine
+    # a suspended or overloaded machine
+    machine.pass_s(10 * HEARTBEAT_TIMEOUT_S, between_checks_s=HEARTBEAT_TIMEOUT_S)
     assert machine.started[0].signals == []
 
 
@@ -216,7 +215,7 @@ def test_failed_restart_log_mentions_no_rerun_tasks(
     assert caplog.messages == [said]
 
 
-def test_supervisor_replaces_leaving_worker_while_it_drains() -> None:
+def test_supervisor_replaces_worker_while_it_drains() -> None:
     machine = Machine()
     machine.started[0].beat = DRAINING
     machine.pass_s(1)

@@ -1,4 +1,4 @@
-"""Commits of tasks that end together: one request, and nobody fails for another one's reason."""
+"""Commit batching: one request for many tasks, and no task fails because of another."""
 
 import asyncio
 from typing import Any
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.asyncio
 
 
 class Cluster:
-    """Takes modifications one at a time, when a test lets it; refuses those that delete what ``refused`` says."""
+    """Accepts one modification at a time, when the test allows it; refuses those that delete an id in ``refused``."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[int, str]] = []

@@ -1,4 +1,4 @@
-"""Functions in threads whose time is over: they are interrupted, and keep their tasks until they have ended."""
+"""Timeouts of handlers in threads: they are interrupted, and hold their tasks until they have ended."""
 
 import asyncio
 import sys
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("waiting_threads")
 
 
 class Blocking:
-    """A handler that waits outside of Python code until the test lets it go on. Then it does what ``then`` says."""
+    """A handler that waits outside of Python code until the test releases it. Then it does what ``then`` says."""
 
     def __init__(self, then: Callable[[Context], Modification | None] = lambda _: None) -> None:
         self.contexts: list[Context] = []
@@ -37,7 +37,7 @@ class Blocking:
 
 
 class Swallowing(Blocking):
-    """The same, but it goes on after the interruption."""
+    """The same, but it continues after the interruption."""
 
     def __call__(self, _task: Task, context: Context) -> Modification | None:
         try:
@@ -48,7 +48,7 @@ class Swallowing(Blocking):
 
 
 async def let_time_pass(clock: ManualClock, handler: Blocking) -> None:
-    """Let the time of the first task pass, and its handler end after that."""
+    """Let the first task time out, and then let its handler end."""
     await until(lambda: handler.contexts)
     await clock.advance(5_000)
     handler.go_on.set()
@@ -72,7 +72,7 @@ async def test_timeout_interrupts_cpu_bound_function(client, clock):
     is_over.set()
     task = await client.task("t")
     assert task.attempt == 1
-    assert "WorkTimeoutError: no end within 5 s" in task.err
+    assert "WorkTimeoutError: timed out after 5 s" in task.err
     assert "in compute" in task.err
 
 
@@ -152,7 +152,7 @@ async def test_shutdown_logs_and_abandons_stuck_function(
     async with serving(worker) as running:
         await until(lambda: handler.contexts)
         await clock.advance(5_000 + round(STUCK_S * 1_000))
-        assert "the function of task t does not end" in caplog.text
+        assert "the function of task t is still running after" in caplog.text
         (worker.stop_when_done if is_finishing else worker.stop)()
         await running
     handler.go_on.set()

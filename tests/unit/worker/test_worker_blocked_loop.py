@@ -1,4 +1,4 @@
-"""Handlers that block the event loop: their leases are renewed all the same, and nothing is worked on twice."""
+"""Handlers that block the event loop: their leases are still renewed, and no task is executed twice."""
 
 import asyncio
 import logging
@@ -93,7 +93,7 @@ async def test_end_fallback_takes_lease_expiry_from_cluster():
         leases, lease = await held_lease(client, clock)
         taken = leases.begin_fallback(0)
         newer = (await client.renew([lease.task], lease=LEASE_MS / 1_000)).renewed
-        clock.jump(LEASE_MS)  # before the thread has read the answer
+        clock.jump(LEASE_MS)  # before the thread has read the response
         leases.end_fallback(taken, newer)
         assert leases.overdue(1) == [lease]
 

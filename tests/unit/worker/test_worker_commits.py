@@ -1,4 +1,4 @@
-"""From the handler's word to the commit: exactly one, whatever happens on the way."""
+"""A handler's result leads to exactly one commit, despite failures."""
 
 import asyncio
 import contextlib
@@ -109,7 +109,7 @@ async def test_shutdown_during_outage_logs_uncommitted_tasks(client, other, cloc
         await clock.advance(60_000)
         await running
     assert (
-        "no node has confirmed the end of task t: it runs again when its lease is over"
+        "no node has acknowledged the commit of task t: it runs again when its lease expires"
         in caplog.text
     )
 
@@ -165,7 +165,7 @@ async def test_worker_dead_letters_crash_looping_task_before_running(client, oth
         await until(lambda: worker.stats.moved)
     assert worked == []
     (task,) = await other.claim("q/err")
-    assert "3 leases in a row ran out" in task.err
+    assert "3 consecutive leases expired" in task.err
 
 
 @pytest.mark.asyncio
@@ -194,13 +194,13 @@ async def test_worker_never_dead_letters_repeatedly_released_task(client, other)
     assert (done[0].claims, done[0].expired_leases) == (21, 0)
 
 
-class UnsayableError(RetryError):
+class UnprintableError(RetryError):
     def __str__(self) -> str:
         raise ValueError("no words")
 
 
 async def raising(_: Task) -> None:
-    raise UnsayableError
+    raise UnprintableError
 
 
 async def wants_too_much(_task: Task, _context: object, _more: object) -> None: ...
@@ -365,7 +365,7 @@ async def test_timeout_cancels_handler_and_retries_task(client, other, clock):
     task = await other.task("t")
     assert (task.attempt, task.err.splitlines()[0].rpartition(".")[2]) == (
         1,
-        "WorkTimeoutError: no end within 100 s",
+        "WorkTimeoutError: timed out after 100 s",
     )
 
 

@@ -1,4 +1,4 @@
-"""What one task says about itself to those who watch the worker is not said of others, and the worker's lines belong to it."""
+"""Each task has its own context variables and Sentry scope, and the worker's log lines are attributed to it."""
 
 import asyncio
 import logging
@@ -19,7 +19,7 @@ user: ContextVar[str] = ContextVar("user", default="nobody")
 
 
 class Scope:
-    """Keeps its notes as Sentry's does: in one object, which a copied context shares."""
+    """Stores its data like Sentry's scope: in one object, which a copied context shares."""
 
     current: ContextVar["Scope"] = ContextVar("scope")
 
@@ -45,7 +45,7 @@ class Scope:
 
 @pytest.fixture
 def lines(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> list[Any]:
-    """Give the worker's lines about tasks, with whom each watcher has in mind then."""
+    """Return the worker's log lines about tasks, each with the context in which it was logged."""
     sentry = SimpleNamespace(is_initialized=lambda: True, Scope=Scope)
     monkeypatch.setitem(sys.modules, "sentry_sdk", sentry)
     Scope.current.set(Scope())
@@ -93,7 +93,7 @@ async def test_worker_logs_task_in_its_handlers_context(lines, kind) -> None:
             await client.put("/bills", "ada")
             await client.put("/bills", "bob")
             await until(lambda: worker.stats.moved and worker.stats.done)
-    (failed,) = [line for line in lines if "failed for good" in line[0]]
+    (failed,) = [line for line in lines if "failed permanently" in line[0]]
     (done,) = [line for line in lines if "done in" in line[0]]
     assert (failed[1:3], done[1:3]) == (("ada", "ada"), ("bob", "bob"))
     assert (failed[3].queue, failed[3].attempt, done[3].seconds) == ("/bills", 1, 0)

@@ -235,7 +235,7 @@ def test_context_wait_always_honors_timeout():
 
 
 def interrupted_at(step: int, function: Callable[[], object]) -> bool:
-    """Interrupt a function in a thread at one of its lines, calls and returns. Tell whether it has so many."""
+    """Interrupt a function in a thread at one of its lines, calls and returns. Return whether it has that many."""
     steps, has_come = itertools.count(), threading.Event()
 
     def trace(_frame, _event, _argument):

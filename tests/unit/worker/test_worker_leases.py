@@ -1,4 +1,4 @@
-"""Leases: renewed together and in time, given up when they are lost, known before a commit."""
+"""Leases: batched renewal, lease loss, and the freeze before a commit."""
 
 import asyncio
 
@@ -94,7 +94,7 @@ async def test_renewal_with_unknown_outcome_is_retried_with_same_key(client, clo
         key = "the.key"
         queue.fail_next("renew", raftq.OutcomeUnknown(idempotency_key=key))
         await clock.advance(4_000)
-        # The second try went under the key: a third one is answered as that was.
+        # The second attempt used the key, so a third one gets a replay.
         renewed = await client.renew(
             [handler.started[0]], lease=LEASE_MS / 1_000, idempotency_key=key
         )
@@ -104,13 +104,13 @@ async def test_renewal_with_unknown_outcome_is_retried_with_same_key(client, clo
 
 @pytest.mark.asyncio
 async def test_renewal_counts_lease_from_first_try(client, clock):
-    """The repeat gets the answer of the first try. Counted from then on, the next renewal could come too late."""
+    """The retry gets a replay of the first response. Counted from then on, the next renewal could come too late."""
     await client.put("q")
     handler, renew = Held(), client.renew
     began_s = clock.monotonic()
 
     async def lossy(tasks, *, lease, idempotency_key):
-        if clock.monotonic() < began_s + 4.8:  # done at 3 s, but the answer is lost
+        if clock.monotonic() < began_s + 4.8:  # done at 3 s, but the response is lost
             await renew(tasks, lease=lease, idempotency_key="k")
             raise raftq.OutcomeUnknown(idempotency_key="k")
         client.renew = renew

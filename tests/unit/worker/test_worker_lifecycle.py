@@ -1,4 +1,4 @@
-"""A worker's life: room, reconnection, drain, and what it says about itself."""
+"""The worker lifecycle: capacity, reconnection, drain and state."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ async def nothing(_: Task) -> None:
     pass
 
 
-# --- room ----------------------------------------------------------------------------------------
+# --- capacity ------------------------------------------------------------------------------------
 
 
 @pytest.mark.asyncio
@@ -370,7 +370,7 @@ async def test_worker_continues_after_token_rotation_during_first_claim(client, 
     worked: list[Task] = []
     worker = Worker(client, "q", handler=worked.append)
     async with serving(worker):
-        for _ in range(20):  # turns, until a node has told that it knows the token
+        for _ in range(20):  # loop iterations, until a node has accepted the token
             await asyncio.sleep(0)
         replaced.set()
         await until(lambda: worker.state == "retrying")

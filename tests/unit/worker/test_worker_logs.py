@@ -1,4 +1,4 @@
-"""What a worker says: one line for each task, also to those who have set up no logging."""
+"""Worker logs: one line per task, even if logging is not configured."""
 
 import asyncio
 import logging
@@ -35,10 +35,10 @@ async def test_worker_logs_one_line_per_task_outcome(caplog: pytest.LogCaptureFi
     with caplog.at_level(logging.INFO, "raftq.worker"):
         await work(clock, MemoryQueue(clock=clock), 1, 0)
     lines = [record.getMessage() for record in caplog.records if "task " in record.getMessage()]
-    done, retried, moved = sorted(lines, key=lambda line: ("for good" in line, "failed" in line))
+    done, retried, moved = sorted(lines, key=lambda line: ("permanently" in line, "failed" in line))
     assert done.endswith("of /a done in 0.000 s")
-    assert "failed, attempt 1; next try in " in retried
-    assert "failed for good and is in /a/err now: ZeroDivisionError" in moved
+    assert "failed, attempt 1; retrying in " in retried
+    assert "failed permanently and was moved to /a/err: ZeroDivisionError" in moved
     assert caplog.messages[-1] == "stopped: claimed 3, done 1, retried 1, moved 1"
 
 
@@ -134,7 +134,7 @@ def test_logging_to_stderr_prevents_log_injection(
 
 
 class Cluster:
-    """A client whose calls are answered while the cluster has a majority, and end in an error after some seconds."""
+    """A client whose calls succeed while the cluster has a majority, and otherwise fail after some seconds."""
 
     def __init__(self, clock: ManualClock, timeout_s: int = 30) -> None:
         self.has_majority = asyncio.Event()
@@ -165,11 +165,11 @@ async def test_idle_worker_logs_outage_promptly_and_recovery_once(
     assert caplog.messages == []
     cluster.has_majority.clear()
     await clock.advance(15_000)
-    assert ["does not answer" in line for line in caplog.messages] == [True]
+    assert ["is not responding" in line for line in caplog.messages] == [True]
     await clock.advance(60_000)
     cluster.has_majority.set()
     await clock.advance(60_000)
-    assert caplog.messages[1:] == ["the cluster answers again"]
+    assert caplog.messages[1:] == ["the cluster is responding again"]
     telling.cancel()
 
 

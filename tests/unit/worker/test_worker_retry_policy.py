@@ -1,4 +1,4 @@
-"""What becomes of a task, decided without any IO."""
+"""The retry policy, without I/O."""
 
 import pytest
 
@@ -160,7 +160,7 @@ def test_before_work_dead_letters_after_consecutive_lease_expiries():
     verdict = policy().before_work(task(claims=6, expired_leases=5, err="last words"))
     change = change_in(verdict)
     assert (verdict.kind, change.queue) == ("moved", "q/err")
-    assert change.err.startswith("5 leases in a row ran out")
+    assert change.err.startswith("5 consecutive leases expired")
     assert change.err.endswith("last error: last words")
 
 

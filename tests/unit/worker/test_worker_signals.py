@@ -1,4 +1,4 @@
-"""Signals: they stop the worker, the program has its own handlers back afterwards, and forked processes end."""
+"""Signals stop the worker, the program's handlers are restored, and forked processes terminate."""
 
 import asyncio
 import multiprocessing

@@ -1,4 +1,4 @@
-"""Values that handlers give their tasks while they work: written at a bounded rate, without losing the lease."""
+"""Values that running handlers set: written at a bounded rate, without losing the lease."""
 
 import asyncio
 from typing import Any

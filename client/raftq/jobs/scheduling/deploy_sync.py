@@ -1,13 +1,13 @@
 """Store the schedules and queue limits that a worker's code defines, unless another worker runs newer code.
 
-During a deploy, workers with old and new code run side by side, and any of them can start last. The newest code that
+During a deploy, workers with old and new code run concurrently, and any of them can start last. The newest code that
 some worker still runs decides. So old code overwrites nothing during a deploy, but takes over some minutes after a
 rollback.
 
 A version is identified by a digest of the function's schedule and limits. For each function, a doc lists the digests in
-the order in which they first appeared, and names the *current* one. Each worker checks that doc once a minute. A worker
-with older code *asks* whether the current code still runs, by incrementing a counter, and a worker with the current
-code *answers* by resetting it. After ``MAX_MISSED_PROBES`` missed_probes questions, the older code becomes current.
+the order in which they first appeared, and names the current one. Each worker checks that doc once a minute. A worker
+with older code probes for the current code by incrementing a counter, and a worker with the current code resets it.
+After ``MAX_MISSED_PROBES`` missed probes, the older code becomes current.
 """
 
 import asyncio
@@ -33,10 +33,8 @@ from raftq.transport.clock import Clock
 from raftq.wire.queue_settings import Settings
 
 CHECK_INTERVAL_S: Final = 60.0  # the interval at which a worker checks the docs
-PROBE_INTERVAL_MS: Final = 50_000  # the minimum time between questions, however many workers ask
-MAX_MISSED_PROBES: Final = (
-    4  # after so many missed_probes questions, the current code counts as gone
-)
+PROBE_INTERVAL_MS: Final = 50_000  # the minimum time between probes, across all workers
+MAX_MISSED_PROBES: Final = 4  # after that, the current code counts as gone
 MAX_SEEN: Final = 20  # how many digests a doc lists
 _DIGEST_BYTES: Final = 8
 _EMPTY_DIGEST: Final = ""  # the digest of a function without a schedule and without limits
@@ -57,7 +55,7 @@ class DeploySync:
     async def write(self, client: AsyncClient) -> None:
         """Store all schedules and limits, before the worker claims its first task.
 
-        If the cluster is full, do not wait, because only running tasks can make room. :meth:`keep_updated` retries.
+        If the cluster is full, do not wait, because only running tasks can free capacity. :meth:`keep_updated` retries.
         """
         self._current_queues.clear()
         token = WAITS_FOR_CAPACITY.set(False)
@@ -88,8 +86,7 @@ class DeploySync:
             client, [function for function in newly_current if not function.config.is_external]
         )
         await self._schedules.write(client, newly_current, may_create=True)
-        # Write existing schedules again, in case a write has failed or was overwritten: workers of raftq 0.1 from before
-        # December 2026 store their schedules even if their code is not current.
+        # Write existing schedules again, in case a write has failed or was overwritten.
         await self._schedules.write(
             client,
             [function for function in still_current if function.config.schedule],
@@ -106,9 +103,9 @@ class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     current: str
     """The digest of the code that may store the schedule and the limits."""
     missed_probes: int = 0
-    """How often workers with older code have asked since a worker with the current code last answered."""
+    """The number of probes by older code since a worker with the current code last reset it."""
     probed_at: int = 0
-    """When the last of these questions was asked, in ms since the epoch."""
+    """The time of the last probe, in ms since the epoch."""
 
     def after_check(self, digest: str, now_ms: int) -> "CodeVersions":
         """Return the new value of the doc after a worker with the digest ``digest`` has checked it."""
@@ -145,8 +142,8 @@ async def update_current_versions(
         except DependencyError:  # another worker was faster
             await asyncio.sleep(RETRY_PAUSE_S)
         except PermissionDenied:
-            # Without permissions on the schedules, the worker cannot find out which code is the newest. It acts as current,
-            # because otherwise its limits might never be stored.
+            # Without permissions on the schedules, the worker cannot find out which code is the newest. It acts as
+            # current, because otherwise its limits might never be stored.
             return functions
         else:
             return current_functions
@@ -244,7 +241,7 @@ def _warn_about_extra_limits(queue: str, current: dict[str, Any], in_code: dict[
 def _permission_hint(queue: str, limits: dict[str, Any]) -> str:
     return (
         f"the token of this worker may not set the limits of {queue}. Ask an administrator to set them once:"
-        f" raftq queues set {queue} {_format_options(limits)}. To see them, the worker needs the read right"
+        f" raftq queues set {queue} {_format_options(limits)}. To see them, the worker needs the read permission"
     )
 
 

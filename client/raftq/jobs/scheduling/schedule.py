@@ -26,14 +26,14 @@ _NEVER_MS: Final = 221_845_392_000_000  # the year 9000: Python's dates end soon
 
 
 class Schedule:
-    """A cron expression with five fields in a named time zone, or an interval such as ``15m``, counted from 1970-01-01 UTC.
+    """A five-field cron expression in a time zone, or an interval such as ``15m``, counted from the Unix epoch.
 
-    A job at a fixed time of day runs once a day. If the clocks skip that time in spring, it runs at the end of the gap;
-    if the time comes twice in autumn, it runs the first time. A cron expression whose minute or hour begins with ``*`` keeps
-    its rhythm across such changes.
+    A job at a fixed time of day runs once a day. If daylight saving time skips that time, it runs at the end of the
+    gap; if the time occurs twice, it runs the first time. A cron expression whose minute or hour begins with ``*``
+    keeps its interval across such changes.
 
     Args:
-        text: the cron expression, or the interval as a text, a timedelta or seconds.
+        text: the cron expression, or the interval as a string, a timedelta or seconds.
         timezone: the time zone of the cron expression: a name such as ``"Europe/Berlin"``, or a ``ZoneInfo``.
         jitter: delay each run by a different time of up to this length, so that not all schedules run at once.
             If it is longer than the time between two runs, some runs are skipped.
@@ -70,7 +70,7 @@ class Schedule:
             is_cron = " " in self._line
             self._interval_ms = 0 if is_cron else duration_ms(self._line)
             if not self._interval_ms:
-                # This raises for a cron expression that is invalid or never comes, and for an interval of 0.
+                # This raises for a cron expression that is invalid or never matches, and for an interval of 0.
                 next(CronSim(self._line, datetime.now(self._zone)))
         except (ValueError, CronSimError, StopIteration) as error:
             raise ValueError(
@@ -97,7 +97,7 @@ class Schedule:
         return None
 
     def _jitter_of(self, planned_ms: int, queue: str) -> int:
-        """Return the delay of one run, from 0 to ``jitter_ms``. It is a hash, so that all workers get the same delay."""
+        """Return the delay of one run, from 0 to ``jitter_ms``. It is a hash, so all workers agree on it."""
         digest = hashlib.blake2b(f"{queue} {planned_ms}".encode(), digest_size=8).digest()
         return int.from_bytes(digest) % (self.jitter_ms + 1)
 

@@ -2,10 +2,11 @@
 
 The schedules of an app are tasks in the queue ``PATH/schedules``. Such a task becomes ready when the next run is due.
 The worker that claims it inserts the job and sets the time of the next run, in one modification. So no crash
-loses a run or doubles it. If runs were missed because no worker was there, one job makes up for all of them.
+loses a run or duplicates it. If runs were missed because no worker was running, they are coalesced into one job.
 
-A schedule that comes from ``@app.job`` is written by the workers with the newest code (:mod:`raftq.jobs.scheduling.deploy_sync`).
-They leave its state, such as a pause, unchanged. If the code no longer has the schedule, it is deleted after a week:
+A schedule that comes from ``@app.job`` is written by the workers with the newest code
+(:mod:`raftq.jobs.scheduling.deploy_sync`). They leave its state, such as a pause, unchanged. If the code no longer has
+the schedule, it is deleted after a week:
 
 - If the function still exists, its workers set ``unused_since``, and no more jobs are enqueued.
 - If the function is gone too, the sign is that no worker ever claims the last job.
@@ -124,7 +125,8 @@ class ScheduleRunner:
 
     def __init__(self, functions: Mapping[str, JobDefinition]) -> None:
         self._functions = functions  # by queue
-        # For ``run_due``, because handlers get no client. ``write`` sets it, which a worker calls before its first claim.
+        # For ``run_due``, because handlers get no client. ``write`` sets it, which a worker calls before its first
+        # claim.
         self._client: AsyncClient | None = None
 
     async def write(
@@ -173,21 +175,22 @@ class ScheduleRunner:
     def _advance_with_open_job(
         self, task: Task, schedule: ScheduleTask, last: Task
     ) -> Modification:
-        """Return the modification for a due schedule whose last job, ``last``, is not over yet."""
+        """Return the modification for a due schedule whose last job, ``last``, has not ended yet."""
         now_ms = task.modified  # the time of the claim
         if schedule.queue in self._functions:
             waits_for_retry = has_failed(last) and not is_held(last, last.queue, now_ms)
-            if waits_for_retry:  # retry it now instead of adding a job that would run beside it
+            if waits_for_retry:  # retry it now instead of adding a job that would overlap it
                 return _advance(task, schedule, enqueue=False, retry=last)
         elif not last.claims:
-            # This worker lacks the function, and the others lack it too or are behind. So add no job, even with ``overlap``.
+            # This worker lacks the function, and the others lack it too or are behind. So add no job, even with
+            # ``overlap``.
             if schedule.in_code and now_ms - last.created > UNUSED_LIFETIME_MS:
                 return Modification(deletes=[last])  # the worker adds the delete of ``task``
             return _advance(task, schedule, enqueue=False)
         return _advance(task, schedule, enqueue=schedule.overlap)
 
     async def _last_job(self, schedule: ScheduleTask) -> Task | None:
-        """Return the job of the last run, if it is not over."""
+        """Return the job of the last run, if it has not ended."""
         if not schedule.last_job:
             return None
         assert self._client is not None
@@ -217,7 +220,7 @@ def _advance(
             inserts.append(schedule.job(updated.last_job))
     at = updated.due
     if at is None and schedule.in_code and schedule.paused:
-        # Keep the task, and look again each week, so that the pause still holds if new code extends the schedule.
+        # Keep the task, and check it each week, so that the pause still holds if new code extends the schedule.
         at = now_ms + UNUSED_LIFETIME_MS
     if at is not None:  # otherwise there is no further run, and the worker deletes ``task``
         changes.append(task.change(at=at, value=updated.value(), attempt=0, err=""))
@@ -275,7 +278,7 @@ async def _store_schedule(
         wanted = _merge_with_code(function, stored, now_ms)
         if wanted is None or wanted == stored:
             return
-        # If a run was missed, search from just before it, so that the changed schedule still makes up for it.
+        # If a run was missed, search from just before it, so that the changed schedule still catches up on it.
         due_ms = stored.due if stored is not None and stored.is_active() else None
         updated = wanted.with_next_due(now_ms if due_ms is None else min(now_ms, due_ms - 1))
         try:

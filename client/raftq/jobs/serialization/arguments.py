@@ -1,9 +1,9 @@
 """Encode a function's arguments as a JSON object by name, and its result as JSON. Decode both by its type hints.
 
 Any program can write and read such an object: ``{"to": "ada@example.org"}``. The field ``#`` is reserved for the
-*header*, which holds raftq's own data about the job.
+header, which holds raftq's own data about the job.
 
-A value has three forms: the *original*, its *encoded* form in JSON types, and the *decoded* copy that a worker gets.
+A value has three forms: the original, its encoded form in JSON types, and the decoded copy that a worker gets.
 Encoding includes a trial decoding, so that the caller gets an error if the copy would differ from the original.
 
 Type hints are read when a function is decorated. If one names a type that the module defines further down, all are read
@@ -230,10 +230,10 @@ def encode_custom(value: Any) -> Any:
         raise TypeError(f"{error}; use its id, a string or a dataclass instead") from None
     # These options make the output readable by model_validate.
     dumped = value.model_dump(mode="json", by_alias=True, round_trip=True)
-    # A secret is written as stars. An ordinary string may have stars too, so look for the repr of a secret.
+    # A secret is masked with asterisks. An ordinary string may have asterisks too, so look for the repr of a secret.
     if "*****" in str(dumped) and _SECRET_REPR.search(str(value.model_dump())):
         raise TypeError(
-            "pydantic writes only stars for a secret; pass what its get_secret_value() returns"
+            "pydantic masks secrets when it serializes them; pass what its get_secret_value() returns"
         )
     return dumped
 

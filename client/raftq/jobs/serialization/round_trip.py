@@ -1,9 +1,9 @@
-"""Make sure that the arguments and results of jobs survive the round trip through JSON: detect data loss, keep time zones.
+"""Check that job arguments and results survive the JSON round trip: detect data loss, and preserve time zones.
 
-A worker decodes the arguments by the type hints of the job's function. So a ``Dog`` that is passed as ``animal: Animal``
-would arrive without the fields that only dogs have. To find such losses before the job is stored,
-:mod:`raftq.jobs.serialization.arguments` encodes the *original*, decodes it again, and calls :func:`compare` with this copy. That
-walks through both values side by side. Results are checked in the same way.
+A worker decodes the arguments by the type hints of the job's function. So a ``Dog`` that is passed as ``animal:
+Animal`` would arrive without the fields that only dogs have. To find such data loss before the job is stored,
+:mod:`raftq.jobs.serialization.arguments` encodes the original, decodes it again, and calls :func:`compare` with this
+copy. That walks through both values in lockstep. Results are checked in the same way.
 
 Only the following pairs are compared. A *record* is a dataclass, attrs class, msgspec struct or pydantic model.
 Records are recognised by the attributes of their classes, because attrs and pydantic may not be installed.
@@ -19,7 +19,7 @@ Records are recognised by the attributes of their classes, because attrs and pyd
     number         number             they are equal
     other          the same class     they are equal
 
-Any other pair counts as a *conversion* that the type hint asks for, such as a string to a ``UUID`` or a list to a set,
+Any other pair counts as a conversion that the type hint asks for, such as a string to a ``UUID`` or a list to a set,
 and is accepted unchecked. There are two exceptions: a conversion to or from None, and one from a string to bytes.
 
 JSON stores only the UTC offset of a time, so a time in ``Europe/Berlin`` would arrive as one in ``+01:00``, and be an
@@ -43,7 +43,7 @@ import msgspec
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 MAX_CLASSES_CACHED: Final = (
-    1_000  # for caches by class, because programs can make classes without end
+    1_000  # for caches by class, because programs can make classes without bound
 )
 
 Zones: TypeAlias = dict[str, list[list[str | int]]]
@@ -133,7 +133,7 @@ def _compare_records(original: Any, decoded: Any, path: list[str | int], zones: 
         _compare_record_with_dict(original, decoded, path, zones)
         return
     fields, decoded_fields = fields_of(original) or {}, fields_of(decoded)
-    if decoded_fields is None:  # converted to something that is no record
+    if decoded_fields is None:  # converted to something other than a record
         return
     if class_of(original) is not class_of(decoded):
         lost = [name for name in fields if name not in decoded_fields]

@@ -1,8 +1,8 @@
 """Format the call of a step as text. Later runs of the job find the stored step by this text.
 
-So the format must not change: jobs that have begun would no longer find their steps. Keyword arguments keep the order in
-which the code gives them. Dicts and sets are sorted, because their order can differ between runs of the same code. An
-argument that contains a dict whose keys are not strings cannot be sorted, and is shown only as its class.
+So the format must not change: jobs that have begun would no longer find their steps. Keyword arguments keep the order
+in which the code gives them. Dicts and sets are sorted, because their order can differ between runs of the same code.
+An argument that contains a dict whose keys are not strings cannot be sorted, and is shown only as its class.
 """
 
 from collections.abc import Callable

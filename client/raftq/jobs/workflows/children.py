@@ -1,7 +1,7 @@
-"""Enqueue, read and cancel the children of ``current_job().map``, for :mod:`raftq.jobs.workflows.step_waits` and ``Job``.
+"""Enqueue, read and cancel the child jobs of ``current_job().map``.
 
-A parent job enqueues one job (a *child*) for each item, and waits for all of them. The ids of the children are derived from
-a random text that the parent stores first, so a retry never enqueues a child twice.
+A parent job enqueues one job (a *child*) for each item, and waits for all of them. The ids of the children are derived
+from a random text that the parent stores first, so a retry never enqueues a child twice.
 """
 
 from collections.abc import Sequence
@@ -35,7 +35,8 @@ def child_ids(origin: str, count: int) -> list[str]:
 async def enqueue_children(client: AsyncClient, job_id: str, inserts: Sequence[Insert]) -> None:
     """Insert the children that do not exist yet.
 
-    Each request depends on the parent's task. That sends the children to the parent's shard, where it can wait for them.
+    Each request depends on the parent's task. That sends the children to the parent's shard, where it can wait for
+    them.
 
     Raises:
         DependencyError: the queue of the children is in another shard.
@@ -71,7 +72,7 @@ async def read_children(client: AsyncClient, ids: Sequence[str]) -> dict[str, Ta
 
 
 async def cancel_children(client: AsyncClient, job: Task, first_step: int = 1) -> None:
-    """Cancel the children of a job, and their own children. Only steps from ``first_step`` on count; the first one is 1."""
+    """Cancel a job's children recursively. Only steps from ``first_step`` on count; the first one is 1."""
     for number, step in enumerate(job_state.header_of(job).get(job_state.STEPS, ()), 1):
         # These are fields of ``history.Step``. Only a map has "parts", and it has "until" only while it waits.
         origin, is_waiting = step.get("parts"), step.get("until")
@@ -80,7 +81,7 @@ async def cancel_children(client: AsyncClient, job: Task, first_step: int = 1) -
 
 
 async def _cancel_each(client: AsyncClient, ids: Sequence[str]) -> None:
-    """Delete the children that are not claimed, also ended ones, in a few requests. Then cancel the others one by one."""
+    """Delete the unclaimed children, including ended ones, in bulk. Then cancel the others one by one."""
     children = await read_children(client, ids)
     deletes = [child for child in children.values() if _cancellation(child) == DELETE]
     await modify_skipping_conflicts(client, deletes=deletes)

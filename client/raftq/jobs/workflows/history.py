@@ -3,13 +3,13 @@
 Each run of a job calls its steps again. A *row* is a ``Step`` that is stored in the job's header. A call that finds its
 row gets the result from there. A row is *unreached* until a call of this run has matched it.
 
-A step is *sequential* if the job's function calls it itself. Sequential rows must be reached in their stored order, so a
-call can match only the first unreached one. If a call has no row although a later step has one, then the code has
+A step is *sequential* if the job's function calls it itself. Sequential rows must be reached in their stored order, so
+a call can match only the first unreached one. If a call has no row although a later step has one, then the code has
 changed since the earlier run, and the job cannot go on with it.
 
-A step is *concurrent* if it is called from another asyncio task or thread, as in ``gather``. Concurrent rows match in any
-order, by the text and the number of the call. If no row of its own kind matches, a call takes one of the other kind, so
-that new code may make a sequential step concurrent, or the reverse.
+A step is *concurrent* if it is called from another asyncio task or thread, as in ``gather``. Concurrent rows match in
+any order, by the text and the number of the call. If no row of its own kind matches, a call takes one of the other
+kind, so that new code may make a sequential step concurrent, or the reverse.
 """
 
 from collections.abc import Sequence
@@ -165,9 +165,11 @@ class StepRows:
         """Record that the function has cancelled ``step``. That becomes a row only when another step is added.
 
         For example, ``pay()`` times out, and the function calls the step ``refund()`` instead. Once ``refund()`` has a
-        row, later runs must take the same path, unless ``Step.must_run_again``. Until then, they may try ``pay()`` again.
+        row, later runs must take the same path, unless ``Step.must_run_again``. Until then, they may try ``pay()``
+        again.
         """
-        # If the step was cancelled while its result was being stored, take that row back: the function never got the result.
+        # If the step was cancelled while its result was being stored, take that row back: the function never got the
+        # result.
         self.remove(step)
         with self.lock:
             self._follows_cancellation = True

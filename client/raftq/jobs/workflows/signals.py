@@ -1,4 +1,4 @@
-"""Signals of jobs: a job waits for an answer, which a person or another program sends.
+"""Signals: a job waits for a value (the answer), which a person or another program sends.
 
 An open signal is a task in a queue such as ``/shop/order/ask=approval;gc=1``, so this queue lists the orders that
 wait for an approval. The job is blocked until that task ends. An answer moves the task to
@@ -9,7 +9,7 @@ an unanswered signal at its timeout, or when no job waits for it any more.
 ready. The times 0 and 1 have passed, so in both queues a task is deleted at its arrival time. The two differ because
 only ``gc=0`` marks a task as ended.
 
-An answer that arrives before its signal is inserted with the signal's id. Task ids are unique, so whichever comes
+An answer that arrives before the job waits is inserted with the signal's id. Task ids are unique, so whichever comes
 second finds the other, and each signal has only one answer.
 """
 
@@ -68,7 +68,7 @@ def call_of(name: str) -> str:
 async def send(
     client: AsyncClient, find: Callable[[], Awaitable[Task]], queue: str, name: str, value: object
 ) -> bool:
-    """Answer a signal, even before the job asks it. Return False if it is already answered or the job is over.
+    """Answer a signal, even before the job waits for it. Return False if it is already answered or the job is over.
 
     ``find`` reads the job's task, and ``queue`` is the queue of its function.
 
@@ -124,6 +124,6 @@ async def close(client: AsyncClient, signal: Task | None, id_: str, queue: str) 
 
 
 def step_of(job: Task, name: str) -> dict[str, Any] | None:
-    """Return the ``history.Step`` of a signal as a dict, or None if it was not asked. Without ``until``, it is over."""
+    """Return the ``history.Step`` of a signal as a dict, or None if not reached. Without ``until``, it has ended."""
     steps = job_state.header_of(job).get(job_state.STEPS, ())
     return next((step for step in steps if step["call"] == call_of(name)), None)

@@ -1,16 +1,18 @@
 """Let a step end the run of its job early, even while steps in other asyncio tasks or threads are running.
 
-A step has a *reason* to end the run, which is an exception object. The reason is a *wait* if the job only has to go on
+A step has a *reason* to end the run, which is an exception object. The reason is a *wait* if the job only has to resume
 later, for example after a sleep. Otherwise it is a *failure*. The job's function could catch such an exception. So
-``RunControl.end`` records the reason, and raises ``FunctionStopped`` instead, which ``except Exception`` does not catch.
-Several steps can each record a reason. When the function has ended, :func:`combine_reasons` picks what the worker gets.
+``RunControl.end`` records the reason, and raises ``FunctionStopped`` instead, which ``except Exception`` does not
+catch. Several steps can each record a reason. When the function has ended, :func:`combine_reasons` picks what the
+worker gets.
 
 After a failure, no new step starts. After a wait, the other steps may get further. Here, ``ship`` is run and stored
 before the job begins its three days without a worker:
 
     await gather(job.asleep("3d"), job.astep(ship))
 
-``IncompatibleCode`` is a third kind of reason: it lets other steps go on like a wait, but wins over waits like a failure.
+``IncompatibleCode`` is a third kind of reason: it lets other steps go on like a wait, but wins over waits like a
+failure.
 """
 
 import asyncio
@@ -91,7 +93,7 @@ class RunControl:
 
 
 def is_wait(reason: Exception) -> TypeGuard[Snooze]:
-    """Return whether a reason is a wait: for some time (``Snooze``), or for other tasks (its subclass ``WaitForTasks``).
+    """Return whether a reason is a wait: for some time (``Snooze``), or for other tasks (``WaitForTasks``).
 
     The subclass ``IncompatibleCode`` says that this worker's code does not fit the job. It must win over any wait.
     """

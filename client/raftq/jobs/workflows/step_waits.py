@@ -1,9 +1,9 @@
 """Check what a job waits for: the child jobs of a ``map``, or the answer to a signal.
 
 A waiting job is not running. Its task is blocked until other tasks have ended, and then the function runs again from
-the top. In each run, :mod:`raftq.jobs.workflows.steps` calls :func:`collect_results` or :func:`collect_signal`. If the wait is
-over, they store the result in the ``Step``, set its ``until`` to 0 to mark it as finished, and return it. Otherwise they
-return the exception that ends this run: ``WaitForTasks`` or ``Reject``.
+the top. In each run, :mod:`raftq.jobs.workflows.steps` calls :func:`collect_results` or :func:`collect_signal`. If the
+wait is over, they store the result in the ``Step``, set its ``until`` to 0 to mark it as finished, and return it.
+Otherwise they return the exception that ends this run: ``WaitForTasks`` or ``Reject``.
 
 If a request raises, the caller ends the run. After a conflict or a temporary error, the job runs again a second later,
 and no failure is counted.
@@ -34,7 +34,8 @@ async def collect_results(
 ) -> Step | Exception:
     """Enqueue missing child jobs. Store the results if all child jobs have ended; otherwise return why the run ends.
 
-    A child job in its dead-letter queue has not ended. The job waits until someone requeues, finishes or cancels that child job.
+    A child job in its dead-letter queue has not ended. The job waits until someone requeues, finishes or cancels that
+    child job.
     """
     ids = children.child_ids(step.parts, len(items))
     tasks = await steps.request(partial(children.read_children, ids=ids))
@@ -49,8 +50,8 @@ async def collect_results(
                 partial(children.enqueue_children, job_id=steps.job.id, inserts=inserts)
             )
         except DependencyError:
-            # A job can wait only for tasks in its own shard, and this is the only conflict that ``enqueue_children`` raises.
-            # The path of an app, such as /shop, puts all its queues into one shard.
+            # A job can wait only for tasks in its own shard, and this is the only conflict that ``enqueue_children``
+            # raises. The path of an app, such as /shop, puts all its queues into one shard.
             return Reject(
                 f"{step.call}: {function.queue} is in another shard. Move the function into this app"
             )

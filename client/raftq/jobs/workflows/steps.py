@@ -6,20 +6,20 @@
         job.sleep("3d")           # run 1 ends here; run 2 passes
         job.step(ship, number)
 
-Each run starts at the top of the function. What is stored of a step is its *row*. A step is *concurrent* if it is called
-from another asyncio task or thread than the function, and *sequential* otherwise. :mod:`raftq.jobs.workflows.history` says how
-each of the two finds its row.
+Each run starts at the top of the function. What is stored of a step is its *row*. A step is *concurrent* if it is
+called from another asyncio task or thread than the function, and *sequential* otherwise.
+:mod:`raftq.jobs.workflows.history` says how each of the two finds its row.
 
 Every kind of step (``call``, ``sleep``, ``map``, ``wait_for``) does the same three things:
 
 1. ``_match_row`` looks for its row.
-2. If there is none, or the row has no result yet, ``_run_step`` runs an *action*, such as ``_call_and_store``. An action
-   returns the row, or else a reason to end the run, as an exception object.
+2. If there is none, or the row has no result yet, ``_run_step`` runs an *action*, such as ``_call_and_store``. An
+   action returns the row, or else a reason to end the run, as an exception object.
 3. The step returns the result in the row.
 
-A step ends the run if the job has to wait, needs a retry, exceeds a limit, or no longer fits the code. The function must
-not catch that, so the step calls ``RunControl.end``, which never returns. Only two things are raised in the function itself:
-the stored failure of a step, and wrong use of a method, such as a step inside a step.
+A step ends the run if the job has to wait, needs a retry, exceeds a limit, or no longer fits the code. The function
+must not catch that, so the step calls ``RunControl.end``, which never returns. Only two things are raised in the
+function itself: the stored failure of a step, and wrong use of a method, such as a step inside a step.
 """
 
 import asyncio
@@ -69,8 +69,8 @@ _is_in_step: Final = ContextVar("raftq_is_in_step", default=False)
 class StepFailed(Reject):
     """A step has used up its attempts. Each later run of the job gets this error from the same step.
 
-    Catch it to undo earlier steps. Otherwise the job moves to the dead-letter queue, and retries the step when you requeue
-    it.
+    Catch it to undo earlier steps. Otherwise the job moves to the dead-letter queue, and retries the step when you
+    requeue it.
     """
 
     def __init__(self, step: Step) -> None:
@@ -79,7 +79,7 @@ class StepFailed(Reject):
 
 
 class ReplayContext(Context):
-    """The context of a trial run by :mod:`raftq.jobs.workflows.replay`, in which no new step starts and no sleep is cut short."""
+    """The context of a replay check, in which no new step starts and no sleep is cut short."""
 
     def __init__(self, task: Task) -> None:
         super().__init__(task)
@@ -89,7 +89,8 @@ class ReplayContext(Context):
 class Steps:
     """The steps of one run of a job.
 
-    :class:`raftq.jobs.runs.Run` calls ``open`` before the job's function, and ``close`` and ``raise_end_reason`` after it.
+    :class:`raftq.jobs.runs.Run` calls ``open`` before the job's function, and ``close`` and ``raise_end_reason`` after
+    it.
     """
 
     job: RunState  # set only from ``open`` to ``close``, to avoid a lasting reference cycle
@@ -214,8 +215,8 @@ class Steps:
                 partial(self._add_waiting_row, Step(call=call), duration_ms(duration))
             )
         elif step.is_alone and not isinstance(self.context, ReplayContext):
-            # The job waited for nothing else, and a worker has claimed it. So the sleep is over, or someone has made the
-            # task ready to cut it short.
+            # The job waited for nothing else, and a worker has claimed it. So the sleep is over, or someone has made
+            # the task ready to cut it short.
             step.until = 0
         if step.until > self.now_ms and inline_runner(self.function.app) is None:
             self._sleep_row = step
@@ -297,10 +298,10 @@ class Steps:
         return cached[1]
 
     async def _is_new_in_code(self) -> bool:
-        """Return whether a call was added to the code, given that it has no row and a sequential row is still unreached.
+        """Return whether a call was added to the code, given that it has no row and a sequential row is unreached.
 
-        For a sequential call, that is proof enough. A concurrent call may instead have been unfinished when that row was
-        stored. Then the row has the flag ``Step.overtakes``.
+        For a sequential call, that is proof enough. A concurrent call may instead have been unfinished when that row
+        was stored. Then the row has the flag ``Step.overtakes``.
         """
         if not self._control.is_concurrent():
             return True
@@ -327,7 +328,7 @@ class Steps:
     # --- running and storing new steps --------------------------------------------------------
 
     async def _run_step(self, action: Callable[[], Coroutine[Any, Any, Step | Exception]]) -> Step:
-        """Run the action of a step, and return its row. If it returns an exception instead, end the run for that reason."""
+        """Run the action of a step, and return its row. If it returns an exception, end the run with that."""
         if self.context.is_worker_stopping:  # leave the rest to another worker, or end a trial run
             await self._control.end(Snooze(0))
         if self.context.lost.is_set():  # the run was told to stop; start nothing new
