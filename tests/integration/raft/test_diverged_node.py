@@ -1,4 +1,4 @@
-"""Three real ``raftqd``, one of them with a bug: it stops itself with a report, and the others serve on."""
+"""Three ``raftqd`` processes, one with a bug: it writes a report and stops, and the others keep serving."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ STOPS_S = 60.0
 
 @pytest.fixture
 def nodes(tmp_path):
-    """The third one is odd."""
+    """The third node diverges."""
     peers = {node_id: free_address() for node_id in IDS}
     members = ",".join(f"{node_id}={address}" for node_id, address in peers.items())
     made = {

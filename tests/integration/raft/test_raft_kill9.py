@@ -14,12 +14,12 @@ from raftq_cluster.backends.raft.backend import RaftBackend
 from raftq_cluster.core.queries import Digest, Tasks
 
 REPOSITORY = Path(__file__).resolve().parents[3]
-LINES = (20, 800)  # that a node says before it is killed, at a random moment
-IDS_A_LIFE = 1_000_000
+LINES = (20, 800)  # that a node prints before it is killed, at a random moment
+IDS_PER_RUN = 1_000_000
 
 
 class Reported:
-    """What the children have said, over all their lives."""
+    """What the child processes have reported, across all restarts."""
 
     def __init__(self):
         self.put = set()
@@ -34,14 +34,14 @@ class Reported:
                 getattr(self, verb).add(id_)
 
 
-def run_and_kill(directory, life, rng):
-    """One life of the node; gives all that it said."""
+def run_and_kill(directory, run_number, rng):
+    """Run the node until it is killed, and return its output."""
     command = [
         sys.executable,
         "-m",
         "tests.support.processes.raft_child",
         directory,
-        str(life * IDS_A_LIFE),
+        str(run_number * IDS_PER_RUN),
     ]
     paths = (REPOSITORY / "client", REPOSITORY / "cluster", REPOSITORY)
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths))}
@@ -73,8 +73,8 @@ def check(told, ids):
 
 def test_kill_9_loses_no_acknowledged_write_and_resurrects_no_task(tmp_path):
     rng, told, directory = random.Random(2), Reported(), tmp_path / "data"
-    for life in range(bounded(3, 20)):
-        told.read(run_and_kill(directory, life, rng))
+    for run_number in range(bounded(3, 20)):
+        told.read(run_and_kill(directory, run_number, rng))
     ids, digest = asyncio.run(state(directory))
     check(told, ids)
     assert len(told.drop) > 10

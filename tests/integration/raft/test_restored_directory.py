@@ -1,4 +1,4 @@
-"""Real nodes, and a data directory that somebody has put back to what it was some time ago."""
+"""Real nodes, one of whose data directories is restored from a backup."""
 
 import shutil
 

@@ -1,4 +1,4 @@
-"""Three real nodes restarted one after the other while clients work: nobody's request fails."""
+"""A rolling restart of three real nodes under load fails no request."""
 
 import threading
 

@@ -28,6 +28,6 @@ async def test_downgrade_works_until_cluster_upgrade_command(
     assert load.broken == []
     refusal = rounds.refusal_of_the_earlier_version()
     assert (
-        f"the log goes on in format {LATER}, and this version of raftq reads formats up to {NEWEST}"
+        f"the log continues in format {LATER}, and this version of raftq reads formats up to {NEWEST}"
         in refusal
     )

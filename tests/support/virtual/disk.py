@@ -1,4 +1,4 @@
-"""A file system in memory that fails as disks fail, and repeats itself exactly for the same seed.
+"""An in-memory file system with fault injection. It is deterministic for a given seed.
 
 It implements the storage layer's ``Files``. It keeps two images: the live one that the process reads, and
 the durable one that a power cut leaves. What was not synced survives a cut in the worst ways that a
@@ -76,12 +76,12 @@ class VirtualFile:
         self.path = path
         self._disk = disk
         self._inode = inode
-        self._life = disk.life
+        self._incarnation = disk.incarnation
         self._open = True
         disk.opened.append(inode)
 
     def _check(self) -> None:
-        if self._life != self._disk.life:
+        if self._incarnation != self._disk.incarnation:
             raise PowerCut
         assert self._open, f"{self.path} is used after it was closed"
 
@@ -144,7 +144,7 @@ class VirtualFile:
         self._inode.sync()
 
     def close(self) -> None:
-        if self._life == self._disk.life and self._open:
+        if self._incarnation == self._disk.incarnation and self._open:
             self._open = False
             self._disk.opened.remove(self._inode)
 
@@ -167,12 +167,12 @@ class VirtualDisk:
     def __init__(self, seed: int = 0, *, capacity_bytes: int | None = None) -> None:
         self.rng = random.Random(seed)
         self.capacity_bytes = capacity_bytes
-        self.room_bytes = sys.maxsize  # what it says is free; ``capacity_bytes`` is what is
+        self.room_bytes = sys.maxsize  # the reported free space; ``capacity_bytes`` is real
         self.cut_at: int | None = None
         self.calls = 0
         self.seen: Counter[str] = Counter()
         self.faults: list[Fault] = []
-        self.life = 0
+        self.incarnation = 0
         self.locked: set[Path] = set()
         self.opened: list[Inode] = []
         self.before_call: Callable[[str, Path], None] = lambda _call, _path: None
@@ -259,7 +259,7 @@ class VirtualDisk:
     _READING = frozenset({"names", "open", "read", "lock"})
 
     def call(self, call: str, path: Path, *, sized: int = 0) -> OSError | None:
-        """Count a call; cut the power if it is its turn; tell the error that it shall have."""
+        """Count a call; cut the power if that is due; return the error to inject."""
         if self._dead:
             raise PowerCut
         if call not in self._READING:
@@ -309,24 +309,24 @@ class VirtualDisk:
     # --- what tests do -----------------------------------------------------------------------------
 
     def kill(self) -> None:
-        """End the process. The system's cache stays: the next life reads what this one wrote.
+        """End the process. The system's cache stays: the next process reads what this one wrote.
 
-        It may have dropped pages that it takes for written, though no sync has written them.
+        It may have dropped pages that it considers written, though no sync has written them.
         """
-        self._end_life()
+        self._end_incarnation()
         for _, inode in self._named():
             inode.evict({page for page in sorted(inode.lost) if self.rng.random() < 0.5})
 
     def cut_power(self, loss: Loss) -> None:
-        """Cut the power (or carry out a cut that ``cut_at`` began), and let it come back."""
-        self._end_life()
+        """Cut the power (or complete a cut that ``cut_at`` began), and restore it."""
+        self._end_incarnation()
         for path in sorted(self._directories):
             self._lose_names(self._directories[path], loss)
         for _, inode in sorted(self._named(), key=lambda named: named[0]):
             self._lose_bytes(inode, loss)
 
-    def _end_life(self) -> None:
-        self.life += 1
+    def _end_incarnation(self) -> None:
+        self.incarnation += 1
         self._dead = False
         self.cut_at = None
         self.locked.clear()

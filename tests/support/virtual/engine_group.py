@@ -1,10 +1,10 @@
-"""Several engines in one loop, over disks in memory, with a clock and a network by hand.
+"""Several engines in one loop, over disks in memory, with a fake clock and network.
 
-    async with EngineGroup(3) as group:     # n1 leads
+    async with EngineGroup(3) as group:     # n1 is the leader
         told = group.submit("n2", put("a"))
-        await group.settle()                # deliver and sync until nothing moves
+        await group.settle()                # deliver and sync until quiescent
 
-Messages wait on their link until ``settle`` or ``deliver``; a test may hold, look at or replay them. Time
+Messages wait on their link until ``settle`` or ``deliver``; a test may hold, inspect or replay them. Time
 passes only by ``pass_s``.
 """
 
@@ -72,7 +72,7 @@ class GroupNetwork:
 
 
 class SnapshotsWanted:
-    """Notes who would be sent a snapshot."""
+    """Records the peers that would be sent a snapshot."""
 
     def __init__(self) -> None:
         self.wanted: list[str] = []
@@ -95,14 +95,14 @@ class GroupNode:
         self.failures: list[str] = []
         self.differences: list[Divergence] = []
         self.may_lead = True
-        self.ineligible: set[str] = set()  # voters to whom it would not hand over
+        self.ineligible: set[str] = set()  # voters that it would not transfer to
         self.snapshots = SnapshotsWanted()
         formats = group.formats.get(node_id, FORMATS)
         self.applier = Applier(Machine(), disk.memory.base_index, group.members, formats=formats)
-        group.lives += 1  # a process never has the random numbers of an earlier one
+        group.starts += 1  # a process never has the random numbers of an earlier one
         surroundings = Environment(
             clock=LogClock(lambda: EPOCH_NS + group.now_ns, lambda: group.now_ns),
-            random=Random(group.lives),
+            random=Random(group.starts),
             monotonic=lambda: group.seconds,
             may_lead=lambda: self.may_lead,
             formats=formats,
@@ -133,7 +133,7 @@ class GroupNode:
             self.watch.applied()
 
     def members_changed(self) -> None:
-        """Nobody dials here."""
+        """A placeholder, because no node dials."""
 
     def failed(self, divergence_message: str) -> None:
         self.failures.append(divergence_message)
@@ -150,7 +150,7 @@ class GroupNode:
 class EngineGroup:
     """Engines named n1, n2, …, all of them voters unless ``members`` says otherwise.
 
-    With ``compares`` they tell each other what their entries have come to, as nodes do.
+    With ``compares`` they exchange their applied hashes, as nodes do.
     """
 
     def __init__(
@@ -166,14 +166,14 @@ class EngineGroup:
         self.compares = compares
         self.formats = dict(formats or {})  # of nodes of another version
         self.seconds = 1_000.0
-        self.lives = 0
+        self.starts = 0
         self._links: dict[tuple[str, str], Link] = {}
         self.nodes: dict[str, GroupNode] = {}
         for id_ in ids:
             self.add(id_)
 
     def add(self, node_id: str, disk: HeldDisk | None = None) -> GroupNode:
-        """Start a node; on the disk of an earlier life if one is given."""
+        """Start a node; on the disk of an earlier process if one is given."""
         node = GroupNode(self, node_id, disk or HeldDisk())
         self.nodes[node_id] = node
         node.engine.start()
@@ -201,7 +201,7 @@ class EngineGroup:
         return told
 
     def connect(self, one: str, other: str) -> None:
-        """New connections both ways; what was under way on old ones is lost."""
+        """New connections both ways; in-flight messages on old ones are lost."""
         for source, target in ((one, other), (other, one)):
             link = self.link(source, target)
             link.frames.clear()
@@ -209,7 +209,7 @@ class EngineGroup:
             self[source].engine.on_up(target)
 
     def cut(self, one: str, other: str) -> None:
-        """Both connections are lost, with what was under way."""
+        """Both connections are lost, with their in-flight messages."""
         for source, target in ((one, other), (other, one)):
             link = self.link(source, target)
             link.is_up = False
@@ -229,7 +229,7 @@ class EngineGroup:
                     self.connect(one, other)
 
     async def kill(self, node_id: str) -> HeldDisk:
-        """End a node; gives the disk as the next life finds it after a power cut."""
+        """Kill a node, and return its disk as it is after a power cut."""
         node = self.nodes.pop(node_id)
         node.engine.stop("the process is gone")
         for other in self.nodes:
@@ -244,7 +244,7 @@ class EngineGroup:
         return link
 
     def inject(self, source: str, target: str, message: Message) -> None:
-        """Let a message arrive that nobody sent just now: an old one, or a forged one."""
+        """Deliver a replayed or forged message."""
         self[target].engine.on_frame(source, encode(message))
         self[target].engine.on_received()
 
@@ -252,7 +252,7 @@ class EngineGroup:
         return [decode(frame) for frame in self.link(source, target).frames]
 
     async def deliver(self, source: str, target: str, count: int = 1_000_000) -> None:
-        """Let up to so many messages arrive on one link."""
+        """Deliver a limited number of messages on one link."""
         frames = self.link(source, target).frames
         while frames and count:
             self[target].engine.on_frame(source, frames.popleft())
@@ -265,12 +265,12 @@ class EngineGroup:
             await asyncio.sleep(0)
 
     async def settle(self) -> None:
-        """Deliver and sync until nothing moves any more."""
+        """Deliver and sync until the group is quiescent."""
         for _ in range(MAX_STEPS):
             await self.turn()
             if not (self._sync() or await self._deliver_all()):
                 return
-        raise AssertionError("it does not come to rest")
+        raise AssertionError("the group does not become quiescent")
 
     def _sync(self) -> bool:
         syncing = [n for n in self.nodes.values() if n.auto_sync and n.disk.is_syncing]
@@ -298,15 +298,15 @@ class EngineGroup:
             await self.settle()
 
     async def until(self, condition: Callable[[], bool], seconds: float = 20.0) -> None:
-        """Let time pass until something is so."""
+        """Advance time until the condition holds."""
         for _ in range(int(seconds / 0.05)):
             if condition():
                 return
             await self.pass_s(0.05)
-        raise AssertionError("it does not happen")
+        raise AssertionError("the condition was never met")
 
     async def elect(self, node_id: str) -> GroupNode:
-        """Let this node lead, with its no-op applied everywhere."""
+        """Make this node the leader, with its no-op applied everywhere."""
         node = self[node_id]
         for other in self.nodes.values():
             other.engine.core.set_election_timer(1e6 if other is not node else 0.01)

@@ -1,9 +1,9 @@
-"""New nodes that form a cluster in memory: directories that last, processes that die at any step.
+"""New nodes that form a cluster in memory: directories persist, and processes crash at any step.
 
 world = FormingWorld({"n1": "h1:1", "n2": "h2:1"})
 starts = await world.run()
 
-A step is a question that a node asks, its pause between two rounds, or the write of what it decided.
+A step is a request that a node sends, its delay between two rounds, or the write of what it decided.
 """
 
 import asyncio
@@ -97,7 +97,7 @@ class FormingWorld:
 
     def step(self, name: str) -> None:
         number = self.steps[name] = self.steps.get(name, 0) + 1
-        assert number < MAX_TURNS, f"{name} does not get on"
+        assert number < MAX_TURNS, f"{name} makes no progress"
         if number in self.crash_at.get(name, ()):
             raise Crashed
 

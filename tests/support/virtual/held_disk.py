@@ -1,6 +1,6 @@
-"""A log and a vote in memory whose syncs a test lets through by hand, or lets fail.
+"""An in-memory log and vote whose syncs a test completes or fails manually.
 
-What was written is lost by ``power_cut`` unless a sync that began after it has completed.
+``power_cut`` loses each write that no completed sync covers.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
 
 
 class LogEmptiedError(AssertionError):
-    """Somebody empties the log for a snapshot, which nobody should here."""
+    """The log was unexpectedly reset for a snapshot."""
 
 
 class Image(NamedTuple):
@@ -26,7 +26,7 @@ class Image(NamedTuple):
 
 
 class HeldDisk:
-    """Does what the engine asks of a disk; with ``automatic`` a sync is complete one turn later."""
+    """Implements the engine's ``Disk``. With ``automatic``, a sync completes in the next loop iteration."""
 
     def __init__(self, *, automatic: bool = False) -> None:
         self.automatic = automatic
@@ -49,7 +49,7 @@ class HeldDisk:
         return self._syncing is not None
 
     def complete_sync(self) -> None:
-        """The sync that is under way is done: what was written before it began is safe."""
+        """Complete the running sync, which makes the writes before its start durable."""
         assert self._syncing is not None
         assert self._done is not None
         self._durable, self._syncing = self._syncing, None
@@ -91,7 +91,7 @@ class HeldDisk:
         del data_bytes, entries
 
     def reset_to(self, index: int, term: int) -> None:
-        raise LogEmptiedError(f"nobody installs ({index}, {term}) here")
+        raise LogEmptiedError(f"unexpected install of ({index}, {term})")
 
     def append(self, term: int, command: bytes) -> int:
         if self.append_error is not None:

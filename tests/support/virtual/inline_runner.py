@@ -1,4 +1,4 @@
-"""Run what would block at once, or when a test says so."""
+"""Run blocking jobs inline, or when a test schedules them."""
 
 from collections import deque
 from collections.abc import Callable
@@ -25,7 +25,7 @@ class InlineRunner:
         job, done = self._jobs.popleft()
         try:
             job()
-        except Exception as error:  # noqa: BLE001  # whatever it is, the owner is told
+        except Exception as error:  # noqa: BLE001  # every error is passed to the owner
             done(error)
         else:
             done(None)

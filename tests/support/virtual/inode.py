@@ -35,7 +35,7 @@ class Inode:
         self.lost.difference_update(pages)
 
     def sync(self) -> None:
-        """What the process reads is on disk, but for pages that are thought to be there already."""
+        """What the process reads is on disk, except for pages that are thought to be there already."""
         durable = dict(self.live)
         self._as_on_disk(durable, self.lost)
         self.durable, self.durable_size = durable, self.live_size

@@ -40,7 +40,7 @@ class JournalNode:
             self.journal.append(term, data)
 
     def fill_segment(self) -> None:
-        """Leave no room in the segment for another record."""
+        """Leave no space in the segment for another record."""
         self.append(b"f" * (ROOM_BYTES - RECORD_HEADER_BYTES))
 
     def sync(self) -> None:

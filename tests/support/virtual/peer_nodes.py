@@ -1,4 +1,4 @@
-"""Networks on loopback, each with an owner that remembers what it is told.
+"""Networks on loopback, each with an owner that records its callbacks.
 
 one = await Node("n1").start()
 """
@@ -23,7 +23,7 @@ class TrustAll(Trust):
 
 
 class Owner:
-    """A node behind a network. Tests set what it answers."""
+    """A node behind a network. Tests set its responses."""
 
     def __init__(self, node_id: str, cluster_id: str = "c1") -> None:
         self.me = PeerIdentity(cluster_id, node_id, f"data_dir_id-{node_id}")
@@ -100,6 +100,6 @@ class Node:
         self.network.set_peers({other.id: other.network.address for other in others})
 
     async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Connect as a stranger."""
+        """Connect as an unauthenticated client."""
         host, _, port = self.network.address.rpartition(":")
         return await asyncio.open_connection(host, int(port))

@@ -36,11 +36,11 @@ from tests.support.virtual.raft_node import DIRECTORY, NS_PER_MS, run_soon
 from tests.support.virtual.steady_clock import steady_loop
 
 SECRET = b"the secret of this cluster"
-WAIT_S = 90.0  # what only a fault needs: a busy machine takes several times as long as an idle one
+WAIT_S = 90.0  # generous, because a busy machine is several times slower than an idle one
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait until something is so that no event tells of: sockets are real here."""
+    """Poll until the condition holds, because the sockets are real."""
     async with asyncio.timeout(WAIT_S):
         while not condition():
             await asyncio.sleep(0.005)
@@ -49,7 +49,7 @@ async def until(condition: Callable[[], bool]) -> None:
 class RaftCluster:
     """Nodes by id. Small bounds, so that snapshots and compaction come soon.
 
-    ``clock`` gives the log's time in ms in the place of this machine's clocks; elections go by a ``SteadyClock``.
+    ``clock`` gives the log's time in ms instead of this machine's clocks; elections go by a ``SteadyClock``.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class RaftCluster:
         self.tls: dict[str, PeerTls] = {}
         self.secrets: dict[str, bytes] = {}  # of nodes that do not have that of the others
         self.formats: dict[str, Formats] = {}  # of nodes of another version
-        self.stalled: dict[str, list[Job]] = {}  # syncs of nodes whose disks hang
+        self.stalled: dict[str, list[Job]] = {}  # syncs of nodes whose disks are stalled
         self.wall_offset_ms: dict[str, int] = {}  # of nodes whose wall clock is wrong
         self._clock = clock
         self._steady = steady_loop()
@@ -77,7 +77,7 @@ class RaftCluster:
         )
 
     async def form(self, count: int) -> None:
-        """Start so many new nodes with the same list."""
+        """Start ``count`` new nodes with the same list."""
         ids = [f"n{number + 1}" for number in range(count)]
         self.addresses = {id_: free_address() for id_ in ids}
         plan = InitialCluster(dict(self.addresses))
@@ -124,7 +124,7 @@ class RaftCluster:
         return backend
 
     def unstall_disk(self, node_id: str) -> None:
-        """Let the syncs of a disk that hangs go on."""
+        """Resume the syncs of a stalled disk."""
         for job in self.stalled.pop(node_id):
             asyncio.get_running_loop().call_soon(job)
 
@@ -138,7 +138,7 @@ class RaftCluster:
         return LogClock(lambda: clock() * NS_PER_MS, lambda: clock() * NS_PER_MS)
 
     async def form_around(self, node_id: str, count: int) -> RaftBackend:
-        """Form a new cluster, and end this node of it; give its backend, which joins the others when it is started."""
+        """Form a new cluster, and stop this node; return its backend, which joins the others when it is started."""
         await self.form(count)
         if self.leader() == node_id:  # its end would cost an election
             other = next(other for other in self.backends if other != node_id)
@@ -156,11 +156,11 @@ class RaftCluster:
         return await self.start(node_id, JoinCluster((self.addresses[through],)))
 
     async def stop(self, node_id: str) -> None:
-        """End a node as SIGTERM does; ``start`` brings it back."""
+        """Stop a node as SIGTERM does; ``start`` brings it back."""
         await self.backends.pop(node_id).stop()
 
     async def end(self, node_id: str) -> None:
-        """End a node at once: its connections close, nobody is told."""
+        """Kill a node: its connections close without a graceful shutdown."""
         running = self.backends.pop(node_id)._node
         assert running is not None
         running.engine.stop("the process is gone")
@@ -178,7 +178,7 @@ class RaftCluster:
         await until(condition)
 
     async def some_leader(self) -> str:
-        """Wait for a leader and name it. It may be none any more: on a busy machine, elections come at any time."""
+        """Wait for a leader and return its id. On a busy machine, it can lose leadership at any time."""
         found = ""
 
         def is_found() -> bool:

@@ -1,4 +1,4 @@
-"""A RaftBackend over a disk in memory, with clocks and chance by hand: no thread, no real file.
+"""A RaftBackend over a disk in memory, with fake clocks and seeded randomness: no thread, no real file.
 
 node = RaftNode(VirtualDisk())
 await node.start()
@@ -31,7 +31,7 @@ MAX_TURNS = 10_000
 
 
 async def run_soon(job: Callable[[], Any]) -> Any:
-    """Run a blocking job in one of the loop's next turns."""
+    """Run a blocking job in a later iteration of the loop."""
     await asyncio.sleep(0)
     return job()
 
@@ -52,7 +52,7 @@ class FakeClocks:
 
 
 class RaftNode:
-    """One life of a node."""
+    """One process of a node."""
 
     def __init__(
         self,
@@ -97,7 +97,7 @@ class RaftNode:
         )
 
     async def start(self) -> Self:
-        """Start; a power cut on the way is raised here, wherever it came."""
+        """Start; a power cut during the start is raised here."""
         starting = asyncio.ensure_future(self.backend.start())
         while not (starting.done() or self.power_is_cut):
             await asyncio.sleep(0)
@@ -124,25 +124,25 @@ class RaftNode:
             if condition() or self.power_is_cut:
                 return
             await asyncio.sleep(0)
-        raise AssertionError("it does not happen")
+        raise AssertionError("the condition was never met")
 
     async def digest(self) -> str:
         """Hash all that is stored, but not how many entries it took: a slow node may need another one for arrivals."""
         return Cut([list(records) async for records in self.backend.export()]).said
 
     async def restarted(self, **changes: Any) -> "RaftNode":
-        """The next life, after a clean stop."""
+        """The next process, after a clean stop."""
         await self.backend.stop()
         return await self.next_incarnation(**changes).start()
 
     async def killed(self, **changes: Any) -> "RaftNode":
-        """The next life, after the process was killed: what it wrote is there."""
+        """The next process, after the process was killed: what it wrote is there."""
         self.disk.kill()
         await self.die()
         return await self.next_incarnation(**changes).start()
 
     async def after_power_cut(self, loss: Loss, **changes: Any) -> "RaftNode":
-        """The next life, after a power cut."""
+        """The next process, after a power cut."""
         self.disk.cut_power(loss)
         await self.die()
         return await self.next_incarnation(**changes).start()
@@ -152,7 +152,7 @@ class RaftNode:
         return RaftNode(self.disk, **{"clocks": clocks, **self._options, **changes})
 
     async def die(self) -> None:
-        """Let nothing of this life run any more, as its process is gone."""
+        """Stop all activity, as if the process had died."""
         running = self.backend._node
         if running is not None:
             running.engine.stop("the process is gone")

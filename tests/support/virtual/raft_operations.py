@@ -1,4 +1,4 @@
-"""Operations for tests of the Raft backend, and a sink that remembers."""
+"""Operations for tests of the Raft backend, and a recording sink."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,4 @@
-"""A follower that is given a snapshot chunk by chunk, over a disk in memory; and snapshots to give it.
+"""A follower that is given a snapshot chunk by chunk, over a disk in memory; and snapshots for it.
 
 raw = snapshot_of(50, ids=["a", "b"])
 follower = Follower(VirtualDisk())
@@ -121,7 +121,7 @@ class Follower:
     def give(
         self, raw: bytes, start: int, stop: int, *, index: int = 50, **fields: Any
     ) -> int | None:
-        """Give a chunk; tells what was acknowledged, None if nothing was."""
+        """Deliver a chunk, and return what was acknowledged, or None."""
         self.acks.clear()
         chunk: dict[str, Any] = {
             "term": TERM,
@@ -147,7 +147,7 @@ class Follower:
             await self.rest()
 
     async def rest(self) -> None:
-        """Wait until nothing is under way; a power cut on the way is raised."""
+        """Wait until the receiver is idle. A power cut meanwhile is raised."""
         for owner in (self.receiver, self.upkeep):
             while (task := owner._task) is not None:
                 await asyncio.wait([task])

@@ -1,4 +1,4 @@
-"""The stock Raft library as it is released, one node at a time, with a network and a clock by hand."""
+"""A single node of the stock Raft library, with a fake network and a fake clock."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ LONG_S = 10.0  # no election timeout is longer
 
 
 class RecordingTransport(Transport):  # type: ignore[misc] # the library has no types
-    """A network on which nothing arrives, and which remembers what was sent."""
+    """A network on which nothing arrives, and which records what was sent."""
 
     def __init__(self) -> None:
         super().__init__(None, None, [])
@@ -69,7 +69,7 @@ def noop(index: int, term: int) -> tuple[bytes, int, int]:
 
 
 def fake_clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """Seconds by hand, in a list of one."""
+    """Return a fake clock: a list with one item, the seconds."""
     seconds = [100.0]
     monkeypatch.setattr(syncobj, "monotonicTime", lambda: seconds[0])
     return seconds
@@ -86,7 +86,7 @@ def lead(node: Counter, clock: list[float]) -> Counter:
 
 
 def stand(node: Counter, clock: list[float]) -> None:
-    """Let a node stand for election, connected to all others."""
+    """Let a node campaign, connected to all others."""
     clock[0] += LONG_S
     for other in node.otherNodes:
         node._SyncObj__connectedNodes.add(other)

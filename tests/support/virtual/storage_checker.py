@@ -1,8 +1,7 @@
-"""Drives a ``Store`` as a Raft node would and knows what may be on disk afterwards.
+"""Drive a ``Store`` as a Raft node would, and check what is on disk after a crash.
 
-Every change is noted under its write number. After a crash the store must be as it was after some write
-that is not older than the last one that a completed sync covered: nothing promised is missing, nothing
-was invented, and no order was changed.
+Every change is recorded under its write number. After a crash the store must equal its state after some write that is
+no older than the last synced one: no durable write is missing, none is invented, and none is reordered.
 """
 
 import random
@@ -35,7 +34,7 @@ def sync(store: Store) -> None:
 
 @dataclass(frozen=True)
 class LogState:
-    """The log after some write: its entries behind the last reset."""
+    """The log after some write: its entries since the last reset."""
 
     base: tuple[int, int] = (0, 0)
     entries: tuple[tuple[int, bytes], ...] = ()
@@ -53,14 +52,14 @@ class LogState:
         return self.base[0] <= index <= self.last_index and self.term_at(index) == term
 
     def continuing(self, snapshot: tuple[int, int] | None) -> "LogState":
-        """What a restart makes of it beside the newest snapshot."""
+        """The log that a restart recovers, given the newest snapshot."""
         if snapshot is None or self.holds(*snapshot):
             return self
         return LogState(snapshot)
 
 
 class StoreChecker:
-    """One life of a store: changes it and remembers."""
+    """Changes a store, and records its history until the next crash."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -122,7 +121,7 @@ class StoreChecker:
         self.states.append((self.store.last_number, past))
 
     def check(self, store: Store) -> None:
-        """The store that was read back after a crash keeps every promise of this life."""
+        """The store that was read back after a crash has every durable write."""
         snapshot = _snapshot(store)
         allowed = [self.snapshots[-1], *([self.begun] if self.begun else [])]
         assert snapshot in allowed
@@ -175,11 +174,11 @@ STEPS = {
     "collect": 2,
     "mark": 1,
 }
-"""What a life consists of, by weight."""
+"""The steps of a workload, by weight."""
 
 
 class Workload:
-    """A random but lawful life of a node: the same one for the same seed."""
+    """A random valid workload, deterministic for a given seed."""
 
     def __init__(self, checker: StoreChecker, seed: int) -> None:
         self.checker = checker
@@ -225,7 +224,7 @@ class Workload:
 
     def compact(self) -> None:
         last = self.checker.past.last_index
-        if last > self.settled:  # on disk or not: others may have made it committed
+        if last > self.settled:  # on disk or not: other nodes may have committed it
             index = self.rng.randint(self.settled + 1, last)
             term = self.checker.past.term_at(index)
             self.checker.snapshot(index, term, (self.data() or b"-", b"end"))
@@ -248,7 +247,7 @@ class Workload:
 
 
 def live(disk: VirtualDisk, seed: int, steps: int) -> StoreChecker | None:
-    """Open the store and live until the end or the cut; None if it was cut while opening."""
+    """Open the store and run until the end or the cut; None if it was cut while opening."""
     try:
         checker = StoreChecker(open_store(disk))
     except PowerCut:
@@ -259,7 +258,7 @@ def live(disk: VirtualDisk, seed: int, steps: int) -> StoreChecker | None:
 
 
 def crash_and_check(disk: VirtualDisk, checker: StoreChecker | None, loss: Loss) -> Store:
-    """Cut the power, open again, and check what the checker knows."""
+    """Cut the power, open again, and run the checker."""
     disk.cut_power(loss)
     store = open_store(disk)
     if checker is not None:

@@ -1,4 +1,4 @@
-"""What several of these tests begin with."""
+"""Shared fixtures."""
 
 from collections.abc import AsyncIterator
 

@@ -1,4 +1,4 @@
-"""Applying committed commands, and what is told to whom."""
+"""Applying committed entries, and notifying sinks and listeners."""
 
 import pytest
 
@@ -149,7 +149,7 @@ def test_replace_swaps_state_and_announces_its_ready_tasks(replica):
 
 
 class Events:
-    """Notes what it hears, and then fails."""
+    """Records its events, and then fails."""
 
     def __init__(self):
         self.heard = []

@@ -12,7 +12,7 @@ from raftq_cluster.backends.raft.pacing import (
 
 
 class Follower:
-    """A delay, and what it looks at."""
+    """An ``ApplyDelay`` and its inputs."""
 
     def __init__(self) -> None:
         self.owner = Owner(HeldDisk())

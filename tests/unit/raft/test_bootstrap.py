@@ -1,4 +1,4 @@
-"""How new nodes find their cluster, whatever dies on the way."""
+"""Cluster bootstrap and joining, with crashes at any step."""
 
 import asyncio
 from itertools import count, product
@@ -11,7 +11,6 @@ from raftq_cluster.backends.raft.membership.bootstrap import Bootstrap, Bootstra
 from raftq_cluster.backends.raft.membership.join_messages import (
     AdmitAccepted,
     AdmitNotice,
-    Answer,
     FormedNode,
     IdentifyRequest,
     JoinAccepted,
@@ -19,6 +18,7 @@ from raftq_cluster.backends.raft.membership.join_messages import (
     JoinRequest,
     RedirectToLeader,
     Request,
+    Response,
     RetryLater,
     UnformedNode,
     decode_request,
@@ -153,11 +153,11 @@ async def test_bootstrap_reports_mismatched_initial_cluster() -> None:
 
 
 async def _outcome(world: FormingWorld, *names: str) -> str:
-    lives = [asyncio.ensure_future(world.live(name)) for name in names]
-    done, pending = await asyncio.wait(lives, return_when=asyncio.FIRST_EXCEPTION)
-    for life in pending:
-        life.cancel()
-    return " / ".join(str(life.exception()) for life in done)
+    processes = [asyncio.ensure_future(world.live(name)) for name in names]
+    done, pending = await asyncio.wait(processes, return_when=asyncio.FIRST_EXCEPTION)
+    for process in pending:
+        process.cancel()
+    return " / ".join(str(process.exception()) for process in done)
 
 
 async def test_bootstrap_reports_address_of_other_node() -> None:
@@ -215,9 +215,9 @@ async def test_check_plan_lets_last_node_restart_if_others_may_join() -> None:
 
 
 class Members:
-    """Answers at addresses, one after the other; the last one again and again."""
+    """Scripted responses by address, in order. The last one repeats."""
 
-    def __init__(self, **answers: list[Answer | None]) -> None:
+    def __init__(self, **answers: list[Response | None]) -> None:
         self.answers = answers
         self.asked: list[tuple[str, Request]] = []
 
@@ -225,11 +225,11 @@ class Members:
         del timeout_s
         self.asked.append((address, decode_request(request)))
         host = self.answers[address.partition(":")[0]]
-        answer = host.pop(0) if len(host) > 1 else host[0]
+        response = host.pop(0) if len(host) > 1 else host[0]
         await asyncio.sleep(0)
-        if answer is None:
+        if response is None:
             raise PeerRequestError("nobody is there")
-        return encode(answer)
+        return encode(response)
 
 
 def joining_node(network: Members, *addresses: str) -> Bootstrap:
@@ -315,7 +315,7 @@ ADMIT = AdmitNotice(cluster_id="c", members=encode_members(JOINED), index=7)
 
 async def response_to(
     formation: Bootstrap, request: Request, asker: PeerIdentity = LEADER
-) -> Answer:
+) -> Response:
     return decode_response(await formation.handle_request(asker, encode(request)))
 
 

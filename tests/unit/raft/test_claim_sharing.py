@@ -1,4 +1,4 @@
-"""The leader puts waiting claims of all nodes into the log, behind the tasks that they wait for."""
+"""The leader logs the waiting claims of all nodes in the entry that inserts their tasks."""
 
 import asyncio
 
@@ -24,7 +24,7 @@ def handed():
 
 
 async def _group(handed) -> EngineGroup:
-    """Three nodes, of which n1 leads, that note what waiting claims got: their numbers, and ids of tasks."""
+    """Three nodes with the leader n1, which record the numbers and task ids of their waiting claims."""
     group = EngineGroup(3)
     await group.elect("n1")
     await group.settle()
@@ -86,7 +86,7 @@ async def test_withdrawn_shared_claim_gets_no_task(handed):
 
 
 async def test_shared_claim_reregistered_in_flight_gets_one_task(handed):
-    """The node has asked by itself meanwhile, and found nothing."""
+    """The node has submitted the claim itself meanwhile, and found nothing."""
     group = await _group(handed)
     claims = group["n1"].engine.claims
     claims.wait(1, take())

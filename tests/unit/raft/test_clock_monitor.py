@@ -1,4 +1,4 @@
-"""What a node does about its clock, over an engine by hand."""
+"""How a node reacts to clock skew, with a fake engine."""
 
 from types import SimpleNamespace
 
@@ -13,7 +13,7 @@ DAY_NS = 86_400 * 10**9
 
 
 class OneOfThree:
-    """Node n1, which hears of n2 and n3 what a test lets them tell."""
+    """Node n1, with scripted status reports from n2 and n3."""
 
     def __init__(self):
         self.seconds = 100.0

@@ -1,4 +1,4 @@
-"""Clocks compared: what a node can tell of the others', and who is off."""
+"""Estimating clock offsets, and deciding which clocks are off."""
 
 import pytest
 
@@ -18,7 +18,7 @@ DAY_MS = 86_400_000
 
 
 class World:
-    """Nodes whose clocks differ by so many ms, and ways that take so long there and back."""
+    """Nodes with the given clock offsets and network delays, in ms."""
 
     def __init__(self, **offsets_ms):
         self.us = 5_000_000_000
@@ -37,7 +37,7 @@ class World:
 
     def exchange(self, one, other, there_ms=1.0, back_ms=1.0):
         self.send(one, other, there_ms)
-        self.us += 70_000  # it answers when its turn comes
+        self.us += 70_000  # it replies with its next report
         self.send(other, one, back_ms)
         self.send(one, other, there_ms)
 

@@ -1,4 +1,4 @@
-"""Snapshots and the log behind them, on a disk in memory."""
+"""Snapshots and log compaction, on a virtual disk."""
 
 import asyncio
 import errno
@@ -34,7 +34,7 @@ BOUNDS = CompactionLimits(min_bytes_between=10_000, entries_kept=5, bytes_kept=8
 
 
 class Log:
-    """A store with a replica, applied to its end by hand; all of it is on disk."""
+    """A store with a replica, applied manually to its end; all of it is on disk."""
 
     def __init__(self, disk, *, bounds=BOUNDS, segment_bytes=8_192):
         self.disk = disk
@@ -159,7 +159,7 @@ async def test_task_churn_does_not_accumulate_gc_tracked_objects():
     log.do(*(put(f"old{number}") for number in range(2 * MAX_YOUNG_TASKS)))
     gc.collect()
     most, collector = 0, YoungCollector(log.applier.machine.seq)
-    with gc_paused():  # it counts, and would not run: as many objects go as come
+    with gc_paused():  # it counts, and would not run: as many objects are freed as allocated
         for start in range(0, 2 * MAX_YOUNG_TASKS, 1_000):
             come = [put(f"new{number}") for number in range(start, start + 1_000)]
             log.do(*come, *(drop(f"old{number}", 0) for number in range(start, start + 1_000)))
@@ -351,7 +351,7 @@ async def test_snapshot_of_large_values_uses_small_chunks():
 
 @pytest.mark.parametrize("loss", list(Loss))
 async def test_compaction_survives_power_cut_at_any_call(loss):
-    """Every call of a snapshot, of cutting the log behind it and of removing what is not needed."""
+    """Every call of a snapshot, of the log compaction after it and of removing what is not needed."""
     calls = await calls_of_a_snapshot(VirtualDisk())
     for cut in range(1, calls + 1):
         disk = VirtualDisk(seed=cut)

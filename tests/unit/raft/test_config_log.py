@@ -1,4 +1,4 @@
-"""The log as it follows member lists and formats: in force when appended, back when cut, refused when too new."""
+"""Member lists and formats take effect on append, are undone by truncation, and are refused if too new."""
 
 import pytest
 from tests.support.virtual.held_disk import HeldDisk

@@ -1,4 +1,4 @@
-"""Which member list may follow which."""
+"""The rules for membership changes."""
 
 from itertools import combinations
 
@@ -138,14 +138,14 @@ def test_check_change_lets_leader_remove_add_and_promote() -> None:
 
 def test_check_change_requires_leader() -> None:
     follower = view("n2", "n3")._replace(is_leader=False)
-    assert guard(THREE, Remove("n3"), follower) == "this node does not lead"
+    assert guard(THREE, Remove("n3"), follower) == "this node is not the leader"
 
 
 def test_check_change_rejects_while_previous_change_is_pending() -> None:
     unsettled = view("n2", "n3")._replace(is_config_committed=False)
     refused = configuration.check_change(THREE, THREE[:2], unsettled)
     assert refused == ChangeRefused(
-        "unavailable", "the last change of the members is still under way"
+        "unavailable", "the previous membership change is still in progress"
     )
 
 
@@ -159,8 +159,8 @@ def test_check_change_requires_exactly_one_differing_member(proposed: Members) -
 
 
 def test_check_change_rejects_removing_leader_or_last_voter() -> None:
-    assert "the leader stays a voter" in guard(THREE, Remove("n1"), view("n2", "n3"))
-    assert "the leader stays a voter" in guard(ONE, Remove("n1"), view())
+    assert "the leader must stay a voter" in guard(THREE, Remove("n1"), view("n2", "n3"))
+    assert "the leader must stay a voter" in guard(ONE, Remove("n1"), view())
 
 
 def test_check_change_allows_removing_dead_but_not_needed_voter() -> None:
@@ -302,5 +302,5 @@ def test_ban_applies_to_removed_node_and_unban_reverts_it() -> None:
 
 def test_check_change_treats_ban_like_removal() -> None:
     assert guard(THREE, Ban("n3"), view("n2")) == ""
-    assert "the leader stays a voter" in guard(THREE, Ban("n1"), view("n2", "n3"))
+    assert "the leader must stay a voter" in guard(THREE, Ban("n1"), view("n2", "n3"))
     assert "only 1 of the 2 voters" in guard(THREE, Ban("n3"), view("n3"))

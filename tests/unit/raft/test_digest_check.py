@@ -1,4 +1,4 @@
-"""Verification on demand: whole backends digest their states as of one entry, and the odd one stops."""
+"""On-demand verification: all nodes digest their state at one entry, and a diverged node stops."""
 
 import asyncio
 
@@ -33,7 +33,7 @@ def states(found):
 
 
 async def verified(cluster, node_id, entry=0):
-    """Ask until nobody is pending."""
+    """Poll until no member is pending."""
     found = await cluster.backends[node_id].verify(entry)
     while PENDING in states(found).values():
         found = await cluster.backends[node_id].verify(found.entry)

@@ -1,4 +1,4 @@
-"""What a node learns of the members while it hears no leader."""
+"""How a node without a leader discovers membership changes."""
 
 import pytest
 

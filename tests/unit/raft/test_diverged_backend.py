@@ -1,4 +1,4 @@
-"""Whole backends of which one is odd: it leaves a report, stops, and does not start again."""
+"""A diverged backend writes a report, stops, and refuses to restart."""
 
 import pytest
 from tests.support.state_machine.mutants import plant
@@ -27,9 +27,9 @@ async def test_diverged_node_writes_report_and_stops_while_others_continue(three
     assert isinstance((await three.do(three.leader(), put("b")))[0], Modified)
     with pytest.raises(StartError, match="its state differed"):
         await three.start(odd)
-    three.disks[odd].unlink(DIRECTORY / DIVERGED_REPORT_NAME)  # told so by hand
+    three.disks[odd].unlink(DIRECTORY / DIVERGED_REPORT_NAME)  # triggered manually
     await three.backends.pop(odd).stop()
-    await three.start(odd)  # what was planted was in memory only
+    await three.start(odd)  # the injected bug was in memory only
     await three.until(lambda: three.running(odd).hash_check.verified_index > 0)
     assert three.fatal[odd] == [sentence]
 

@@ -1,4 +1,4 @@
-"""Who is odd: pure judgements, and what is told to people."""
+"""Deciding which node has diverged, and the report for the operator."""
 
 import pytest
 
@@ -62,7 +62,7 @@ def test_divergence_report_names_all_nodes_and_remedy():
     assert "entry    = 42" in text
     assert "n1  aa  voter\n" in text
     assert "n2  bb  voter   <- this node\n" in text
-    assert "n3  did not answer" in text
+    assert "n3  did not respond" in text
     assert "n4  aa  learner" in text
     assert "No majority" in text
     assert "raftq cluster replace n2" in text

@@ -1,4 +1,4 @@
-"""Rounds of one node over a disk whose syncs the test lets through."""
+"""The rounds of a single engine, with manually completed syncs."""
 
 import asyncio
 from random import Random
@@ -36,7 +36,7 @@ class NoSnapshots:
 
 
 class Node:
-    """An engine, what it told its owner, and the disk under it."""
+    """An engine, its recorded callbacks, and its disk."""
 
     def __init__(self, disk):
         self.disk = disk
@@ -67,7 +67,7 @@ class Node:
         return told
 
     async def serve(self):
-        """Lead, with the no-op applied."""
+        """Become the leader, and apply the no-op."""
         self.engine.start()
         while not self.engine.is_serving:
             await self.turn()

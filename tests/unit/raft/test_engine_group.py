@@ -1,4 +1,4 @@
-"""Several nodes: what Raft promises, and what the library's core breaks of it without the shell."""
+"""Raft's guarantees in a group of engines, including those that the stock library violates."""
 
 import asyncio
 
@@ -243,7 +243,7 @@ async def test_election_ignores_vote_of_non_member(three):
     assert node.role != LEADER
 
 
-# --- P7, P8: who leads --------------------------------------------------------------------------
+# --- P7, P8: leadership -------------------------------------------------------------------------
 
 
 async def test_rejoining_node_does_not_depose_healthy_leader(three):
@@ -277,10 +277,10 @@ async def test_election_starts_immediately_when_leader_disconnects(three):
 
 
 async def until_one_leads(group, seconds):
-    """Let time pass in steps of a few milliseconds; fail if nobody serves as a leader by then."""
+    """Let time pass in steps of a few milliseconds; fail if there is no leader by then."""
     until_s = group.seconds + seconds
     while group.leader is None or not group.leader.engine.is_serving:
-        assert group.seconds < until_s, f"nobody leads after {seconds} s"
+        assert group.seconds < until_s, f"no leader after {seconds} s"
         await group.pass_s(0.005, step_s=0.005)
 
 
@@ -309,7 +309,7 @@ async def test_election_starts_on_up_to_date_node_after_stale_request(three):
     await three.kill("n1")
     three["n2"].engine.core.set_election_timer(0.01)
     three["n3"].engine.core.set_election_timer(0.06)
-    three.hold("n2", "n3")  # what n2 asks comes to nothing: n3 is busy
+    three.hold("n2", "n3")  # the request of n2 fails: n3 is busy
     await three.pass_s(0.03, step_s=0.01)
     three.link("n2", "n3").frames.clear()
     three.link("n2", "n3").is_held = False
@@ -450,7 +450,7 @@ async def test_drain_skips_ineligible_transferee(three, ineligible):
 
 
 async def test_leader_keeps_sending_after_inbound_connection_breaks(three):
-    three["n1"].engine.on_down("n2")  # ours to it lives on: nobody will say that it is up again
+    three["n1"].engine.on_down("n2")  # the outbound connection survives, so there is no ``on_up``
     told = three.submit("n2", put("a"))
     await three.settle()
     await three.pass_s(0.3)

@@ -1,4 +1,4 @@
-"""Nodes of two versions in one group of engines: what may be written, and who stops when it is."""
+"""Engines of two versions: which log formats may be written, and which nodes then stop."""
 
 import pytest
 from tests.support.state_machine.later_version import LATER, LATER_FORMATS, is_later
@@ -14,7 +14,7 @@ NEW = {"n1": LATER_FORMATS, "n2": LATER_FORMATS}
 
 
 async def raised(group, leader="n1"):
-    """Have the leader write the later format, whoever reads it."""
+    """Have the leader write the later format, even if some nodes cannot read it."""
     await group.elect(leader)
     group[leader].engine.append_config(format_command(LATER))
     await group.pass_s(0.3)
@@ -66,7 +66,7 @@ async def test_old_node_stops_at_unreadable_format_without_appending_it():
     told = await put_one(group, "n1", "a")
     (sentence,) = group["n3"].failures
     assert (
-        f"the log goes on in format {LATER}, and this version of raftq reads formats up to {NEWEST}"
+        f"the log continues in format {LATER}, and this version of raftq reads formats up to {NEWEST}"
         in sentence
     )
     assert not any(

@@ -25,7 +25,7 @@ HEAL_S = 12.0
 
 
 class Run:
-    """One run: what happens, and what clients were told."""
+    """One run: its faults, and the responses to clients."""
 
     def __init__(self, seed, count):
         self.random = Random(seed)
@@ -35,8 +35,8 @@ class Run:
         self.inserted = {}  # id -> RecordingSink
         self.deleted = {}
         self.claimed = []
-        self.positions = PeerPositions({})  # what nodes have told that they hold
-        self.doubted = []  # who would not be believed any more, although its disk is its own
+        self.positions = PeerPositions({})  # the log positions that nodes have reported
+        self.doubted = []  # nodes that would wrongly be rejected as rolled back
         self.stale = []  # what a read did not show although it was acknowledged before
 
     def some(self):
@@ -149,7 +149,7 @@ class Run:
                 self.positions.note(node.id, LogPosition(*told))
 
     async def end(self):
-        """Everything is well again: within a bound the cluster must be, too."""
+        """Heal all faults. The cluster must recover within a bound."""
         await self.heal()
         await self.restart()
         for node in self.group.nodes.values():
@@ -232,26 +232,26 @@ def trust_the_commit_index_of_a_heartbeat(patch):
         log, commit, append)._replace(verified=log.last_index, next=0))  # fmt: skip
 
 
-# Votes that leave before they are on disk are too rare for chance (none in 400 seeds): a directed script of
+# Votes that leave before they are on disk are too rare for a random search (none in 400 seeds): a directed script of
 # test_engine_group.py is about them.
 # With the seed that caught them last: the search begins there.
-PLANTED = {
+MUTANTS = {
     ack_before_the_sync: 1,
     read_without_a_round: 40,
     send_again_what_may_still_be_applied: 97,
     trust_the_commit_index_of_a_heartbeat: 0,
 }
-PLANTED_SEEDS = 200
+MUTANT_SEEDS = 200
 
 
 @pytest.mark.slow
 @pytest.mark.asyncio
-@pytest.mark.parametrize("plant", PLANTED, ids=lambda plant: plant.__name__)
-async def test_engine_group_faults_catch_mutant(plant, monkeypatch):
-    plant(monkeypatch)
-    for seed in range(PLANTED[plant], PLANTED[plant] + PLANTED_SEEDS):
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
+async def test_engine_group_faults_catch_mutant(mutant, monkeypatch):
+    mutant(monkeypatch)
+    for seed in range(MUTANTS[mutant], MUTANTS[mutant] + MUTANT_SEEDS):
         try:
             await live(seed, 3)
         except AssertionError:
             return
-    raise AssertionError(f"{plant.__name__} was not caught by {PLANTED_SEEDS} seeds")
+    raise AssertionError(f"{mutant.__name__} was not caught by {MUTANT_SEEDS} seeds")

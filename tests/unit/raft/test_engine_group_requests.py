@@ -35,7 +35,7 @@ async def test_read_on_any_node_sees_acknowledged_writes(three):
     assert isinstance(told.outcomes[0], Modified)
     read = three["n3"].engine.confirm()
     await three.settle()
-    assert not read.done()  # it must not be answered from what n3 has
+    assert not read.done()  # it must not be served from the state of n3
     three.link("n1", "n3").is_held = False
     await three.pass_s(0.5)
     assert read.done()

@@ -1,4 +1,4 @@
-"""Two of three nodes are lost for good: the last one becomes a cluster of one with everything that it had."""
+"""Two of three nodes are permanently lost: the survivor becomes a single-node cluster with all its data."""
 
 from random import Random
 

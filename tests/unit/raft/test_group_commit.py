@@ -1,4 +1,4 @@
-"""Which entries wait for more proposals, with a clock by hand."""
+"""Group commit, with a fake clock."""
 
 import asyncio
 
@@ -30,7 +30,7 @@ class Leader:
                 self.queue.add(proposal)
 
     def commit(self):
-        """Append what waits, and answer it after 1 ms."""
+        """Append the queued proposals, and respond after 1 ms."""
         self.group.note_appended(len(self.queue.take_entry()))
         self.now_s += 0.001
         self.group.note_responded()

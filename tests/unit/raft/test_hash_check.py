@@ -1,4 +1,4 @@
-"""Nodes that compare what their entries have come to, and the odd one out, which stops itself."""
+"""Nodes compare their applied hashes, and a diverged node stops."""
 
 import pytest
 import pytest_asyncio
@@ -200,7 +200,7 @@ async def test_hash_check_ignores_report_for_evicted_entry(monkeypatch):
     await group.elect("n1")
     both = [("n1", "n3"), ("n2", "n3"), ("n3", "n1"), ("n3", "n2")]
     await tell(group, [put("first")])
-    links = [group.hold(*ends) for ends in both]  # n3 as if it stood still, and its last words late
+    links = [group.hold(*ends) for ends in both]
     group["n3"].watch._broadcast_hash()
     for number in range(12):
         await tell(group, [put(f"{number}")])
@@ -267,7 +267,7 @@ async def test_hash_check_ignores_comparison_of_replaced_state(three):
     node.applier.machine.applied_hash = 999
     for source in ("n1", "n2"):
         three.hold(source, "n3")
-    # The node asks about the difference, and gets no answer yet.
+    # The node asks about the difference, and gets no response yet.
     three.inject("n1", "n3", AppliedHash(node.applier.index, 12_345))
     assert node.watch._inquiry is not None
     node.applier.replace(right, node.applier.index, node.applier.members)  # as an install does

@@ -1,4 +1,4 @@
-"""Changing a cluster of whole backends over real connections, from any of its nodes."""
+"""Membership changes through any node of a cluster, over real connections."""
 
 import asyncio
 
@@ -203,7 +203,7 @@ async def test_replace_member_explains_rejection_at_voter_limit() -> None:
         assert "remove node n7 first" in error.detail
         assert "n8" not in [member.id for member in seven.running(asked).engine.members]
         await seven.backends[asked].change_members(AddMember(seven.addresses["n8"], True))
-        await starting  # it waits, as a learner, for its turn to vote
+        await starting  # it waits, as a learner, for its promotion
         error = await refused(seven, asked, ReplaceMember("n7", "n8"))
         assert "at most 7 voters" in error.detail
         await seven.end("n7")
@@ -233,9 +233,11 @@ async def test_replace_member_swaps_dead_node_under_load(three: RaftCluster) -> 
     assert len(await three.digests()) == 1
 
 
-@pytest.mark.parametrize("leads", [True, False])
-async def test_replace_member_works_through_replaced_node(three: RaftCluster, leads: bool) -> None:
-    old = three.leader() if leads else three.follower()
+@pytest.mark.parametrize("is_leader", [True, False])
+async def test_replace_member_works_through_replaced_node(
+    three: RaftCluster, is_leader: bool
+) -> None:
+    old = three.leader() if is_leader else three.follower()
     starting = await wait_with(three, "n4")
     await three.backends[old].change_members(ReplaceMember(old, three.addresses["n4"]))
     await starting

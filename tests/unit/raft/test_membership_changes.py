@@ -1,4 +1,4 @@
-"""A change of the members is reported as done only if it is committed."""
+"""A membership change succeeds only once it is committed."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -24,7 +24,7 @@ async def three() -> AsyncIterator[EngineGroup]:
 
 @pytest.fixture
 def polls(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
-    """A waiting change looks at the log again only after this event is set."""
+    """A waiting change polls the log again only after this event is set."""
     event = asyncio.Event()
     monkeypatch.setattr(changes, "asyncio", mock.Mock(sleep=lambda _seconds: event.wait()))
     return event
@@ -53,7 +53,7 @@ async def test_membership_change_overwritten_by_next_leader_is_not_reported_done
     three.heal()
     await three.until(lambda: three["n1"].engine.core.commit_index >= index)
     polls.set()
-    with pytest.raises(RpcError, match="is not confirmed"):
+    with pytest.raises(RpcError, match="is not known to be committed"):
         await change
 
 

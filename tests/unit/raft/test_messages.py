@@ -1,4 +1,4 @@
-"""Frames between members: their bytes, and what is none of them."""
+"""Encoding and decoding of peer messages, and rejection of malformed frames."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""How submissions become segments, and segments entries."""
+"""Packing operations into proposals, and proposals into entries."""
 
 import pytest
 

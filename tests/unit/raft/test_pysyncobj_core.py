@@ -1,4 +1,4 @@
-"""The library's core under our hooks, one node, a clock by hand, syncs by hand."""
+"""The library's core with raftq's overrides: one node, a fake clock and manual syncs."""
 
 import pytest
 from tests.support.virtual.held_disk import HeldDisk
@@ -11,7 +11,7 @@ NOOP = bytes((log_entries.NOOP,))  # what the library appends when a leadership 
 
 
 class Owner:
-    """A shell that applies by counting and proposes what it is given."""
+    """An owner that applies by counting and proposes what it is given."""
 
     def __init__(self, disk, seconds=100.0):
         self.disk = disk

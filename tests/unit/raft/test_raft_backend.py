@@ -64,7 +64,7 @@ async def test_restart_keeps_generated_node_id():
 
 
 class Events:
-    """Notes what it hears."""
+    """Records its events."""
 
     def __init__(self, node):
         self.heard = []
@@ -449,7 +449,7 @@ def fill(disk):
 
 
 async def fill_segment(node):
-    """Log until there is no room for anything; gives the first refusal and what was inserted."""
+    """Log until the disk is full; return the first refusal and what was inserted."""
     inserted, refused = 0, []
     for operation in (put("fill", value=bytes(1_000)), put("fill"), Tick()):
         outcome = Done()

@@ -1,4 +1,4 @@
-"""Whole backends whose clocks do not agree: who leads, what is said, and what becomes of leases."""
+"""Backends with clock skew: leadership, warnings and leases."""
 
 import pytest
 import pytest_asyncio

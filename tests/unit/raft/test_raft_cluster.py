@@ -1,4 +1,4 @@
-"""Whole backends over real connections: forming, joining, changing, catching up."""
+"""Backends over real connections: bootstrap, joining, membership changes and catch-up."""
 
 import asyncio
 
@@ -159,7 +159,7 @@ async def test_cluster_continues_after_leader_loss(three):
 async def test_stopping_leader_transfers_without_election_timeout(three):
     leader = three.leader()
     others = [node_id for node_id in three.backends if node_id != leader]
-    for node_id in others:  # stands for election only when the leader asks for it
+    for node_id in others:  # campaigns only when the leader asks for it
         three.running(node_id).engine.consensus.elections._may_lead = lambda: False
     stopping = asyncio.ensure_future(three.stop(leader))
     await asyncio.gather(*(three.do(node_id, put(node_id)) for node_id in others))
@@ -287,7 +287,7 @@ async def test_returning_node_votes_for_member_that_joined_meanwhile(three):
     await three.until(lambda: "n4" in three.running(other).engine.consensus.voters)
     await three.end(other)
     await three.end(leader)
-    # What the leader has sent to n4 alone: nobody but n4 can lead those who are left.
+    # What the leader has sent to n4 alone: only n4 can be elected by the remaining nodes.
     engine = three.running("n4").engine
     engine._config_log.append(engine.core.term, config_command(engine.members))
     await asyncio.gather(three.start(away), three.start(other))

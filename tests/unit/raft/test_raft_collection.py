@@ -1,4 +1,4 @@
-"""Collection over three nodes: the leader has it done, and all are left with the same."""
+"""Garbage collection on three nodes: the leader proposes it, and all replicas agree."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""An import into a cluster: leaders end, nodes come and go meanwhile, and all nodes have the same in the end."""
+"""An import survives leader and membership changes, and all replicas agree afterwards."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine

@@ -1,4 +1,4 @@
-"""The bytes of a member list."""
+"""The encoding of member lists."""
 
 import msgpack
 import pytest

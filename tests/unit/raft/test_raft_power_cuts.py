@@ -1,4 +1,4 @@
-"""Power cuts at every call that changes the disk: what was answered is there, what was ended stays ended."""
+"""A power cut at any disk write loses no acknowledged insert or delete."""
 
 import asyncio
 
@@ -14,12 +14,12 @@ from raftq_cluster.core.queries import Tasks
 pytestmark = pytest.mark.asyncio
 
 STEPS = 60
-PIPELINED = 3  # submissions under way together
+PIPELINED = 3  # concurrent submissions
 BOUND_BYTES = 3_000  # small: several snapshots are taken on the way
 
 
 class Client:
-    """Inserts, claims and deletes; remembers what it was told."""
+    """Inserts, claims and deletes; records the responses."""
 
     def __init__(self, node):
         self.node = node
@@ -43,7 +43,7 @@ class Client:
         return all(told.calls for told in (*self.inserted.values(), *self.deleted.values()))
 
     def check(self, ids):
-        """Judge what a later life of the node holds."""
+        """Check the state of the restarted node."""
         for step, told in self.inserted.items():
             if is_modified(told) and step not in self.deleted:
                 assert f"t{step}" in ids, f"t{step} was acknowledged and is lost"
@@ -58,7 +58,7 @@ def is_modified(told):
 
 
 async def run_until_cut(cut, loss, seed):
-    """A life that ends with a cut before its disk call number ``cut``; tells how many calls it had."""
+    """Run until a power cut before disk call number ``cut``, and return the number of calls."""
     disk = VirtualDisk(seed=seed)
     node = await RaftNode(disk, min_snapshot_bytes=BOUND_BYTES, segment_bytes=4_096).start()
     calls_before = disk.calls

@@ -1,4 +1,4 @@
-"""What a node makes of its directory when it starts."""
+"""Recovery from the data directory at startup."""
 
 from pathlib import Path
 
@@ -107,7 +107,7 @@ async def test_start_fails_with_message_without_space_for_entry():
         told = await node.do(put(f"t{node.backend.load().tasks}"))
     node.disk.kill()
     await node.die()
-    for _ in range(100):  # each start writes a no-op, until there is no room for one
+    for _ in range(100):  # each start writes a no-op, until there is no space for one
         node = node.next_incarnation()
         try:
             await node.start()
@@ -117,7 +117,7 @@ async def test_start_fails_with_message_without_space_for_entry():
         node.disk.kill()
         await node.die()
     else:
-        raise AssertionError("there is always room")
+        raise AssertionError("the disk never fills up")
     node = node.next_incarnation()
     node.disk.capacity_bytes = None
     assert await (await node.start()).digest()

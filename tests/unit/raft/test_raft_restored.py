@@ -1,4 +1,4 @@
-"""A data directory that is an older copy of itself: refused by those who remember, and harmless."""
+"""Peers that remember a node's log position reject its rolled-back data directory."""
 
 import asyncio
 import copy
@@ -32,7 +32,7 @@ def index_reported_by(cluster, node_id, at):
 
 
 async def until_reported(cluster, node_id, by):
-    """Wait until the others have heard how far a node is, which is once a second."""
+    """Wait until the peers have a node's log position, which it reports once a second."""
     index = by.status().index
     others = [id_ for id_ in cluster.backends if id_ != node_id]
     await cluster.until(
@@ -89,7 +89,7 @@ async def test_restored_data_dir_stays_rejected_after_peers_forget(three):
 
 
 def forget(disk):
-    """Remove what a node has kept of the others' pasts."""
+    """Remove the peer positions that a node has stored."""
     for path in disk.paths():
         if path.name == "positions":
             disk.remove(path)

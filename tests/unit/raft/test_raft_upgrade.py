@@ -1,4 +1,4 @@
-"""A cluster that is upgraded node by node: it writes what all read until an operator allows more, and then refuses who cannot read on."""
+"""A rolling upgrade keeps the old log format until an operator raises it, and then rejects old nodes."""
 
 import pytest
 import pytest_asyncio

@@ -1,4 +1,4 @@
-"""What shows a node that it is a member no longer: a committed list without it that is newer than what it knows."""
+"""A node learns of its removal from a committed member list that lacks it and is newer than its own."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 
 
 def response_with_list(index: int) -> FormedNode:
-    """What a member says in whose list node ``n5`` is not."""
+    """The response of a member whose list lacks node ``n5``."""
     members = encode_members(
         [Member(id_, f"{id_}:1", voter=True, data_dir_id="") for id_ in ("n2", "n3")]
     )
@@ -27,7 +27,7 @@ def response_with_list(index: int) -> FormedNode:
         (1618, 1700, False),
         (1701, 1700, True),
         (1700, 1700, True),  # the list that its own log ends with
-        (1617, 0, False),  # it joined with the list of this entry: whoever says so has cut it
+        (1617, 0, False),  # it joined with the list of this entry: so the sender has truncated it
     ],
 )
 def test_is_removed_ignores_list_older_than_join(

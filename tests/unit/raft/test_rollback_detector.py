@@ -1,4 +1,4 @@
-"""Who has lost a part of its past, as far as what it once told can show."""
+"""Detecting a rollback from the log positions that a node has reported."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The timer of the rounds."""
+"""The timer that schedules the engine's rounds."""
 
 import asyncio
 

@@ -29,7 +29,7 @@ async def test_self_removal_is_not_reported_done_on_unreadable_response(monkeypa
     async def request_change(_action, _node_id):
         for _ in range(2):
             await answers.acquire()
-        raise RpcError("outcome_unknown", "the leader did not answer")
+        raise RpcError("outcome_unknown", "the leader did not respond")
 
     node = admin.ClusterAdmin(
         NodeIdentity(cluster_id="c", node_id="n1"),
@@ -37,5 +37,5 @@ async def test_self_removal_is_not_reported_done_on_unreadable_response(monkeypa
         SimpleNamespace(request_change=request_change),
         SimpleNamespace(ask=ask),
     )
-    with pytest.raises(RpcError, match="did not answer"):
+    with pytest.raises(RpcError, match="did not respond"):
         await node.change(RemoveMember("n1"))

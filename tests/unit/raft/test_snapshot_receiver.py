@@ -1,4 +1,4 @@
-"""The follower's side of a snapshot on its way, with a leader by hand."""
+"""The follower's side of a snapshot transfer, with a fake leader."""
 
 import errno
 
@@ -89,7 +89,7 @@ async def test_receiver_handles_reordered_and_repeated_chunks(noise, step):
         assert acked is None or held <= acked <= max(held, offset + size)
         held = held if acked is None else acked
         await follower.rest()
-    while follower.applier.index != 50:  # and a leader that goes on where it is told
+    while follower.applier.index != 50:  # and a leader that resumes at the acknowledged offset
         follower.give(RAW, held, held + step)
         await follower.rest()
         held = min(held + step, SIZE - 1)
@@ -397,7 +397,7 @@ async def test_receiver_close_finishes_install_and_drops_partial_file(disk):
 
 
 async def receive_until_cut(disk, cut):
-    """Take a snapshot in; tells how many calls the disk had."""
+    """Receive a snapshot, and return the number of disk calls."""
     follower = Follower(disk)
     follower.add("old")
     before = disk.calls

@@ -1,4 +1,4 @@
-"""The leader's side of a snapshot on its way, against a peer by hand."""
+"""The leader's side of a snapshot transfer, with a fake follower."""
 
 import errno
 from pathlib import Path
@@ -22,7 +22,7 @@ SIZE = 10 * CHUNK_BYTES
 
 
 class Leader:
-    """A sender over a disk in memory, with a clock and a network by hand."""
+    """A sender over a disk in memory, with a fake clock and network."""
 
     def __init__(self):
         self.disk = VirtualDisk()
@@ -54,7 +54,7 @@ class Leader:
         return self.disk.content(self.disk.paths()[-1])
 
     def push(self, peer="n2"):
-        """What the leader does in every round; gives what was sent."""
+        """What the leader does in every round; return what was sent."""
         self.sender.begin_or_continue(peer, TERM)
         return self.taken()
 
@@ -108,8 +108,8 @@ def test_sender_probes_silent_peer_with_one_byte_and_resumes(leader):
     leader.pass_s(RESEND_S - 0.01)
     assert leader.push() == []
     leader.pass_s(0.02)
-    (question,) = leader.push()
-    assert (question.offset, len(question.data)) == (CHUNK_BYTES, 1)
+    (probe,) = leader.push()
+    assert (probe.offset, len(probe.data)) == (CHUNK_BYTES, 1)
     assert offsets(leader.ack(CHUNK_BYTES + 1)) == [n * CHUNK_BYTES + 1 for n in range(1, 5)]
 
 
@@ -131,7 +131,7 @@ def test_sender_restarts_when_peer_lost_progress(leader):
     leader.push()
     leader.ack(3 * CHUNK_BYTES)
     assert offsets(leader.ack(0)) == [n * CHUNK_BYTES for n in range(4)]
-    assert leader.ack(0) == []  # the answers to what was on its way say no more
+    assert leader.ack(0) == []  # the replies to in-flight chunks add nothing
 
 
 def test_sender_skips_ahead_when_peer_has_more(leader):

@@ -1,4 +1,4 @@
-"""One line in the log for each change that an operator asks about afterwards."""
+"""Each change of the cluster's status is logged once."""
 
 import logging
 
@@ -39,7 +39,7 @@ def seen(caplog: pytest.LogCaptureFixture) -> Cluster:
     cluster = Cluster()
     for _ in range(3):
         cluster.tick()
-    assert caplog.messages == ["n1 leads since term 3"]
+    assert caplog.messages == ["n1 is the leader in term 3"]
     caplog.clear()
     return cluster
 
@@ -50,7 +50,7 @@ def test_status_log_reports_new_leader_once(
     seen.leader, seen.term = "n2", 4
     seen.tick()
     seen.tick()
-    assert caplog.messages == ["n2 leads since term 4"]
+    assert caplog.messages == ["n2 is the leader in term 4"]
 
 
 def test_status_log_reports_node_loss_and_return(
@@ -62,7 +62,7 @@ def test_status_log_reports_node_loss_and_return(
     seen.lost = set()
     seen.tick()
     assert caplog.messages == [
-        "n3 is lost: it has ended, hangs, or cannot be reached",
+        "n3 is lost: it has exited, is stalled, or is unreachable",
         "n3 is back",
     ]
 
@@ -79,7 +79,7 @@ def test_status_log_reports_long_leaderless_period_with_voter_count(
     caplog.clear()
     seen.leader, seen.term, seen.lost = "n1", 5, {"n3"}
     seen.tick()
-    assert caplog.messages == ["n1 leads since term 5", "n1 is back"]
+    assert caplog.messages == ["n1 is the leader in term 5", "n1 is back"]
 
 
 def test_status_log_does_not_count_learner_as_voter(
@@ -101,5 +101,5 @@ def test_status_log_reports_full_disk_and_recovery(
     seen.tick()
     assert caplog.messages == [
         "the disk of this node is nearly full: 60 MiB are left for new tasks; see df and df -i",
-        "the disk of this node has room again: 70 MiB",
+        "the disk of this node has free space again: 70 MiB",
     ]

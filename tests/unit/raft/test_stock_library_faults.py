@@ -1,7 +1,7 @@
-"""The faults of the stock Raft library that our shell closes, shown on the library as it is released.
+"""The faults of the stock Raft library that raftq works around, shown on the library as released.
 
-Each test passes while the fault is there: a library in which one is mended fails here, and says that
-its cure (``DESIGN.md`` of the Raft backend lists them, with the tests of ours) may be dropped.
+Each test passes while the fault exists. If a release fixes one, its test fails, and the workaround (listed in the Raft
+backend's ``DESIGN.md``) can be removed.
 """
 
 import os

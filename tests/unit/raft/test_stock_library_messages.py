@@ -1,6 +1,6 @@
-"""Faults of the stock Raft library in what nodes say to each other, and round it; see ``test_stock_library_faults``.
+"""Faults in the stock Raft library's message handling; see ``test_stock_library_faults``.
 
-Each passes while the fault is there.
+Each test passes while the fault exists.
 """
 
 import pickle

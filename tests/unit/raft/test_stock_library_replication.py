@@ -41,7 +41,7 @@ def apply_entry(machine, data):
 
 
 class StockCluster:
-    """Three ``SyncObj`` nodes that exchange messages in memory. Only n1 ever stands for election."""
+    """Three ``SyncObj`` nodes that exchange messages in memory. Only n1 ever campaigns."""
 
     def __init__(self, pysyncobj, monkeypatch):
         self._now_s = 100.0

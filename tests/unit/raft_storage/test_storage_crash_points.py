@@ -1,8 +1,8 @@
-"""The power fails at every single call that changes the disk; nothing promised is ever missing.
+"""A power cut at any disk write loses no durable data.
 
-A life is a random but lawful sequence of appends, truncations, votes, syncs, snapshots, installs and
-compactions. It is cut at each of its calls, with each kind of loss, and what is read back is held
-against what was promised. Then the node lives on and is cut again.
+A workload is a random valid sequence of appends, truncations, votes, syncs, snapshots, installs and compactions. It is
+cut at each call, with each kind of loss, and the recovered state is checked against what was durable. Then the node
+continues and is cut again.
 """
 
 import copy
@@ -29,7 +29,7 @@ def calls_of_a_run(seed: int) -> int:
 
 
 def cut_twice(seed: int, cut_at: int, loss: Loss) -> None:
-    """Live, crash, live on, crash again at a random call with a random loss."""
+    """Run, crash, continue, and crash again at a random call with a random loss."""
     disk = VirtualDisk(1000 * seed + cut_at)
     disk.cut_at = cut_at
     store = crash_and_check(disk, live(disk, seed, STEPS), loss)

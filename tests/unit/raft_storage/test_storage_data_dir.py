@@ -1,4 +1,4 @@
-"""The data directory: one node's, one format's, one process's."""
+"""The data directory: ownership, format and locking."""
 
 import errno
 from contextlib import suppress

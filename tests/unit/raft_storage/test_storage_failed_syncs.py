@@ -1,7 +1,7 @@
-"""A sync fails, the node ends and is started again: what it takes for durable then is on the disk.
+"""After a failed sync and a restart, everything that the node considers durable is on disk.
 
-The kernel has what the sync did not write in its cache, and calls it clean: a later sync succeeds and writes
-nothing. Lives as in the crash tests, in which every sync fails once; a later life is cut by a power cut.
+The kernel keeps the unwritten pages in its cache and marks them clean, so a later sync succeeds without writing them.
+The workloads are those of the crash tests. Each sync fails once, and a power cut follows the restart.
 """
 
 import errno
@@ -32,7 +32,7 @@ CALLS = ["sync_data", "sync"]
 
 
 def live(disk: VirtualDisk, seed: int) -> StoreChecker | None:
-    """Open the store and live until the end or a failure; None if opening failed."""
+    """Open the store and run until the end or a failure; None if opening failed."""
     try:
         checker = StoreChecker(open_store(disk))
     except StorageFailedError:

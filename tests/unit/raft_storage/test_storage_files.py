@@ -1,4 +1,4 @@
-"""The real file layer: permissions, short writes, and what the operating system's errors become."""
+"""The real file layer: permissions, short writes, and the translation of OS errors."""
 
 import errno
 import fcntl

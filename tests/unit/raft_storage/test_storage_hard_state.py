@@ -1,4 +1,4 @@
-"""Term and vote: never forgotten, never invented, never half written."""
+"""Term and vote are stored atomically and durably."""
 
 import errno
 import json

@@ -1,4 +1,4 @@
-"""The journal while its node lives: what it holds, and what of it is durable."""
+"""The journal at run time: its contents and its durable index."""
 
 from collections import Counter
 

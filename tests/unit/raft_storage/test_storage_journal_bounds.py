@@ -1,4 +1,4 @@
-"""The journal's bounds: what is dropped, what a full disk refuses, what a failing one ends."""
+"""The journal under compaction, on a full disk and on a failing disk."""
 
 import errno
 from collections import Counter
@@ -242,7 +242,7 @@ def test_compaction_record_without_space_waits_for_next_segment() -> None:
     node = filled(3)
     node.journal.compact_before(2)
     node.sync()
-    node.journal.compact_before(3)  # the spare room of the segment is used up
+    node.journal.compact_before(3)  # the spare space of the segment is used up
     assert not node.journal.dirty
     node.append(b"x")
     node.sync()

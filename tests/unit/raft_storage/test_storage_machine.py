@@ -1,4 +1,4 @@
-"""A store against a list and a pair of variables, with syncs under way, crashes and a full disk."""
+"""A model-based test of the store, with syncs in progress, crashes and a full disk."""
 
 import errno
 from typing import Any
@@ -17,7 +17,7 @@ DATA = st.binary(max_size=8).flatmap(
 
 
 class StoreMachine(RuleBasedStateMachine):
-    """Lawful use only: what is in a snapshot is not truncated, terms grow with each truncation."""
+    """Valid use only: what is in a snapshot is not truncated, terms grow with each truncation."""
 
     @initialize(seed=st.integers(0, 1000))
     def start(self, seed: int) -> None:
@@ -72,7 +72,7 @@ class StoreMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.journal.memory.last_index > self.settled)
     @rule(choice=st.data(), data=DATA)
     def compact(self, choice: Any, data: bytes) -> None:
-        """The snapshot is on disk, whether its entries are or not: others may have made them committed."""
+        """The snapshot is on disk, whether its entries are or not: other nodes may have committed them."""
         index = choice.draw(st.integers(self.settled + 1, self.journal.memory.last_index))
         self.checker.snapshot(index, self.journal.memory.term_at(index), (data or b"-", b"end"))
         self.settled = index

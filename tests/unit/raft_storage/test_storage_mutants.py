@@ -1,4 +1,4 @@
-"""The checker of the crash tests notices what it is there for: each bug planted here is found."""
+"""The checker of the crash tests catches each of these mutants."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What others told, on a disk that fails as disks fail."""
+"""The file of peer positions, under disk faults."""
 
 import errno
 from pathlib import Path

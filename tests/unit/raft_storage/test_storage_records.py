@@ -1,4 +1,4 @@
-"""Bytes of log segments: written once, readable for ever, and never mistaken for others."""
+"""The encoding of log segments: stable, and valid only at its own position."""
 
 import json
 from collections.abc import Iterator

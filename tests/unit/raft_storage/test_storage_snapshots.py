@@ -1,4 +1,4 @@
-"""Snapshots: whole or absent, and no byte of them wrong."""
+"""Snapshot files are written atomically, and corruption is detected."""
 
 import errno
 import json
@@ -401,7 +401,7 @@ def test_receive_rejects_snapshot_needing_space_reserved_for_log() -> None:
     disk.room_bytes = LOG_RESERVE_BYTES + 1_000
     store = SnapshotStore(disk, SNAPSHOTS)
     store.receive(SnapshotInfo(42, 3), 1_000).abort()
-    with pytest.raises(StorageFullError, match="no room for 1001 bytes"):
+    with pytest.raises(StorageFullError, match="no space for 1001 bytes"):
         store.receive(SnapshotInfo(42, 3), 1_001)
     assert (disk.opened, disk.paths()) == ([], [])
 

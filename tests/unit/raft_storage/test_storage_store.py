@@ -1,4 +1,4 @@
-"""Votes, log and snapshots together: one sync, and no part without the others."""
+"""Hard state, log and snapshots together: one sync, and consistency between them."""
 
 import errno
 from pathlib import Path

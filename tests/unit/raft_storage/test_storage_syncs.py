@@ -172,12 +172,12 @@ async def test_thread_runner_close_finishes_jobs_without_callbacks() -> None:
 @pytest.mark.asyncio
 async def test_thread_runner_close_times_out_on_hung_job() -> None:
     runner = ThreadRunner(asyncio.get_running_loop(), "sync", join_timeout_s=0.01)
-    hang, ended = threading.Event(), threading.Event()
-    runner.submit(hang.wait, lambda _error: None)
+    stall, ended = threading.Event(), threading.Event()
+    runner.submit(stall.wait, lambda _error: None)
     runner.submit(ended.set, lambda _error: None)
     runner.close()
     assert not ended.is_set()
-    hang.set()
+    stall.set()
     assert ended.wait(30)
 
 

@@ -1,4 +1,4 @@
-"""The disk that tests use fails as it says, and is otherwise like the real one."""
+"""The virtual disk injects the documented faults, and otherwise behaves like a real one."""
 
 import errno
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Who gets in: the secret of a cluster, names in certificates, authorities that were replaced."""
+"""Peer authentication: the cluster secret, node ids in certificates, and CA rotation."""
 
 import asyncio
 import shutil
@@ -53,7 +53,7 @@ async def test_handshake_reveals_nothing_to_unauthenticated_peer(nodes, purpose)
     writer.write(hello(purpose) + frame_header(b"q") + b"q")
     said = await all_of(reader)
     writer.close()
-    assert b"does not prove that it knows the cluster secret" in said
+    assert b"did not authenticate with the cluster secret" in said
     assert b"c1" not in said
     assert b"n1" not in said
 
@@ -76,7 +76,7 @@ async def test_handshake_rejects_replay(nodes):
 
     async def record(reader, writer):
         one_reader, one_writer = await one.connect()
-        for _ in range(2):  # the hello and the proof
+        for _ in range(2):  # the hello and the signed frame
             head = await reader.readexactly(LENGTH_BYTES)
             recorded.append(head + await reader.readexactly(int.from_bytes(head)))
             one_writer.write(recorded[-1])
@@ -112,7 +112,7 @@ async def test_handshake_hides_request_from_relay_on_other_nodes_port(nodes):
 
     between = await asyncio.start_server(pass_on, "127.0.0.1", 0)
     port = between.sockets[0].getsockname()[1]
-    with pytest.raises(PeerRequestError, match="another program passes connections on to"):
+    with pytest.raises(PeerRequestError, match="another program relays connections to"):
         await other.network.ask(f"127.0.0.1:{port}", b"the question", timeout_s=WAIT_S)
     between.close()
     assert b"the question" not in b"".join(passed_on)
@@ -126,12 +126,12 @@ def test_seal_is_bound_to_direction_frame_and_connection():
         )
 
     (dialler, acceptor), (other, _) = both(b"1"), both(b"2")
-    sealed = dialler.sign(b"question")
-    assert acceptor.open(sealed) == b"question"
+    signed = dialler.sign(b"question")
+    assert acceptor.open(signed) == b"question"
     for opens, frame in (
-        (acceptor, sealed),  # again
-        (both(b"1")[0], sealed),  # sent back
-        (both(b"1")[1], b"Question" + sealed[8:]),  # changed
+        (acceptor, signed),  # again
+        (both(b"1")[0], signed),  # sent back
+        (both(b"1")[1], b"Question" + signed[8:]),  # changed
         (both(b"1")[1], other.sign(b"question")),  # of another connection
         (both(b"1")[1], b""),
     ):
@@ -156,8 +156,8 @@ async def test_peer_without_secret_cannot_shut_down_node(nodes):
 @pytest.mark.asyncio
 async def test_peer_network_refuses_a_member_without_a_secret_in_both_directions(nodes):
     one, other = await nodes("n1"), await nodes("n2", secret=None)
-    assert "n2 does not prove that it knows" in await is_refused(other, one)
-    assert "does not prove that it knows" in await is_refused(one, other)
+    assert "n2 did not authenticate" in await is_refused(other, one)
+    assert "did not authenticate" in await is_refused(one, other)
 
 
 @pytest.mark.asyncio

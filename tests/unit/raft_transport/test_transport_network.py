@@ -1,4 +1,4 @@
-"""Two and three networks on loopback: who may speak to whom, and what a stranger can do."""
+"""Networks on loopback: admission of peers, and limits on unauthenticated clients."""
 
 import asyncio
 import contextlib
@@ -162,8 +162,8 @@ async def test_newer_connection_of_member_replaces_older(nodes):
         reader, writer = await one.connect()
         writer.write(frame_header(hello) + hello)
         challenge = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
-        sealed = FrameSigner(SECRET, hello, challenge, accepts=False).sign(b"")
-        writer.write(frame_header(sealed) + sealed)
+        signed = FrameSigner(SECRET, hello, challenge, accepts=False).sign(b"")
+        writer.write(frame_header(signed) + signed)
         await reader.readexactly(4)
         return writer
 
@@ -225,7 +225,7 @@ async def test_network_rejects_clone_of_running_member(nodes, monkeypatch, caplo
     one, other = await pair(nodes)
     copy = await nodes("n2")
     copy.know(one)
-    await until(lambda: f"n2 still speaks from {other.network.address}" in caplog.text)
+    await until(lambda: f"n2 is still connected from {other.network.address}" in caplog.text)
     assert other.network.is_up("n1")
     assert not copy.network.is_up("n1")
     await other.network.stop()

@@ -1,4 +1,4 @@
-"""Connections of other shards: their own secret opens them, and opens nothing else."""
+"""The shard secret authenticates connections from other shards, and nothing else."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ SECRET = b"of the shards"
 
 
 class Echo(asyncio.Protocol):
-    """Says what it hears, or keeps it."""
+    """Echoes or stores what it receives."""
 
     def __init__(self, *, says: bytes = b"") -> None:
         self.says = says

@@ -1,4 +1,4 @@
-"""What a certificate proves."""
+"""Authentication by certificate."""
 
 import pytest
 

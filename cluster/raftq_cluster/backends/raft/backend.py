@@ -5,7 +5,7 @@ An operation without an outcome is reported as ``unavailable`` if it never reach
 if it may be in the log.
 
 Operations that would change nothing, such as a claim on an empty queue, need no log entry. Unless this node is the only
-voter, they are *unconfirmed* until ReadIndex has confirmed that this node's state is up to date.
+voter, they stay unconfirmed until ReadIndex has confirmed that this node's state is up to date.
 """
 
 import asyncio
@@ -52,7 +52,9 @@ READ_WAIT_S: Final = 5.0
 # How long unconfirmed operations wait for the confirmation. After that they are logged like any other operation.
 CONFIRM_S: Final = 1.0
 LAST_ENTRY_S: Final = 1.0  # how long a stopping node waits for its last entry to be applied
-DURABILITY: Final = "majority"  # done means: on disk (fdatasync) on a majority of the voters
+DURABILITY: Final = (
+    "majority"  # acknowledged means: on disk (fdatasync) on a majority of the voters
+)
 _MAY_CHANGE_NOTHING: Final = frozenset({CLAIM, RENEW, RESTRICTED})
 _NOT_RUNNING: Final = "the node is not running"
 _NOT_STARTED: Final = Status(
@@ -149,7 +151,7 @@ class RaftBackend:
     def _respond_once_confirmed(
         self, node: RaftNode, operations: Sequence[Operation], sink: Sink
     ) -> None:
-        """Answer operations that change nothing once ReadIndex confirms the local state; otherwise log them.
+        """Respond to no-op operations once ReadIndex confirms the local state; otherwise log them.
 
         The outcomes are computed again after the confirmation, because entries may have been applied meanwhile. The
         operations are logged if they would now change something, if the confirmation fails or takes longer than
@@ -204,7 +206,7 @@ class RaftBackend:
                 async with asyncio.timeout(wait_s):
                     await self._catch_up(node)
             except TimeoutError as error:
-                detail = f"no leader confirmed within {wait_s:g} s that the answer is up to date"
+                detail = f"no leader confirmed within {wait_s:g} s that this node is up to date"
                 raise BackendError(UNAVAILABLE, detail) from error
             except StoppedError as error:
                 raise BackendError(UNAVAILABLE, str(error)) from error
@@ -298,8 +300,8 @@ class RaftBackend:
 
     async def export(self, *, stale: bool = False) -> AsyncIterator[Sequence[Record]]:
         await self.read(Time(), stale=stale)  # brings the state up to date, unless stale
-        with closing(export_records(self._machine())) as portions:
-            for records in portions:
+        with closing(export_records(self._machine())) as batches:
+            for records in batches:
                 yield records
 
     async def import_state(self, incoming: ImportSource) -> None:

@@ -1,14 +1,14 @@
-"""Check this node's disk once a second, and transfer the leadership if the disk is full or hangs.
+"""Check this node's disk once a second, and transfer leadership if the disk is full or stalled.
 
-Raft does not notice a hanging disk, because heartbeats never touch the disk: the leader looks healthy to the other
+Raft does not notice a stalled disk, because heartbeats never touch the disk: the leader looks healthy to the other
 nodes although it commits nothing.
 
-A follower applies only entries that are on its own disk. If that disk hangs, the follower sends its clients to other
-nodes; otherwise its workers would wait for tasks that it never sees.
+A follower applies only entries that are on its own disk. If that disk stalls, the follower rejects requests, so that
+its clients fail over; otherwise its workers would wait for tasks that it never sees.
 
 Both remedies help only if other disks are faster. If all disks are slow, for example on throttled shared storage, they
 would turn slow writes into an outage. So the members report how long their syncs take, and a node acts only if its disk
-is an *outlier*: much slower than those of a majority. If the majority is slow, the node extends its timeouts instead.
+is an outlier: much slower than those of a majority. If the majority is slow, the node extends its timeouts instead.
 """
 
 import logging
@@ -20,12 +20,12 @@ from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.member_status import MemberStatuses, SyncTimes
 from raftq_cluster.backends.raft.storage.store import DurableLog
 
-# The disks are slow if the majority needs this long for a sync. A sync normally takes milliseconds, and about 50 ms on a
-# busy hard disk.
+# The disks are slow if the majority needs this long for a sync. A sync normally takes milliseconds, and about 50 ms on
+# a busy hard disk.
 SLOW_SYNC_S: Final = 0.25
 # A disk is stalled if a sync runs longer than this, and ``OUTLIER_FACTOR`` times as long as the majority's last ones.
 SYNC_STALL_S: Final = 0.5
-# A follower sends its clients away only if a sync takes longer than this.
+# A follower rejects requests only if a sync takes longer than this.
 REJECT_CLIENTS_S: Final = 3 * SYNC_STALL_S
 # A disk is an outlier if a sync takes this many times as long as the majority needs. On equal disks the times differ by
 # a factor of up to three, because a sync covers up to three files.
@@ -62,11 +62,12 @@ class DiskWatch:
     def _on_synced(self) -> None:
         """Report a sudden slowdown at once, ahead of the acknowledgement of the synced entries.
 
-        Otherwise a leader whose disk has slowed down at the same moment would take this node for fast, and hand over.
+        Otherwise a leader whose disk has slowed down at the same moment would consider this node fast, and transfer to
+        it.
         """
         last_s = self._disk.last_sync_s
         if last_s * OUTLIER_FACTOR <= SYNC_STALL_S:
-            return  # a leader that hangs is an outlier beside this disk in any case
+            return  # a stalled leader is an outlier compared with this disk in any case
         reported_s = self._statuses.sync_times.last_ms / 1_000
         if last_s > 2 * reported_s:
             self._record_sync_times()
@@ -77,7 +78,7 @@ class DiskWatch:
         self._statuses.sync_times = SyncTimes(int(last_s * 1_000), int(running_s * 1_000))
 
     def tick(self, *, is_full: bool, is_started: bool) -> None:
-        """Check the disk and act on its state. A node that has not started yet has no clients to send away."""
+        """Check the disk and act on its state. A node that has not started yet has no clients to reject."""
         self._record_sync_times()
         # Only completed syncs extend the timeouts, so that requests still fail in time if all disks stall.
         majority_s = self._statuses.majority_sync_s(with_running=False)
@@ -121,9 +122,9 @@ class DiskWatch:
         return consensus.leader not in {"", consensus.me}
 
     def _transfer_leadership(self, *, is_stalled: bool) -> None:
-        """Transfer the leadership, if this node leads and another voter is fit to."""
-        # If all disks hang, for example on shared storage, another leader would be no better. So the new leader must
-        # have synced the whole log, including the entries on which this disk hangs.
+        """Transfer leadership, if this node is the leader and another voter is eligible."""
+        # If all disks stall, for example on shared storage, another leader would be no better. So the new leader must
+        # have synced the whole log, including the entries on which this disk has stalled.
         max_lag = 0 if is_stalled else MAX_TRANSFEREE_LAG
         if transferee := self._engine.transfer.begin_to_best(self._is_eligible, max_lag):
             problem = "is stalled" if is_stalled else "is full"

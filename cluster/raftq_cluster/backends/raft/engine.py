@@ -1,13 +1,13 @@
-"""Drive one Raft node: turn proposals into log entries, and committed entries into answers.
+"""Drive one Raft node: turn proposals into log entries, and committed entries into responses.
 
-Callers and peers only leave work behind: ``submit`` queues a proposal, ``send`` buffers a message, ``on_frame`` notes a
-peer's reply. Then they wake the engine, which does all waiting work in one *round* on the event loop:
+Callers and peers only queue work: ``submit`` queues a proposal, ``send`` buffers a message, ``on_frame`` notes a
+peer's reply. Then they wake the engine, which does all waiting work in one round on the event loop:
 
     1. count    which entries are on a majority of the disks; these are committed
-    2. append   the queued proposals as a log entry, if this node leads
+    2. append   the queued proposals as a log entry, if this node is the leader
     3. send     entries, acknowledgements and forwarded proposals
     4. sync     the disk in the background; when that is complete, another round runs
-    5. apply    committed entries to the state machine, and answer their clients
+    5. apply    committed entries to the state machine, and respond to their clients
 
 So on a single node a claim takes two rounds: one appends it and begins the sync, the next commits and applies it. A
 timer also starts rounds, for heartbeats, elections and timeouts. ``pacing`` says when steps 2 and 5 wait a moment.
@@ -52,7 +52,7 @@ _log: Final = logging.getLogger(__name__)
 RETRY_S: Final = 0.1  # longest pause between rounds while a reply may have been lost
 APPLY_S: Final = 0.002  # time for applying entries in one round, before other callbacks get to run
 # If proposals have waited longer than this for a commit, workers could not renew their leases. The leader then logs the
-# entry with which each term begins, a ``NOOP``. The state machine takes that for an outage (``tables/lease_grace``).
+# entry with which each term begins, a ``NOOP``. The state machine treats that as an outage (``tables/lease_grace``).
 STALL_S: Final = 1.0
 
 
@@ -129,11 +129,11 @@ class Engine:
             self._wake()
 
     def on_disk_stall(self, reason: str) -> None:
-        """Fail waiting and new requests until the hanging sync completes, so that clients try another node."""
+        """Fail waiting and new requests until the stalled sync completes, so that clients try another node."""
         self._disk_stall_reason = reason
         self._forwarding.stop(reason)  # this only fails what is pending, and needs no restart
         self.consensus.reads.fail(StoppedError(reason))
-        self.claims.fail_all(reason)  # the node stays up, so they would go on waiting here
+        self.claims.fail_all(reason)  # the node stays up, so they would keep waiting here
 
     @property
     def is_serving(self) -> bool:
@@ -162,7 +162,7 @@ class Engine:
     async def read_barrier(self) -> None:
         """Wait until everything that was committed before the call is applied here.
 
-        Raises ``StoppedError`` if the engine has stopped, or its disk hangs.
+        Raises ``StoppedError`` if the engine has stopped, or its disk is stalled.
         """
         if not self.can_read_locally:
             await self.confirm()
@@ -178,7 +178,7 @@ class Engine:
         return done
 
     async def drain(self, seconds: float) -> bool:
-        """Refuse new proposals, hand over the leadership, and return whether all work finished within ``seconds``."""
+        """Refuse new proposals, transfer leadership, and return whether all work finished within ``seconds``."""
         drained = self._drained = self._drained or asyncio.Event()
         self.transfer.begin_to_best()
         self._check_drained()
@@ -220,7 +220,7 @@ class Engine:
 
     @property
     def is_established_leader(self) -> bool:
-        """Whether this node leads and has committed an entry of its own term, so that it may change the members."""
+        """Whether this node is the leader and has committed an entry of its term, so it may change the membership."""
         return self.consensus.is_leader and self.core.commit_index >= self.core.noop_index
 
     @property
@@ -251,12 +251,12 @@ class Engine:
     def append_config(self, command: bytes) -> int:
         """Append a ``CONFIG`` or ``FORMAT`` entry, which takes effect at once, and return its index.
 
-        Raises ``ConfigChangeRefusedError`` if this node does not lead, the disk is full, or a change is pending.
+        Raises ``ConfigChangeRefusedError`` if this node is not the leader, the disk is full, or a change is pending.
         """
         if not self.is_established_leader or self.transfer.transferee or self._stop_reason:
-            raise ConfigChangeRefusedError("this node does not lead")
+            raise ConfigChangeRefusedError("this node is not the leader")
         if command[0] == CONFIG and self.config_index > self.core.commit_index:
-            raise ConfigChangeRefusedError("another change of the members is under way")
+            raise ConfigChangeRefusedError("another membership change is in progress")
         try:
             self._config_log.reserve(len(command), 1)
             index = self._config_log.append(self.core.term, command)
@@ -341,15 +341,15 @@ class Engine:
     def _after_sync(self) -> None:
         """Run a round on any node, except on a leader that still needs acknowledgements and has nothing to sync."""
         if not self.consensus.leading_term:
-            self.consensus.finish_election()  # a winner leads only once its vote is on disk
+            self.consensus.finish_election()  # a winner becomes the leader only once its vote is on disk
         if not self.consensus.needs_peer_acks or self._disk.is_dirty:
             # This round may begin the next sync at once. If that delayed step 5 again, a busy follower would lag.
             self._round(may_delay_applying=False)
 
     def _round(self, *, may_delay_applying: bool = True) -> None:
-        """Run the five steps. Step 5 runs at most once, and a follower may put it off during a sync (``ApplyDelay``).
+        """Run the five steps. Step 5 runs at most once, and a follower may defer it during a sync (``ApplyDelay``).
 
-        A leader runs step 5 before step 2 if that entry may wait for the answered clients' next requests (``GroupCommit``).
+        A leader runs step 5 before step 2 if that entry may wait for its clients' next requests (``GroupCommit``).
         """
         self._will_send_soon = True  # so ``_wake`` schedules nothing for what this round will send
         self.consensus.tick()  # step 1
@@ -381,7 +381,7 @@ class Engine:
         self._end_round(has_applied=has_applied)
 
     def _end_round(self, *, has_applied: bool) -> None:
-        """Answer the reads that waited for the applied entries, fail overdue proposals, and set the timer."""
+        """Complete the reads that waited for the applied entries, fail overdue proposals, and set the timer."""
         if has_applied:
             self._forwarding.note_applied(self._applied_term)
             self._callbacks.applied()
@@ -466,7 +466,7 @@ class Engine:
                 term, command = self._disk.memory.entry(applied + 1)
                 self._applier.apply(applied + 1, command)
             except PoisonEntryError as error:
-                _log.exception("the state machine has raised")
+                _log.exception("the state machine raised an exception")
                 self.fail(str(error))
                 return False
             except (ApplyError, LookupError, ValueError) as error:

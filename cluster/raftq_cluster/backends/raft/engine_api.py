@@ -50,5 +50,5 @@ class EngineCallbacks(Protocol):
         ...
 
     def failed(self, reason: str) -> None:
-        """The node must stop. Called once, after all waiting callers have been answered."""
+        """The node must stop. Called once, after all waiting callers have their outcomes."""
         ...

@@ -54,4 +54,4 @@ class FormatUpgrade:
             index = self._engine.append_config(format_command(log_format))
         except ConfigChangeRefusedError as error:
             raise RpcError("unavailable", str(error)) from error
-        _log.info("an operator allowed log format %d: it begins after entry %d", log_format, index)
+        _log.info("upgrading to log format %d: it begins after entry %d", log_format, index)

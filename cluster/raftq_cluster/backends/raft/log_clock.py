@@ -1,9 +1,9 @@
-"""The clock that stamps log entries. Its time, the *log time*, runs evenly even if the wall clock jumps.
+"""The clock that stamps log entries. Its time, the log time, runs evenly even if the wall clock jumps.
 
-Leases and delays are counted in log time, so it must run evenly. It starts at the wall clock, and then advances with the
-monotonic clock. If the wall clock shows another time, log time approaches it (*slews*) by at most 1 % of the time that
-passes: a lease of 30 s ends at most 0.3 s early or late, whatever happens to the wall clock. It is never earlier than the
-last applied entry (``advance_to``). A follower adopts the leader's log time, so a change of leader
+Leases and delays are counted in log time, so it must run evenly. It starts at the wall clock, and then advances with
+the monotonic clock. If the wall clock shows another time, log time slews toward it by at most 1 % of the time that
+passes: a lease of 30 s ends at most 0.3 s early or late, whatever happens to the wall clock. It is never earlier than
+the last applied entry (``advance_to``). A follower adopts the leader's log time, so a leader change
 does not make time jump.
 """
 

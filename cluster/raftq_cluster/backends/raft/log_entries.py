@@ -1,6 +1,6 @@
 """Encode and decode log entries, and the metadata of snapshots: the member list and the log format.
 
-The first byte of an entry is its kind. Kinds below 16 belong to the Raft library. An entry's bytes are its *command*.
+The first byte of an entry is its kind. Kinds below 16 belong to the Raft library. An entry's bytes are its command.
 
     0x01                                    NOOP: a new leader has started, or the leader could not write for a while
     0x10 | member list                      CONFIG
@@ -17,7 +17,7 @@ import msgspec
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.rules import FIRST
 
-NOOP: Final = 0x01  # no payload; the state machine takes it for an outage, and extends leases
+NOOP: Final = 0x01  # no payload; the state machine treats it as an outage, and extends leases
 CONFIG: Final = 0x10  # the whole member list follows
 PROPOSALS: Final = 0x11  # the origin of each proposal follows, then the encoded operations
 FORMAT: Final = 0x12  # a number follows; later entries have that format
@@ -39,7 +39,7 @@ class FormatTooNewError(Exception):
 
     def __init__(self, number: int, reads: int) -> None:
         super().__init__(
-            f"the log goes on in format {number}, and this version of raftq reads formats up to {reads}:"
+            f"the log continues in format {number}, and this version of raftq reads formats up to {reads}:"
             " start this node with a newer version"
         )
 

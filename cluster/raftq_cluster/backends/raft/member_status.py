@@ -1,10 +1,10 @@
 """Exchange status reports between the members, once a second: log position, addresses, formats, clock, disk.
 
 The reports are the source of the members' status that operators see. A member that has sent no report for some seconds
-is shown as *lost*. A report also carries fields for two checks, ``ClockMonitor`` and ``RollbackDetector``.
+is shown as lost. A report also carries fields for two checks, ``ClockMonitor`` and ``RollbackDetector``.
 
 Each node must be able to report the problems of the whole cluster. So a report also has the member's own view: its
-leader, its warnings, and the members that it cannot reach. A member that reaches those *relays* their reports in its
+leader, its warnings, and the members that it cannot reach. A member that reaches those relays their reports in its
 own. Relayed reports only inform operators; no decision of the node depends on them.
 """
 
@@ -34,7 +34,7 @@ _MAX_TEXT: Final = 300  # text fields of a report are cut to this many character
 
 
 class SyncTimes(NamedTuple):
-    """How long a node's disk takes for a sync, in milliseconds. Both are 0 for a version that does not report them."""
+    """How long a node's disk takes for a sync, in milliseconds."""
 
     last_ms: int = 0  # the last completed sync
     running_ms: int = 0  # the sync in progress, so far; 0 if there is none

@@ -1,7 +1,7 @@
 """The messages that members send each other, and their encoding.
 
-A message is the MessagePack array ``[tag, field, ...]``; the tag is a number for its kind. ``decode`` checks the tag and
-the number and type of the fields; the receiver must check the values. Nothing is ever pickled.
+A message is the MessagePack array ``[tag, field, ...]``; the tag is a number for its kind. ``decode`` checks the tag
+and the number and type of the fields; the receiver must check the values. Nothing is ever pickled.
 ``tests/vectors/raft_messages.json`` has recorded bytes.
 
     leader                         follower
@@ -21,10 +21,10 @@ the number and type of the fields; the receiver must check the values. Nothing i
       ForwardProposals ---------->           operations for the log
               <-------------------  ProposalsRejected
       ClaimWaits ---------------->           this claim waits for a task
-      ReadIndexRequest ---------->           up to which index must I apply before I can answer a read?
+      ReadIndexRequest ---------->           up to which index must I apply before I can serve a read?
               <-------------------  ReadIndexReply
     leader                         new leader
-      TimeoutNow ---------------->           stand for election at once
+      TimeoutNow ---------------->           campaign at once
     any node                       any node
       StatusUpdate -------------->           once a second
       AppliedHash --------------->           the hash of the entries that I have applied
@@ -100,7 +100,7 @@ class PreVoteRequest(NamedTuple):
 
 
 class PreVoteReply(NamedTuple):
-    """The answer to a pre-vote. ``term`` is the voter's own."""
+    """The reply to a pre-vote. ``term`` is the voter's own."""
 
     asked_term: int
     term: int
@@ -126,7 +126,7 @@ class VoteReply(NamedTuple):
 
 
 class TimeoutNow(NamedTuple):
-    """Stand for election at once. Source: Raft thesis 3.10."""
+    """Campaign at once. Source: Raft thesis 3.10."""
 
     term: int
 
@@ -162,7 +162,7 @@ class ProposalsRejected(NamedTuple):
 
 
 class ReadIndexRequest(NamedTuple):
-    """Confirm that you lead, and send your commit index."""
+    """Confirm your leadership, and send your commit index."""
 
     number: int
 

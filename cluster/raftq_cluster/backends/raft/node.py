@@ -324,7 +324,7 @@ class RaftNode:
     # --- members and their connections ---------------------------------------------------------
 
     def administration(self) -> ClusterAdmin:
-        """Return the object that carries out an operator's membership commands."""
+        """Return the object that executes an operator's membership commands."""
         return ClusterAdmin(self.identity, self.engine, self.membership, self._network)
 
     def _has_peers(self) -> bool:
@@ -344,11 +344,11 @@ class RaftNode:
         return ""
 
     def _is_eligible(self, voter: str) -> bool:
-        """Return whether a voter is fit to lead: its clock is not off and its disk is not full."""
+        """Return whether a voter is eligible for leadership: its clock is not off and its disk is not full."""
         return self._clocks.is_eligible(voter) and self.statuses.has_disk_space(voter)
 
-    async def _request(self, address: str, question: bytes, timeout_s: float) -> bytes:
-        return await self._network.ask(address, question, timeout_s=timeout_s)
+    async def _request(self, address: str, request: bytes, timeout_s: float) -> bytes:
+        return await self._network.ask(address, request, timeout_s=timeout_s)
 
     # --- snapshots -----------------------------------------------------------------------------
 

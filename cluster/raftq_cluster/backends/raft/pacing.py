@@ -1,6 +1,6 @@
-"""Decide when the engine waits a moment, because it gets more done that way.
+"""Short delays in the engine that raise throughput, such as group commit.
 
-The engine works in *rounds*: each appends waiting proposals to the log, sends messages, begins a disk sync, and applies
+The engine works in rounds: each appends waiting proposals to the log, sends messages, begins a disk sync, and applies
 committed entries. This module has one class for each thing that can wait:
 
     RoundTimer    the next round, if no message or proposal starts one earlier
@@ -22,7 +22,7 @@ MAX_WAIT_S: Final = 0.002
 # The group commit timer is set this long after the end of the wait, so that its round finds the wait over. If it fires
 # too early all the same, as with uvloop (findings/uvloop-timers-ring-early.sh), that round sets it again.
 TIMER_SLACK_S: Final = 0.0001
-MAX_BACKOFF_ENTRIES: Final = 63  # the longest backoff, counting the entry that has waited in vain
+MAX_BACKOFF_ENTRIES: Final = 63  # the longest backoff, counting the entry whose wait was useless
 # With this many unapplied entries, applying is the bottleneck: a leader stops appending, a follower stops delaying.
 MAX_ENTRIES_AHEAD: Final = 16
 # The longest time that a follower delays applying while its disk syncs. This is short, because claims that
@@ -64,16 +64,16 @@ class RoundTimer:
 
 
 class GroupCommit:
-    """Lets the next log entry wait for the clients that were just answered, because most of them ask again at once.
+    """Lets the next log entry wait for clients that just got a response, because most send another request at once.
 
     Take 100 busy clients. Without the wait, 50 requests arrive while the entry of the other 50 is being committed, and
-    the two groups alternate for ever. With it, all 100 share an entry, which costs little more than one for 50.
+    the two groups alternate forever. With it, all 100 share an entry, which costs little more than one for 50.
 
-    For each entry, the leader calls ``note_responded`` when it has applied the previous one, ``keep_waiting`` until that
-    returns False, and ``note_appended``. ``callback`` starts a round when the wait times out.
+    For each entry, the leader calls ``note_responded`` when it has applied the previous one, ``keep_waiting`` until
+    that returns False, and ``note_appended``. ``callback`` starts a round when the wait times out.
 
-    If clients do not ask again, waiting only adds latency. So after useless waits in a row, the next 0, 2, 6, ...
-    entries skip the wait. This is the *backoff*. The leader does not call ``note_responded`` during it.
+    If clients send no further requests, waiting only adds latency. So after useless waits in a row, the next 0, 2, 6,
+    ... entries skip the wait. The leader does not call ``note_responded`` during this backoff.
     """
 
     def __init__(
@@ -88,28 +88,28 @@ class GroupCommit:
         self._callback = callback
         # The previous entry.
         self._appended_s = 0.0
-        self._unanswered = 0  # proposals that are appended and not answered yet
+        self._unanswered = 0  # proposals that are appended and have no response yet
         # What the next entry waits for.
-        self._answered = 0  # proposals just answered, whose clients may ask again
-        self._queued_before = 0  # proposals that were already queued when those were answered
+        self._answered = 0  # proposals just completed, whose clients may send more
+        self._queued_before = 0  # proposals that were already queued when those completed
         self._deadline_s = 0.0
         # The wait itself.
         self._is_waiting = False
         self._queued_at_wait_start = 0
         self._timer: asyncio.TimerHandle | None = None  # fires at the deadline
-        # The backoff, counted in entries: 1, 3, 7, ... The first of them is the entry that has just waited in vain.
+        # The backoff, counted in entries: 1, 3, 7, ... The first of them is the entry whose wait was useless.
         self._backoff = 0  # its last length; 0 after a useful wait
         self._backoff_left = 0
 
     @property
     def waits_for_clients(self) -> bool:
-        """Whether the next entry may wait for answered clients; False during a backoff."""
+        """Whether the next entry may wait for clients' next requests; False during a backoff."""
         return not self._backoff_left
 
     def note_responded(self) -> None:
-        """Expect a new proposal for each one that was just answered, for as long as the previous entry took.
+        """Expect a new proposal for each one that has just completed, for as long as the previous entry took.
 
-        First queue the proposals that have arrived so far, or they would be taken for those of the answered clients.
+        First queue the proposals that have arrived so far, or they would be mistaken for the expected ones.
         """
         self._answered, self._unanswered = self._unanswered, 0
         self._queued_before = len(self._queue)
@@ -123,7 +123,7 @@ class GroupCommit:
         """
         queued = len(self._queue)
         expected = self._answered + self._queued_before
-        # Seven eighths are enough, because a few clients are slow or do not ask again.
+        # Seven eighths are enough, because a few clients are slow or send nothing more.
         is_complete = queued >= expected - expected // 8 or self._queue.is_entry_full()
         left_s = 0.0 if is_complete else self._deadline_s - self._monotonic()
         if left_s > 0:
@@ -138,7 +138,7 @@ class GroupCommit:
         return False
 
     def _end_wait(self, queued: int) -> None:
-        """Stop the timer. Back off if the wait gained nothing, or fewer than half of the clients asked again."""
+        """Stop the timer. Back off if the wait gained nothing, or fewer than half of the clients sent more."""
         self._is_waiting = False
         if self._timer is not None:
             self._timer.cancel()
@@ -153,7 +153,7 @@ class GroupCommit:
         self._appended_s = self._monotonic()
         if self._backoff_left:
             self._backoff_left -= 1
-            self._unanswered = 0  # earlier entries were answered without ``note_responded``
+            self._unanswered = 0  # earlier entries were completed without ``note_responded``
         self._unanswered += proposals
 
     def _on_timer(self) -> None:

@@ -16,7 +16,8 @@ class PeerHandler:
     """Implements ``transport.api.PeerCallbacks``. Its attributes are filled in as the node starts.
 
     1. At first it refuses all peers and all requests.
-    2. While a new node looks for its cluster, it answers requests. ``IdentitySetup`` sets ``me`` and ``handle_request``.
+    2. While a new node looks for its cluster, it handles requests. ``IdentitySetup`` sets ``me`` and
+       ``handle_request``.
     3. Once the state is loaded, it admits members. ``RaftNode`` sets ``me``, ``engine`` and all the callables.
     """
 

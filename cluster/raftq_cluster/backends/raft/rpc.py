@@ -1,4 +1,4 @@
-"""Remote procedure calls between members, for operator commands that another node has to carry out.
+"""Remote procedure calls between members, for operator commands that another node has to execute.
 
 If no reply arrives in time, the outcome of a request is unknown. This module does not interpret request bodies.
 """
@@ -14,7 +14,7 @@ MAX_CALLS: Final = 64  # requests from other members that this node handles at t
 
 
 class RpcError(Exception):
-    """A request was refused, here or by another member, or got no answer. ``code`` is one of ``raftq.wire.codes``.
+    """A request was refused, here or by another member, or got no response. ``code`` is one of ``raftq.wire.codes``.
 
     ``is_retryable`` tells ``join_handler`` that a later attempt may succeed although the code does not say so. It is
     not sent to the calling member.
@@ -35,7 +35,7 @@ Any other exception sends no reply, so the caller gets ``outcome_unknown``.
 
 
 class PeerRpc:
-    """Sends requests to other members, and answers their requests with the handlers registered by ``serve``."""
+    """Sends requests to other members, and serves their requests with the handlers registered by ``serve``."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -57,7 +57,7 @@ class PeerRpc:
 
         Raises:
             RpcError: the member's error; ``unavailable`` if the member cannot be reached, and
-                ``outcome_unknown`` if it did not answer in time.
+                ``outcome_unknown`` if it did not respond in time.
         """
         self._last_number += 1
         number = self._last_number
@@ -68,7 +68,7 @@ class PeerRpc:
             async with asyncio.timeout(timeout_s):
                 reply = await future
         except TimeoutError:
-            detail = f"node {peer} did not answer within {timeout_s:g} s"
+            detail = f"node {peer} did not respond within {timeout_s:g} s"
             raise RpcError("outcome_unknown", detail) from None
         finally:
             del self._pending_replies[number]
@@ -84,7 +84,7 @@ class PeerRpc:
     def _on_request(self, peer: str, request: RpcRequest) -> None:
         if len(self._tasks) >= MAX_CALLS:
             self._engine.send(
-                peer, RpcReply(request.number, "too_busy", b"too many calls are open")
+                peer, RpcReply(request.number, "too_busy", b"too many calls are in progress")
             )
             return
         task = asyncio.create_task(self._respond(peer, request), name=f"raft call {request.name}")

@@ -31,7 +31,7 @@ class StatusLog:
         free_bytes: int,
         min_free_bytes: int,
     ) -> None:
-        """Log what has changed. The disk is full if ``free_bytes`` (space for new tasks) is below ``min_free_bytes``."""
+        """Log the changes. The disk is full if ``free_bytes`` (space for new tasks) is below ``min_free_bytes``."""
         members = tuple(members)
         self._log_leader_change(leader, term, members)
         self._log_lost_members(members)
@@ -40,7 +40,7 @@ class StatusLog:
     def _log_lost_members(self, members: tuple[MemberStatus, ...]) -> None:
         lost = {member.id for member in members if member.role == "lost"}
         for id_ in sorted(lost - self._lost):
-            _log.warning("%s is lost: it has ended, hangs, or cannot be reached", id_)
+            _log.warning("%s is lost: it has exited, is stalled, or is unreachable", id_)
         for id_ in sorted(self._lost - lost):
             if any(member.id == id_ for member in members):
                 _log.info("%s is back", id_)
@@ -53,14 +53,14 @@ class StatusLog:
                 max(0, free_bytes) >> 20,
             )
         elif self._is_full and not is_full:
-            _log.info("the disk of this node has room again: %d MiB", free_bytes >> 20)
+            _log.info("the disk of this node has free space again: %d MiB", free_bytes >> 20)
         self._is_full = is_full
 
     def _log_leader_change(self, leader: str, term: int, members: tuple[MemberStatus, ...]) -> None:
         now_s = self._monotonic()
         if leader:
             if leader != self._leader or self._is_leaderless:
-                _log.info("%s leads since term %d", leader, term)
+                _log.info("%s is the leader in term %d", leader, term)
             self._leader, self._leader_seen_s, self._is_leaderless = leader, now_s, False
         elif now_s - self._leader_seen_s >= LEADERLESS_S and not self._is_leaderless:
             self._is_leaderless = True

@@ -1,12 +1,12 @@
-"""Keep nodes with a wrong clock from leading, and set a follower's log time to the leader's.
+"""Keep nodes with a wrong clock from becoming the leader, and set a follower's log time to the leader's.
 
-A node whose clock is off, or not yet compared, does not stand for election. A leader whose clock is off transfers the
-leadership to a voter whose clock is ok. After ``LEADERLESS_S`` without a leader, a node stands for election whatever its
-clock shows. ``clock_offsets`` decides which clocks are off.
+A node whose clock is off, or not yet compared, does not campaign. A leader whose clock is off transfers leadership to a
+voter whose clock is ok. After ``LEADERLESS_S`` without a leader, a node campaigns whatever its clock shows.
+``clock_offsets`` decides which clocks are off.
 
-A node starts its log time at its own wall clock, which may be wrong. If it led with that time, leases and idempotency
-keys could expire early. So it first takes the log time of any peer whose log time is *established*: that peer has
-led, or has taken its log time from a node that has.
+A node starts its log time at its own wall clock, which may be wrong. If it became the leader with that time, leases and
+idempotency keys could expire early. So it first takes the log time of any peer whose log time is *established*: that
+peer has been the leader, or has taken its log time from a node that has.
 """
 
 import logging
@@ -27,10 +27,10 @@ from raftq_cluster.backends.raft.log_clock import LogClock
 
 _log: Final = logging.getLogger(__name__)
 
-# After this long without a leader, any voter may stand for election. It is three to six election timeouts, so nodes
+# After this long without a leader, any voter may campaign. It is three to six election timeouts, so nodes
 # with good clocks have had their chance.
 LEADERLESS_S: Final = 3.0
-# The default for the largest allowed difference between clocks. A change of leader shortens a lease by at most this.
+# The default for the largest allowed difference between clocks. A leader change shortens a lease by at most this.
 MAX_SKEW_MS: Final = 500
 # The leader logs an error if log time and wall clock differ by more.
 MAX_LOG_TIME_OFF_MS: Final = 10_000
@@ -65,13 +65,13 @@ class ClockMonitor:
         return self._offsets.classify(ids, engine.consensus.voters, self._now())
 
     def may_lead(self) -> bool:
-        """Return whether the state of this node's clock allows it to stand for election."""
+        """Return whether the state of this node's clock allows it to campaign."""
         self._note_leader()
         state = self.verdict().state_of(self._me)
         is_urgent = self._monotonic() - self._leader_seen_s >= LEADERLESS_S
         if is_urgent and state == OFF:
             _log.warning(
-                "nobody has led for %d s: this node stands for election with a clock that is off",
+                "no leader for %d s: this node starts an election although its clock is off",
                 LEADERLESS_S,
             )
         return state in {OK, SPLIT} or is_urgent
@@ -86,7 +86,7 @@ class ClockMonitor:
         return {**self._offsets.status_fields(self._now()), "established": self._is_established}
 
     def on_status(self, peer: str, fields: object) -> bool:
-        """Record the clock fields of a member's status report. Return True for its first, which we answer at once."""
+        """Record the clock fields of a member's status report. Return True for its first, which needs a reply."""
         is_first = self._offsets.on_status(peer, fields, self._now())
         self._note_leader()
         is_leader = peer == self.engine.consensus.leader
@@ -106,7 +106,7 @@ class ClockMonitor:
             self._is_established = True
 
     def tick(self) -> None:
-        """Log changes of this node's clock state, and transfer the leadership if its clock is off."""
+        """Log changes of this node's clock state, and transfer leadership if its clock is off."""
         self._note_leader()
         verdict, previous_state = self.verdict(), self.latest.state_of(self._me)
         self.latest, state = verdict, verdict.state_of(self._me)
@@ -123,13 +123,16 @@ class ClockMonitor:
         if state == OFF:
             _log.error(
                 "the clock of this node is off by %d ms from the other voters' (%d ms are allowed): it does"
-                " not lead while others can; correct its clock",
+                " not become the leader while others can; correct its clock",
                 verdict.offsets_ms[self._me],
                 self._max_skew_ms,
             )
         elif state == SPLIT:
             offsets = ", ".join(f"{id_} {ms:+d} ms" for id_, ms in verdict.offsets_ms.items())
-            _log.error("no majority of the voters agrees on the time, so any may lead: %s", offsets)
+            _log.error(
+                "no majority of the voters agrees on the time, so any may be the leader: %s",
+                offsets,
+            )
         elif previous_state in {OFF, SPLIT}:
             _log.info("the clock of this node is %s again", state)
 
@@ -157,7 +160,7 @@ class ClockMonitor:
         self._is_log_time_wrong = is_wrong
 
     def _note_leader(self) -> None:
-        """Update the fields that depend on who leads. This polls, because the engine reports no change of leader."""
+        """Update the leader-dependent fields. This polls, because the engine reports no leader change."""
         if self.engine.consensus.leader:
             self._leader_seen_s = self._monotonic()
         if self.engine.consensus.is_leader:

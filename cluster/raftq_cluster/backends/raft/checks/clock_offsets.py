@@ -6,11 +6,11 @@ A slow network makes the result less exact, but not wrong.
 
 A clock is *off* if a majority of the voters agrees on the time and this clock differs. Clocks agree if they are at most
 ``max_skew_ms`` apart, plus the uncertainty. If no majority agrees, no clock is off. So a majority of the voters is
-always allowed to lead.
+always eligible for leadership.
 
-To decide that, each clock gets a *span* around its offset, so wide that two clocks agree if their spans overlap.
-A point is *agreed* if it lies in the spans of a majority of the voters. A clock is ok if its span has an agreed point.
-Only the ends of spans need to be tested (Marzullo's algorithm).
+To decide that, each clock gets an interval (``_Span``) around its offset, so wide that two clocks agree if their
+intervals overlap. A clock is ok if its interval has a point that lies in the intervals of a majority of the voters.
+Only the endpoints need to be tested (Marzullo's algorithm).
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -106,7 +106,7 @@ class ClockOffsets:
         }
 
     def on_status(self, peer: str, fields: object, now: LocalClock) -> bool:
-        """Record a peer's times. Return True for its first report, which should be answered at once with ours.
+        """Record a peer's times. Return True for its first report, which should get our times in reply at once.
 
         A report of an unknown shape is ignored, because it may come from another version of raftq.
         """

@@ -1,7 +1,7 @@
 """Compare the whole state of all members at one log entry, when an operator asks for it (``raftq cluster verify``).
 
 A ``Verify`` operation is logged. When a node applies it, the node starts to calculate a digest of its state as of
-exactly this entry, some hundred records at a time, and continues to serve requests. Then all members exchange digests:
+exactly this entry, a few hundred records at a time, and continues to serve requests. Then all members exchange digests:
 
     StateDigest(entry, digest)       the sender's digest; "" if it has none for this entry and never will
     StateDigestRequest(entry)        asks for the receiver's digest; ignored while it is being calculated
@@ -46,7 +46,7 @@ MAX_REMEMBERED: Final = 8  # the most log entries whose digests are kept
 STALE_MS: Final = 60_000
 # How long to wait for missing digests when the known ones differ and none has a majority.
 DECIDE_S: Final = 30.0
-# How long ``report`` waits for pending digests, so that a caller can poll it without a pause.
+# How long ``report`` waits for pending digests, so that a caller can long-poll it.
 REPORT_S: Final = 1.0
 
 
@@ -65,7 +65,7 @@ class _Comparison:
 
 
 class DigestCheck:
-    """Calculates and compares digests for node ``me``. Calls ``on_diverged`` if this node has diverged and must stop."""
+    """Computes and compares digests for node ``me``. Calls ``on_diverged`` if this node has diverged and must stop."""
 
     def __init__(
         self,
@@ -156,7 +156,7 @@ class DigestCheck:
         return states
 
     def _status_by_digests(self, node: str, digests: dict[str, str]) -> str:
-        """Judge a node by the digests so far, as if they were all. This is only for display, and stops no node."""
+        """Classify a node by the digests received so far. This is only for display, and stops no node."""
         consensus = self._engine.consensus
         verdict, _ = check_divergence(
             node, digests, consensus.voters, consensus.leader, is_final=True

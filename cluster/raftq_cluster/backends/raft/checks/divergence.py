@@ -39,7 +39,7 @@ def check_divergence(
     """Decide whether node ``me`` has diverged.
 
     Args:
-        me: the node to judge; it must be in ``reported``.
+        me: the node to check; it must be in ``reported``.
         reported: the value that each node has reported so far.
         voters: the nodes that count towards a majority.
         leader: the leader's id; "" if none is known.
@@ -97,7 +97,7 @@ def divergence_report(me: str, cluster: str, divergence: Divergence) -> str:
         marker = "   <- this node" if node == me else ""
         lines.append(f"  {node}  {divergence.reported[node]}  {kind}{marker}")
     silent = [voter for voter in divergence.voters if voter not in divergence.reported]
-    lines += [f"  {node}  did not answer" for node in sorted(silent)]
+    lines += [f"  {node}  did not respond" for node in sorted(silent)]
     text = "\n".join(lines) + "\n"
     if not divergence.is_by_majority:
         text += _NO_MAJORITY_NOTE

@@ -5,7 +5,7 @@ its hash with the log index to all members, at most ten times a second, and once
 receiver compares it with its own hash at that index. Hashes that differ once also differ at all later indexes, so it is
 enough to compare some of them.
 
-When two hashes differ, the node starts an *inquiry*: it asks all members for their hash at one index, and
+When two hashes differ, the node starts an inquiry: it requests all members' hashes at one index, and
 ``divergence`` decides which node is wrong. Each node decides only about itself: a diverged node stops, the others log
 an error.
 """
@@ -29,7 +29,7 @@ _log: Final = logging.getLogger(__name__)
 
 SEND_S: Final = 0.1  # the shortest interval at which this node sends its hash
 SEND_IDLE_S: Final = 1.0  # the interval while no entries are applied
-# How long an inquiry waits for missing answers, and the shortest time between the starts of two inquiries.
+# How long an inquiry waits for missing responses, and the shortest time between the starts of two inquiries.
 INQUIRY_S: Final = 1.0
 # The wait while a missing voter is connected. It is longer, because without a majority the leader's hash wins, and a
 # healthy node would stop if the leader has diverged.
@@ -45,7 +45,7 @@ class _Inquiry(NamedTuple):
 
 
 class HashCheck:
-    """Compares node ``me`` with the other members. Calls ``on_diverged`` once if this node has diverged and must stop."""
+    """Compares node ``me`` with its peers. Calls ``on_diverged`` once if this node has diverged and must stop."""
 
     def __init__(
         self,
@@ -164,7 +164,7 @@ class HashCheck:
             self._engine.send(peer, AppliedHash(index, chain))
 
     def _decide(self, inquiry: _Inquiry, *, is_final: bool) -> None:
-        """Judge the inquiry, and stop this node if it has diverged. With ``is_final``, wait for no more answers."""
+        """Decide the inquiry, and stop this node if it has diverged. With ``is_final``, await no more responses."""
         if self._applier.machine is not inquiry.machine:
             self._inquiry = None  # an installed snapshot has replaced the state in question
             return

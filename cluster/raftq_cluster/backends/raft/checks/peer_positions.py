@@ -1,4 +1,4 @@
-"""Notice a member that returns with an older copy of its data directory.
+"""Detect a member that returns with an older copy of its data directory.
 
 Such a copy has the right name and id, but lacks log entries and votes that other members have counted. The node cannot
 know that, but the others can. Once a second, each node reports its term and the last index that is on its disk and is

@@ -1,6 +1,6 @@
 """Collect the log positions that other members report, store them, and check each peer against them at the handshake.
 
-This detects a member whose data directory was *rolled back*, for example restored from a backup. Positions are saved
+This detects a member whose data directory was rolled back, for example restored from a backup. Positions are saved
 only every ``SAVE_EVERY_S`` seconds, because a sync for each report would be too expensive.
 ``peer_positions`` has the rules, ``storage.peer_positions`` the file.
 """

@@ -32,8 +32,8 @@ class ConfigLog:
 
     ``base`` and ``log_format`` are the member list and the format of the snapshot that precedes the log.
 
-    ``on_change`` is called when ``member_lists`` may have changed. The log refuses entries that switch to a format above
-    ``max_format``, the highest format that this node can read.
+    ``on_change`` is called when ``member_lists`` may have changed. The log refuses entries that switch to a format
+    above ``max_format``, the highest format that this node can read.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class ConfigLog:
         self._max_format = max_format
         self.log_format = log_format
         """The format in which the next entry is written."""
-        # Two histories, oldest first and never empty. The last item is in force; a truncation can uncover earlier ones.
+        # Two histories, oldest first and never empty. The last item is current; a truncation can uncover earlier ones.
         self._formats = [_FormatSwitch(log.memory.base_index, log_format)]
         self._lists = [Configuration.of(base, log.memory.base_index)]
         for index in range(log.memory.base_index + 1, log.memory.last_index + 1):

@@ -19,7 +19,7 @@ MAX_VOTERS: Final = 7
 
 
 class ChangeRefused(NamedTuple):
-    """Why a change of the members is not allowed. ``code`` is one of ``raftq.wire.codes``.
+    """Why a membership change is not allowed. ``code`` is one of ``raftq.wire.codes``.
 
     The code ``unavailable`` always means "try again". ``is_retryable`` says the same of a refusal with another code.
     """
@@ -74,7 +74,7 @@ class ClusterView(NamedTuple):
     """What the leader knows about the cluster when it decides on a change."""
 
     me: str
-    is_leader: bool  # this node leads and has committed an entry of its own term
+    is_leader: bool  # this node is the leader and has committed an entry of its term
     is_config_committed: bool  # the current member list is committed
     live: frozenset[str]  # peers that have replied within an election timeout
     caught_up: frozenset[str]  # peers whose match index has reached the commit index
@@ -93,7 +93,7 @@ def voters(members: Iterable[Member]) -> frozenset[str]:
 
 
 def can_add_voter(members: Iterable[Member]) -> bool:
-    """Return whether the cluster has room for another voter."""
+    """Return whether the cluster is below the voter limit."""
     return len(voters(members)) < MAX_VOTERS
 
 
@@ -190,9 +190,9 @@ def _check_leader_is_ready(
     _current: Members, _proposed: Members, view: ClusterView
 ) -> ChangeRefused | None:
     if not view.is_leader:
-        return ChangeRefused("unavailable", "this node does not lead")
+        return ChangeRefused("unavailable", "this node is not the leader")
     if not view.is_config_committed:
-        return ChangeRefused("unavailable", "the last change of the members is still under way")
+        return ChangeRefused("unavailable", "the previous membership change is still in progress")
     return None
 
 
@@ -225,7 +225,7 @@ def _check_leader_stays(
 ) -> ChangeRefused | None:
     if view.me not in voters(proposed):
         return ChangeRefused(
-            "change_refused", "the leader stays a voter: move the leadership first"
+            "change_refused", "the leader must stay a voter: transfer leadership first"
         )
     return None
 

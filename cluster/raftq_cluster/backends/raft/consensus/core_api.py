@@ -67,7 +67,7 @@ class CoreCallbacks(Protocol):
     """The callbacks from the core to its owner. The core calls them from within its own methods."""
 
     def may_elect(self) -> bool:
-        """Return whether to stand for election, now that the election timeout has expired."""
+        """Return whether to campaign, now that the election timeout has expired."""
         ...
 
     def heartbeat(self) -> None:

@@ -1,4 +1,4 @@
-"""Decide when this node stands for election, and whose votes count.
+"""Decide when this node campaigns, and whose votes count.
 
 This module adds three rules that PySyncObj lacks. A pre-vote keeps a returning node from deposing a healthy leader. A
 node refuses to vote while its leader is alive. Each voter's vote counts only once.
@@ -9,14 +9,14 @@ An election goes back and forth between the core (PySyncObj) and this module:
 2. When a majority has granted them, ``on_pre_vote`` expires the timer again. This time ``may_elect`` returns True.
 3. The core raises its term and calls ``ask_vote`` for each voter. ``on_vote`` passes the votes to the core.
 
-An election that the leader has asked for, to transfer the leadership, is *forced*: it needs no pre-votes. Votes and
+An election that the leader has asked for, to transfer leadership, is forced: it needs no pre-votes. Votes and
 vote requests are sent only when this node's own term and vote are on disk.
 
-An election takes two syncs in a row: the candidate's vote, then the voters'. On slow disks that is longer than the
-election timeout, and each new election would cancel the previous one. So a node that *awaits votes* neither stands for
-election nor grants pre-votes. It awaits votes while its own term and vote are not on disk, and afterwards for a
-multiple of the time that its vote took, because the other voters' disks may be as slow. This only delays elections, so
-it cannot affect safety.
+An election takes two sequential syncs: the candidate's vote, then the voters'. On slow disks that is longer than the
+election timeout, and each new election would cancel the previous one. So a node that awaits votes neither campaigns nor
+grants pre-votes. It awaits votes while its own term and vote are not on disk, and afterwards for a multiple of the time
+that its vote took, because the other voters' disks may be as slow. This only delays elections, so it cannot affect
+safety.
 
 Source: Raft, 5.2 and 6; thesis 9.6 (pre-vote) and 3.10 (leadership transfer).
 """
@@ -47,14 +47,14 @@ MAX_PRE_VOTE_RETRY_S: Final = 0.25
 # A node waits for the votes of others this many times as long as its own vote took to reach the disk. A voter may have
 # to finish another sync before it can store its vote.
 VOTE_WAIT_FACTOR: Final = 3
-# The limit of that wait, so that a disk that has hung for minutes does not delay the next election by minutes.
+# The limit of that wait, so that a disk that has stalled for minutes does not delay the next election by minutes.
 MAX_VOTE_WAIT_S: Final = 15.0
 
 
 class Elections:
     """The elections of node ``me``. ``send`` takes ``(peer, message)``.
 
-    ``may_lead`` returns false if this node's clock is off. The node then stands only in a forced election.
+    ``may_lead`` returns false if this node's clock is off. The node then campaigns only in a forced election.
     """
 
     def __init__(
@@ -75,7 +75,7 @@ class Elections:
         self._voters: frozenset[str] = frozenset()
         self._pre_vote_term = 0  # the term for which pre-votes were requested
         self._pre_votes: set[str] = set()
-        self._vote_term = 0  # the term in which this node last stood for election
+        self._vote_term = 0  # the term in which this node last campaigned
         self._votes: set[str] = set()
         self._transfer_term = 0  # the leader of this term has asked us to take over
         self._forced_term = 0  # the term of the election that such a takeover started
@@ -90,10 +90,10 @@ class Elections:
         self._voters = frozenset(voters)
 
     def allow_transfer(self, term: int) -> None:
-        """Record that the leader of ``term`` is transferring the leadership to this node."""
+        """Record that the leader of ``term`` is transferring leadership to this node."""
         self._transfer_term = term
 
-    # --- asking -------------------------------------------------------------------------------
+    # --- candidate ------------------------------------------------------------------------------
 
     def may_elect(self, core: RaftCore) -> bool:
         """Return whether the core is to start an election now. If not, restart its timer and maybe seek pre-votes."""
@@ -172,7 +172,7 @@ class Elections:
             self._votes.add(voter)
             core.receive_vote(voter, vote.term)
 
-    # --- answering ----------------------------------------------------------------------------
+    # --- voter ----------------------------------------------------------------------------------
 
     def on_pre_vote_request(
         self, candidate: str, request: PreVoteRequest, core: RaftCore, *, is_leader_alive: bool
@@ -192,14 +192,14 @@ class Elections:
             self._schedule_early_election(core)
 
     def _schedule_early_election(self, core: RaftCore) -> None:
-        """Stand for election as soon as after the loss of a leader, unless the timer expires that soon anyway."""
+        """Campaign as soon as after the loss of a leader, unless the timer expires that soon anyway."""
         if core.due_in_s() > MAX_LEADER_LOSS_DELAY_S:
             core.set_election_timer(self.leader_loss_delay_s())
 
     def on_vote_request(
         self, candidate: str, request: VoteRequest, core: RaftCore, *, is_leader_alive: bool
     ) -> None:
-        """Pass a vote request to the core. While a leader is alive, ignore it unless that leader is handing over."""
+        """Pass a vote request to the core. While a leader is alive, ignore it unless it is transferring leadership."""
         if is_leader_alive and not request.is_forced:
             return
         if core.role == CANDIDATE and request.term == core.term:

@@ -16,13 +16,13 @@ def _always_may_lead() -> bool:
 
 
 def always_eligible(_voter: str) -> bool:
-    """Consider every voter fit to lead."""
+    """Consider every voter eligible for leadership."""
     return True
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Environment:
-    """Clocks, random numbers, timeouts, log formats, and two predicates that decide which nodes may lead.
+    """Clocks, random numbers, timeouts, log formats, and two predicates that decide which nodes may be the leader.
 
     ``random`` generates the seeds of log entries and the election timeouts.
     """
@@ -31,7 +31,7 @@ class Environment:
     random: Random
     monotonic: Callable[[], float] = time.monotonic  # seconds
     timing: Timing = field(default_factory=Timing)
-    # Whether this node may stand for election. It may not if its clock is off.
+    # Whether this node may campaign. It may not if its clock is off.
     may_lead: Callable[[], bool] = _always_may_lead
     formats: Formats = field(default_factory=lambda: FORMATS)
     new_log_format: int = FIRST  # the log format that a new cluster starts with

@@ -1,4 +1,4 @@
-"""Transfer the leadership: wait until the chosen voter has the whole log, then tell it to stand for election at once.
+"""Transfer leadership: wait until the chosen voter has the whole log, then tell it to campaign at once.
 
 The leader appends nothing during a transfer. Source: Raft thesis 3.10.
 """
@@ -15,7 +15,7 @@ from raftq_cluster.backends.raft.messages import Message, TimeoutNow
 # A transfer is aborted if it has not succeeded after this long, plus the allowance for slow disks.
 TRANSFER_S: Final = 1.0
 # The most entries that a voter may lack for an automatic transfer. A busy leader appends this many in some tenths of a
-# second. With a slower voter, the leader would stop appending again and again for transfers that time out.
+# second. With a slower voter, the leader would stop appending repeatedly for transfers that time out.
 MAX_TRANSFEREE_LAG: Final = 256
 
 
@@ -41,12 +41,12 @@ class LeaderTransfer:
         self._monotonic = monotonic
         self._began_s = 0.0
         self._is_timeout_now_sent = False
-        self.transferee = ""  # the voter that is to lead next; "" if no transfer is in progress
+        self.transferee = ""  # the next leader; "" if no transfer is in progress
 
     def begin_to_best(
         self, is_eligible: Callable[[str], bool] = always_eligible, max_lag: float = inf
     ) -> str:
-        """Begin a transfer to the best voter within ``max_lag`` entries, if it is fit. Return its id; "" if none."""
+        """Transfer to the best voter within ``max_lag`` entries, if it is eligible. Return its id; "" if none."""
         if self.transferee or not self._consensus.is_leader:
             return ""
         transferee = self._consensus.best_transferee(max_lag)
@@ -70,7 +70,7 @@ class LeaderTransfer:
         if not consensus.is_leader or self._monotonic() > deadline_s:
             self.transferee = ""
             return
-        # Do not wait for this node's own disk, because a hanging disk may be the reason for the transfer.
+        # Do not wait for this node's own disk, because a stalled disk may be the reason for the transfer.
         is_ready = consensus.match_index(self.transferee) == self._log.memory.last_index
         if is_ready and not self._is_timeout_now_sent:
             self._is_timeout_now_sent = self._send(self.transferee, TimeoutNow(consensus.term))

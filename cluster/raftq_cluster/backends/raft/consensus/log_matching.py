@@ -3,7 +3,7 @@
 A follower may truncate its log only where an entry is in conflict. If it truncated after the previous entry of every
 message, as PySyncObj does, a heartbeat or a late duplicate would remove acknowledged entries.
 
-Source: Raft, figure 2 (AppendEntries, receiver 2 to 5), and 5.3 for the index in a refusal.
+Source: Raft, figure 2 (AppendEntries, receiver 2 to 5), and 5.3 for the index in a rejection.
 """
 
 from typing import NamedTuple

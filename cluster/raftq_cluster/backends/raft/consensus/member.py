@@ -1,8 +1,8 @@
 """Raft between this node and its peers: the library's core, and what raftq adds to make it safe.
 
 ``Consensus`` checks each message of a peer before the core (PySyncObj) gets it. "The library's faults" in
-``../DESIGN.md`` lists what is fixed here. Each pass of the engine, a *round*, calls ``tick`` and then ``send_round``.
-Replies echo two numbers of the leader: ``epoch`` (see ``replication``) and ``round``, a *read round* (``read_index``).
+``../DESIGN.md`` lists what is fixed here. Each round of the engine calls ``tick`` and then ``send_round``.
+Replies echo two numbers of the leader: ``epoch`` (see ``replication``) and the read ``round`` (see ``read_index``).
 
     message --> check --> core --> to send --.--> entries, read rounds: at once
                                              '--> acknowledgements, votes: when they are on disk
@@ -80,8 +80,8 @@ class Consensus:
         self.leading_term = 0  # the term for which the leader state is set up; 0 if there is none
         self._is_heartbeat_due = False
         self.needs_round = False  # set by ``_on_ack``, and by the engine, which also clears it
-        # As a follower of the leader of ``_following_term``. An entry is first *verified* to match that leader's log,
-        # then reaches the disk, and only then is *acked*. So ``_acked <= _verified``.
+        # As a follower of the leader of ``_following_term``. An entry is first verified to match that leader's log,
+        # then reaches the disk, and only then is acked. So ``_acked <= _verified``.
         self._leader_seen_s = -float("inf")  # when the leader's last AppendEntries arrived
         self._following_term = 0
         self._verified = 0  # the log matches the leader's up to this index
@@ -113,7 +113,7 @@ class Consensus:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads, as far as it knows."""
+        """Whether this node is the leader, as far as it knows."""
         return self.core.is_leader
 
     @property
@@ -185,7 +185,7 @@ class Consensus:
     def best_transferee(self, max_lag: float = float("inf")) -> str:
         """Return the best voter for a leadership transfer; "" if no live voter is within ``max_lag`` entries.
 
-        Voters that are fit to lead come first. Among them, the voter with the highest match index wins.
+        Voters that are eligible for leadership come first. Among them, the voter with the highest match index wins.
         """
         min_match = self._log.memory.last_index - max_lag
         live = [voter for voter in self.voters if self.is_recently_active(voter)]
@@ -245,7 +245,7 @@ class Consensus:
         self._is_ack_owed = True
 
     def send_round(self) -> None:
-        """Send what is due: a leader's entries, a follower's acknowledgement and read question, and votes."""
+        """Send what is due: a leader's entries, a follower's acknowledgement and ReadIndex request, and votes."""
         if self.is_leader:
             self._send_as_leader()
         else:
@@ -342,7 +342,7 @@ class Consensus:
     def member_lists(self) -> tuple[Configuration, ...]:
         return self._log.member_lists
 
-    # --- messages: appends and their answers ----------------------------------------------------
+    # --- messages: appends and their replies ----------------------------------------------------
 
     def _on_append(self, leader: str, append: AppendEntries) -> None:
         """Follow the sender, append its new entries, advance the commit index, and reply."""
@@ -351,7 +351,7 @@ class Consensus:
             self._send(leader, HigherTerm(core.term))
             return
         if append.term == core.term and core.is_leader:
-            raise TwoLeadersError(f"{leader} leads term {core.term} too")
+            raise TwoLeadersError(f"{leader} is also the leader of term {core.term}")
         if append.term != self._following_term:
             self._start_following(append.term)
         verified, retry_from, prev_index, rows = check_append(
@@ -394,7 +394,8 @@ class Consensus:
     ) -> None:
         """Reject the append if ``retry_from`` is set. Otherwise remember it, to be acknowledged once it is on disk."""
         self._verified = max(self._verified, verified)
-        # While entries or the term wait for the disk, so does the AppendAck. The leader would take this node for silent.
+        # While entries or the term wait for the disk, so does the AppendAck. The leader would consider this node
+        # unresponsive.
         awaits_disk = self._verified > self._log.durable_index or not self._log.vote_is_durable
         is_heartbeat = append.wants_ack and not append.rows
         if append.round > self._acked_read_round or (is_heartbeat and awaits_disk):
@@ -417,7 +418,7 @@ class Consensus:
         self.core.heard_from(peer)
         progress = self.replication.of(peer)
         assert progress is not None
-        # Run a round if the reply may commit entries, make room for unsent entries, or confirm reads.
+        # Run a round if the reply may commit entries, open the window for unsent entries, or confirm reads.
         is_for_commit = ack.match > self.core.commit_index
         if is_for_commit or progress.next <= self._log.memory.last_index or self.reads.is_waiting:
             self.needs_round = True

@@ -1,6 +1,6 @@
 """The Raft core: PySyncObj's elections and timers behind raftq's own interface.
 
-The core knows nothing about tasks, files or the event loop. Its *owner*, ``member.Consensus``, implements
+The core knows nothing about tasks, files or the event loop. Its owner, ``member.Consensus``, implements
 ``core_api.CoreCallbacks``. ``pysyncobj_overrides`` says which parts of the library are used.
 
 The library reads its clock from a module global, and tests run several nodes in one process. So each method that runs
@@ -138,7 +138,7 @@ class RaftCore:
         self._receive(voter, {"type": "response_vote", "term": term})
 
     def receive_timeout_now(self, leader: str, term: int) -> None:
-        """Stand for election at once, because the leader is transferring the leadership to this node."""
+        """Campaign at once, because the leader is transferring leadership to this node."""
         self._receive(leader, {"type": "timeout_now", "term": term})
 
     def _receive(self, peer: str, message: dict[str, Any]) -> None:
@@ -156,7 +156,7 @@ class RaftCore:
         self.forget_leader()
 
     def forget_leader(self) -> None:
-        """Forget which node leads."""
+        """Forget the current leader."""
         setattr(self._syncobj, FIELDS["leader"], None)
 
     def set_election_timer(self, delay_s: float | None = None) -> None:

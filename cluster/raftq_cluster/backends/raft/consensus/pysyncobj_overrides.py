@@ -111,9 +111,9 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
         return not self._awaits_durable_vote() and self._callbacks.may_elect()
 
     def on_become_leader(self) -> None:
-        """Begin to lead after a won election. If the vote is not on disk yet, leave that to ``finish_election``."""
+        """Become the leader after an election. If the vote is not on disk yet, leave that to ``finish_election``."""
         if not self._log.vote_is_durable:
-            # A leader whose vote is lost in a power cut could lead the same term a second time.
+            # A leader whose vote is lost in a power cut could be the leader of the same term twice.
             self._elected_term = getattr(self, FIELDS["term"])
             return
         self._elected_term = 0
@@ -122,7 +122,7 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
             self._log.reserve(len(_NOOP), entries=1)
         except StorageFullError:
             if not getattr(self, FIELDS["voters"]):
-                raise  # no other voter could lead
+                raise  # no other voter could be the leader
             return  # stay a candidate until the election times out
         _begin_leadership(self)
 

@@ -3,14 +3,14 @@
     leader:    notes its commit index and asks its peers; if a majority still follows it, the index is confirmed
     follower:  asks the leader for a confirmed index
 
-A read continues when this node has applied the entry at the confirmed index. All reads that arrive in one turn of the
-event loop share one numbered request, called a *request* here. The leader confirms all pending requests together in
-a *round*: it sends the round's number with AppendEntries, and waits until a majority has echoed that number.
+A read continues when this node has applied the entry at the confirmed index. All reads that arrive in one iteration of
+the event loop share one numbered request. The leader confirms all pending requests together in a round: it sends the
+round's number with AppendEntries, and waits until a majority has echoed that number.
 
 A read is a future, which moves through three lists: ``_new_reads`` until it is in a request, ``_asked`` until that is
-answered, and ``_applying`` until the confirmed index is applied. The leader asks itself, so its reads go the same way.
+confirmed, and ``_applying`` until the confirmed index is applied. The leader asks itself, so its reads go the same way.
 
-Each process numbers its requests from a random start. Otherwise a late answer to the node's previous process could
+Each process numbers its requests from a random start. Otherwise a late reply to the node's previous process could
 release new reads at an old index.
 """
 
@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from raftq_cluster.backends.raft.messages import Message, ReadIndexReply, ReadIndexRequest
 
-# A follower repeats an unanswered request after this long, because it may have been lost or reached a former leader.
+# A follower retries a request after this long, because it may have been lost or reached a former leader.
 RETRY_S: Final = 0.2
 MAX_READ_REQUESTS: Final = 10_000  # the most requests that a leader queues for its next round
 _THIS_NODE: Final = ""  # stands for the peer in the leader's own requests
@@ -34,7 +34,7 @@ class _ReadRequest(NamedTuple):
 
 class _Round(NamedTuple):
     number: int
-    commit: int  # the leader's commit index when the round began: the answer to its requests
+    commit: int  # the leader's commit index when the round began: their read index
     requests: list[_ReadRequest]
 
 
@@ -82,7 +82,7 @@ class ReadIndex:
         self._last_number = start
 
     def add(self, future: asyncio.Future[None]) -> None:
-        """Add a read. ``future`` completes when the read may go ahead."""
+        """Add a read. ``future`` completes when the read may proceed."""
         self._new_reads.append(future)
 
     # --- at the leader ------------------------------------------------------------------------
@@ -107,7 +107,7 @@ class ReadIndex:
         self._requests = []
 
     def confirm(self, heard_round: int) -> None:
-        """Answer the requests of all rounds up to ``heard_round``, which a majority has acknowledged."""
+        """Reply to the requests of all rounds up to ``heard_round``, which a majority has acknowledged."""
         while self._rounds and self._rounds[0].number <= heard_round:
             confirmed = self._rounds.pop(0)
             for peer, number in confirmed.requests:
@@ -141,11 +141,11 @@ class ReadIndex:
     def ask(self, leader: str, now_s: float) -> None:
         """Send the leader one request for all new reads. Repeat older ones ``RETRY_S`` after the last request.
 
-        Steady new reads put off that retry. This is harmless, because an answer also covers all earlier requests.
+        A stream of new reads postpones that retry. This is harmless, because a reply also covers all earlier requests.
         """
         is_retry = False
         if self._asked and now_s - self._asked_s >= RETRY_S:
-            # The reads keep their old numbers, because the answers to those may only be slow.
+            # The reads keep their old numbers, because the replies to those may only be slow.
             self._drop_cancelled()
             is_retry = bool(self._asked)
         self._new_reads = [future for future in self._new_reads if not future.done()]
@@ -167,9 +167,9 @@ class ReadIndex:
     # --- at both ------------------------------------------------------------------------------
 
     def on_response(self, number: int, index: int) -> None:
-        """Let the reads of all requests up to ``number`` go ahead once ``index`` is applied."""
+        """Let the reads of all requests up to ``number`` proceed once ``index`` is applied."""
         if number > self._last_number:
-            return  # the answer is for an earlier process of this node
+            return  # the reply is for an earlier process of this node
         while self._asked and self._asked[0].number <= number:
             self._applying.append(_ConfirmedReads(index, self._asked.pop(0).reads))
 

@@ -7,7 +7,7 @@ Each follower is in one of three states:
     SNAPSHOT    the log no longer has entry ``next``: the leader sends a snapshot instead of entries
 
 If a follower rejects an append or reconnects, the leader returns to PROBE. Replies to earlier appends may still arrive.
-They must not change the state; otherwise the leader would rewind again and again. So each rewind starts a new *epoch*,
+They must not change the state; otherwise the leader would rewind repeatedly. So each rewind starts a new epoch,
 which appends carry and replies echo. A reply from an earlier epoch can only raise the match index.
 
 Source: Raft, 5.3, and thesis 10.2.1 (pipelining); the states are etcd's.
@@ -123,7 +123,7 @@ class Replication:
             self._snapshots.forget(peer)
 
     def of(self, peer: str) -> Progress | None:
-        """Return a follower's progress; None if it is no member, or this node does not lead."""
+        """Return a follower's progress; None if it is not a member, or this node is not the leader."""
         return self._peers.get(peer)
 
     def any_match_above(self, index: int) -> bool:
@@ -192,7 +192,7 @@ class Replication:
         still lacks one of these two, it gets an empty append:
 
         - for a read round, at once;
-        - for a commit index alone (a *notice*), at once if the peer's clients wait for an entry;
+        - for a commit index alone (a commit notice), at once if the peer's clients wait for an entry;
         - for any other notice, at ``notice_due_s``. All peers share that time, and the engine calls this again then.
         """
         is_notice_due = now_s >= self.notice_due_s
@@ -219,7 +219,7 @@ class Replication:
                 is_notice_delayed = True
         if not is_notice_delayed:
             self.notice_due_s = NEVER_S
-        elif self.notice_due_s == NEVER_S:  # later commits do not put the notice off
+        elif self.notice_due_s == NEVER_S:  # later commits do not postpone the notice
             self.notice_due_s = now_s + NOTICE_S
 
     def _send_without_position(

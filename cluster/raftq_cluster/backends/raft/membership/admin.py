@@ -1,7 +1,7 @@
-"""Carry out an operator's commands that change the members, the leader or the log format.
+"""Execute an operator's commands that change the members, the leader or the log format.
 
 To add a node, this node contacts the new node at its address, asks the leader to add it, and then notifies the new
-node. An operator can repeat an interrupted command. If a replace had removed the old node already, its repetition fails
+node. An operator can repeat an interrupted command. If a replace had removed the old node already, the retry fails
 with ``member_not_found``.
 """
 
@@ -51,7 +51,7 @@ _REMOVAL_POLL_S: Final = 0.2
 
 
 class ClusterAdmin:
-    """Carries out the membership commands that this node receives, whichever node leads."""
+    """Executes the membership commands that this node receives, whichever node is the leader."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class ClusterAdmin:
         }
 
     async def change(self, change: MemberChange) -> None:
-        """Carry out a change, and return when it is committed.
+        """Execute a change, and return when it is committed.
 
         Raises:
             RpcError: the change was refused, is not possible now, or has an unknown outcome.
@@ -113,7 +113,7 @@ class ClusterAdmin:
         while True:
             await asyncio.sleep(_REMOVAL_POLL_S)
             for peer in others:
-                with suppress(RpcError, StartError):  # no answer, or an unreadable member list
+                with suppress(RpcError, StartError):  # no response, or an unreadable member list
                     response = await self._request(peer, IdentifyRequest())
                     if is_removed(response, self._identity, engine.config_index):
                         return
@@ -175,7 +175,7 @@ class ClusterAdmin:
         try:
             return decode_response(await self._network.ask(peer, encode(request), timeout_s=ASK_S))
         except (PeerRequestError, PeerError) as error:
-            raise RpcError("unavailable", f"the node does not answer: {error}") from error
+            raise RpcError("unavailable", f"the node does not respond: {error}") from error
 
     async def _replace(self, change: ReplaceMember) -> None:
         """Make the new node a voter, and then remove the old one."""
@@ -205,7 +205,7 @@ class ClusterAdmin:
         await self._remove(change.id, "remove")
 
     def _check_voter_limit(self, replacement: str, node_id: str) -> None:
-        """Raise unless there is room for another voter, because the new node is promoted before the old one leaves."""
+        """Raise if the voter limit is reached, because the new node is promoted before the old one leaves."""
         members = self._engine.members
         member = next((item for item in members if replacement in {item.id, item.peer}), None)
         if (member is None or not member.voter) and not configuration.can_add_voter(members):

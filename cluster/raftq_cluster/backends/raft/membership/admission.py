@@ -1,4 +1,4 @@
-"""Decide which nodes may connect as members and whether this node has been removed, and word the refusals. Pure."""
+"""Decide which nodes may connect as members and whether this node has been removed. Pure."""
 
 from collections.abc import Iterable, Sequence
 
@@ -54,9 +54,9 @@ def check_peer(cluster_id: str, members: Iterable[Member], peer: PeerIdentity) -
 
 
 def is_removed(response: Response, identity: NodeIdentity, config_index: int) -> bool:
-    """Return whether a member's answer proves that this node was removed from the cluster.
+    """Return whether a member's response proves that this node was removed from the cluster.
 
-    The answer's member list must be committed and must lack this node. It must not be older than this node's current
+    The response's member list must be committed and must lack this node. It must not be older than this node's current
     list at ``config_index``; it may be the same list, because the node may have received its own removal. It must also
     be newer than the list with which this node joined, because the log of a new member may still be empty.
     """

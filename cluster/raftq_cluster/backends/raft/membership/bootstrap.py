@@ -5,11 +5,11 @@
     join      --join: the node asks any member, until the leader has added it
     unlisted  --initial-cluster that does not list this node: the node joins as above; without --join, it does not start
 
-In an initial cluster no leader is needed. A node makes the member list only when all nodes have answered, and each node
-stores its data_dir_id on disk before it answers. So all lists are the same, also after a crash. If a node that answers
-already has a cluster, the new node adopts that member list.
+In an initial cluster no leader is needed. A node makes the member list only when all nodes have responded, and each
+node stores its data_dir_id on disk before it responds. So all lists are the same, also after a crash. If a node that
+responds already has a cluster, the new node adopts that member list.
 
-The node's ``plans.Plan`` says which case applies. Nodes that already have a cluster answer in ``join_handler``.
+The node's ``plans.Plan`` says which case applies. Nodes that already have a cluster respond in ``join_handler``.
 """
 
 import asyncio
@@ -55,7 +55,7 @@ _log: Final = logging.getLogger(__name__)
 
 ASK_TIMEOUT_S: Final = 3.0  # timeout of an ``IdentifyRequest``
 JOIN_TIMEOUT_S: Final = 10.0  # timeout of a ``JoinRequest``, which the leader has to commit
-RETRY_S: Final = 0.3  # pause between two rounds of requests
+RETRY_S: Final = 0.3  # delay between two rounds of requests
 # After this long a waiting node logs what it waits for, and again each time the wait has doubled. It does not log at
 # once, because the nodes of a cluster seldom start in the same second.
 WARN_AFTER_S: Final = 3.0
@@ -132,10 +132,10 @@ class Bootstrap:
             return await self._form(self._plan)
         return await self._join(self._plan.join)
 
-    # --- asking others ------------------------------------------------------------------------
+    # --- requests -------------------------------------------------------------------------------
 
     async def _form(self, plan: InitialCluster) -> BootstrapResult:
-        """Ask the nodes of the initial cluster until all have answered, or it turns out that the cluster exists."""
+        """Ask the nodes of the initial cluster until all have responded, or it turns out that the cluster exists."""
         addresses = plan.addresses
         # If the list gives this node a different address, query that address as the other nodes do. Otherwise this node
         # would form a cluster in which they cannot reach it.
@@ -168,8 +168,8 @@ class Bootstrap:
             await self._pause_and_warn(f"for {', '.join(missing)} to form the cluster")
 
     async def _ask_all(self, addresses: Mapping[str, str]) -> dict[str, Response | None]:
-        questions = [self._ask(address, IdentifyRequest()) for address in addresses.values()]
-        return dict(zip(addresses, await asyncio.gather(*questions), strict=True))
+        requests = [self._ask(address, IdentifyRequest()) for address in addresses.values()]
+        return dict(zip(addresses, await asyncio.gather(*requests), strict=True))
 
     async def _ask(self, address: str, request: Request) -> Response | None:
         """Send a request and return the reply; None if the request fails."""
@@ -207,9 +207,9 @@ class Bootstrap:
             )
 
     def _list_with_this_node(self, response: FormedNode) -> BootstrapResult | None:
-        """Return a member list of the answer that has this node with this data directory; None if there is none.
+        """Return a member list of the response that has this node with this data directory; None if there is none.
 
-        The list with which the answering node started is preferred to its current one. So a node that is slow to
+        The list with which the responding node started is preferred to its current one. So a node that is slow to
         finish forming the cluster starts with the same list as the others, even if the members have changed since.
         """
         lists = ((response.first_members, response.first_index), (response.members, response.index))
@@ -285,7 +285,7 @@ class Bootstrap:
             _log.warning("waiting %s", what)
         await self._sleep(RETRY_S)
 
-    # --- answering others ---------------------------------------------------------------------
+    # --- responses ------------------------------------------------------------------------------
 
     async def handle_request(self, peer: PeerIdentity, data: bytes) -> bytes:
         """Response another node's request while this node has no cluster. Raises ``PeerError`` if it is malformed."""

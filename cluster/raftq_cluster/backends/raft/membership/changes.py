@@ -73,7 +73,7 @@ class _AlreadyDone:
 
 
 class MembershipChanges:
-    """Sends changes to the leader, and carries them out if this node leads. ``member`` describes this node."""
+    """Sends changes to the leader, and executes them if this node is the leader. ``member`` describes this node."""
 
     def __init__(
         self,
@@ -185,11 +185,13 @@ class MembershipChanges:
     async def _wait_for_format(self, log_format: int, deadline_s: float) -> None:
         while self._engine.applied_format < log_format:
             if self._monotonic() >= deadline_s:
-                raise RpcError("outcome_unknown", "the change was logged and is not confirmed")
+                raise RpcError(
+                    "outcome_unknown", "the change was logged, but is not known to be committed"
+                )
             await asyncio.sleep(_POLL_S)
 
     async def _send_to_leader(self, request: ChangeRequest) -> None:
-        """Have the current leader carry out a request. Retry for up to ``CHANGE_S`` while no leader is available."""
+        """Have the current leader execute a request. Retry for up to ``CHANGE_S`` while no leader is available."""
         deadline_s = self._monotonic() + CHANGE_S
         last_error = RpcError("unavailable", "no leader is known")
         while self._monotonic() < deadline_s:
@@ -217,12 +219,12 @@ class MembershipChanges:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise RpcError("invalid", f"the change request cannot be read: {error}") from None
         if not self._engine.is_established_leader:
-            raise RpcError("unavailable", "this node does not lead")
+            raise RpcError("unavailable", "this node is not the leader")
         await self._execute(request, self._monotonic() + _FORWARDED_CHANGE_S)
         return b""
 
     async def _execute(self, request: ChangeRequest, deadline_s: float) -> None:
-        """Carry out a request on the leader."""
+        """Execute a request on the leader."""
         if request.what == "transfer":
             await self._transfer(request.id, deadline_s)
         elif request.what == "upgrade":
@@ -230,7 +232,7 @@ class MembershipChanges:
             self._upgrade.propose(target)
             await self._wait_for_format(target, deadline_s)
         elif request.what in {"remove", "ban"} and request.id == self._member.id:
-            # A leader cannot remove itself. Transfer the leadership, so that the retry reaches the next leader.
+            # A leader cannot remove itself. Transfer leadership, so that the retry reaches the next leader.
             await self._transfer("", deadline_s)
             raise RpcError("unavailable", "the leadership has moved")
         else:
@@ -304,11 +306,13 @@ class MembershipChanges:
         term = engine.core.term
         while engine.core.commit_index < index or not engine.consensus.keeps_own_entry(index, term):
             if engine.core.term != term or self._monotonic() >= deadline_s:
-                raise RpcError("outcome_unknown", "the change was logged and is not confirmed")
+                raise RpcError(
+                    "outcome_unknown", "the change was logged, but is not known to be committed"
+                )
             await asyncio.sleep(_POLL_S)
 
     async def _transfer(self, transferee: str, deadline_s: float) -> None:
-        """Transfer the leadership and wait for the new leader. A ``transferee`` of "" means the best voter."""
+        """Transfer leadership and wait for the new leader. A ``transferee`` of "" means the best voter."""
         engine = self._engine
         consensus = engine.consensus
         if transferee == self._member.id:
@@ -323,7 +327,7 @@ class MembershipChanges:
             detail = f"node {transferee} cannot" if transferee else "no other node can"
             raise RpcError("unavailable", f"{detail} take over now")
         engine.transfer.begin(transferee)
-        while consensus.is_leader or not consensus.leader:  # until any other node leads
+        while consensus.is_leader or not consensus.leader:  # until any other node is the leader
             has_given_up = consensus.is_leader and not engine.transfer.transferee
             if has_given_up or self._monotonic() >= deadline_s:
                 raise RpcError("unavailable", f"node {transferee} did not take over in time")

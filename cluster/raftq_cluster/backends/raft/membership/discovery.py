@@ -4,11 +4,11 @@ A node that was offline has an old member list in its log, and that can keep it 
 the nodes that it knows for their member lists. Three things may have happened:
 
 1. This node was removed. Members do not connect to a removed node, so it learns that only by asking. It then stops.
-2. Nodes have joined, and one of them leads or needs this node's vote. This node must accept their connections, so it
-   keeps the newer lists for ``admission.known_peers``.
-3. Members have moved. A *hint* is a member's address from outside the log: from ``--initial-cluster``, ``--join`` or a
+2. Nodes have joined, and one of them is the leader or needs this node's vote. This node must accept their connections,
+   so it keeps the newer lists for ``admission.known_peers``.
+3. Members have moved. A hint is a member's address from outside the log: from ``--initial-cluster``, ``--join`` or a
    newer list. Hints can be out of date too, so each search ends by switching from the log's addresses to the hints, or
-   back. The last choice stays while there is a leader. The handshake checks which node answers at an address.
+   back. The last choice stays while there is a leader. The handshake checks which node listens at an address.
 """
 
 import asyncio
@@ -61,7 +61,7 @@ class PeerDiscovery:
         self._leaderless_s = 0  # seconds without a leader, since the last search began
         self._is_leaderless = False  # at the last tick
         self._task: asyncio.Task[None] | None = None  # the running search
-        # Where to look.
+        # Addresses to search.
         self._join_addresses = plan.addresses if isinstance(plan, JoinCluster) else ()
         self._hints = dict(plan.addresses) if isinstance(plan, InitialCluster) else {}  # by node id
         self._uses_hints = False  # whether hints override the log's addresses
@@ -96,7 +96,7 @@ class PeerDiscovery:
         self._task = asyncio.create_task(self._search(members, config_index), name="raft search")
 
     async def _search(self, members: Members, config_index: int) -> None:
-        """Ask each known address once, and learn from the answers. Stop the node if it has been removed."""
+        """Ask each known address once, and learn from the responses. Stop the node if it has been removed."""
         uncommitted_lists: list[Configuration] = []
         try:
             for address in self._addresses_to_ask(members):
@@ -111,7 +111,7 @@ class PeerDiscovery:
                     self._record_newer_list(listed, is_committed=response.is_committed)
                     if not response.is_committed:
                         uncommitted_lists.append(listed)
-                if address in self._join_addresses:  # the answer tells whose address this is
+                if address in self._join_addresses:  # the response tells whose address this is
                     self._hints[response.node_id] = address
             self._merge_uncommitted(uncommitted_lists)
             self._alternate_addresses()
@@ -129,7 +129,7 @@ class PeerDiscovery:
             self._on_peers_changed()
 
     async def _identify(self, address: str) -> tuple[FormedNode, Configuration] | None:
-        """Return the answer of a node and its member list; None without a readable answer from this cluster."""
+        """Return a node's response and its member list; None without a valid response from this cluster."""
         with suppress(PeerRequestError, PeerError, CodecError):
             response = decode_response(await self._ask(address, encode(IdentifyRequest()), ASK_S))
             if (

@@ -51,8 +51,8 @@ class Survivor(NamedTuple):
 def read_survivor(files: Files, directory: Path, recovery: Recovery | None = None) -> Survivor:
     """Load the state of a stopped node and apply its whole log. Blocks.
 
-    Uncommitted entries are applied too, because a client may have been answered before this node heard of the commit.
-    With ``recovery``, the replay continues past poison entries, and ``recovery`` records what it has left out.
+    Uncommitted entries are applied too, because a write may have been acknowledged before this node learned of the
+    commit. With ``recovery``, the replay continues past poison entries, and ``recovery`` records what it has left out.
 
     Raises:
         StartError: the directory is in use, damaged, or not that of a member, or its log has an unexpected poison

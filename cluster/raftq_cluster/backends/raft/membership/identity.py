@@ -47,7 +47,7 @@ class IdentitySetup:
     async def settle(self) -> NodeIdentity:
         """Load or create the identity, and return it once it is on disk. Waits for other nodes without a timeout.
 
-        While a new node looks for its cluster, this method makes ``peer_handler`` answer other nodes on its behalf.
+        While a new node looks for its cluster, this method makes ``peer_handler`` respond to other nodes on its behalf.
 
         Raises:
             StartError: the node was refused, or its flags conflict with those of the other nodes.

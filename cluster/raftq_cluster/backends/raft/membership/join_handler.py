@@ -26,7 +26,7 @@ from raftq_cluster.backends.raft.transport.api import PeerIdentity
 
 
 class JoinHandler:
-    """Answers identify and join requests on a node that is already a member."""
+    """Handles identify and join requests on a node that is already a member."""
 
     def __init__(
         self, identity: data_dir.NodeIdentity, engine: Engine, membership: MembershipChanges

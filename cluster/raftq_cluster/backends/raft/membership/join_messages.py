@@ -26,7 +26,7 @@ class _Message(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind"):
 
 
 class IdentifyRequest(_Message, frozen=True, tag="who"):
-    """Which node are you? Members and new nodes answer."""
+    """Which node are you? Members and new nodes respond."""
 
 
 class JoinRequest(_Message, frozen=True, tag="enter"):
@@ -63,8 +63,8 @@ class FormedNode(_Message, frozen=True, tag="formed"):
     data_dir_id: str
     members: bytes  # the current member list, encoded
     index: int  # the log index of that list
-    is_committed: bool  # whether the answering node knows that list to be committed
-    first_members: bytes  # the member list with which the answering node started, encoded
+    is_committed: bool  # whether the responding node knows that list to be committed
+    first_members: bytes  # the member list with which the responding node started, encoded
     first_index: int  # the log index of that list
 
 
@@ -115,7 +115,7 @@ _response_decoder: Final[msgspec.msgpack.Decoder[Response]] = msgspec.msgpack.De
 
 
 def encode(message: Request | Response) -> bytes:
-    """Encode a request or an answer."""
+    """Encode a request or a response."""
     return _encode(message)
 
 
@@ -129,20 +129,20 @@ def decode_request(data: bytes) -> Request:
 
 
 def decode_response(data: bytes) -> Response:
-    """Decode an answer.
+    """Decode a response.
 
     Raises:
-        PeerError: the bytes are not a valid answer.
+        PeerError: the bytes are not a valid response.
     """
     return _decode(_response_decoder, data)
 
 
 def decode_member_list(data: bytes) -> Members:
-    """Decode the member list in an answer or a notice. Raises ``StartError`` if it is malformed."""
+    """Decode the member list in a response or a notice. Raises ``StartError`` if it is malformed."""
     try:
         return decode_members(data)
     except CodecError as error:
-        raise StartError(f"a node of the cluster answers with {error}") from error
+        raise StartError(f"a node of the cluster responded with {error}") from error
 
 
 def _decode(decoder: msgspec.msgpack.Decoder[_M], data: bytes) -> _M:

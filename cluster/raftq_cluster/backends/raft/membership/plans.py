@@ -1,10 +1,10 @@
-"""The *plan* of a node: how its flags tell it to find its cluster. Pure.
+"""A node's bootstrap plan: how it finds its cluster, according to its flags. Pure.
 
     neither flag                         ``Standalone``
     --initial-cluster, perhaps --join    ``InitialCluster``
     only --join                          ``JoinCluster``
 
-``bootstrap`` carries the plan out if the data directory is new. A directory that has a member list keeps that list.
+``bootstrap`` executes the plan if the data directory is new. A directory that has a member list keeps that list.
 """
 
 from collections.abc import Mapping
@@ -75,7 +75,7 @@ def choose_node_id(plan: Plan, configured_id: str, peer: str, generated_id: str)
 def check_plan(plan: Plan, node_id: str, members: Members) -> None:
     """Raise ``StartError`` if the plan names other nodes, but the stored ``members`` are only this node.
 
-    The node would ignore the flag and serve alone, while the operator takes it for a part of the other cluster.
+    The node would ignore the flag and serve alone, while the operator believes that it is part of the other cluster.
 
     Both flags together are allowed, because then all nodes can share their flags, as on Kubernetes. If this node is the
     last one left, for example after ``force-new-cluster``, the others start empty and join it.

@@ -1,11 +1,11 @@
 """Apply committed log entries to this node's state machine, and call the sinks of the callers with the outcomes.
 
-A *sink* is the callback that gets the outcomes of a proposal. Only the node that received the operations from a client
+A sink is the callback that gets the outcomes of a proposal. Only the node that received the operations from a client
 calls it. If a sink, or the listener for events or for claimable tasks, raises, the exception is logged and the applier
 continues. After any exception that leaves ``apply``, such as :class:`ApplyError`, the node must stop.
 
 The applier also remembers the applied hash at each recent entry. ``chain_at`` returns it, as a link of a hash chain.
-A *digest* is something else: a hash of the whole state, computed only on request.
+A digest is something else: a hash of the whole state, computed only on request.
 """
 
 import logging
@@ -168,7 +168,7 @@ class Applier:
         self.machine.skip_entry(index, self._command_crc)
 
     def _apply_proposals(self, index: int, command: bytes) -> None:
-        """Run an entry's operations, answer this node's clients, and notify the listeners."""
+        """Run an entry's operations, respond to this node's clients, and notify the listeners."""
         # Both lists have one item for each proposal of the entry. ``known`` has the ``Proposal`` if this node still
         # holds it, otherwise None. ``segments`` has the proposal's operations.
         appended = self._appended.get(index)
@@ -181,7 +181,7 @@ class Applier:
         local: dict[int, Proposal] = {}  # this node's proposals, by position in the entry
         unread: set[int] = set()  # positions whose outcomes no client of this node reads
         for position, proposal in enumerate(known):
-            if proposal is None or proposal.forwarded_by:  # if forwarded, another node answers
+            if proposal is None or proposal.forwarded_by:  # if forwarded, another node responds
                 unread.add(position)
             else:
                 local[position] = proposal
@@ -226,7 +226,7 @@ class Applier:
 def _call_sinks(
     local: dict[int, Proposal], index: int, outcomes: Sequence[Sequence[Outcome]]
 ) -> None:
-    """Call the sinks with their outcomes, beginning with claims that were handed tasks, so that workers start sooner."""
+    """Call the sinks with their outcomes, waiting claims first, so that workers start sooner."""
     for is_first in (True, False):
         for position, proposal in local.items():
             if proposal.responds_first == is_first:
@@ -248,11 +248,11 @@ def _notify_events(listener: EventListener, index: int, now_ms: int, events: Seq
     try:
         listener.applied(index, now_ms, events)
     except Exception:  # noqa: BLE001 - a faulty listener must not affect the callers
-        _log.exception("the listener for events has raised")
+        _log.exception("the event listener raised an exception")
 
 
 def _notify_ready(listener: Callable[[Ready], None], ready: Ready) -> None:
     try:
         listener(ready)
     except Exception:  # noqa: BLE001 - a faulty listener must not affect the callers
-        _log.exception("the listener for claimable tasks has raised")
+        _log.exception("the listener for claimable tasks raised an exception")

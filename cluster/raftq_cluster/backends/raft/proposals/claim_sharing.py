@@ -5,7 +5,7 @@ For example, a worker waits at node B, and a task is inserted at the leader A:
     B    wait               sends the claim to A, in a ``ClaimWaits`` message
     A    on_claim_waits     stores it among the waiting claims of all nodes
     A    take_claims_for    adds it to the entry that inserts the task
-    B    pop_applied        finds it in that entry, and *hands* the outcome to the service (``on_handoff``)
+    B    pop_applied        finds it in that entry, and passes the outcome to the service (``on_handoff``)
 
 This is only an optimization (see ``backends/waiting_claims``), so the leader's view may be wrong. If the leader lacks a
 claim, B submits that claim itself when it sees the task. If the leader has a claim that no longer waits, the service at
@@ -34,7 +34,7 @@ _log: Final = logging.getLogger(__name__)
 
 
 class ClaimSharing:
-    """The claims that wait at this node and, while it leads, those of all nodes.
+    """The claims that wait at this node and, while it is the leader, those of all nodes.
 
     A waiting claim is identified by ``(process, number)``: the random id of the process at which it waits, and the
     number that the caller of ``wait`` gave it. In the log its origin is ``(process, -number)``. The sign tells it from
@@ -58,7 +58,7 @@ class ClaimSharing:
         self._is_announced = False  # whether all of them were sent to the leader of ``_term``
         self.has_ever_waited = False  # read by ``RaftBackend.stop``
         self.on_handoff: HandoffListener = _ignore_outcome  # gets each claim's outcome
-        # The claims of all nodes, while this node leads.
+        # The claims of all nodes, while this node is the leader.
         self._all_claims = WaitingClaims()
         self._node_of = {process: ""}  # process id -> node id; "" is this node
 
@@ -102,7 +102,7 @@ class ClaimSharing:
         self.on_handoff(index, number, claim, outcomes[0])
 
     def update_leadership(self) -> None:
-        """Start afresh in a new term, and announce this node's claims if the leader lacks them. Called in each round."""
+        """Reset in a new term, and announce this node's claims if the leader lacks them. Called in each round."""
         term = self._consensus.term
         if term != self._term:
             self._term, self._all_claims, self._is_announced = term, WaitingClaims(), False

@@ -1,8 +1,8 @@
 """Bring operations from this node's clients, and from other nodes, into the leader's log.
 
 A follower packs its proposals into one message to the leader. The leader queues all proposals together. It sends no
-outcomes back: each node applies the log itself and answers its own clients. ``proposals`` explains why no proposal is
-logged twice, and what happens to proposals when the leader changes.
+outcomes back: each node applies the log itself and responds to its own clients. ``proposals`` explains why no proposal
+is logged twice, and what happens to proposals when the leader changes.
 
     submit               puts a client's proposal among the waiting ones
     update_leadership    on the leader, moves the waiting ones into ``queue``, from which the engine makes log entries
@@ -48,9 +48,9 @@ _log: Final = logging.getLogger(__name__)
 # The interval between checks for timed-out proposals. Each check scans all pending proposals.
 EXPIRE_EVERY_S: Final = 0.1
 # After this long without a leader, waiting proposals fail at once with ``unavailable``. So clients learn that nothing
-# was done before their own timeout leaves them in doubt. An election takes less, even if the nodes' clocks differ.
+# was done before their own timeout makes the outcome unknown. An election takes less, even if the nodes' clocks differ.
 LEADERLESS_S: Final = 4.0
-_BACKLOG_FULL: Final = "too much is waiting for the disk"
+_BACKLOG_FULL: Final = "too many operations are waiting for the disk"
 
 
 class ProposalForwarding:
@@ -72,10 +72,10 @@ class ProposalForwarding:
         # The proposals of this node's clients.
         self._local_proposals = LocalProposals(process)
         self._reconnected: set[str] = set()  # peers that may have missed forwarded proposals
-        # Used only while this node leads. ``update_leadership`` empties both when the leadership changes.
+        # Used only while this node is the leader. ``update_leadership`` empties both when the leadership changes.
         self.queue = ProposalQueue()
         self._forwarded_proposals = ForwardedProposals()
-        self._leading_term = 0  # the term to which they belong; 0 while this node does not lead
+        self._leading_term = 0  # the term to which they belong; 0 on a non-leader
         # For ``expire``.
         self._last_expiry_check_s = 0.0
         self._leaderless_since_s = float("inf")  # infinite while a leader is known
@@ -201,11 +201,11 @@ class ProposalForwarding:
         if now_s - self._leaderless_since_s >= LEADERLESS_S:
             waiting = self._local_proposals.expire_waiting(now_s)  # all of them, however new
             fail_proposals(waiting, index, UNAVAILABLE, "the cluster has no leader")
-        not_taken = f"no leader took the operation within {wait_s:g} s"
+        not_taken = f"no leader accepted the operation within {wait_s:g} s"
         fail_proposals(
             self._local_proposals.expire_waiting(cutoff_s), index, UNAVAILABLE, not_taken
         )
-        no_majority = f"no majority confirmed the operation within {wait_s:g} s"
+        no_majority = f"no majority acknowledged the operation within {wait_s:g} s"
         fail_proposals(self._local_proposals.expire_sent(cutoff_s), index, UNKNOWN, no_majority)
 
     # --- completing proposals -----------------------------------------------------------------

@@ -1,6 +1,6 @@
 """Pack the operations of a call of ``submit`` into proposals, and track each proposal until it is applied.
 
-A call becomes one proposal, or several if it is too large for one log entry. Its *sink*, the callback for the outcomes,
+A call becomes one proposal, or several if it is too large for one log entry. Its sink, the callback for the outcomes,
 is called once in either case. An operation that cannot be encoded, or is too large to replicate, is refused here and
 never reaches the log.
 
@@ -29,8 +29,8 @@ from raftq_cluster.codec.entries import encode_segment
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Outcome, Refused
 
-# The most operations in one entry. Applying and answering one takes 4 to 7 us, so an entry blocks the loop for 1 to 2
-# ms.
+# The most operations in one entry. Applying and responding to one takes 4 to 7 us, so an entry blocks the loop for 1 to
+# 2 ms.
 MAX_ENTRY_OPERATIONS: Final = 256
 # The most bytes in one entry. This delays a sync by only a millisecond or two, and fits into one message to a peer. A
 # single larger operation gets an entry of its own.
@@ -54,7 +54,7 @@ _TOO_LARGE: Final = Refused(
 
 
 class Proposal:
-    """Operations that go into one log entry together, and the sink that gets their outcomes."""
+    """Operations that go into one log entry together, and the sink that receives their outcomes."""
 
     __slots__ = (
         "data",
@@ -87,7 +87,7 @@ class Proposal:
 def forwarded_proposal(
     node: str, origin: Origin, operations: Sequence[Operation], data: bytes
 ) -> Proposal:
-    """Return a proposal without a sink, because ``node`` answers the client."""
+    """Return a proposal without a sink, because ``node`` responds to the client."""
     proposal = Proposal(operations, data, discard_outcomes)
     proposal.forwarded_by = node
     proposal.origin = origin
@@ -164,7 +164,7 @@ class JoiningSink:
             self._sink(self._index, [outcome for part in self._parts for outcome in part])
 
 
-# --- proposals on their way: in the leader's queue, at their own node, and forwarded -----------
+# --- pending proposals: ----- in the leader's queue, at their own node, and forwarded -----------
 
 
 class ProposalQueue:
@@ -273,7 +273,7 @@ class LocalProposals:
         return [proposal for proposal in self._sent.values() if proposal.sent_term == term]
 
     def take(self, number: int) -> Proposal | None:
-        """Remove and return a sent proposal whose entry is being applied; None if it has already been answered."""
+        """Remove and return a sent proposal whose entry is being applied; None if it has already completed."""
         proposal = self._sent.pop(number, None)
         if proposal is not None:
             self._bytes -= len(proposal.data)

@@ -1,1 +1,1 @@
-"""Take snapshots of the state, cut the log, and send snapshots to followers."""
+"""Take snapshots of the state, compact the log, and send snapshots to followers."""

@@ -4,7 +4,7 @@ A snapshot is due when the log has grown long, the state has shrunk, or the disk
 the state in slices and serves requests between them; another thread syncs the file. A stopping node takes no snapshot,
 because it starts in the same way as after a crash.
 
-The compactor also estimates the size of the next snapshot, so that new tasks leave room for it on the disk.
+The compactor also estimates the size of the next snapshot, so that new tasks leave space for it on the disk.
 """
 
 import asyncio
@@ -67,13 +67,13 @@ class CompactionLimits(NamedTuple):
     bytes_lagging: int = 64 << 20  # the higher limit while a lagging follower needs the entries
     # The least log between two snapshots on a nearly full disk. Less would not free a whole segment.
     min_early_bytes: int = 16 << 20
-    # New tasks are refused when less space is left for them. Below twice this value the disk is *nearly full*, so that
+    # New tasks are refused when less space is left for them. Below twice this value the disk is nearly full, so that
     # an early snapshot can free space before any task is refused.
     min_disk_free_bytes: int = 64 << 20
 
 
 class Compactor:
-    """Takes the snapshots of one node, one at a time, and cuts its log.
+    """Takes the snapshots of one node, one at a time, and compacts its log.
 
     Calls ``fail`` with an error message if the disk fails or the state cannot be written; the node must then stop.
     ``last_bytes`` is the size of the snapshot from which the node has started.
@@ -198,10 +198,10 @@ class Compactor:
         _, value_bytes, _, _ = self._applier.machine.usage()
         return value_bytes
 
-    # --- room for the next snapshot ------------------------------------------------------------
+    # --- space for the next snapshot ------------------------------------------------------------
 
     def task_capacity_bytes(self, disk_free_bytes: int) -> int:
-        """Return the free space that new tasks may use, after reserving room for the next snapshot. May be negative.
+        """Return the free space that new tasks may use, after reserving space for the next snapshot. May be negative.
 
         Without that snapshot the log cannot be compacted, and the disk would fill up even while workers finish tasks.
         """

@@ -1,6 +1,6 @@
 """Receive a snapshot from the leader, check it, and continue from its state.
 
-Chunks are written in order and synced in portions. A chunk that would leave a gap is dropped, and the leader sends it
+Chunks are written in order and synced in batches. A chunk that would leave a gap is dropped, and the leader sends it
 again. When the file is complete, another thread checks it and loads the state. The event loop then installs the state,
 unless this node has advanced further meanwhile. Only then does the leader get the last acknowledgement. Bytes of
 different leaders or terms are never mixed. A damaged file is deleted and requested again.

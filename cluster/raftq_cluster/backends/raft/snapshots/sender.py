@@ -99,7 +99,7 @@ class SnapshotSender:
             if now_s - stream.last_progress_s >= STALLED_S:
                 stream = self._switch_to_newest(peer, stream)
             # Either the peer is not accepting chunks, or they are still in transit on a slow connection. Probe with a
-            # single byte, because resending whole chunks would congest such a connection for good.
+            # single byte, because resending whole chunks would congest such a connection permanently.
             stream.probe_end = stream.acked_offset + 1
             self._send_bytes(peer, stream, term, stream.acked_offset, size=1)
 

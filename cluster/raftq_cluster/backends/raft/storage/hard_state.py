@@ -1,8 +1,8 @@
 """Store Raft's hard state: the current term and the vote. A node that forgot them could vote twice in one term.
 
-The file has two slots, which are written in turn, so that a write never touches the last durable state. Each slot has
-two copies in separate blocks, so that one damaged block does no harm. Knows nothing of elections. Source: Raft, figure
-2 ("persistent state").
+The file has two slots, which are written alternately, so that a write never touches the last durable state. Each slot
+has two copies in separate blocks, so that one damaged block does no harm. Knows nothing of elections. Source: Raft,
+figure 2 ("persistent state").
 """
 
 import zlib

@@ -4,7 +4,7 @@ Each change is buffered and gets a *write number*, from a counter that orders al
 writes the buffer and returns the files to sync. The changes are durable only after ``end_sync`` has reported that these
 files are synced. The journal knows terms and log indexes, but does not interpret entries. Source: Raft, section 5.3.
 
-The log is stored in numbered files, the *segments*. Besides entries they hold MARK records, which say how far the log
+The log is stored in numbered files, the segments. Besides entries they hold MARK records, which say how far the log
 is synced and which segment is its lowest one (the *floor*). ``records`` has the format.
 """
 

@@ -1,8 +1,8 @@
 """Read the log at startup: find its end, and decide whether unreadable or missing data is corruption.
 
 MARK records say how far the log was synced, and which segment is its lowest one (the *floor*). A torn tail that was
-never synced can be cut off. Any other unreadable data raises ``CorruptError``. ``DESIGN.md`` has the rules. This module
-only reads; ``journal`` repairs the files.
+never synced can be truncated. Any other unreadable data raises ``CorruptError``. ``DESIGN.md`` has the rules. This
+module only reads; ``journal`` repairs the files.
 """
 
 from collections.abc import Callable, Iterator

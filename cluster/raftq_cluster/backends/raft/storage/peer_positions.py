@@ -2,8 +2,8 @@
 
 ``checks.peer_positions`` uses the positions to detect a member whose data directory was replaced by an older copy.
 
-The file has two slots with a CRC each. They are written in turn, so that a torn write leaves the older slot intact. If
-neither slot is readable, the node starts without positions.
+The file has two slots with a CRC each. They are written alternately, so that a torn write leaves the older slot intact.
+If neither slot is readable, the node starts without positions.
 
     slot, 8 KiB:  RAFTQWT1 | sequence 8 | length 4 | CRC of the other fields 4 | {data_dir_id: (term, index)}
 """

@@ -121,7 +121,7 @@ class ThreadRunner:
         self._thread.join(self._join_timeout_s)
         if self._eventfd is not None:
             self._loop.remove_reader(self._eventfd)
-            # A thread that hangs on the disk still needs the eventfd.
+            # A thread that is blocked on the disk still needs the eventfd.
             if not self._thread.is_alive():
                 os.close(self._eventfd)
 

@@ -1,11 +1,11 @@
 """The segment files of the log, and writing to the newest one.
 
-Records are buffered and written in *batches*, with one ``pwrite`` each. A batch starts with a MARK record, which says
+Records are buffered and written in batches, with one ``pwrite`` each. A batch starts with a MARK record, which says
 how far the log has been synced. The MARK also holds the *floor*, the number of the lowest segment that still belongs to
 the log.
 
-When a segment is full, the writer *rolls*: it creates and preallocates the next one. Space is reserved before a record
-is accepted, so on a full disk the record is refused and nothing changes.
+When a segment is full, the writer rolls over: it creates and preallocates the next one. Space is reserved before a
+record is accepted, so on a full disk the record is refused and nothing changes.
 """
 
 from collections.abc import Callable
@@ -130,7 +130,7 @@ class SegmentWriter:
         self._in_batch = False  # whether there is one; ``_end`` then includes space for its MARK
         self._parts: list[bytes] = []  # headers and bodies of its records; empty for a lone MARK
         self._unwritten: bytes | None = None  # the encoded batch, kept until its write succeeds
-        # A full disk, until a write succeeds; or a failure, for good. No record is accepted while it is set.
+        # A full disk, until a write succeeds; or a permanent failure. No record is accepted while it is set.
         self._write_error: StorageError | None = None
 
         # What a roll leaves for the next sync.
@@ -201,7 +201,7 @@ class SegmentWriter:
             self._roll(size)
 
     def _roll(self, record_bytes: int) -> None:
-        """Continue in a new segment that has room for ``record_bytes`` of records."""
+        """Continue in a new segment that has space for ``record_bytes`` of records."""
         self.flush()
         min_size = SEGMENT_HEADER_BYTES + MARK_BYTES + record_bytes + _SPARE_BYTES
         size = max(self._segment_bytes, min_size)

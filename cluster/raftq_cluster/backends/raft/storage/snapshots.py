@@ -5,7 +5,7 @@ and a digest over all of them. This module does not interpret chunks, and does n
 
     header | config | CRC | frame | chunk | frame | chunk | ... | frame of zeros | trailer | CRC
 
-A *frame* has the size and the CRC of the chunk after it. The *config* is the caller's metadata: the member list and the
+A frame has the size and the CRC of the chunk after it. The config is the caller's metadata: the member list and the
 log format. ``DESIGN.md`` has the details.
 """
 
@@ -296,7 +296,7 @@ class SnapshotStore:
         """
         needed_bytes = self._files.free_bytes(self._directory) - LOG_RESERVE_BYTES
         if size > needed_bytes:
-            raise StorageFullError(self._directory, f"there is no room for {size} bytes")
+            raise StorageFullError(self._directory, f"there is no space for {size} bytes")
         self._received_count += 1
         return ReceivedSnapshot(self._files, self._directory, info, size, self._received_count)
 

@@ -1,7 +1,7 @@
-"""Everything that a node keeps on disk: its hard state (term and vote), its log (the *journal*) and its snapshots.
+"""Everything that a node keeps on disk: its hard state (term and vote), its log (the journal) and its snapshots.
 
-``Store`` opens the three, checks that they fit together, and makes changes of hard state and log durable. A sync would
-block the event loop, so it has three steps:
+``Store`` opens the three, checks that they are consistent, and makes changes of hard state and log durable. A sync
+would block the event loop, so it has three steps:
 
     begin_sync    writes the buffered changes, and returns a plan: the files to sync
     plan.run      syncs them in another thread, while the node makes further changes
@@ -54,8 +54,8 @@ class Store:
     """A node's vote, log and snapshots. Made by ``open``. Use it from one thread only.
 
     Every append, truncation, reset and vote gets the next *write number*. Before the node acts on a write (acknowledges
-    an entry, sends a vote, counts itself), ``durable_number`` must reach the number of that write. A log index would not
-    do, because a truncation during the sync can put another entry at the same index.
+    an entry, sends a vote, counts itself), ``durable_number`` must reach the number of that write. A log index would
+    not do, because a truncation during the sync can put another entry at the same index.
     """
 
     def __init__(

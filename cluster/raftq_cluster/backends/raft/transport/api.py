@@ -1,18 +1,18 @@
 """The interface between the Raft backend and the network that connects the members.
 
-The network carries *frames*, byte strings that it does not read. Two members have two connections: each node connects
+The network carries frames, byte strings that it does not read. Two members have two connections: each node connects
 to every other member, and sends only on its own connections. ``network`` implements this for real nodes; tests use an
 in-memory network.
 
-A member's connection begins with a *handshake*, in which both nodes send a ``PeerIdentity``. The accepting node then
+A member's connection begins with a handshake, in which both nodes send a ``PeerIdentity``. The accepting node then
 checks the other one in four steps. For the last three it asks its ``PeerCallbacks``:
 
 1. ``Trust.authenticate``: does the peer have a valid certificate or the cluster secret?
 2. ``check_admission``: is the peer a member of this cluster?
 3. ``check_version``: can the peer read this cluster's log format?
-4. ``check_rollback``: was the peer *rolled back*, that is, started on an older copy of its data directory?
+4. ``check_rollback``: was the peer rolled back, that is, started on an older copy of its data directory?
 
-A peer that fails step 1 or 2 may try again. A peer that fails step 3 or 4 is *rejected*, and must shut down.
+A peer that fails step 1 or 2 may try again. A peer that fails step 3 or 4 is rejected, and must shut down.
 """
 
 from collections.abc import Mapping
@@ -34,7 +34,7 @@ class PeerIdentity(NamedTuple):
 
 
 class PeerRequestError(Exception):
-    """The other node could not be reached, or did not answer in time. The message is one sentence."""
+    """The other node could not be reached, or did not respond in time. The message is one sentence."""
 
 
 class PeerError(Exception):
@@ -96,7 +96,7 @@ class PeerCallbacks(Protocol):
         ...
 
     async def on_ask(self, peer: PeerIdentity, request: bytes) -> bytes:
-        """Answer a question from a node that need not be a member; see ``Network.ask``.
+        """Handle a request from a node that need not be a member; see ``Network.ask``.
 
         Raises:
             PeerError: close the connection.
@@ -152,6 +152,6 @@ class Network(Protocol):
         Neither node needs to be a member of a cluster.
 
         Raises:
-            PeerRequestError: the node is unreachable or untrusted, or it refused or did not answer.
+            PeerRequestError: the node is unreachable or untrusted, or it refused or did not respond.
         """
         ...

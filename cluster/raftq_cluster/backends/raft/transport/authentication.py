@@ -1,14 +1,14 @@
-"""Prove on a new connection that both nodes know the secret of their cluster, which is never sent.
+"""Mutual challenge-response authentication of a new connection with the cluster secret, which is never sent.
 
     the node that connects    Hello, with a nonce
     the node that accepts     HelloChallenge, with another nonce
-    the node that connects    an empty frame, sealed
-    the node that accepts     HelloAccepted or HelloRefused, sealed
+    the node that connects    an empty frame, signed
+    the node that accepts     HelloAccepted or HelloRefused, signed
 
-A *seal* is an HMAC-SHA256 appended to a frame. Its key is derived from the secret and the first two frames. So a
-recorded seal cannot be replayed on another connection, and it is bound to the nodes and the purpose in the hello.
+A signed frame ends with an HMAC-SHA256, whose key is derived from the secret and the first two frames. So a
+recorded MAC cannot be replayed on another connection, and it is bound to the nodes and the purpose in the hello.
 
-The request and the response of ``Network.ask`` are sealed too. The frames between members are not, because that would
+The request and the response of ``Network.ask`` are signed too. The frames between members are not, because that would
 be too slow. Use TLS to protect those from tampering.
 """
 
@@ -25,7 +25,7 @@ _PURPOSE: Final = b"raftq peer connection"
 
 
 class InvalidMacError(PeerError):
-    """The other node does not know the secret, or somebody has changed what it says."""
+    """The other node does not know the secret, or its frame was tampered with."""
 
 
 def new_nonce() -> bytes:
@@ -34,12 +34,12 @@ def new_nonce() -> bytes:
 
 
 class FrameSigner:
-    """FrameSigner the frames that this side of a connection sends, and verifies the frames that it receives.
+    """Signs the frames that this side of a connection sends, and verifies the frames that it receives.
 
     Args:
         secret: the cluster secret.
         hello: the first frame of the node that connects.
-        challenge: the answer of the node that accepts.
+        challenge: the reply of the node that accepts.
         accepts: whether this node is the one that accepts.
     """
 
@@ -54,10 +54,10 @@ class FrameSigner:
         return frame + self._mac_of(frame, self._signed_count, by_acceptor=self._accepts)
 
     def open(self, frame: bytes) -> bytes:
-        """Verify the seal of a frame, and return the frame without it.
+        """Verify the MAC of a frame, and return the frame without it.
 
         Raises:
-            InvalidMacError: the seal is wrong. This also detects replayed, dropped and reflected frames.
+            InvalidMacError: the MAC is wrong. This also detects replayed, dropped and reflected frames.
         """
         self._verified_count += 1
         payload, mac = frame[:-MAC_BYTES], frame[-MAC_BYTES:]
@@ -69,5 +69,5 @@ class FrameSigner:
         return payload
 
     def _mac_of(self, frame: bytes, number: int, *, by_acceptor: bool) -> bytes:
-        prefix = bytes((by_acceptor, number))  # so each side can seal at most 255 frames
+        prefix = bytes((by_acceptor, number))  # so each side can sign at most 255 frames
         return hmac.digest(self._key, prefix + frame, "sha256")

@@ -31,7 +31,7 @@ class FrameReader:
     def __init__(self, limit: int = MAX_HELLO_BYTES) -> None:
         self.limit = limit
         self._buffer = bytearray()
-        # The buffer needs this many bytes before parsing can go on.
+        # The buffer needs this many bytes before parsing can continue.
         self._needed_bytes = LENGTH_BYTES
 
     def feed(self, data: bytes) -> Iterator[bytes]:

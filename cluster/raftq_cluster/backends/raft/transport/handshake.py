@@ -4,7 +4,7 @@
     the node that accepts     HelloAccepted(version, its identity)  or  HelloRefused(reason)
 
 The frames are MessagePack maps. Unknown fields are ignored, so that a later version can add some. If the hello has a
-nonce, the accepting node first sends a ``HelloChallenge``, and both prove that they know the cluster secret (see
+nonce, the accepting node first sends a ``HelloChallenge``, and both authenticate with the cluster secret (see
 ``authentication``).
 """
 
@@ -56,7 +56,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="raftq hello"):
 
 
 class HelloChallenge(msgspec.Struct, frozen=True, kw_only=True, tag="raftq challenge"):
-    """The accepting node asks the connecting node to prove that it knows the secret."""
+    """The accepting node asks the connecting node to authenticate with the secret."""
 
     nonce: bytes
 
@@ -120,10 +120,10 @@ def is_challenge(frame: bytes) -> bool:
 
 
 def read_hello_reply(frame: bytes) -> HelloAccepted:
-    """Decode the accepting node's answer to a hello.
+    """Decode the accepting node's reply to a hello.
 
     Raises:
-        PeerError: the other node refuses the connection, or the frame is not a valid answer.
+        PeerError: the other node refuses the connection, or the frame is not a valid response.
         NodeRejectedError: the other node refuses, and this node must stop.
         RolledBackError: the other node refuses, and this node must never restart on its data directory.
     """

@@ -1,9 +1,9 @@
 """Connections that other nodes make to this one.
 
 Each connection begins with a handshake. Depending on the purpose in the hello, it then carries a member's frames,
-carries one request and its response (a *question*, see ``Network.ask``), or is handed over to the shard protocol.
+carries one request and its response (see ``Network.ask``), or is handed over to the shard protocol.
 
-``authentication`` describes the handshake, and the *signer* with which a peer proves that it knows the cluster secret.
+``authentication`` describes the handshake.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ MAX_REQUEST_BYTES: Final = 1 << 20
 _SHARD_MISMATCH: Final = (
     "a node of another shard has another secret: give all nodes the same --shards file"
 )
-RESPONSE_S: Final = 15.0  # time limit for a question; long, because a join waits for a commit
+RESPONSE_S: Final = 15.0  # timeout of a request; long, because a join waits for a commit
 
 
 class ShardAcceptor(NamedTuple):
@@ -91,7 +91,8 @@ class InboundConnection(asyncio.Protocol):
         self._trust = network.trust
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
-        # The state of the connection: ``_on_hello``, maybe ``_on_authentication``, then ``_on_frame`` or ``_on_request``.
+        # The state of the connection: ``_on_hello``, maybe ``_on_authentication``, then ``_on_frame`` or
+        # ``_on_request``.
         self._frame_handler: Callable[[bytes], None] = self._on_hello
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
@@ -164,7 +165,7 @@ class InboundConnection(asyncio.Protocol):
         self._accept_or_refuse(hello)
 
     def _accept_or_refuse(self, hello: Hello) -> None:
-        """Accept or refuse the hello. The peer learns nothing about the cluster before its proof is checked."""
+        """Accept or refuse the hello. The peer learns nothing about the cluster before it is authenticated."""
         identity = self._network.callbacks.identity()
         try:
             self._trust.authenticate(
@@ -257,7 +258,7 @@ class InboundConnection(asyncio.Protocol):
 
     def _on_request(self, request: bytes) -> None:
         if self._task is not None:
-            raise PeerError("a second question on one connection")
+            raise PeerError("a second request on one connection")
         if self._signer is not None:
             request = self._signer.open(request)
         self._task = asyncio.create_task(self._respond(request))
@@ -267,14 +268,14 @@ class InboundConnection(asyncio.Protocol):
         try:
             response = await self._network.callbacks.on_ask(self._hello.identity, request)
         except PeerError as error:
-            self._network.log_refusal("", f"a question is not answered: {error}")
+            self._network.log_refusal("", f"a request failed: {error}")
             self.abort()
         else:
             self._send(response)
             self.close()
 
     def _send(self, frame: bytes) -> None:
-        """Write a frame, sealed if the peer has proved that it knows the secret."""
+        """Write a frame, signed if the peer has authenticated with the secret."""
         self._write(frame if self._signer is None else self._signer.sign(frame))
 
     def _write(self, frame: bytes) -> None:

@@ -4,7 +4,7 @@ Implements ``api.Network``. Each node sends on the connections that it made and 
 two nodes never have to agree on one connection, and both notice at once when the other's process ends.
 
 The port also serves nodes of other shards, which have a secret of their own; their connections are handed over after
-the handshake. A *proof* is a certificate or the cluster secret, by which a peer shows that it belongs (see ``trust``).
+the handshake. Peers authenticate with a certificate or the cluster secret (see ``trust``).
 """
 
 import asyncio
@@ -35,8 +35,8 @@ _log: Final = logging.getLogger(__name__)
 MAX_PENDING_HANDSHAKES: Final = 64
 # A member sends at least one frame a second. After this many seconds of silence it may connect from another address.
 RUNNING_S: Final = 2.5
-# Each reason for closing a connection is logged once per REFUSAL_LOG_S, and at most MAX_LOGGED_REFUSALS different reasons in
-# that time. Otherwise unauthenticated peers could flood the log.
+# Each reason for closing a connection is logged once per REFUSAL_LOG_S, and at most MAX_LOGGED_REFUSALS different
+# reasons in that time. Otherwise unauthenticated peers could flood the log.
 MAX_LOGGED_REFUSALS: Final = 1_000
 REFUSAL_LOG_S: Final = 3_600.0
 MAX_REFUSAL_CHARACTERS: Final = 300
@@ -104,7 +104,7 @@ class PeerNetwork:
         self._refusal_log = _RefusalLog()
         self.refused = 0  # number of inbound connections that were refused or dropped
 
-        # Sending, by node id. ``_update_routes`` keeps one *route* to each node in the two tables of addresses.
+        # Sending, by node id. ``_update_routes`` keeps one route to each node in the two tables of addresses.
         self._peer_addresses: dict[str, str] = {}  # from ``set_peers``
         # What connected peers advertise, if ``_peer_addresses`` has no address for them or a different one.
         self._advertised_addresses: dict[str, str] = {}
@@ -306,8 +306,8 @@ class PeerNetwork:
         if asyncio.get_running_loop().time() - connection.last_received_s >= RUNNING_S:
             return ""
         return (
-            f"node {hello.node_id} still speaks from {connection.address}; if it goes on, this is a copy of its data"
-            " directory: start a new node with an empty one"
+            f"node {hello.node_id} is still connected from {connection.address}; if it stays, this is a copy of its"
+            " data directory: start a new node with an empty one"
         )
 
     def on_identified(self, connection: InboundConnection, hello: Hello) -> None:

@@ -31,4 +31,4 @@ class NullNetwork:
         """Do nothing: ``send`` never buffers a frame."""
 
     async def ask(self, address: str, request: bytes, *, timeout_s: float) -> bytes:
-        raise PeerRequestError(f"{address} cannot be asked: this node has no peer port")
+        raise PeerRequestError(f"the request to {address} failed: this node has no peer port")

@@ -1,11 +1,11 @@
 """Connections that this node makes: a permanent one to each member, and a short one for each request to another node.
 
-    HelloReplyCheck             checks which node has answered a hello
+    HelloReplyCheck             checks which node has replied to a hello
     OutboundConnection      one connection: its handshake, and the frames that are sent on it
     Connector               opens such connections
     PersistentConnection    opens the connection to a member again whenever it is lost
 
-``authentication`` describes the handshake, and the *signer* with which a peer proves that it knows the cluster secret.
+``authentication`` describes the handshake.
 """
 
 import asyncio
@@ -82,7 +82,7 @@ def _is_relayed(dialed: str, advertised: str) -> bool:
 
 
 class HelloReplyCheck:
-    """Checks the answer to ``hello``, which was sent to ``address``. ``Connector`` describes the other arguments."""
+    """Checks the reply to ``hello``, which was sent to ``address``. ``Connector`` describes the other arguments."""
 
     def __init__(
         self,
@@ -103,7 +103,7 @@ class HelloReplyCheck:
         address, hello = self._address, self._hello
         self._trust.authenticate(accepted.node_id, certificate, knows_secret=knows_secret)
         if _is_relayed(address, accepted.address):
-            raise PeerError(f"another program passes connections on to {accepted.address}")
+            raise PeerError(f"another program relays connections to {accepted.address}")
         if not hello.to:  # any node will do
             return
         if (accepted.node_id, accepted.cluster_id) != (hello.to, hello.cluster_id):
@@ -123,9 +123,9 @@ class OutboundConnection(asyncio.Protocol):
 
     The peer sends up to three frames, in this order:
 
-    1. a challenge, if both nodes have a ``secret``; the peer signer its later frames;
-    2. its *answer* to the hello, which accepts or refuses the connection;
-    3. its *response* to ``ask``, if that was called.
+    1. a challenge, if both nodes have a ``secret``; the peer signs its later frames;
+    2. its reply to the hello, which accepts or refuses the connection;
+    3. its response to ``ask``, if that was called.
     """
 
     def __init__(self, hello: Hello, check: HelloReplyCheck, secret: bytes = b"") -> None:
@@ -181,10 +181,10 @@ class OutboundConnection(asyncio.Protocol):
     def _authenticate(self, challenge: bytes) -> None:
         self._signer = FrameSigner(self._secret, self._hello, challenge, accepts=False)
         self._expects_challenge = False
-        self._write(self._signer.sign(b""))  # a sealed empty frame is this node's proof
+        self._write(self._signer.sign(b""))  # a signed empty frame authenticates this node
 
     def _finish_handshake(self, frame: bytes) -> None:
-        """Check the peer's answer to the hello, and become ready. Raises ``PeerError`` if either side refuses."""
+        """Check the peer's reply to the hello, and become ready. Raises ``PeerError`` if either side refuses."""
         assert self._transport is not None
         certificate: dict[str, Any] = self._transport.get_extra_info("peercert") or {}
         knows_secret = self._signer is not None
@@ -207,7 +207,7 @@ class OutboundConnection(asyncio.Protocol):
         for future in (self.ready, self.response):
             if not future.done():
                 future.set_exception(PeerError(f"the connection was closed{_error_suffix(exc)}"))
-                future.exception()  # mark it as retrieved, because nobody may await it
+                future.exception()  # mark it as retrieved, because it may never be awaited
         if not self.closed.done():
             self.closed.set_result(None)
 
@@ -224,7 +224,7 @@ class OutboundConnection(asyncio.Protocol):
         return True
 
     def ask(self, request: bytes) -> None:
-        """Send a request, whose response resolves ``response``. It is sealed, which a member's frames are not."""
+        """Send a request, whose response resolves ``response``. It is signed, unlike a member's frames."""
         self._write(request if self._signer is None else self._signer.sign(request))
 
     def flush(self) -> None:
@@ -262,7 +262,7 @@ class Connector:
         advertised: returns the address at which other nodes reach this one.
         context: returns the TLS context, or None to connect without TLS.
         reason_to_refuse: returns why the expected member must not be used, or "". A reason fails the attempt.
-        trust: the proofs that a peer must give.
+        trust: how a peer must authenticate.
     """
 
     def __init__(
@@ -308,7 +308,7 @@ class Connector:
         try:
             async with asyncio.timeout(CONNECT_S):
                 addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-                # Try the addresses concurrently, because one may never answer and uvloop would keep waiting for it.
+                # Try the addresses concurrently, because one may never respond and uvloop would keep waiting for it.
                 connected = await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
                 transport, connection = await loop.create_connection(
                     lambda: OutboundConnection(hello, check, secret),
@@ -345,7 +345,7 @@ class Connector:
                 finally:
                     connection.abort()
         except _FAILURES as error:
-            raise PeerRequestError(f"{address} cannot be asked: {_reason(error)}") from error
+            raise PeerRequestError(f"the request to {address} failed: {_reason(error)}") from error
 
 
 def _set_socket_options(sock: Any) -> None:
@@ -360,7 +360,7 @@ def _set_socket_options(sock: Any) -> None:
 
 def _reason(error: BaseException) -> str:
     if isinstance(error, TimeoutError) and not str(error):
-        return "it did not answer in time"
+        return "it did not respond in time"
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not trusted: {error.verify_message}"
     if isinstance(error, OSError) and not isinstance(error, ssl.SSLError) and error.errno:
@@ -399,7 +399,7 @@ class PersistentConnection:
             self.connection.abort()
 
     async def _stay_connected(self) -> None:
-        """Connect again and again, with exponential backoff between the attempts."""
+        """Reconnect forever, with exponential backoff between the attempts."""
         backoff_s = MIN_BACKOFF_S
         while True:
             try:

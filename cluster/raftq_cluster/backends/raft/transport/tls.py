@@ -17,7 +17,7 @@ _URI_PREFIX: Final = "raftq:node:"
 
 
 class PeerTls(NamedTuple):
-    """PEM files: this node's certificate and key, and the authority that signs the certificates of all members."""
+    """PEM files: this node's certificate and key, and the CA that signs the certificates of all members."""
 
     cert: Path
     key: Path

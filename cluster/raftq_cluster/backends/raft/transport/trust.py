@@ -1,7 +1,8 @@
 """Authenticate the node at the other end of a connection.
 
 - With TLS, the peer's certificate must have the peer's node id, as in ``URI:raftq:node:n2`` (see ``tls``).
-- Without TLS, or if this node has a secret besides its certificate, the peer must know the secret (see ``authentication``).
+- Without TLS, or if this node has a secret besides its certificate, the peer must know the secret (see
+  ``authentication``).
 """
 
 from collections.abc import Callable, Mapping
@@ -39,7 +40,7 @@ class Trust(NamedTuple):
         if needs_secret and not knows_secret:
             peer = f"node {node_id}" if node_id else "the other node"
             raise PeerError(
-                f"{peer} does not prove that it knows the cluster secret: give all nodes the same"
+                f"{peer} did not authenticate with the cluster secret: give all nodes the same"
                 " --cluster-secret-file"
             )
 
