@@ -92,7 +92,7 @@ class Served:
             metrics=Metrics("0"),
         )  # fmt: skip
         application = Application(context, dialects.ALL.over_http)
-        self.http_server = web.Server(application.answer, handler_cancellation=True)
+        self.http_server = web.Server(application.dispatch, handler_cancellation=True)
 
     def http(self) -> tuple[HttpConnection, FakeTransport]:
         """A new connection to the HTTP port."""

@@ -1,10 +1,10 @@
 """Limit the connections to one port, for the HTTP and the text server.
 
-If the node has a tokens file, a connection is *unauthenticated* until its client has sent a valid token. From then on it
-counts against the share of that token, its *owner*. When the limit is reached, an unauthenticated connection is closed
-to make room, so that clients without a token cannot lock others out.
+If the node has a tokens file, a connection is unauthenticated until its client has sent a valid token. From then on it
+counts against the quota of that token, its owner. When the limit is reached, an unauthenticated connection is closed
+to free a slot, so that clients without a token cannot lock others out.
 
-A periodic *sweep* checks the deadlines of all connections, so that no connection needs a timer of its own.
+A periodic sweep checks the deadlines of all connections, so that no connection needs a timer of its own.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""TLS for the ports to which clients connect. The certificates are loaded again when their files change.
+"""TLS for the ports to which clients connect. The certificates are reloaded when their files change.
 
 A new connection uses the current certificate. Open connections keep the one with which they began. Source:
 ``docs/security.md``.
@@ -15,7 +15,7 @@ _MISMATCH: Final = "KEY_VALUES_MISMATCH"
 
 
 class TlsFiles(NamedTuple):
-    """PEM files. With ``ca``, clients must show a certificate that this authority has signed."""
+    """PEM files. With ``ca``, clients must present a certificate signed by this CA."""
 
     cert: Path
     key: Path

@@ -407,5 +407,5 @@ async def test_internal_error_is_500_logged_once_without_details(
     assert (answer.status, answer.code) == (500, "internal")
     assert b"secret" not in answer.body
     assert after.status == 200
-    assert [record.message for record in caplog.records] == ["a request could not be answered"]
+    assert [record.message for record in caplog.records] == ["unhandled error in a request handler"]
     assert json.loads(answer.body)["retryable"] is False

@@ -45,11 +45,11 @@ def test_openapi_describes_every_route() -> None:
 
 
 def test_routes_declare_only_known_error_codes() -> None:
-    assert {code for route in ROUTES for code in route.refuses} <= CODES.keys()
+    assert {code for route in ROUTES for code in route.errors} <= CODES.keys()
 
 
 def test_openapi_describes_every_error_code() -> None:
-    described = {code for route in ROUTES for code in route.refuses} | {"internal"}
+    described = {code for route in ROUTES for code in route.errors} | {"internal"}
     elsewhere = {"not_found", "method_not_allowed"}  # of addresses that the document does not have
     assert CODES.keys() - described == elsewhere
 
@@ -58,7 +58,7 @@ def test_authenticated_routes_declare_too_busy() -> None:
     silent = {
         route.path
         for route in ROUTES
-        if (isinstance(route, VerbRoute) or route.needs_token) and "too_busy" not in route.refuses
+        if (isinstance(route, VerbRoute) or route.needs_token) and "too_busy" not in route.errors
     }
     assert silent == set()
 

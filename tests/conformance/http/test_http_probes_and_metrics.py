@@ -58,7 +58,7 @@ async def test_metrics_count_requests_by_route_and_status() -> None:
         lines = await scrape(peer)
     assert 'raftq_http_requests_total{route="GET /livez",status="200"} 1.0' in lines
     assert 'raftq_http_requests_total{route="GET /v1/tasks/{id}",status="404"} 2.0' in lines
-    assert 'raftq_http_requests_total{route="elsewhere",status="404"} 1.0' in lines
+    assert 'raftq_http_requests_total{route="unmatched",status="404"} 1.0' in lines
     assert 'raftq_http_requests_total{route="GET /v1/time",status="400"} 1.0' in lines
     assert 'raftq_http_requests_total{route="* /v1/time",status="405"} 1.0' in lines
     assert 'raftq_http_request_duration_seconds_count{route="GET /v1/tasks/{id}"} 2.0' in lines

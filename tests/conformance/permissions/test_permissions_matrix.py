@@ -26,7 +26,7 @@ from raftq_cluster.core.permissions import Grants, covers
 from raftq_cluster.dialects import taskq
 from raftq_cluster.dialects.entroq.handlers import METHODS
 from raftq_cluster.dialects.entroq.routes import ROUTES as ENTROQ_ROUTES
-from raftq_cluster.servers.http.routes import PAGE_ROUTES, VERB_ROUTES
+from raftq_cluster.servers.http.routes import OPERATOR_ROUTES, VERB_ROUTES
 from raftq_cluster.servers.text.batch import HANDLERS
 from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
@@ -128,7 +128,7 @@ PROTOCOLS: Final[dict[str, tuple[Any, Any, dict[str, tuple[Rule, ...]], Iterable
         over_http,
         ask_path,
         permissions_matrix.PAGES,
-        [route.page for route in PAGE_ROUTES if route.requirements_token],
+        [route.endpoint for route in OPERATOR_ROUTES if route.needs_token],
     ),
 }
 RULES: Final = [

@@ -47,7 +47,7 @@ def test_documentation_describes_every_verb() -> None:
         f"{parser.MAX_LINE_BYTES // 1024} KiB",
         f"{parser.MAX_SKIPPED_BYTES // 2**20} MiB",
         f"{limits.MAX_IN_FLIGHT:,}, or {limits.MAX_IN_FLIGHT_BYTES // 2**20} MiB of them",
-        f"{limits.QUERIES_AT_ONCE} at a time",
+        f"{limits.MAX_CONCURRENT_QUERIES} at a time",
         f"{limits.WRITE_HIGH_BYTES // 1024} KiB",
         f"{limits.Timeouts().unsent_s:.0f} s",
     ],

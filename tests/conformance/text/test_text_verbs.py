@@ -10,7 +10,7 @@ from tests.support.in_process.text_node import Peer, serving
 from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import Format, decode, encode, sniff
 from raftq.wire.text import Reply, ReplyParser, request_with_body
-from raftq_cluster.servers.text.limits import QUERIES_AT_ONCE
+from raftq_cluster.servers.text.limits import MAX_CONCURRENT_QUERIES
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.verbs import VERBS
 
@@ -306,11 +306,11 @@ async def test_task_watches_do_not_block_pipeline() -> None:
         caller = Caller(peer)
         await caller.call("modify", {"inserts": [{"queue": "q", "id": "t"}]})
         waiting = {"id": "t", "newer_than": 0, "wait_ms": 60_000}
-        for rid in range(2 * QUERIES_AT_ONCE):
+        for rid in range(2 * MAX_CONCURRENT_QUERIES):
             await caller.send(rid, "task", waiting)
         await caller.send(100, "claim", {"queues": ["q"]})
-        replies = [await caller.reply() for _ in range(2 * QUERIES_AT_ONCE + 1)]
-        assert {reply.rid for reply in replies} == {*range(2 * QUERIES_AT_ONCE), 100}
+        replies = [await caller.reply() for _ in range(2 * MAX_CONCURRENT_QUERIES + 1)]
+        assert {reply.rid for reply in replies} == {*range(2 * MAX_CONCURRENT_QUERIES), 100}
         assert {caller.read(reply).get("version", 1) for reply in replies} == {1}
         await caller.send(1, "task", waiting | {"newer_than": 1})
         await peer.hang_up_sending()

@@ -318,11 +318,11 @@ async def test_error_outside_handlers_returns_internal_and_is_logged(
     def fail(*_: object) -> None:
         raise ZeroDivisionError
 
-    monkeypatch.setattr(Connection, "request_began", fail)
+    monkeypatch.setattr(Connection, "request_started", fail)
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("GET", "/livez")
     assert (answer.status, answer.code) == (500, "internal")
-    assert [record.message for record in caplog.records] == ["answering failed"]
+    assert [record.message for record in caplog.records] == ["unhandled error while responding"]
 
 
 @pytest.mark.asyncio
@@ -332,7 +332,7 @@ async def test_disconnect_during_response_is_not_logged(
     def find_no_peer(*_: object) -> None:
         raise ConnectionResetError("Cannot write to closing transport")
 
-    monkeypatch.setattr(Connection, "request_began", find_no_peer)
+    monkeypatch.setattr(Connection, "request_started", find_no_peer)
     async with serving() as node, node.peer() as peer:
         await peer.send(HEAD + b"\r\n")
         assert await peer.end() == b""

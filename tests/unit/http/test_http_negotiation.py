@@ -3,7 +3,7 @@
 import pytest
 
 from raftq.wire.formats import Format
-from raftq_cluster.servers.http.negotiation import answer_format, body_format
+from raftq_cluster.servers.http.negotiation import body_format, response_format
 
 
 @pytest.mark.parametrize(
@@ -51,4 +51,4 @@ def test_body_format_maps_content_type(content_type: str, expected: Format | Non
 def test_response_format_picks_most_preferred_accept_type(
     accept: str, expected: Format | None
 ) -> None:
-    assert answer_format(accept, "msgpack") == expected
+    assert response_format(accept, "msgpack") == expected

@@ -23,9 +23,9 @@ from raftq_cluster.servers.text.connection import Connection
 from raftq_cluster.servers.text.limits import (
     COUNTED_BYTES,
     MAX_BATCH_REQUESTS,
+    MAX_CONCURRENT_QUERIES,
     MAX_IN_FLIGHT,
     MAX_IN_FLIGHT_BYTES,
-    QUERIES_AT_ONCE,
     WRITE_HIGH_BYTES,
     Timeouts,
 )
@@ -178,16 +178,16 @@ async def test_connection_limits_concurrent_queries_and_honors_backpressure() ->
         connection.data_received(b"1 enq q 100000 %b\n" % (b"x" * 100_000))
         transport.stop_reading()
         query = b'2 call tasks 13 {"queue":"q"}\n'
-        connection.data_received(query * 10 * QUERIES_AT_ONCE)
+        connection.data_received(query * 10 * MAX_CONCURRENT_QUERIES)
         await until(lambda: transport.is_reading_paused)
         for _ in range(20):
             await asyncio.sleep(0)
-        assert transport.said.count(b" ok ") < 2 * QUERIES_AT_ONCE
-        for _ in range(10 * QUERIES_AT_ONCE):
+        assert transport.said.count(b" ok ") < 2 * MAX_CONCURRENT_QUERIES
+        for _ in range(10 * MAX_CONCURRENT_QUERIES):
             transport.read_all_but(0)
             for _ in range(5):
                 await asyncio.sleep(0)
-        assert transport.said.count(b" ok ") == 10 * QUERIES_AT_ONCE
+        assert transport.said.count(b" ok ") == 10 * MAX_CONCURRENT_QUERIES
 
 
 @pytest.mark.asyncio

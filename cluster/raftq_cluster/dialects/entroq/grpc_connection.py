@@ -301,7 +301,7 @@ class GrpcConnection(asyncio.Protocol):
         headers = ([] if stream.headers_sent else _RESPONSE_HEADERS) + status.trailers()
         self._end_stream(id_, headers, reset=None if stream.is_complete else ErrorCodes.NO_ERROR)
         self._flush_soon()
-        route = f"POST {path}" if path.removeprefix(SERVICE) in rpcs() else "elsewhere"
+        route = f"POST {path}" if path.removeprefix(SERVICE) in rpcs() else "unmatched"
         self._context.metrics.request(route, status.code.status, time.perf_counter() - started_s)
 
     def _on_call_done(self, id_: int, stream: _Stream) -> None:

@@ -1,6 +1,6 @@
-"""Bind the table of routes to handlers, and answer each request with the handler for its path.
+"""Bind the route table to handlers, and dispatch each request to the handler for its path.
 
-A handler parses the request, calls the service and writes the response. ``Application.answer`` turns all errors into
+A handler parses the request, calls the service and writes the response. ``Application.dispatch`` turns all errors into
 responses and counts requests. Unknown paths and methods have handlers too, so that aiohttp never writes a response of
 its own.
 """
@@ -22,7 +22,7 @@ from raftq_cluster.servers.http.connection import connection_of
 from raftq_cluster.servers.http.context import Context, Handler, RoutesFactory
 from raftq_cluster.servers.http.events import stream_events, wants_stream
 from raftq_cluster.servers.http.listings import send_listing
-from raftq_cluster.servers.http.operator_endpoints import PAGES
+from raftq_cluster.servers.http.operator_endpoints import HANDLERS
 from raftq_cluster.servers.http.requests import (
     KEY_FIELD,
     document_fields,
@@ -32,22 +32,22 @@ from raftq_cluster.servers.http.requests import (
     read_document,
     read_flags,
     read_query,
-    require_answer_format,
     require_format,
+    require_response_format,
     take_key_header,
     unknown_parameter,
 )
-from raftq_cluster.servers.http.routes import ROUTES, PageRoute, VerbRoute
+from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute, VerbRoute
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import VERBS, OperationVerb, call
 
-# A larger body can take milliseconds to process, so its request takes turns with those of other clients.
+# A larger body can take milliseconds to process, so its request is scheduled round-robin with other clients'.
 LARGE_BODY_BYTES: Final = 32 * 1024
 # How often a request checks whether it can respond, while its token has too many unread responses.
 UNREAD_POLL_S: Final = 0.05
 _LOG: Final = logging.getLogger(__name__)
 _CATCH_ALL: Final = "/{rest:(?s:.*)}"  # matches every path, even one with line feeds
-_NO_ROUTE_LABEL: Final = "elsewhere"
+_NO_ROUTE_LABEL: Final = "unmatched"
 
 
 class _Endpoint(NamedTuple):
@@ -56,11 +56,11 @@ class _Endpoint(NamedTuple):
     handler: Handler
     label: str  # the route's label in the metrics
     has_unlimited_body: bool = False  # whether it accepts bodies of any length
-    is_web_page: bool = False  # whether it is part of the web page, to which other sites may link
+    is_dashboard: bool = False  # whether it is part of the dashboard, to which other sites may link
 
 
 class Application:
-    """Routes requests to their endpoints. ``answer`` is the handler of a ``web.Server``.
+    """Routes requests to their endpoints. ``dispatch`` is the handler of a ``web.Server``.
 
     aiohttp's own ``web.Application`` would take another 10 µs for each request.
     """
@@ -76,16 +76,18 @@ class Application:
             for method, path, handler in dialect(context):
                 self._bind(method, path, handler)
         for method, path, handler in dashboard.handlers(context):
-            self._bind(method, path, handler, is_web_page=True)
-        self._bind("*", _CATCH_ALL, _no_such_address)
+            self._bind(method, path, handler, is_dashboard=True)
+        self._bind("*", _CATCH_ALL, _not_found)
         self._router.freeze()
 
     def _bind_own_routes(self) -> None:
-        """Bind the table of routes. Each of its paths also gets a handler for all other methods."""
+        """Bind the route table. Each of its paths also gets a handler for all other methods."""
         methods: dict[str, list[str]] = {}  # by path, for the header ``Allow``
         for route in ROUTES:
             path = route.path.replace("{id}", "{id:[^/]+}")  # an id can contain braces too
-            has_unlimited_body = isinstance(route, PageRoute) and bool(route.body_type)  # an import
+            has_unlimited_body = isinstance(route, OperatorRoute) and bool(
+                route.body_type
+            )  # an import
             handler = _handler(self._context, route)
             for method in _methods(route):
                 methods.setdefault(path, []).append(method)
@@ -100,35 +102,35 @@ class Application:
         handler: Handler,
         *,
         has_unlimited_body: bool = False,
-        is_web_page: bool = False,
+        is_dashboard: bool = False,
     ) -> None:
         route = self._router.add_route(method, path, handler)
         address = "" if route.resource is None else route.resource.canonical
         # All catch-all routes, including those of the dialects, share one label.
         label = _NO_ROUTE_LABEL if address.endswith("{rest}") else f"{method} {address}"
-        self._by_route[route] = _Endpoint(handler, label, has_unlimited_body, is_web_page)
+        self._by_route[route] = _Endpoint(handler, label, has_unlimited_body, is_dashboard)
         if "{" not in path:
             self._by_path[method, path] = self._by_route[route]
 
-    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Answer a request, and turn every error into a response."""
+    async def dispatch(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Handle a request, and turn every error into a response."""
         context, connection = self._context, connection_of(request)
-        connection.request_began(request.content)
-        began_s = time.perf_counter()
+        connection.request_started(request.content)
+        started_s = time.perf_counter()
         endpoint = self._by_path.get((request.method, request.rel_url.raw_path))
         if endpoint is None:
             # The router looks only at the method and the URL.
             match = await self._router.resolve(cast("web.Request", request))
             endpoint = self._by_route.get(match.route, _NO_ROUTE)
         try:
-            # Without tokens, nothing else keeps out the pages of other sites; see ``authentication``.
-            if context.authenticator.is_open and not endpoint.is_web_page:
+            # Without tokens, nothing else blocks cross-site requests; see ``authentication``.
+            if context.authenticator.is_open and not endpoint.is_dashboard:
                 check_fetch_site(request)
             if "Expect" in request.headers:
                 await self._send_continue(request, endpoint)
             response = await endpoint.handler(request)
         except (asyncio.CancelledError, ConnectionError):
-            raise  # the client has disconnected, or the time for draining is over
+            raise  # the client has disconnected, or the drain timeout has expired
         except Exception as error:  # noqa: BLE001 - every exception becomes a response here
             response = context.responses.problem(_refusal_of(error), problem_format(request))
             if isinstance(error, web.RequestPayloadError):
@@ -136,7 +138,7 @@ class Application:
         connection.request_ended()
         if context.limits.is_draining:
             response.force_close()
-        context.metrics.request(endpoint.label, response.status, time.perf_counter() - began_s)
+        context.metrics.request(endpoint.label, response.status, time.perf_counter() - started_s)
         return response
 
     async def _send_continue(self, request: web.BaseRequest, endpoint: _Endpoint) -> None:
@@ -149,13 +151,13 @@ class Application:
                 await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
-def _methods(route: VerbRoute | PageRoute) -> tuple[str, ...]:
+def _methods(route: VerbRoute | OperatorRoute) -> tuple[str, ...]:
     return ("GET", "HEAD") if route.method == "GET" else (route.method,)
 
 
-def _handler(context: Context, route: VerbRoute | PageRoute) -> Handler:
-    if isinstance(route, PageRoute):
-        return _page_handler(context, route)
+def _handler(context: Context, route: VerbRoute | OperatorRoute) -> Handler:
+    if isinstance(route, OperatorRoute):
+        return _operator_handler(context, route)
     if route.takes_body:
         return _body_handler(context, route)
     return _query_handler(context, route)
@@ -167,7 +169,7 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
     A request reaches the service in one of three ways:
 
     - A small operation joins a batch with the operations of other requests (``batching``).
-    - A large request first waits for its token's turn, so that one client cannot keep the event loop busy.
+    - A large request is queued round-robin by token, so that one client cannot keep the event loop busy.
     - All other requests, and any request that may wait, call the service directly.
     """
     verb = VERBS[route.verb]
@@ -179,7 +181,7 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         service = authenticate(context, request)
         fmt = require_format(request)
-        answer_fmt = require_answer_format(request, fmt)
+        response_fmt = require_response_format(request, fmt)
         parameters = query_parameters(request.rel_url.raw_query_string)
         if parameters:
             name, _ = parameters[0]
@@ -189,7 +191,7 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
         if has_key:
             take_key_header(request, document)
         # The format of task values. They occur in the request of ``modify``, and in the response of other verbs.
-        values_fmt = fmt if verb.name == "modify" else answer_fmt
+        values_fmt = fmt if verb.name == "modify" else response_fmt
         if (
             batched_verb is not None
             and len(body) <= MAX_BATCHED_BODY_BYTES
@@ -205,16 +207,16 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
         else:
             index, reply = await call(service, verb, document, values_fmt)
         if not quotas.unread.has_capacity(service.tenant):
-            await _wait_for_room(context, service.tenant)
-        return context.responses.document(index, reply, answer_fmt)
+            await _wait_for_capacity(context, service.tenant)
+        return context.responses.document(index, reply, response_fmt)
 
     return handle
 
 
-async def _wait_for_room(context: Context, tenant: str) -> None:
-    """Wait until the owner's unread responses are below its share of the limit.
+async def _wait_for_capacity(context: Context, tenant: str) -> None:
+    """Wait until the owner's unread responses are below its quota.
 
-    A write has already been done, so its response can only be delayed. A listing is refused instead (``listings``).
+    A write has already been applied, so its response can only be delayed. A listing is refused instead (``listings``).
     """
     while not context.service.quotas.unread.has_capacity(tenant):  # noqa: ASYNC110 - this wait is rare
         await asyncio.sleep(UNREAD_POLL_S)
@@ -233,7 +235,7 @@ def _query_handler(context: Context, route: VerbRoute) -> Handler:
         if route.streams and wants_stream(request):
             events_request = read_query(request.rel_url.raw_query_string, EventsRequest, fields, {})
             return await stream_events(context, request, events_request)
-        fmt = require_answer_format(request, "json")
+        fmt = require_response_format(request, "json")
         segments = path_segments(request) if positions else []
         fixed = {name: segments[position] for name, position in positions.items()}
         document = read_query(request.rel_url.raw_query_string, verb.request, fields, fixed)
@@ -244,13 +246,13 @@ def _query_handler(context: Context, route: VerbRoute) -> Handler:
     return handle
 
 
-def _page_handler(context: Context, route: PageRoute) -> Handler:
-    """Make the handler of an endpoint that is no verb, such as ``/metrics``. The web page has its own handlers."""
-    page = PAGES[route.page]
+def _operator_handler(context: Context, route: OperatorRoute) -> Handler:
+    """Make the handler of an endpoint that is not a verb, such as ``/metrics``."""
+    handler = HANDLERS[route.endpoint]
     known = {name for name, _ in route.parameters}
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
-        return await page(context, request, read_flags(request.rel_url.raw_query_string, known))
+        return await handler(context, request, read_flags(request.rel_url.raw_query_string, known))
 
     return handle
 
@@ -267,7 +269,7 @@ def _other_methods_handler(context: Context, allowed: Iterable[str]) -> Handler:
     return handle
 
 
-async def _no_such_address(request: web.BaseRequest) -> web.StreamResponse:
+async def _not_found(request: web.BaseRequest) -> web.StreamResponse:
     raise Refusal(
         "not_found",
         f"there is nothing at {request.path[:100]!r}; /openapi.json lists all paths",
@@ -275,7 +277,7 @@ async def _no_such_address(request: web.BaseRequest) -> web.StreamResponse:
 
 
 async def _not_a_path(request: web.BaseRequest) -> web.StreamResponse:
-    """Answer a request that is not for a path, such as ``OPTIONS *``."""
+    """Reject a request whose target is not a path, such as ``OPTIONS *``."""
     del request
     raise Refusal("not_found", "there is nothing at this address")
 
@@ -288,5 +290,5 @@ def _refusal_of(error: Exception) -> Refusal:
         return error
     if isinstance(error, web.RequestPayloadError):
         return Refusal("bad_request", "the body is not framed as its headers say")
-    _LOG.error("a request could not be answered", exc_info=error)
+    _LOG.error("unhandled error in a request handler", exc_info=error)
     return INTERNAL

@@ -1,4 +1,4 @@
-"""Find the permissions of a request from its ``Authorization`` header, and refuse pages of other sites.
+"""Authenticate a request by its ``Authorization`` header, and refuse cross-site requests.
 
 This happens before the body is read, so that a client without a valid token cannot send one.
 
@@ -7,10 +7,10 @@ without tokens checks three headers that a script cannot set. :func:`authenticat
 
 - ``Origin`` names the site of the page. If it is sent, it must be the address under which the node was called.
 - ``Host`` must not be a public domain name. A site can point its own name at this machine (DNS rebinding), and its page
-  would then have the right ``Origin``. This check refuses all clients, also those that are no browsers.
+  would then have the right ``Origin``. This check refuses all clients, not only browsers.
 - ``Sec-Fetch-Site`` must not name another site. Browsers send it also without ``Origin``, for example for an image.
-  The other site could not read the answer, but would learn that there is one. So the router calls
-  :func:`check_fetch_site` even for ``/livez``. It exempts only the web page, to which other sites may link.
+  The other site could not read the response, but would learn that there is one. So the router calls
+  :func:`check_fetch_site` even for ``/livez``. It exempts only the dashboard, to which other sites may link.
 
 Source: RFC 6750; the Fetch standard; Fetch Metadata Request Headers; RFC 9110, section 7.2.
 """
@@ -28,13 +28,13 @@ from raftq_cluster.service.refusals import Refusal
 
 HEADER: Final = "Authorization"
 SCHEME: Final = "Bearer"
-_HOSTS_REMEMBERED: Final = 64
+_HOST_CACHE_SIZE: Final = 64
 # "same-site" is refused too, because browsers treat another port of this machine as the same site.
 _OTHER_SITES: Final = ("cross-site", "same-site")
 
 
 def authenticate(context: Context, request: web.BaseRequest) -> ServiceApi:
-    """Return the service with the permissions of the request's token, and count the connection as one of that token.
+    """Return the service with the permissions of the request's token, and count the connection against its quota.
 
     Raises:
         Refusal: ``unauthenticated``; ``too_busy`` if the token has too many connections; ``forbidden`` if the node has
@@ -90,7 +90,7 @@ def _check_host_and_origin(request: web.BaseRequest, *, any_host: bool) -> None:
         )
 
 
-@lru_cache(maxsize=_HOSTS_REMEMBERED)
+@lru_cache(maxsize=_HOST_CACHE_SIZE)
 def _may_be_public_domain(host: str) -> bool:
     """Return whether ``host`` is a name with a dot, other than an IP address or a name below ``localhost``."""
     name = host.partition(":")[0].lower()

@@ -1,4 +1,4 @@
-"""Export and import over HTTP: the whole state is streamed, with one piece at a time in memory.
+"""Export and import over HTTP: the full state is streamed, with one chunk at a time in memory.
 
 A client may be slow, but it is disconnected if it makes no progress within a timeout. An error in the middle of an
 export can no longer change the status of the response. The client notices such an error because the end of the file is
@@ -16,44 +16,44 @@ from raftq.wire.export_file import MEDIA_TYPE
 from raftq_cluster.servers.http.authentication import authenticate
 from raftq_cluster.servers.http.connection import abort_response
 from raftq_cluster.servers.http.context import Context
-from raftq_cluster.servers.http.requests import require_answer_format
+from raftq_cluster.servers.http.requests import require_response_format
 from raftq_cluster.service.refusals import Refusal
 
 _LOG: Final = logging.getLogger(__name__)
-PIECE_BYTES: Final = 256 * 1024  # how much of an imported file is read at a time
+CHUNK_BYTES: Final = 256 * 1024  # how much of an imported file is read at a time
 
 
 async def backup(
     context: Context, request: web.BaseRequest, flags: frozenset[str]
 ) -> web.StreamResponse:
     """Stream the whole state as a file."""
-    pieces = authenticate(context, request).export(stale="stale" in flags)
+    chunks = authenticate(context, request).export(stale="stale" in flags)
     try:
-        first = await anext(pieces)  # raises any refusal while the status can still be set
+        first = await anext(chunks)  # raises any refusal while the status can still be set
         response = context.responses.streaming(MEDIA_TYPE)
         await response.prepare(request)
         if request.method == "HEAD":
             return response
         await _write(context, request, response, first)
         try:
-            async for piece in pieces:
-                await _write(context, request, response, piece)
+            async for chunk in chunks:
+                await _write(context, request, response, chunk)
         except Refusal as refusal:
             _LOG.warning("a backup was aborted: %s", refusal.detail)
             raise abort_response(request) from refusal
         await response.write_eof()
     finally:
-        await pieces.aclose()  # type: ignore[attr-defined] # it is a generator
+        await chunks.aclose()  # type: ignore[attr-defined] # it is a generator
     return response
 
 
 async def _write(
-    context: Context, request: web.BaseRequest, response: web.StreamResponse, piece: bytes
+    context: Context, request: web.BaseRequest, response: web.StreamResponse, chunk: bytes
 ) -> None:
     timeout_s = context.limits.timeouts.idle_s
     try:
         async with asyncio.timeout(timeout_s):
-            await response.write(piece)
+            await response.write(chunk)
     except TimeoutError:
         _LOG.warning("a backup was aborted: its client read nothing for %g s", timeout_s)
         raise abort_response(request) from None
@@ -67,7 +67,7 @@ async def import_state(
 ) -> web.StreamResponse:
     """Import the export file in the request body."""
     service = authenticate(context, request)
-    fmt = require_answer_format(request, "json")
+    fmt = require_response_format(request, "json")
     if request.headers.get("Content-Encoding", "identity").lower() != "identity":
         raise Refusal("unsupported_media_type", "bodies must not have a Content-Encoding")
     reply = await service.import_state(
@@ -81,13 +81,13 @@ async def _read_body(context: Context, request: web.BaseRequest) -> AsyncIterato
     while True:
         try:
             async with asyncio.timeout(timeout_s):
-                piece = await request.content.read(PIECE_BYTES)
+                chunk = await request.content.read(CHUNK_BYTES)
         except TimeoutError:
             detail = f"no more of the file arrived within {timeout_s:g} s"
             raise Refusal("request_timeout", detail) from None
-        if not piece:
+        if not chunk:
             return
-        yield piece
+        yield chunk
 
 
 async def abandon_import(
@@ -96,6 +96,6 @@ async def abandon_import(
     """Delete the data that an unfinished import has left."""
     del flags
     service = authenticate(context, request)
-    fmt = require_answer_format(request, "json")
+    fmt = require_response_format(request, "json")
     reply = await service.abandon_import()
     return context.responses.document(context.service.status().index, reply, fmt)

@@ -20,8 +20,8 @@ MAX_BATCH_OPERATIONS: Final = 64
 Result: TypeAlias = tuple[int, Outcome]
 
 
-class GatheredOperations:
-    """The operations of this turn of the event loop. They are submitted in the next one."""
+class OperationBatcher:
+    """The operations of this event loop iteration. They are submitted in the next one."""
 
     def __init__(self) -> None:
         # By service, because each token has its own, which checks the token's permissions.
@@ -50,7 +50,7 @@ def _submit_batch(
     futures = [future for _, future in calls]
     try:
         if service.shards:
-            # Submit each shard's part alone, so that a slow shard does not delay the answers of the others.
+            # Submit each shard's part alone, so that a slow shard does not delay the responses of the others.
             for shard_operations, shard_futures in service.shards.split(operations, futures):
                 service.submit(shard_operations, partial(_set_results, shard_futures))
         else:

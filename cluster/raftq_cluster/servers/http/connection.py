@@ -39,7 +39,7 @@ _HTTP2: Final = b"PRI * HTTP/2"  # the first bytes of every HTTP/2 connection
 # The states of a connection.
 IDLE: Final = 0  # between requests
 RECEIVING: Final = 1  # part of the request line and headers has arrived
-BUSY: Final = 2  # a request is being answered
+BUSY: Final = 2  # a request is being handled
 REFUSED: Final = 3  # the error is sent; waiting for the client to close
 
 
@@ -47,7 +47,7 @@ class Connection(web.RequestHandler):
     """One connection: aiohttp's protocol class with deadlines and limits.
 
     ``limits`` calls ``sweep`` periodically, and ``end`` or ``abort`` when the node stops. ``Application`` calls
-    ``request_began`` and ``request_ended``. ``http2`` creates the protocol that takes over if the client speaks HTTP/2.
+    ``request_started`` and ``request_ended``. ``http2`` creates the protocol that takes over if the client speaks HTTP/2.
     """
 
     # Set by ``ConnectionLimits``. The owner is the name of the client's token; None until the client has sent one.
@@ -129,7 +129,7 @@ class Connection(web.RequestHandler):
             transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Release the connection's share of all limits. aiohttp cancels a request that is in progress."""
+        """Release everything that the connection counts against limits. aiohttp cancels a request that is in progress."""
         self.deadline = _NEVER
         self.body_memory.release()
         self.response_memory.release()
@@ -198,7 +198,7 @@ class Connection(web.RequestHandler):
         for holding in (self.body_memory, self.response_memory, self._buffer_memory):
             holding.transfer_to(tenant)
 
-    def request_began(self, body: StreamReader) -> None:
+    def request_started(self, body: StreamReader) -> None:
         """Remove the deadline, because from now on the peer waits for the node."""
         self.state = BUSY
         self.deadline = _NEVER
@@ -253,7 +253,7 @@ class Connection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer a malformed request with a problem document, and close. Send nothing if the client is gone."""
+        """Respond to a malformed request with a problem document, and close. Send nothing if the client is gone."""
         del request, status, message
         self.request_ended()
         if isinstance(exc, ConnectionError):
@@ -298,5 +298,5 @@ def _refusal_for_error(error: BaseException | None) -> Refusal:
     if isinstance(error, http_exceptions.HttpProcessingError):
         what = " ".join(error.message.split())[:MAX_MESSAGE_CHARS]
         return Refusal("bad_request", f"this is not an HTTP/1.1 request: {what}")
-    _LOG.error("answering failed", exc_info=error)
+    _LOG.error("unhandled error while responding", exc_info=error)
     return INTERNAL

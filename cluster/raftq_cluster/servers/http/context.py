@@ -9,7 +9,7 @@ from aiohttp import web
 
 from raftq_cluster.observability.metrics import Metrics
 from raftq_cluster.servers.connection_limits import ConnectionLimits
-from raftq_cluster.servers.http.batching import GatheredOperations
+from raftq_cluster.servers.http.batching import OperationBatcher
 from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.servers.http.requests import BodyReader
 from raftq_cluster.servers.http.responses import Responses
@@ -27,7 +27,7 @@ class Context:
     bodies: BodyReader
     limits: ConnectionLimits[Timeouts]
     metrics: Metrics
-    operations: GatheredOperations = field(default_factory=GatheredOperations)
+    operations: OperationBatcher = field(default_factory=OperationBatcher)
 
 
 Handler: TypeAlias = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
@@ -41,7 +41,7 @@ That protocol factory raises ImportError if an optional dependency is missing.
 
 
 class Dialects(NamedTuple):
-    """The protocols of other queues that a server speaks beside raftq's own."""
+    """The protocols of other queues that a server serves besides raftq's own."""
 
     over_http: tuple[RoutesFactory, ...] = ()
     over_http2: Http2Factory | None = None

@@ -1,6 +1,6 @@
-"""Serve the web page at ``/ui/`` and its sign-in endpoints, with headers that protect it from other sites.
+"""Serve the dashboard at ``/ui/`` and its sign-in endpoints, with headers that protect it from cross-site attacks.
 
-The files are in ``web/``, except ``parts/queue-settings.js``, which is generated here. After sign-in, the page uses
+The files are in ``web/``, except ``parts/queue-settings.js``, which is generated here. After sign-in, it uses
 only the public API, so it can do no more than any other client.
 """
 
@@ -29,7 +29,7 @@ _TYPES: Final = {
     "svg": "image/svg+xml",
 }
 # The Content Security Policy. Scripts and styles must come from this node. Only the escaping function in
-# web/parts/html.js can create markup. Other pages cannot show this page in a frame, which prevents clickjacking.
+# web/parts/html.js can create markup. Other sites cannot frame the dashboard, which prevents clickjacking.
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none';"
     " form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types raftq"
@@ -43,8 +43,8 @@ _HEADERS: Final = {
 }
 
 
-class PageFile(NamedTuple):
-    """One file of the page."""
+class Asset(NamedTuple):
+    """One static file of the dashboard."""
 
     body: bytes
     content_type: str
@@ -52,8 +52,8 @@ class PageFile(NamedTuple):
 
 
 @cache
-def page_files() -> dict[str, PageFile]:
-    """Return the files of the page, keyed by their paths below ``/ui/``."""
+def assets() -> dict[str, Asset]:
+    """Return the dashboard's assets, keyed by their paths below ``/ui/``."""
     by_path = _files_in(files(__package__) / "web", "")
     settings = [
         setting._asdict() | {"title": setting.heading, "flag": setting.flag} for setting in SETTINGS
@@ -62,8 +62,8 @@ def page_files() -> dict[str, PageFile]:
     return by_path
 
 
-def _files_in(folder: Traversable, prefix: str) -> dict[str, PageFile]:
-    by_path: dict[str, PageFile] = {}
+def _files_in(folder: Traversable, prefix: str) -> dict[str, Asset]:
+    by_path: dict[str, Asset] = {}
     for item in folder.iterdir():
         path = prefix + item.name
         extension = item.name.rpartition(".")[2]
@@ -74,27 +74,27 @@ def _files_in(folder: Traversable, prefix: str) -> dict[str, PageFile]:
     return by_path
 
 
-def _file(body: bytes, extension: str) -> PageFile:
-    return PageFile(body, _TYPES[extension], etag=f'"{sha256(body).hexdigest()[:16]}"')
+def _file(body: bytes, extension: str) -> Asset:
+    return Asset(body, _TYPES[extension], etag=f'"{sha256(body).hexdigest()[:16]}"')
 
 
 def handlers(context: Context) -> list[tuple[str, str, Handler]]:
-    """Return the routes of the page. A browser that requests ``/`` is redirected to the page."""
-    responses, by_path = context.responses, page_files()
+    """Return the dashboard's routes. A browser that requests ``/`` is redirected to it."""
+    responses, by_path = context.responses, assets()
 
     async def send_file(request: web.BaseRequest) -> web.StreamResponse:
         name = request.path.removeprefix(PREFIX) or INDEX
         # A screen such as ``queues.html`` has no file of its own: the index loads its script from ``screens/``.
         is_screen = f"screens/{name.removesuffix('.html')}.js" in by_path
-        page_file = by_path.get(name) or (by_path[INDEX] if is_screen else None)
-        if page_file is None:
-            raise Refusal("not_found", f"the page has no file {request.path[:100]!r}")
-        headers = {**_HEADERS, "ETag": page_file.etag}
-        if page_file.etag in request.headers.get("If-None-Match", ""):
+        asset = by_path.get(name) or (by_path[INDEX] if is_screen else None)
+        if asset is None:
+            raise Refusal("not_found", f"the dashboard has no file {request.path[:100]!r}")
+        headers = {**_HEADERS, "ETag": asset.etag}
+        if asset.etag in request.headers.get("If-None-Match", ""):
             return responses.empty(304, headers)
-        return responses.raw(page_file.body, page_file.content_type, headers=headers)
+        return responses.raw(asset.body, asset.content_type, headers=headers)
 
-    async def redirect_to_page(request: web.BaseRequest) -> web.StreamResponse:
+    async def redirect_to_dashboard(request: web.BaseRequest) -> web.StreamResponse:
         if request.path == "/" and "text/html" not in request.headers.get("Accept", ""):
             raise Refusal(
                 "not_found",
@@ -103,7 +103,7 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
         return responses.empty(302, {"Location": PREFIX})
 
     async def providers(request: web.BaseRequest) -> web.StreamResponse:
-        """List the identity providers with which people can sign in."""
+        """List the identity providers available for single sign-on."""
         del request
         return responses.raw(encode(context.authenticator.providers()), _JSON)
 
@@ -113,8 +113,8 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
 
     get_routes = (
         (PREFIX + "{name:(?s:.*)}", send_file),  # any path below the prefix, even with line feeds
-        (PREFIX[:-1], redirect_to_page),
-        ("/", redirect_to_page),
+        (PREFIX[:-1], redirect_to_dashboard),
+        ("/", redirect_to_dashboard),
     )
     return [  # the first route that matches wins
         ("GET", PREFIX + "providers", providers),

@@ -30,11 +30,11 @@ RETRY_MS: Final = 1_000  # how long a client waits before it reconnects
 PING_MS: Final = 4_000
 # After this many pings in a row, the client gets the current cursor as an event id. Otherwise its last id could become
 # too old to resume from.
-PINGS_TO_POSITION: Final = 4
+PINGS_BEFORE_POSITION: Final = 4
 WRITE_TIMEOUT_S: Final = 10.0  # the timeout for one write; a slower client is disconnected
 _CURSOR: Final = re.compile("[0-9]{1,18}-[0-9]{1,18}")
 _HEADERS: Final = {"X-Accel-Buffering": "no"}  # otherwise nginx buffers the stream
-# These kinds are about no task. They get an ``event:`` field, so that a browser does not pass them to ``onmessage``.
+# These kinds are not about a task. They get an ``event:`` field, so that a browser does not pass them to ``onmessage``.
 _NAMED_KINDS: Final = frozenset({"counts"})
 _BEFORE_OLDEST: Final = "0"  # the cursor before the oldest event that the node still has
 
@@ -79,7 +79,7 @@ async def stream_events(
 
 
 class _Stream:
-    """One stream. ``cursor`` is the position in the node's events from which it goes on."""
+    """One stream. ``cursor`` is the position in the node's events from which it resumes."""
 
     def __init__(self, response: web.StreamResponse, cursor: str) -> None:
         self._response = response
@@ -110,7 +110,7 @@ class _Stream:
         if reply.events:
             self._last_sent_id, self._pings = reply.events[-1].cursor, 0
             return "".join(map(_format_event, reply.events))
-        if self._pings >= PINGS_TO_POSITION and self._cursor != self._last_sent_id:
+        if self._pings >= PINGS_BEFORE_POSITION and self._cursor != self._last_sent_id:
             return self._cursor_event("position")
         self._pings += 1
         return ": ping\n"
@@ -121,7 +121,7 @@ class _Stream:
         return f"event: {name}\nid: {self._cursor}\ndata: {data}\n\n"
 
     async def write(self, text: str) -> None:
-        """Write a piece of the stream.
+        """Write a chunk of the stream.
 
         Raises:
             TimeoutError: the client has not read enough within ``WRITE_TIMEOUT_S``.

@@ -1,4 +1,4 @@
-"""Send listings, which can be long, in pieces and only as fast as the client reads them."""
+"""Send listings, which can be long, in chunks and only as fast as the client reads them."""
 
 import asyncio
 
@@ -25,24 +25,24 @@ async def send_listing(
 
     Raises:
         Refusal: ``too_busy``: too many responses have not been read yet.
-        ConnectionResetError: the client did not read a piece within the idle timeout.
+        ConnectionResetError: the client did not read a chunk within the idle timeout.
     """
     headers = STALE if is_stale else {}
-    # The encoded pieces count against the node's limit until they are written. The connection releases any rest.
+    # The encoded chunks count against the node's limit until they are written. The connection releases any rest.
     memory = connection_of(request).response_memory
     try:
-        pieces = await encoded(reply, fmt, memory)
-        if len(pieces) == 1:
-            return context.responses.raw(pieces[0], MEDIA_TYPES[fmt], index=index, headers=headers)
-        size = sum(map(len, pieces))
+        chunks = await encoded(reply, fmt, memory)
+        if len(chunks) == 1:
+            return context.responses.raw(chunks[0], MEDIA_TYPES[fmt], index=index, headers=headers)
+        size = sum(map(len, chunks))
         fields = {"X-Raftq-Index": str(index), "Content-Length": str(size), **headers}
         response = context.responses.streaming(MEDIA_TYPES[fmt], fields)
         await response.prepare(request)
         if request.method == "HEAD":
             return response
-        for piece in drain_chunks(pieces, memory):
+        for chunk in drain_chunks(chunks, memory):
             async with asyncio.timeout(context.limits.timeouts.idle_s):
-                await response.write(piece)
+                await response.write(chunk)
     except TimeoutError:
         raise abort_response(request) from None
     return response

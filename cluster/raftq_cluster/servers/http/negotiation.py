@@ -12,13 +12,13 @@ PROBLEM_TYPES: Final[dict[Format, str]] = {
     "json": "application/problem+json",
     "msgpack": "application/problem+msgpack",
 }
-HEADERS_REMEMBERED: Final = 256  # cached header values; clients send only a few distinct ones
+HEADER_CACHE_SIZE: Final = 256  # cached header values; clients send only a few distinct ones
 MAX_RANGES: Final = 32  # media ranges read from one Accept header; further ones are ignored
 _FORMATS: Final[tuple[Format, ...]] = ("json", "msgpack")
 _MALFORMED: Final = ("", 0.0)  # a media range that matches nothing
 
 
-@lru_cache(maxsize=HEADERS_REMEMBERED)
+@lru_cache(maxsize=HEADER_CACHE_SIZE)
 def body_format(content_type: str) -> Format | None:
     """Return the format that a Content-Type names, or None if the node does not support it."""
     media_type, _, parameters = content_type.partition(";")
@@ -30,8 +30,8 @@ def body_format(content_type: str) -> Format | None:
     return None
 
 
-@lru_cache(maxsize=HEADERS_REMEMBERED)
-def answer_format(accept: str, preferred: Format) -> Format | None:
+@lru_cache(maxsize=HEADER_CACHE_SIZE)
+def response_format(accept: str, preferred: Format) -> Format | None:
     """Choose the format of a response. Return None if the client accepts neither format.
 
     The highest quality wins. ``preferred`` breaks a tie, and so is the result for ``*/*`` or a missing header.

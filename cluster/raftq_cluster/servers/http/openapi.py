@@ -1,4 +1,4 @@
-"""Generate the OpenAPI 3.1 document from the table of routes and the types of the documents.
+"""Generate the OpenAPI 3.1 document from the route table and the types of the documents.
 
 Pure: the same code gives the same document, byte for byte. Statuses and codes come from ``raftq.wire.codes``, schemas
 from msgspec. Source: OpenAPI 3.1.0, RFC 9457.
@@ -24,7 +24,7 @@ from raftq_cluster.servers.http.requests import (
     KEY_HEADER,
     document_fields,
 )
-from raftq_cluster.servers.http.routes import ROUTES, PageRoute, VerbRoute
+from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute, VerbRoute
 from raftq_cluster.service.names import MAX_KEY_BYTES
 from raftq_cluster.service.verbs import VERBS
 
@@ -70,7 +70,7 @@ _PARTS: Final = (  # a modification needs at least one of these lists
     "doc_inserts", "doc_changes", "doc_deletes", "doc_depends", "doc_leases",
 )  # fmt: skip
 _DESCRIPTION: Final = """
-A task queue that loses no task when machines fail. You can send each request to any node of the cluster. Times are
+A distributed task queue, replicated with Raft. Any node of the cluster accepts any request. Times are
 milliseconds since the epoch. Requests and responses are JSON or MessagePack. Errors are problem documents (RFC 9457) with
 a stable `code`. If the node has a tokens file, every request needs the header `Authorization: Bearer TOKEN`, except
 health checks and this document.
@@ -83,7 +83,7 @@ def openapi_document() -> Json:
     paths: Json = {}
     for route in ROUTES:
         operation = (
-            _verb_operation(route) if isinstance(route, VerbRoute) else _page_operation(route)
+            _verb_operation(route) if isinstance(route, VerbRoute) else _operator_operation(route)
         )
         paths.setdefault(route.path, {})[route.method.lower()] = operation
     return {
@@ -142,19 +142,19 @@ def _verb_operation(route: VerbRoute) -> Json:
         reply[STREAM] = {"schema": {"type": "string"}}
     operation["responses"] = {
         "200": _response(_markdown(verb.reply.__doc__ or ""), reply),
-        **_problems(route.refuses),
+        **_problems(route.errors),
     }
     return operation
 
 
-def _page_operation(route: PageRoute) -> Json:
+def _operator_operation(route: OperatorRoute) -> Json:
     operation: Json = {
-        "operationId": route.page,
+        "operationId": route.endpoint,
         "tags": ["operations"],
         "summary": route.summary,
         "responses": {
-            "200": _page_response(route),
-            **_problems(route.refuses),
+            "200": _operator_response(route),
+            **_problems(route.errors),
         },
     }
     if route.needs_token:
@@ -172,7 +172,7 @@ def _page_operation(route: PageRoute) -> Json:
     return operation
 
 
-def _page_response(route: PageRoute) -> Json:
+def _operator_response(route: OperatorRoute) -> Json:
     if route.reply is None:
         contents: Json = {media_type: {"schema": {}} for media_type in route.media_types}
         return _response(route.summary, contents)
@@ -207,8 +207,8 @@ def _key_parameter() -> Json:
     return {
         "name": KEY_HEADER,
         "in": "header",
-        "description": "A name for this request. If you repeat it with the same key, it is not done again, and you get the first answer. "
-        "The same as the field `idempotency_key`.",
+        "description": "Makes the request safe to retry: a retry with the same key is not applied again, and replays the original response. "
+        "Equivalent to the field `idempotency_key`.",
         "schema": {
             "type": "string",
             "minLength": 1,
@@ -232,7 +232,7 @@ def _responses() -> Json:
         media_type: {"schema": {"$ref": _REF.format(name="ProblemDetails")}}
         for media_type in PROBLEM_TYPES.values()
     }
-    groups = {tuple(names) for route in ROUTES for names in _by_status(route.refuses).values()}
+    groups = {tuple(names) for route in ROUTES for names in _by_status(route.errors).values()}
     return {
         ".".join(names): _response(
             "; ".join(f"`{name}`: {CODES[name].title}" for name in names), content
@@ -242,7 +242,7 @@ def _responses() -> Json:
 
 
 def _by_status(codes: Iterable[str]) -> dict[int, list[str]]:
-    """Group error codes by HTTP status. ``internal`` is added, because every route can answer with it."""
+    """Group error codes by HTTP status. ``internal`` is added, because every route can return it."""
     by_status: dict[int, list[str]] = {}
     for name in dict.fromkeys((*codes, "internal")):
         by_status.setdefault(CODES[name].status, []).append(name)
@@ -264,17 +264,17 @@ def _contents(media_types: Iterable[str], schema: str, example: Json) -> Json:
 def _headers() -> Json:
     return {
         "X-Raftq-Index": {
-            "description": "The log index that the answer reflects.",
+            "description": "The log index that the response reflects.",
             "required": True,
             "schema": {"type": "integer", "minimum": 0},
         },
         "X-Raftq-Node": {
-            "description": "The node that answered.",
+            "description": "The node that served the request.",
             "required": True,
             "schema": {"type": "string"},
         },
         "X-Raftq-Consistency": {
-            "description": "`stale`: the answer may be out of date, as the request allowed. Absent otherwise.",
+            "description": "`stale`: the response may be out of date, as the request allowed. Absent otherwise.",
             "schema": {"type": "string", "enum": ["stale"]},
         },
     }
@@ -314,7 +314,7 @@ def _schemas_of(*types: type) -> Json:
     """Return the schemas of ``types`` and of their nested types, with the rules that the types cannot express."""
     _, schemas = msgspec.json.schema_components(types, ref_template=_REF)
     for name, schema in schemas.items():
-        # In a listing of tasks, an invalid name is no error and just matches nothing.
+        # In a listing of tasks, an invalid name is not an error and just matches nothing.
         validates_names = name != "TasksRequest"
         if "description" in schema:
             schema["description"] = _markdown(schema["description"])

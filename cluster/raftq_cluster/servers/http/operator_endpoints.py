@@ -1,6 +1,6 @@
 """Endpoints for operators and tools: health checks, metrics, the client's permissions, the OpenAPI document, backups.
 
-``/livez`` answers 200 as long as the process runs. ``/readyz`` does so if there is a leader and this node has caught
+``/livez`` returns 200 as long as the process runs. ``/readyz`` does so if there is a leader and this node has caught
 up. While the node stops, ``/readyz`` fails, so that a load balancer sends no more requests. Source: the probes of
 Kubernetes and rqlite.
 """
@@ -20,7 +20,7 @@ from raftq_cluster.servers.http.authentication import authenticate
 from raftq_cluster.servers.http.backup import abandon_import, backup, import_state
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.servers.http.openapi import openapi_document
-from raftq_cluster.servers.http.requests import require_answer_format
+from raftq_cluster.servers.http.requests import require_response_format
 from raftq_cluster.service.access.authentication import require_metrics_access, token_of
 from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.refusals import Refusal
@@ -35,7 +35,7 @@ _TEXT: Final = "text/plain; charset=utf-8"
 async def livez(
     context: Context, request: web.BaseRequest, flags: frozenset[str]
 ) -> web.StreamResponse:
-    """Answer the liveness probe, always with status 200."""
+    """Serve the liveness probe, always with status 200."""
     del request, flags
     return context.responses.raw(b"ok\n", _TEXT)
 
@@ -43,9 +43,9 @@ async def livez(
 async def readyz(
     context: Context, request: web.BaseRequest, flags: frozenset[str]
 ) -> web.StreamResponse:
-    """Answer the readiness probe: 200 if this node can serve requests, otherwise 503.
+    """Serve the readiness probe: 200 if this node can serve requests, otherwise 503.
 
-    With ``?noleader``, the answer is 200 unless the node is stopping.
+    With ``?noleader``, the status is 200 unless the node is stopping.
     """
     del request
     status = context.service.status()
@@ -110,7 +110,7 @@ async def _read_or_default(context: Context, query: Query, default: object) -> R
     try:
         async with asyncio.timeout(METRICS_WAIT_S):
             return await context.service.read(query, stale=True)
-    except (Refusal, TimeoutError):  # an import is unfinished, or the database does not answer
+    except (Refusal, TimeoutError):  # an import is unfinished, or the database is unreachable
         return ReadResult(context.service.status().index, default)
 
 
@@ -120,7 +120,7 @@ async def token(
     """Return the name and the permissions of the request's token."""
     del flags
     reply = token_of(authenticate(context, request))
-    fmt = require_answer_format(request, "json")
+    fmt = require_response_format(request, "json")
     return context.responses.document(context.service.status().index, reply, fmt)
 
 
@@ -132,8 +132,8 @@ async def openapi(
     return context.responses.raw(json.encode(openapi_document()), "application/json")
 
 
-# The handler for each ``PageRoute.page``. Its last argument is the set of query parameters that are true.
-PAGES: Final[
+# The handler for each ``OperatorRoute.endpoint``. Its last argument is the set of query parameters that are true.
+HANDLERS: Final[
     dict[str, Callable[[Context, web.BaseRequest, frozenset[str]], Awaitable[web.StreamResponse]]]
 ] = {
     "livez": livez,

@@ -14,7 +14,7 @@ from aiohttp import web
 
 from raftq.wire.formats import MEDIA_TYPES, Format, MalformedError, bad_field, decode
 from raftq_cluster.servers.http.connection import connection_of
-from raftq_cluster.servers.http.negotiation import answer_format, body_format
+from raftq_cluster.servers.http.negotiation import body_format, response_format
 from raftq_cluster.service.names import check_key
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_document
 
@@ -60,8 +60,8 @@ class BodyReader:
     async def _receive(self, request: web.BaseRequest) -> bytes:
         """Read a body that is still arriving. Raise ``too_busy`` if the node's memory for such bodies is used up.
 
-        A body with a ``Content-Length`` is counted in advance, any other as its chunks arrive. The connection gives the
-        memory back when the request ends.
+        A body with a ``Content-Length`` is counted in advance, any other as its chunks arrive. The connection releases the
+        memory when the request ends.
         """
         if not self.length_is_allowed(request):
             raise self._too_large()
@@ -106,13 +106,13 @@ def require_format(request: web.BaseRequest) -> Format:
     return fmt
 
 
-def require_answer_format(request: web.BaseRequest, preferred: Format) -> Format:
+def require_response_format(request: web.BaseRequest, preferred: Format) -> Format:
     """Return the format for the response, according to ``Accept``.
 
     Raises:
         Refusal: ``not_acceptable``.
     """
-    fmt = answer_format(",".join(request.headers.getall("Accept", ())), preferred)
+    fmt = response_format(",".join(request.headers.getall("Accept", ())), preferred)
     if fmt is None:
         known = " or ".join(MEDIA_TYPES.values())
         raise Refusal("not_acceptable", f"the response can be {known}")
@@ -122,7 +122,7 @@ def require_answer_format(request: web.BaseRequest, preferred: Format) -> Format
 def problem_format(request: web.BaseRequest) -> Format:
     """Return the format for an error response: one that the client accepts, or JSON if it accepts neither."""
     preferred = body_format(request.headers.get("Content-Type", "")) or "json"
-    return answer_format(",".join(request.headers.getall("Accept", ())), preferred) or "json"
+    return response_format(",".join(request.headers.getall("Accept", ())), preferred) or "json"
 
 
 def read_document(body: bytes, type_: type[T], fmt: Format) -> T:

@@ -30,7 +30,7 @@ _REASONS: Final = {status.value: status.phrase for status in HTTPStatus}
 _ACCEPTED: Final = ", ".join(MEDIA_TYPES.values())
 
 
-class WholeResponse(web.StreamResponse):
+class BufferedResponse(web.StreamResponse):
     """A response with a complete body, which it writes directly to the connection.
 
     ``web.Response`` takes nearly half of the CPU time that aiohttp needs for a request (``scripts/bench http-cpu``). So
@@ -43,7 +43,7 @@ class WholeResponse(web.StreamResponse):
     def __init__(self, status: int, header_lines: str, body: bytes) -> None:
         self.status = status
         self._header_lines = header_lines
-        self._whole_body = body
+        self._payload = body
 
     def force_close(self) -> None:
         self.keep_alive = False
@@ -52,7 +52,7 @@ class WholeResponse(web.StreamResponse):
         """Send the head and the body."""
         if self.keep_alive is None:
             self.keep_alive = request.keep_alive
-        version, body, connection = request.version, self._whole_body, ""
+        version, body, connection = request.version, self._payload, ""
         # The header ``Connection`` is needed only to depart from the default of the client's HTTP version.
         keeps_alive_by_default = version == HttpVersion11
         if self.keep_alive != keeps_alive_by_default:
@@ -83,12 +83,12 @@ class Responses:
             "X-Raftq-Node": node_id,
             "Cache-Control": "no-store",
             "Server": SERVER,
-            "Cross-Origin-Resource-Policy": "same-origin",  # pages of other sites cannot embed answers
+            "Cross-Origin-Resource-Policy": "same-origin",  # other sites cannot embed responses
             "X-Content-Type-Options": "nosniff",
         }
         self._header_lines = _header_lines(self._headers)
 
-    def document(self, index: int, document: object, fmt: Format) -> WholeResponse:
+    def document(self, index: int, document: object, fmt: Format) -> BufferedResponse:
         """Return a response with a document that reflects the state at the log index ``index``."""
         return self.raw(encode(document, fmt), MEDIA_TYPES[fmt], index=index)
 
@@ -100,12 +100,12 @@ class Responses:
         status: int = 200,
         index: int | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> WholeResponse:
+    ) -> BufferedResponse:
         """Return a response with this body. ``index`` defaults to the log index that this node has applied."""
         lines = _header_lines({**self._headers, **headers}) if headers else self._header_lines
         applied = self._index() if index is None else index
         first = f"X-Raftq-Index: {applied}\r\nContent-Type: {content_type}\r\n"
-        return WholeResponse(status, first + lines, body)
+        return BufferedResponse(status, first + lines, body)
 
     def streaming(
         self, content_type: str, headers: Mapping[str, str] = MappingProxyType({})
@@ -120,7 +120,7 @@ class Responses:
 
     def problem(
         self, refusal: Refusal, fmt: Format, headers: Mapping[str, str] | None = None
-    ) -> WholeResponse:
+    ) -> BufferedResponse:
         """Return a response with the problem document for a refusal."""
         problem = refusal.problem()
         index = problem.index if isinstance(problem.index, int) else None

@@ -1,10 +1,10 @@
-"""The table of routes, from which the handlers and the OpenAPI document are built.
+"""The route table, from which the handlers and the OpenAPI document are built.
 
 The document of a POST or PUT request comes from its body, unless the path has fields such as ``{id}``. The document of
 any other request comes from its query string and its path.
 
-A *verb* route leads to a request that the text protocol also has. A *page* is an endpoint that only HTTP has, such as
-``/metrics``. The routes of the web page are not in this table.
+A ``VerbRoute`` exposes a verb that the text protocol also has. An ``OperatorRoute`` is an HTTP-only endpoint, such as
+``/metrics``. The dashboard's routes are not in this table.
 """
 
 import re
@@ -29,14 +29,14 @@ _WRITE_ERRORS: Final = (*_BODY_ERRORS, "idempotency_key_reused", "unavailable", 
 
 _MEMBER_ERRORS: Final = ("member_not_found", "change_refused", "unavailable", "outcome_unknown")
 
-_AUTHENTICATED_PAGE_ERRORS: Final = (
+_AUTHENTICATED_ERRORS: Final = (
     "unauthenticated",
     "forbidden",
     "bad_request",
     "invalid",
     "too_busy",
 )
-_EXPORT_AND_IMPORT_ERRORS: Final = (*_AUTHENTICATED_PAGE_ERRORS, "unavailable")
+_EXPORT_AND_IMPORT_ERRORS: Final = (*_AUTHENTICATED_ERRORS, "unavailable")
 _IMPORT_ONLY_ERRORS: Final = ("not_acceptable", "import_refused", "outcome_unknown")
 
 
@@ -48,7 +48,7 @@ class VerbRoute:
     path: str
     verb: str
     # The error codes that the route can return, besides ``internal``.
-    refuses: tuple[str, ...] = (*_REQUEST_ERRORS, "unavailable")
+    errors: tuple[str, ...] = (*_REQUEST_ERRORS, "unavailable")
     summary: str
     streams: bool = False  # whether it streams to clients that accept ``text/event-stream``
 
@@ -64,18 +64,18 @@ class VerbRoute:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class PageRoute:
+class OperatorRoute:
     """The path of an endpoint in ``operator_endpoints``."""
 
     method: str = "GET"
     path: str
-    page: str
+    endpoint: str
     parameters: tuple[tuple[str, str], ...] = ()  # name and description
     needs_token: bool = False  # applies only if the node has a tokens file
     body_type: str = ""  # media type of the body, if there is one
     reply: type | None = None  # the response's document type; None: raw bytes of ``media_types``
     media_types: tuple[str, ...] = ()
-    refuses: tuple[str, ...] = ("bad_request", "invalid")
+    errors: tuple[str, ...] = ("bad_request", "invalid")
     summary: str
 
 
@@ -84,58 +84,58 @@ VERB_ROUTES: Final = (
         method="POST",
         path="/v1/claim",
         verb="claim",
-        refuses=_WRITE_ERRORS,
+        errors=_WRITE_ERRORS,
         summary="Claim ready tasks from one or more queues",
     ),
     VerbRoute(
         method="POST",
         path="/v1/modify",
         verb="modify",
-        refuses=(*_WRITE_ERRORS, "dependency", "store_full"),
-        summary="Insert, change and delete tasks and docs in one atomic step",
+        errors=(*_WRITE_ERRORS, "dependency", "store_full"),
+        summary="Insert, change and delete tasks and docs atomically",
     ),
     VerbRoute(
         method="POST",
         path="/v1/renew",
         verb="renew",
-        refuses=_WRITE_ERRORS,
+        errors=_WRITE_ERRORS,
         summary="Extend the leases of claimed tasks",
     ),
     VerbRoute(
         method="POST",
         path="/v1/forget",
         verb="forget",
-        refuses=(*_BODY_ERRORS, "unavailable", "outcome_unknown"),
-        summary="Delete idempotency keys whose answers have arrived",
+        errors=(*_BODY_ERRORS, "unavailable", "outcome_unknown"),
+        summary="Delete idempotency keys whose responses have been received",
     ),
     VerbRoute(path="/v1/queues", verb="queues", summary="Count the tasks in queues"),
     VerbRoute(path="/v1/tasks", verb="tasks", summary="List tasks by queue or id"),
     VerbRoute(
         path="/v1/tasks/{id}",
         verb="task",
-        refuses=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
+        errors=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
         summary="Get one task, or wait until it changes",
     ),
     VerbRoute(path="/v1/tasks/{id}/history", verb="history", summary="List the events of one task"),
     VerbRoute(
         path="/v1/tasks/{id}/reason",
         verb="reason",
-        refuses=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
-        summary="Say why no worker works on a task",
+        errors=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
+        summary="Explain why a task is not running",
     ),
     VerbRoute(
         path="/v1/events",
         verb="events",
-        refuses=(*_REQUEST_ERRORS, "events_gone", "unavailable"),
-        summary="Follow the events of tasks and settings",
+        errors=(*_REQUEST_ERRORS, "events_gone", "unavailable"),
+        summary="List or stream the events of tasks and settings",
         streams=True,
     ),
     VerbRoute(path="/v1/failures", verb="failures", summary="Count failed tasks by error"),
     VerbRoute(
         path="/v1/failure",
         verb="failure",
-        refuses=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
-        summary="Explain an error: what its tasks share, and what changed before",
+        errors=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
+        summary="Explain an error: common attributes of its tasks, and preceding changes",
     ),
     VerbRoute(
         path="/v1/problems", verb="problems", summary="List the problems that need an operator"
@@ -143,177 +143,177 @@ VERB_ROUTES: Final = (
     VerbRoute(
         path="/v1/workers",
         verb="workers",
-        refuses=_REQUEST_ERRORS,
-        summary="List the workers that ask for tasks",
+        errors=_REQUEST_ERRORS,
+        summary="List workers",
     ),
-    VerbRoute(path="/v1/series", verb="series", summary="Count the work of the last hour"),
+    VerbRoute(path="/v1/series", verb="series", summary="Get the throughput of the last hour"),
     VerbRoute(
         path="/v1/durations",
         verb="durations",
-        summary="Tell how long tasks waited and ran in the last hour",
+        summary="Get wait time and run time percentiles for the last hour",
     ),
     VerbRoute(path="/v1/docs", verb="docs", summary="List the docs of a namespace"),
     VerbRoute(
         method="POST",
         path="/v1/docs/claim",
         verb="claim_docs",
-        refuses=(*_WRITE_ERRORS, "dependency", "store_full"),
-        summary="Claim sets of docs, all or none",
+        errors=(*_WRITE_ERRORS, "dependency", "store_full"),
+        summary="Claim doc sets atomically",
     ),
     VerbRoute(path="/v1/namespaces", verb="namespaces", summary="Count the docs in namespaces"),
-    VerbRoute(path="/v1/time", verb="time", summary="Get the time of the log"),
+    VerbRoute(path="/v1/time", verb="time", summary="Get the cluster time"),
     VerbRoute(
         path="/v1/cluster",
         verb="cluster",
-        refuses=_REQUEST_ERRORS,
+        errors=_REQUEST_ERRORS,
         summary="List the members of the cluster, as this node sees them",
     ),
     VerbRoute(
         method="POST",
         path="/v1/cluster/members",
         verb="add_member",
-        refuses=(*_BODY_ERRORS, *_MEMBER_ERRORS),
+        errors=(*_BODY_ERRORS, *_MEMBER_ERRORS),
         summary="Add a node to the cluster",
     ),
     VerbRoute(
         method="DELETE",
         path="/v1/cluster/members/{id}",
         verb="remove_member",
-        refuses=(*_REQUEST_ERRORS, *_MEMBER_ERRORS),
+        errors=(*_REQUEST_ERRORS, *_MEMBER_ERRORS),
         summary="Remove a member from the cluster",
     ),
     VerbRoute(
         method="POST",
         path="/v1/cluster/ban",
         verb="ban_member",
-        refuses=(*_BODY_ERRORS, *_MEMBER_ERRORS),
-        summary="Remove a node and let it never join again",
+        errors=(*_BODY_ERRORS, *_MEMBER_ERRORS),
+        summary="Remove a node and ban it from rejoining",
     ),
     VerbRoute(
         method="POST",
         path="/v1/cluster/members/{id}/promote",
         verb="promote_member",
-        refuses=(*_REQUEST_ERRORS, *_MEMBER_ERRORS),
-        summary="Make a learner a voter",
+        errors=(*_REQUEST_ERRORS, *_MEMBER_ERRORS),
+        summary="Promote a learner to voter",
     ),
     VerbRoute(
         method="POST",
         path="/v1/cluster/replace",
         verb="replace_member",
-        refuses=(*_BODY_ERRORS, *_MEMBER_ERRORS),
-        summary="Replace a member by another node",
+        errors=(*_BODY_ERRORS, *_MEMBER_ERRORS),
+        summary="Replace a member with another node",
     ),
     VerbRoute(
         method="POST",
         path="/v1/cluster/transfer",
         verb="transfer",
-        refuses=(*_BODY_ERRORS, *_MEMBER_ERRORS),
-        summary="Transfer the leadership",
+        errors=(*_BODY_ERRORS, *_MEMBER_ERRORS),
+        summary="Transfer leadership",
     ),
     VerbRoute(
         method="POST",
         path="/v1/cluster/upgrade",
         verb="upgrade_cluster",
-        refuses=(*_BODY_ERRORS, *_MEMBER_ERRORS),
-        summary="Allow the changes of a new version",
+        errors=(*_BODY_ERRORS, *_MEMBER_ERRORS),
+        summary="Finalize a rolling upgrade",
     ),
     VerbRoute(
         method="POST",
         path="/v1/cluster/verify",
         verb="verify",
-        refuses=(*_BODY_ERRORS, "unavailable", "outcome_unknown"),
-        summary="Compare the states of all nodes",
+        errors=(*_BODY_ERRORS, "unavailable", "outcome_unknown"),
+        summary="Verify that all replicas are consistent",
     ),
     VerbRoute(path="/v1/settings", verb="settings", summary="List the settings of queues"),
     VerbRoute(
         method="PUT",
         path="/v1/settings",
         verb="configure",
-        refuses=_WRITE_ERRORS,
+        errors=_WRITE_ERRORS,
         summary="Replace the settings of the queues that match a pattern",
     ),
 )
 
-PAGE_ROUTES: Final = (
-    PageRoute(
+OPERATOR_ROUTES: Final = (
+    OperatorRoute(
         path="/v1/backup",
-        page="backup",
+        endpoint="backup",
         needs_token=True,
-        parameters=(("stale", "Export what this node has applied, without asking the others."),),
+        parameters=(("stale", "Export this node's local state, which may be stale."),),
         media_types=(MEDIA_TYPE,),
-        refuses=_EXPORT_AND_IMPORT_ERRORS,
-        summary="Export the whole state as one file",
+        errors=_EXPORT_AND_IMPORT_ERRORS,
+        summary="Export the full state as one file",
     ),
-    PageRoute(
+    OperatorRoute(
         method="POST",
         path="/v1/import",
-        page="import_state",
+        endpoint="import_state",
         needs_token=True,
         parameters=(
             ("paused", "Pause all queues, so that nothing runs yet."),
-            ("replace", "Delete all that the store has first."),
+            ("replace", "Delete all existing data first."),
         ),
         body_type=MEDIA_TYPE,
         reply=ImportReply,
-        refuses=(
+        errors=(
             *_EXPORT_AND_IMPORT_ERRORS,
             *_IMPORT_ONLY_ERRORS,
             "unsupported_media_type",
             "request_timeout",
             "store_full",
         ),
-        summary="Import an exported file into an empty store, or continue an import",
+        summary="Import an exported file into an empty store, or resume an import",
     ),
-    PageRoute(
+    OperatorRoute(
         method="DELETE",
         path="/v1/import",
-        page="abandon_import",
+        endpoint="abandon_import",
         needs_token=True,
         reply=AbandonReply,
-        refuses=(*_EXPORT_AND_IMPORT_ERRORS, *_IMPORT_ONLY_ERRORS),
+        errors=(*_EXPORT_AND_IMPORT_ERRORS, *_IMPORT_ONLY_ERRORS),
         summary="Delete the data of an unfinished import",
     ),
-    PageRoute(
+    OperatorRoute(
         path="/v1/token",
-        page="token",
+        endpoint="token",
         needs_token=True,
         reply=TokenReply,
-        refuses=(*_AUTHENTICATED_PAGE_ERRORS, "not_acceptable"),
+        errors=(*_AUTHENTICATED_ERRORS, "not_acceptable"),
         summary="Get the name and the permissions of the token in this request",
     ),
-    PageRoute(
+    OperatorRoute(
         path="/livez",
-        page="livez",
+        endpoint="livez",
         media_types=("text/plain",),
-        summary="Check that the process runs. Needs no leader and no disk",
+        summary="Liveness probe. Depends on neither a leader nor the disk",
     ),
-    PageRoute(
+    OperatorRoute(
         path="/readyz",
-        page="readyz",
+        endpoint="readyz",
         parameters=(
             (
                 "noleader",
-                "Answer 200 even if there is no leader, for example while a cluster is being formed.",
+                "Return 200 even if there is no leader, for example while a cluster is being formed.",
             ),
         ),
         media_types=("text/plain",),
-        refuses=("bad_request", "invalid", "unavailable"),
-        summary="Check that this node can serve: there is a leader, and the node has caught up",
+        errors=("bad_request", "invalid", "unavailable"),
+        summary="Readiness probe: there is a leader, and the node has caught up",
     ),
-    PageRoute(
+    OperatorRoute(
         path="/metrics",
-        page="metrics",
+        endpoint="metrics",
         needs_token=True,
         media_types=("text/plain", "application/openmetrics-text"),
-        refuses=_AUTHENTICATED_PAGE_ERRORS,
-        summary="Metrics for Prometheus",
+        errors=_AUTHENTICATED_ERRORS,
+        summary="Prometheus metrics",
     ),
-    PageRoute(
+    OperatorRoute(
         path="/openapi.json",
-        page="openapi",
+        endpoint="openapi",
         media_types=("application/json",),
         summary="This document",
     ),
 )
 
-ROUTES: Final[tuple[VerbRoute | PageRoute, ...]] = (*VERB_ROUTES, *PAGE_ROUTES)
+ROUTES: Final[tuple[VerbRoute | OperatorRoute, ...]] = (*VERB_ROUTES, *OPERATOR_ROUTES)

@@ -23,13 +23,13 @@ class HttpServer(Server):
     """Serves one node's service over HTTP.
 
     Args:
-        authenticator: finds the permissions of a request and gives access to the service.
+        authenticator: authenticates requests and gives access to the service.
         host: the address to listen on.
         port: the port to listen on; with 0 the system chooses one.
         metrics: counts requests, and is shown at ``/metrics``.
         tls: as for :class:`Server`.
         timeouts: how long the server waits for a client.
-        dialects: the protocols of other queues that this server speaks beside raftq's own.
+        dialects: the protocols of other queues that this server serves besides raftq's own.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class HttpServer(Server):
         http2 = dialects.over_http2(context) if dialects.over_http2 else None
         application = Application(context, dialects.over_http)
         # Cancel a handler when its client disconnects. Otherwise a waiting claim could take a task for that client.
-        server = web.Server(application.answer, handler_cancellation=True)
+        server = web.Server(application.dispatch, handler_cancellation=True)
 
         def connect() -> Connection:
             return Connection(limits, service.quotas, responses, server, http2=http2, loop=loop)

@@ -17,7 +17,7 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.servers.text import replies
-from raftq_cluster.servers.text.limits import REPLIES_AT_ONCE
+from raftq_cluster.servers.text.limits import REPLIES_PER_CHUNK
 from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE, Request
 from raftq_cluster.servers.text.replies import AckEnding, Renderer
 from raftq_cluster.service import verbs
@@ -151,8 +151,8 @@ class Batch:
 
     def render(self, index: int, outcomes: Sequence[Outcome]) -> Iterator[list[bytes]]:
         """Yield the replies to this batch's operations, in their order, a few at a time."""
-        for start in range(0, len(outcomes), REPLIES_AT_ONCE):
-            chunk = slice(start, start + REPLIES_AT_ONCE)
+        for start in range(0, len(outcomes), REPLIES_PER_CHUNK):
+            chunk = slice(start, start + REPLIES_PER_CHUNK)
             yield [
                 render(rid, extra, index, outcome)
                 for (render, rid, extra), outcome in zip(

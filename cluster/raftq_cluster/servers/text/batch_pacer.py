@@ -2,11 +2,11 @@
 
 A connection *starts* a batch of requests by decoding them and passing them to the service. The batch is *long* if that
 takes more than ``LONG_BATCH_S`` of CPU time. The connection times only batches of large requests and the batch after a
-long one, because reading the CPU clock is costly. The pacer keeps the numbers, and the connection
-obeys them. A long batch has two effects:
+long one, because reading the CPU clock is costly. The pacer computes the limits, and the connection enforces
+them. A long batch has two effects:
 
-- The next batch is smaller, and waits for its turn among the slow requests of all clients (``service.slow_requests``).
-- The connection is *throttled* until all its requests are answered. It keeps fewer requests in flight, and counts as a
+- The next batch is smaller, and is queued round-robin with the slow requests of all clients (``service.slow_requests``).
+- The connection is throttled until all its requests are answered. It keeps fewer requests in flight, and counts as a
   slow request of its *owner*, the name of its client's token.
 """
 
@@ -23,7 +23,7 @@ class BatchPacer:
     """How many requests one connection may start.
 
     Args:
-        turns: the turns that the slow requests of all clients take.
+        turns: the round-robin queue for the slow requests of all clients.
     """
 
     def __init__(self, scheduler: FairScheduler) -> None:
@@ -31,7 +31,7 @@ class BatchPacer:
 
         # ``record_batch`` sets these.
         self.was_long = False  # whether the last batch was long
-        # How many requests may start at once. With 0, they start one by one, and each must wait for its turn.
+        # How many requests may start at once. With 0, they start one by one, through the slow request queue.
         self.max_batch = MAX_BATCH_REQUESTS
 
         # ``throttle`` and ``end_throttle`` set these.

@@ -1,8 +1,8 @@
 """The deadlines of one client: to send a token, to complete a large request, to read its replies, and to close.
 
 Requests and replies do not move the deadlines, because that would slow down every request. Instead, a periodic check,
-the *sweep*, reports the sizes of the connection's buffers. The client has made progress if more of a request has
-arrived since the last sweep, or if fewer replies are unread. A connection *lingers* when it has written its last reply
+the sweep, reports the sizes of the connection's buffers. The client has made progress if more of a request has
+arrived since the last sweep, or if fewer replies are unread. A connection lingers when it has written its last reply
 and waits for the client to close. Pure.
 """
 
@@ -11,7 +11,7 @@ from raftq_cluster.service.refusals import Refusal
 
 
 class ClientDeadlines:
-    """Until when one connection waits for its client. All times are those of the event loop.
+    """The deadlines of one connection. All times are those of the event loop.
 
     Args:
         timeouts: how long the client has for each step.
@@ -29,11 +29,11 @@ class ClientDeadlines:
         self._unread_bytes = 0
 
     def expect_token(self, now_s: float) -> None:
-        """Start the time to send a token."""
+        """Start the authentication timeout."""
         self._token_deadline_s = now_s + self._timeouts.token_s
 
     def expect_close(self, now_s: float) -> None:
-        """Start the time to linger. In this time, the client must close, or read some of its unread replies."""
+        """Start the linger timeout, within which the client must close, or read some of its unread replies."""
         self._read_deadline_s = self._close_deadline_s = now_s + self._timeouts.linger_s
 
     def record_incomplete(self, now_s: float, incomplete_bytes: int, *, is_reading: bool) -> None:
@@ -53,7 +53,7 @@ class ClientDeadlines:
             # Replies have begun to pile up, or the client has read some since the last sweep.
             self._read_deadline_s = now_s + self._timeouts.unread_s
         elif before_bytes and not unread_bytes:
-            # The write buffer has just emptied. If the connection lingers, its time to close starts again.
+            # The write buffer has just emptied. If the connection lingers, its linger timeout restarts.
             self._close_deadline_s = now_s + self._timeouts.linger_s
 
     def timeout_error(self, now_s: float, *, needs_token: bool) -> Refusal | None:

@@ -11,7 +11,7 @@ A connection is in one of four states:
 - *lost*: it is closed.
 
 A request is *pending* after it is parsed, and *in flight* from its start until its reply. The *owner* of a connection is
-the name of its client's token. Its buffered bytes count against that owner's share of the node (``service.quotas``).
+the name of its client's token. Its buffered bytes count against that owner's quota (``service.quotas``).
 
 ``batch_pacer`` decides how many requests may start. ``client_deadlines`` decides how long to wait for the client.
 """
@@ -62,7 +62,7 @@ class Connection(asyncio.Protocol):
     """The server's side of one connection.
 
     Args:
-        authenticator: finds the permissions of the client and gives access to the service.
+        authenticator: authenticates the client and gives access to the service.
         limits: all connections of this server.
         ack_terminator: see :data:`AckTerminator`.
     """
@@ -82,12 +82,11 @@ class Connection(asyncio.Protocol):
         self._state = _State.LOST
         self._deadlines = ClientDeadlines(limits.timeouts)
 
-        # The client, and the bytes that count against its share. ``limits`` sets ``address`` and ``tenant``.
+        # The client, and the bytes that count against its quota. ``limits`` sets ``address`` and ``tenant``.
         self.address = ""
         self.tenant: str | None = None  # None while the client has yet to send a token
-        self._received = Reservation(
-            quotas.received_unauthenticated, NO_TOKEN
-        )  # unanswered requests
+        # unanswered requests
+        self._received = Reservation(quotas.received_unauthenticated, NO_TOKEN)
         self._unread = Reservation(quotas.unread, NO_TOKEN)  # replies that the client has not read
 
         # Reading.
@@ -332,7 +331,7 @@ class Connection(asyncio.Protocol):
         return None if held_bytes == self._received.amount else self._received.resize(held_bytes)
 
     def _end_if_stuck(self, refused: Refused) -> None:
-        """End a connection that has no room for its bytes, unless it has a request whose reply will free some."""
+        """End a connection that is over its memory quota, unless it has a request whose reply will free some."""
         if not (self._pending or self._session.in_flight):
             self._end_with(replies.error(NO_RID, refusal_of(refused)))
 
@@ -345,7 +344,7 @@ class Connection(asyncio.Protocol):
         )
 
     def _schedule_start(self) -> None:
-        """Schedule the next batch of pending requests. After a long batch, take turns with other slow clients."""
+        """Schedule the next batch of pending requests. After a long batch, queue it with other clients' slow requests."""
         if self._is_start_scheduled:
             return
         self._is_start_scheduled = True
@@ -366,7 +365,7 @@ class Connection(asyncio.Protocol):
     def _close_gracefully(self) -> None:
         """Close the connection gracefully, so that the client can still read its replies.
 
-        Closing a socket with unread input resets the connection, and the client's system then discards the replies. So
+        Closing a socket with unread input resets the connection, and the client's kernel then discards the replies. So
         the node shuts down only its sending side, and discards input until the client closes or ``linger_s`` passes.
         """
         self._state = _State.LINGERING

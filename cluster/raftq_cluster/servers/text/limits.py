@@ -6,10 +6,10 @@
 from dataclasses import dataclass
 from typing import Final
 
-# How many requests of one connection start in one turn of the event loop. This is a few milliseconds of work.
+# How many requests of one connection start in one event loop iteration. This is a few milliseconds of work.
 MAX_BATCH_REQUESTS: Final = 1_024
-# A batch is *long* if starting it takes more CPU time than this. Its connection then starts smaller batches, and takes
-# turns with other clients.
+# A batch is *long* if starting it takes more CPU time than this. Its connection then starts smaller batches,
+# round-robin with other clients.
 LONG_BATCH_S: Final = 0.002
 # After a long batch, a connection starts more requests only while fewer than this many are in flight. With two, one
 # request is written to the log while the next one is read.
@@ -20,11 +20,11 @@ LARGE_BYTES: Final = 1_024
 MAX_IN_FLIGHT: Final = 4_096
 MAX_IN_FLIGHT_BYTES: Final = 16 * 2**20  # the same limit for the total size of those requests
 # How many queries of one connection run concurrently. The limit is low because each reply can be large.
-QUERIES_AT_ONCE: Final = 16
+MAX_CONCURRENT_QUERIES: Final = 16
 # When a connection's write buffer exceeds this size, the node writes no more replies and starts no more requests.
 WRITE_HIGH_BYTES: Final = 256 * 2**10
 # How many replies are rendered between two checks of the size of the next write.
-REPLIES_AT_ONCE: Final = 16
+REPLIES_PER_CHUNK: Final = 16
 # A connection's request bytes are rounded down to a multiple of this before they count against the node's limit, so
 # that small requests need no counting. An incomplete request of at least this size has a deadline, ``Timeouts.unsent_s``.
 COUNTED_BYTES: Final = 16 * 2**10

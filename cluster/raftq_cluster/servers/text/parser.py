@@ -1,4 +1,4 @@
-"""Cut a stream of bytes into requests of the text protocol. No I/O: bytes in, requests out.
+"""Split a stream of bytes into requests of the text protocol. No I/O: bytes in, requests out.
 
 Finds where a request begins and ends, its request id (rid), verb, words and body. Does not check what the words mean.
 If it cannot find the next request, the stream is *broken*. The protocol extends that of the queue TaskQ; see
@@ -11,7 +11,7 @@ length 0, whose body is the rest of the line; that spares you the counting if yo
     7 enq /mail 5 hello    ->  (b"enq", b"7", b"/mail", b"hello")    the head is "7 enq /mail 5 "
     8 ack /mail 41         ->  (b"ack", b"8", b"/mail", b"41")
 
-The result does not depend on how the stream was cut into pieces. Between two pieces, the parser is in one of four states:
+The result does not depend on how the stream was split into chunks. Between two chunks, the parser is in one of four states:
 
 - It is between two requests, and has stored nothing.
 - It *buffers* the start of one request.
@@ -121,7 +121,7 @@ class RequestParser:
         self._max_body_bytes = max_body_bytes
         # A line can contain a body, whose size the fast path does not check separately.
         self._max_line_bytes = min(MAX_LINE_BYTES, max_body_bytes)
-        # While buffering: the pieces, and the size below which parsing them again is useless (0 if unknown).
+        # While buffering: the chunks, and the size below which parsing them again is useless (0 if unknown).
         self._buffered: list[bytes] = []
         self._wanted_bytes = 0
         # While skipping: the head of the request, and how many bytes of its body are still to come.
@@ -211,7 +211,7 @@ class RequestParser:
         text = _join_lines(line, following, head.body_end)
         if len(text) < head.body_end:
             return text
-        # Report an oversized body before a missing line end, as happens when the request arrives in pieces.
+        # Report an oversized body before a missing line end, as happens when the request arrives in chunks.
         is_too_large = head.length > self._max_body_bytes
         if is_too_large:
             requests.append(_too_large(head))
@@ -338,12 +338,12 @@ def _canonical_rid(digits: bytes) -> bytes:
 
 def _join_lines(line: bytes, following: Iterator[bytes], end: int) -> bytes:
     """Join a line with those that follow until there are ``end`` bytes, or no more lines."""
-    pieces = [line]
+    chunks = [line]
     size = len(line)
     while size < end and (more := next(following, None)) is not None:
-        pieces.append(more)
+        chunks.append(more)
         size += 1 + len(more)
-    return b"\n".join(pieces)
+    return b"\n".join(chunks)
 
 
 def _too_large(head: _Head) -> Request:

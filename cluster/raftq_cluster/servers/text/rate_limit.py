@@ -1,4 +1,4 @@
-"""Limit how many requests a second one connection can start. After a pause it can start two seconds' worth at once.
+"""Limit the request rate of one connection, with a burst of two seconds' worth.
 
 This is a token bucket, like TaskQ's ``-taskq.maxrate``. Requests above the limit wait; they are not refused.
 """
@@ -12,7 +12,7 @@ class TokenBucket:
     """The token bucket of one connection.
 
     Args:
-        rate: requests a second, 1 or more.
+        rate: requests per second, 1 or more.
         now_s: the time in seconds, of any monotonic clock.
     """
 

@@ -46,14 +46,14 @@ class AckEnding:
 
 
 def enqed(rid: bytes, queue: bytes, _index: int, outcome: Outcome) -> bytes:
-    """TopLevelReply an ``enq``."""
+    """Answer an ``enq``."""
     if type(outcome) is Modified:
         return b"%b enqed %b %d\n" % (rid, queue, outcome.inserted[0].serial)
     return _refused(rid, outcome)
 
 
 def deqed(rid: bytes, queue: bytes, _index: int, outcome: Outcome) -> bytes:
-    """TopLevelReply a ``deq``; a JSON value is sent as JSON text."""
+    """Answer a ``deq``; a JSON value is sent as JSON text."""
     if type(outcome) is not Claimed:
         return _refused(rid, outcome)
     if not outcome.tasks:
@@ -66,7 +66,7 @@ def deqed(rid: bytes, queue: bytes, _index: int, outcome: Outcome) -> bytes:
 
 
 def acked(rid: bytes, ending: AckEnding, _index: int, outcome: Outcome) -> bytes:
-    """TopLevelReply an ``ack``, with the connection's current ending."""
+    """Answer an ``ack``, with the connection's current ending."""
     if type(outcome) is Settled:
         row = outcome.row
         return b"%b acked %b %d%b" % (rid, row.queue.encode(), row.serial, ending.byte)
@@ -74,7 +74,7 @@ def acked(rid: bytes, ending: AckEnding, _index: int, outcome: Outcome) -> bytes
 
 
 def settled(rid: bytes, reply_verb: bytes, _index: int, outcome: Outcome) -> bytes:
-    """TopLevelReply a ``touch`` or a ``nack``."""
+    """Answer a ``touch`` or a ``nack``."""
     if type(outcome) is Settled:
         row = outcome.row
         return b"%b %b %b %d\n" % (rid, reply_verb, row.queue.encode(), row.serial)
@@ -84,10 +84,10 @@ def settled(rid: bytes, reply_verb: bytes, _index: int, outcome: Outcome) -> byt
 def called(
     rid: bytes, request: tuple[OperationVerb, Format], index: int, outcome: Outcome
 ) -> bytes:
-    """TopLevelReply a ``call`` of a verb that is an operation, in the format of its request."""
+    """Answer a ``call`` of a verb that is an operation, in the format of its request."""
     verb, fmt = request
     try:
-        return answer(rid, fmt, index, verb.render(index, outcome, fmt))
+        return result(rid, fmt, index, verb.render(index, outcome, fmt))
     except Refusal as refusal:
         return fail(rid, fmt, refusal)
     except Exception:  # noqa: BLE001 - a bug in one reply must not lose the other replies
@@ -95,17 +95,17 @@ def called(
         return fail(rid, fmt, INTERNAL)
 
 
-def answer(rid: bytes, fmt: Format, index: int, reply: Reply) -> bytes:
-    """TopLevelReply a ``call`` with its reply document, and set the log index in that document."""
+def result(rid: bytes, fmt: Format, index: int, reply: Reply) -> bytes:
+    """Answer a ``call`` with its reply document, and set the log index in that document."""
     if isinstance(reply, TopLevelReply):
         reply.index = index
     return ok(rid, encode(reply, fmt))
 
 
-async def long_answer(
+async def chunked_result(
     rid: bytes, fmt: Format, index: int, reply: Reply, unread: Reservation
 ) -> list[bytes]:
-    """Like :func:`answer`, but return the reply in pieces and add their size to ``unread``."""
+    """Like :func:`result`, but return the reply in chunks and add their size to ``unread``."""
     if isinstance(reply, TopLevelReply):
         reply.index = index
     first, *others = await encoded(reply, fmt, unread)
@@ -116,23 +116,23 @@ async def long_answer(
 
 
 def authed(rid: bytes) -> bytes:
-    """TopLevelReply an ``auth``."""
+    """Answer an ``auth``."""
     return b"%b authed\n" % rid
 
 
 def ok(rid: bytes, body: bytes) -> bytes:
-    """TopLevelReply with a body."""
+    """Answer with a body."""
     return b"%b ok %d %b\n" % (rid, len(body), body)
 
 
 def fail(rid: bytes, fmt: Format, refusal: Refusal) -> bytes:
-    """TopLevelReply a ``call`` that was refused, failed, or is of unknown outcome."""
+    """Answer a ``call`` that was refused, failed, or is of unknown outcome."""
     body = encode(refusal.problem(), fmt)
     return b"%b fail %b %d %b\n" % (rid, refusal.code.encode(), len(body), body)
 
 
 def error(rid: bytes, refusal: Refusal) -> bytes:
-    """TopLevelReply a refused request other than ``call``, with the error code and a one-line message."""
+    """Answer a refused request other than ``call``, with the error code and a one-line message."""
     return error_line(rid, f"{refusal.code}: {refusal.detail}".encode(errors="replace"))
 
 

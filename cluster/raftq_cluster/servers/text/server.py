@@ -17,7 +17,7 @@ class TextServer(Server):
     """Serves one node's service over the text protocol.
 
     Args:
-        authenticator: finds the permissions of a client and gives access to the service.
+        authenticator: authenticates clients and gives access to the service.
         host: the address to listen on.
         port: the port to listen on; with 0 the system chooses one.
         ack_terminator: whether ``acked`` replies end with a line feed or a space; see :data:`AckTerminator`.

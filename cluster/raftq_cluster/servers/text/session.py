@@ -2,7 +2,7 @@
 
 A session passes batches to the service, and the replies back to the connection, which decides when a batch may start.
 A *query* is a request that runs as a coroutine, such as a read. Operations and queries count as *in flight*, which the
-connection limits. Waiting claims do not count, nor do *long polls* (queries that wait), because they can take minutes.
+connection limits. Waiting claims do not count, nor do long polls, because they can take minutes.
 
 An *admission* is the result of accepting a token: the service, restricted to that token's permissions.
 """
@@ -18,7 +18,7 @@ import structlog
 from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.servers.text import replies
 from raftq_cluster.servers.text.batch import Batch, Query, ReplySpec, Wait
-from raftq_cluster.servers.text.limits import QUERIES_AT_ONCE
+from raftq_cluster.servers.text.limits import MAX_CONCURRENT_QUERIES
 from raftq_cluster.servers.text.parser import Request
 from raftq_cluster.servers.text.replies import AckEnding
 from raftq_cluster.service.access.authentication import Admission, Authenticator
@@ -37,7 +37,7 @@ class Session:
     """The requests of one connection, from their start to their replies.
 
     Args:
-        authenticator: finds the permissions of the client and gives access to the service.
+        authenticator: authenticates the client and gives access to the service.
         send: takes an iterator of lists of replies, and consumes it as fast as the client reads. It can be called
             before ``begin`` returns. It must not raise, because it runs inside a callback of the service.
         assign_tenant: assigns the connection to the owner of a token, or to None for a client without a token. Returns a
@@ -112,7 +112,7 @@ class Session:
             shards = self._service.shards
             for part in (batch,) if shards is None else batch.split_by_shard(shards, requests):
                 self._service.submit(part.operations, partial(self._on_outcomes, part, size_bytes))
-                size_bytes = 0  # the first part gives all bytes back when it is answered
+                size_bytes = 0  # the first part releases all bytes when it is answered
         for wait in batch.waits:
             self._start_wait(wait)
         for query in batch.queries:
@@ -150,11 +150,11 @@ class Session:
         return refused
 
     def start_queries(self) -> None:
-        """Start queued queries, up to ``QUERIES_AT_ONCE`` at a time."""
+        """Start queued queries, up to ``MAX_CONCURRENT_QUERIES`` at a time."""
         while (
             self._queued_queries
             and not self.is_paused
-            and len(self._running_queries) < QUERIES_AT_ONCE
+            and len(self._running_queries) < MAX_CONCURRENT_QUERIES
         ):
             unread = self._new_unread()
             task = asyncio.get_running_loop().create_task(
@@ -194,7 +194,7 @@ class Session:
         waiting.cancel = self._service.claim(wait.claim, wait.wait_ms, on_done)
 
     def _start_long_poll(self, query: Query) -> None:
-        """Start a query that waits. It does not count against ``QUERIES_AT_ONCE``, so it blocks no other query."""
+        """Start a query that waits. It does not count against ``MAX_CONCURRENT_QUERIES``, so it blocks no other query."""
         unread = self._new_unread()
         task = asyncio.get_running_loop().create_task(_run_query(query, unread))
         self._long_polls[task] = query
@@ -202,8 +202,8 @@ class Session:
 
     def _on_long_poll_done(self, unread: Reservation, task: asyncio.Task[list[bytes]]) -> None:
         query = self._long_polls.pop(task)
-        pieces = [query.refused(_WAIT_ENDED)] if task.cancelled() else task.result()
-        self._deliver_pieces(pieces, unread)
+        chunks = [query.refused(_WAIT_ENDED)] if task.cancelled() else task.result()
+        self._deliver_chunks(chunks, unread)
 
     def _on_outcomes(
         self, batch: Batch, size_bytes: int, index: int, outcomes: Sequence[Outcome]
@@ -223,23 +223,23 @@ class Session:
         self._running_queries.discard(task)
         self.in_flight -= 1
         if not task.cancelled():
-            self._deliver_pieces(task.result(), unread)
+            self._deliver_chunks(task.result(), unread)
             self.start_queries()
 
     def _new_unread(self) -> Reservation:
-        """Return an account for the memory of one query's reply, which counts against the token's share of the node."""
+        """Return an account for the memory of one query's reply, which counts against the token's quota."""
         unread = Reservation(self._authenticator.service.quotas.unread, self._service.tenant)
         self._unread.add(unread)
         return unread
 
-    def _deliver_pieces(self, pieces: list[bytes], unread: Reservation) -> None:
+    def _deliver_chunks(self, chunks: list[bytes], unread: Reservation) -> None:
         if not self._is_abandoned:
-            unread.set(sum(map(len, pieces)))
-            self._send(self._drain(pieces, unread))
+            unread.set(sum(map(len, chunks)))
+            self._send(self._drain(chunks, unread))
 
-    def _drain(self, pieces: list[bytes], unread: Reservation) -> Iterator[list[bytes]]:
-        for piece in drain_chunks(pieces, unread):
-            yield [piece]
+    def _drain(self, chunks: list[bytes], unread: Reservation) -> Iterator[list[bytes]]:
+        for chunk in drain_chunks(chunks, unread):
+            yield [chunk]
         self._unread.discard(unread)
 
     def _deliver(self, texts: Iterator[list[bytes]]) -> None:
@@ -258,10 +258,10 @@ class _WaitingClaim:
 
 
 async def _run_query(query: Query, unread: Reservation) -> list[bytes]:
-    """Run a query and return its reply in pieces. Their size is added to ``unread``."""
+    """Run a query and return its reply in chunks. Their size is added to ``unread``."""
     try:
         index, reply = await query.run()
-        return await replies.long_answer(query.rid, query.fmt, index, reply, unread)
+        return await replies.chunked_result(query.rid, query.fmt, index, reply, unread)
     except Refusal as refusal:
         return [query.refused(refusal)]
     except Exception:  # noqa: BLE001 - a bug in one reply must not lose the other replies

@@ -8,7 +8,7 @@ from tests.support.in_process.held_backend import HeldBackend
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Modified
-from raftq_cluster.servers.http.batching import MAX_BATCH_OPERATIONS, GatheredOperations
+from raftq_cluster.servers.http.batching import MAX_BATCH_OPERATIONS, OperationBatcher
 from raftq_cluster.service.service import Service
 
 
@@ -38,7 +38,7 @@ def id_of(outcome: Any) -> str:
 
 @pytest.mark.asyncio
 async def test_gathered_operations_share_bounded_batches() -> None:
-    service, gathered = CountingService(), GatheredOperations()
+    service, gathered = CountingService(), OperationBatcher()
     ids = [f"t{number}" for number in range(MAX_BATCH_OPERATIONS + 2)]
     results = await asyncio.gather(*[gathered.add(service, insert(id_)) for id_ in ids])
     assert [id_of(outcome) for _, outcome in results] == ids
@@ -47,7 +47,7 @@ async def test_gathered_operations_share_bounded_batches() -> None:
 
 @pytest.mark.asyncio
 async def test_gathered_operations_start_new_batch_for_later_operation() -> None:
-    service, gathered = CountingService(), GatheredOperations()
+    service, gathered = CountingService(), OperationBatcher()
     await gathered.add(service, insert("a"))
     await gathered.add(service, insert("b"))
     assert service.batches == [1, 1]
@@ -55,7 +55,7 @@ async def test_gathered_operations_start_new_batch_for_later_operation() -> None
 
 @pytest.mark.asyncio
 async def test_gathered_operations_separate_clients_with_different_permissions() -> None:
-    gathered = GatheredOperations()
+    gathered = OperationBatcher()
     one, other = CountingService(), CountingService()
     await asyncio.gather(gathered.add(one, insert("a")), gathered.add(other, insert("a")))
     assert (one.batches, other.batches) == ([1], [1])
@@ -63,7 +63,7 @@ async def test_gathered_operations_separate_clients_with_different_permissions()
 
 @pytest.mark.asyncio
 async def test_gathered_operations_tolerate_cancelled_caller() -> None:
-    service, gathered = CountingService(), GatheredOperations()
+    service, gathered = CountingService(), OperationBatcher()
     gone, stays = gathered.add(service, insert("a")), gathered.add(service, insert("b"))
     gone.cancel()
     _, outcome = await stays
@@ -76,7 +76,7 @@ async def test_gathered_operations_isolate_batch_failure() -> None:
         def submit(self, operations: Any, sink: Any) -> None:
             raise ValueError("no")
 
-    gathered = GatheredOperations()
+    gathered = OperationBatcher()
     failing = gathered.add(FaultyService(), insert("a"))
     _, outcome = await gathered.add(CountingService(), insert("b"))
     assert id_of(outcome) == "b"
