@@ -458,7 +458,7 @@ async def test_snooze_delays_task_without_using_attempt(client, other, clock):
 
 
 @pytest.mark.asyncio
-async def test_retry_error_with_then_stop_stops_worker(client, other):
+async def test_retry_error_with_stop_worker_stops_worker(client, other):
     async def work(_: Task) -> None:
         raise RetryError("tired", stop_worker=True)
 
