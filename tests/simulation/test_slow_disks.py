@@ -149,7 +149,7 @@ def test_cluster_forms_if_all_disks_are_slow(sync_s: float) -> None:
 
 
 @SLOW
-def test_cluster_replaces_a_leader_whose_disk_hangs_among_slow_ones(sync_s: float) -> None:
+def test_cluster_replaces_a_leader_whose_disk_stalls_among_slow_ones(sync_s: float) -> None:
     run = Run(1).start_clients()
     slow_down(run.nodes, sync_s)
     run.wait(3 * sync_s)
