@@ -1,10 +1,10 @@
 """The ``Backend`` protocol: everything that the service needs from the store of the tasks.
 
-The service changes the store by submitting *operations*. The backend writes them to a log, applies them to the state
-machine, and passes one *outcome* per operation to a callback, the *sink*. Queries go through ``read``.
+The service changes the store by submitting operations. The backend writes them to a log, applies them to the state
+machine, and passes one outcome per operation to a callback, the sink. Queries go through ``read``.
 
-A claim that finds no task can *wait* at the backend. The backend may then put the claim into the entry that inserts a
-task for it, which saves a second entry: the task is *handed* to the claim.
+A claim that finds no task can wait at the backend. The backend may then put the claim into the entry that inserts a
+task for it, which saves a second entry: a direct handoff.
 
 ``Backend`` is at the end of the module, after the types that it uses. Call all its methods from one event loop thread.
 """
@@ -26,7 +26,7 @@ Sink: TypeAlias = Callable[[int, Sequence[Outcome]], None]
 """Called exactly once with ``(log index, one outcome per operation, in order)``. Must not raise."""
 
 HandoffListener: TypeAlias = Callable[[int, int, Claim, Outcome], None]
-"""Called with ``(log index, number, claim, outcome)`` when a waiting claim was carried out. Must not raise."""
+"""Called with ``(log index, number, claim, outcome)`` when a waiting claim was executed. Must not raise."""
 
 Ready: TypeAlias = Mapping[str, int]
 """Queue -> how many of its tasks became claimable."""
@@ -38,10 +38,10 @@ FIRST_PAGE: Final = "0"
 
 
 class TaskPage(NamedTuple):
-    """A query for one page of a queue's tasks, or of the tasks that wait for a task. Answer: :class:`TaskRows`.
+    """A query for one page of a queue's tasks, or of the tasks that wait for a task. Result: :class:`TaskRows`.
 
     A task that stays in the queue (or keeps waiting) during the whole listing is on exactly one page, unless a change
-    makes it, or a task that it follows, wait for another task.
+    makes it, or one of its dependencies, wait for another task.
     """
 
     query: Tasks  # without ids; its queue may be "" if the tasks that wait for a task are listed
@@ -57,12 +57,12 @@ class TaskRows(NamedTuple):
     next: str  # the cursor of the next page; "": there is none
 
 
-ReadRequest: TypeAlias = Query | TaskPage  # what ``Backend.read`` answers
+ReadRequest: TypeAlias = Query | TaskPage  # what ``Backend.read`` accepts
 
 
 @dataclass(frozen=True, slots=True)
 class ReadResult:
-    """The answer to a query, and the log index that it reflects. The query decides the type of ``value``."""
+    """The result of a query, and the log index that it reflects. The query decides the type of ``value``."""
 
     index: int
     value: Any
@@ -97,7 +97,7 @@ class MemberStatus(NamedTuple):
     """One member of the cluster, as this node sees it."""
 
     id: str
-    role: str  # leader, follower, candidate, learner, or lost if it does not answer
+    role: str  # leader, follower, candidate, learner, or lost if it does not respond
     # Its addresses (HOST:PORT) for other members, for HTTP and for the text protocol.
     peer: str
     http: str
@@ -219,7 +219,7 @@ class TransferLeadership(NamedTuple):
 class RaiseFormat(NamedTuple):
     """Switch the log to the newest format, which enables the newest rules. Does nothing if it has that format.
 
-    Refused if a node cannot read that format, or does not answer.
+    Refused if a node cannot read that format, or does not respond.
     """
 
 
@@ -241,7 +241,7 @@ UNKNOWN: Final = "outcome_unknown"  # the operation may have been done
 
 
 class BackendError(Exception):
-    """A query could not be answered, or the members could not be changed. ``code`` is one of ``raftq.wire.codes``."""
+    """A query or a membership change failed. ``code`` is one of ``raftq.wire.codes``."""
 
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(detail)
@@ -317,8 +317,8 @@ class Backend(Protocol):
         """Apply the operations in order, and call ``sink`` with their outcomes.
 
         Does not block. ``sink`` may be called before this method returns. Operations of earlier calls are applied
-        before those of later calls. An outcome is reported only when it is durable. A claim that finds no task may be
-        answered without a log entry.
+        before those of later calls. An outcome is reported only when it is durable. A claim that finds no task may
+        complete without a log entry.
         """
         ...
 
@@ -339,10 +339,10 @@ class Backend(Protocol):
         ...
 
     async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
-        """Answer a query. The read is linearizable, unless ``stale`` allows an answer from this node's own state.
+        """Run a query. The read is linearizable, unless ``stale`` allows a read from this node's own state.
 
         Raises:
-            BackendError: ``unavailable``: no leader could confirm that the answer is fresh.
+            BackendError: ``unavailable``: no leader could confirm that the result is current.
         """
         ...
 

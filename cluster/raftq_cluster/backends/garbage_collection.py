@@ -1,4 +1,4 @@
-"""Keep Python's cyclic garbage collector from scanning a large state again and again."""
+"""Keep Python's cyclic garbage collector from repeatedly scanning a large state."""
 
 import gc
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ def gc_paused() -> Iterator[None]:
 def freeze_large_state(tasks: int) -> None:
     """Exempt all present objects from garbage collection if the state is large.
 
-    Without this, the collector visits a million tasks again and again, for 70 ms each time. Reference counting still
+    Without this, the collector repeatedly visits a million tasks, for 70 ms each time. Reference counting still
     frees the exempted objects. Call this at the end of a ``gc_paused`` block, before the collector can visit them once.
     """
     if tasks >= LARGE_STATE_TASKS:

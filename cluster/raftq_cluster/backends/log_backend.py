@@ -80,7 +80,7 @@ class LogBackend(ABC):
     ) -> None:
         """Apply an entry, then call the sinks and listeners.
 
-        A *segment* holds the operations of one ``submit``, and ``sinks[i]`` gets the outcomes of ``segments[i]``.
+        A segment holds the operations of one ``submit``, and ``sinks[i]`` gets the outcomes of ``segments[i]``.
         ``sinks`` is empty if no caller at this node waits for the entry.
 
         Raises:
@@ -129,7 +129,7 @@ class LogBackend(ABC):
             self._ready_listener(Claimable(machine))
 
     async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
-        """Answer a query. Unless ``stale`` is set, first log a tick if tasks are due, so that they become ready."""
+        """Run a query. Unless ``stale`` is set, first log a tick if tasks are due, so that they become ready."""
         if not stale and self._machine.has_work_due(self._clock()):
             await self._tick()
         if not isinstance(query, Time):

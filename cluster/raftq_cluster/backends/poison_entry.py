@@ -1,7 +1,7 @@
-"""Rebuild the state from a log that has a *poison entry*: a committed entry on which the state machine raises.
+"""Rebuild the state from a log that has a poison entry: a committed entry on which the state machine raises.
 
 No node skips such an entry on its own. Whether an entry raises can differ between nodes, so they would diverge. Instead
-``raftqd recover`` replays one copy of the log offline, and the resulting state replaces the log and all replicas.
+``raftqd recover`` replays one replica's log offline, and the resulting state replaces the log and all replicas.
 
 An exception leaves the state half changed. So each exception adds a decision to the :class:`Recovery`, which then
 replays the log again from the snapshot. The decisions escalate, so that as little as possible is lost:

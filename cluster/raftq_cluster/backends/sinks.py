@@ -33,7 +33,7 @@ def call_sink(sink: Sink, index: int, outcomes: Sequence[Outcome]) -> None:
     try:
         sink(index, outcomes)
     except Exception:  # noqa: BLE001 - a failing sink must not affect the other callers
-        _log.exception("a sink has raised; its outcomes are lost to its caller")
+        _log.exception("a sink raised an exception; its caller gets no outcomes")
 
 
 def discard_outcomes(_index: int, _outcomes: Sequence[Outcome]) -> None:

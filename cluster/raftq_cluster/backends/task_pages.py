@@ -71,14 +71,14 @@ class _CachedListing(NamedTuple):
 
 
 class TaskPages:
-    """Answers queries of a state machine, including those for pages."""
+    """Runs queries on a state machine, including those for pages."""
 
     def __init__(self) -> None:
         self._cache: dict[_Listing, _CachedListing] = {}
         self._timers: dict[_Listing, asyncio.TimerHandle] = {}  # each evicts one cached listing
 
     async def answer(self, machine: Machine, request: ReadRequest, now_ms: int) -> Any:
-        """Answer a query or a page request from the current state."""
+        """Run a query or a page request from the current state."""
         if not isinstance(request, TaskPage):
             return await _run_in_steps(machine.query_in_steps(request, now_ms))
         cursor = _Cursor.parse(request.cursor)

@@ -28,7 +28,7 @@ from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
 
 PREFIX: Final = "/apps/taskq"
-MAX_SERIAL: Final = 2**64 - 1  # TaskQ's id of a task is an integer, which raftq calls its *serial*
+MAX_SERIAL: Final = 2**64 - 1  # TaskQ's id of a task is an integer, which raftq calls its serial
 _TEXT: Final = "text/plain; charset=utf-8"
 
 TaskqHandler: TypeAlias = Callable[[Context, web.BaseRequest], Awaitable[web.StreamResponse]]
@@ -106,7 +106,7 @@ def _wrap_handler(context: Context, handler: TaskqHandler) -> Handler:
 
 def _fallback_handler(context: Context) -> Handler:
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
-        """Redirect a non-canonical path to its canonical form, as Go's net/http does. Otherwise answer 404."""
+        """Redirect a non-canonical path to its canonical form, as Go's net/http does. Otherwise return 404."""
         canonical = _canonical_path(request.rel_url.raw_path)
         if canonical != request.rel_url.raw_path:
             return context.responses.empty(301, {"Location": canonical})

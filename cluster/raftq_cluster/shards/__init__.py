@@ -1,1 +1,1 @@
-"""Shards: several clusters that look like one to their clients. The first word of a queue's name decides its shard."""
+"""Sharding: several clusters appear as one. The first segment of a queue's name, its prefix, selects the shard."""

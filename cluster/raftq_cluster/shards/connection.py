@@ -49,7 +49,7 @@ class ShardConnection(asyncio.Protocol):
         self._is_server = is_server
         self._reader = FrameReader(MAX_FRAME_BYTES)
         self._transport: asyncio.Transport | None = None
-        self._outbox: list[bytes] = []  # frames of this turn of the event loop
+        self._outbox: list[bytes] = []  # frames of this event loop iteration
         self._loop = asyncio.get_running_loop()
         # Checks since the last input. A count is used instead of the clock, so that a pause of this process does not
         # look like a silent peer.
@@ -96,7 +96,7 @@ class ShardConnection(asyncio.Protocol):
         return self._transport.get_write_buffer_size() < MAX_BUFFERED_BYTES
 
     def send(self, number: int, kind: str, body: Any) -> bool:
-        """Queue a frame, to be written in the next turn of the event loop. Return False if it is too large."""
+        """Queue a frame, to be written in the next event loop iteration. Return False if it is too large."""
         frame = _pack((number, kind, body))
         if len(frame) > MAX_FRAME_BYTES:
             return False

@@ -1,4 +1,4 @@
-"""Execute one operation in several shards, and make one outcome of their answers.
+"""Execute one operation in several shards, and combine their outcomes.
 
 Shards have no common transaction, so one can succeed while another fails. Each function here has the rule for one kind
 of operation. Its argument ``run_in`` executes an operation in the shard with a given name.
@@ -18,7 +18,7 @@ from raftq_cluster.shards.merging import in_order_of
 from raftq_cluster.shards.routing_keys import parts_of, with_field
 from raftq_cluster.shards.shard_file import ShardFile
 
-IndexedOutcome: TypeAlias = tuple[int, Outcome]  # with the log index of the shard that has answered
+IndexedOutcome: TypeAlias = tuple[int, Outcome]  # with the log index of the shard that responded
 RunIn: TypeAlias = Callable[[str, op.Operation], Awaitable[IndexedOutcome]]
 
 
@@ -34,7 +34,7 @@ def claims_by_shard(claim: op.Claim, file: ShardFile) -> dict[str, op.Claim]:
 
 
 async def claim(run_in: RunIn, claims: Mapping[str, op.Claim]) -> IndexedOutcome:
-    """Claim in one shard after the other, until one returns tasks or the stored answer of an earlier attempt.
+    """Claim in the shards sequentially, until one returns tasks or replays an earlier attempt.
 
     A shard that fails is skipped, so that it does not keep a worker from the tasks of the others. If that shard has
     leased a task without our knowing, the task is free again when its lease expires.
@@ -51,11 +51,11 @@ async def claim(run_in: RunIn, claims: Mapping[str, op.Claim]) -> IndexedOutcome
 
 
 async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -> IndexedOutcome:
-    """Renew each task in its shard. ``task_shards`` has that shard by id, and lacks the tasks that cannot be located now.
+    """Renew each task in its shard. ``task_shards`` maps ids to shards, and omits tasks that cannot be located now.
 
     A renewal gives a task a new version, which the client must learn. So if any shard has renewed its tasks, the
     outcome is ``Renewed``, even if another shard has refused or is unavailable. The tasks of that other shard, and
-    those without a home, are listed neither as renewed nor as lost: their versions and leases stay as they were.
+    those that were not located, are listed neither as renewed nor as lost: their versions and leases stay as they were.
     """
     targets = op.unwrap(operation).targets
     by_shard = defaultdict[str, list[Any]](list)
@@ -63,13 +63,13 @@ async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -
         if id_ in task_shards:
             by_shard[task_shards[id_]].append((id_, version))
     if not by_shard:
-        return 0, NotDone("unavailable", "no shard can answer")
+        return 0, NotDone("unavailable", "no shard is available")
     responses = await asyncio.gather(
         *[run_in(shard, with_field(operation, targets=some)) for shard, some in by_shard.items()]
     )
     for index, outcome in responses:
         if is_unknown(outcome):
-            return index, outcome  # the client retries, and the other shards repeat their answers
+            return index, outcome  # the client retries, and the other shards replay their outcomes
     done = [outcome for _, outcome in responses if isinstance(outcome, Renewed)]
     if not done:
         return responses[0]
@@ -89,7 +89,7 @@ async def change_settings(run_in: RunIn, operation: Any, shards: Iterable[str]) 
 async def try_each(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:
     """Try the shards in turn with an operation whose tasks were not found.
 
-    The request can be a retry whose first attempt deleted the tasks. One shard then has the stored answer.
+    The request can be a retry whose first attempt deleted the tasks. One shard then has the stored outcome.
     """
     responses = []
     for shard in shards:
@@ -104,14 +104,14 @@ async def try_each(run_in: RunIn, operation: Any, shards: Iterable[str]) -> Inde
 def _preferred(
     responses: Sequence[IndexedOutcome], *tests: Callable[[Outcome], bool]
 ) -> IndexedOutcome:
-    """Return an answer that passes the first test, or else the second, and so on; otherwise the first answer."""
+    """Return a response that passes the first test, or else the second, and so on; otherwise the first response."""
     return next(
         (response for test in tests for response in responses if test(response[1])), responses[0]
     )
 
 
 def ends_claim(outcome: Outcome) -> bool:
-    """Return whether a shard has returned tasks or an earlier attempt's answer, so that no other is asked."""
+    """Return whether a shard has returned tasks or replayed an earlier attempt, so that no other is tried."""
     return isinstance(outcome, Claimed) and not found_nothing(outcome)
 
 

@@ -30,7 +30,7 @@ from raftq_cluster.shards.shard_file import ShardFile
 from raftq_cluster.shards.wire import ShardStatus
 
 STATUS_S: Final = 1.0  # between two status requests, which also serve as heartbeats
-RETRY_S: Final = 0.25  # the pause before a retry when no node of the shard could be reached
+RETRY_S: Final = 0.25  # the backoff when no node of the shard could be reached
 
 Connect: TypeAlias = Callable[[str, asyncio.Protocol], Awaitable[None]]
 """Connects to a ``HOST:PORT``. Raises ``PeerRequestError``."""
@@ -40,7 +40,7 @@ _log = structlog.get_logger(__name__)
 
 class _Request(NamedTuple):
     connection: ShardConnection
-    sink: Sink  # gets the results: outcomes of operations, or the answer or ``Refusal`` of a read
+    sink: Sink  # gets the results: outcomes of operations, or the result or ``Refusal`` of a read
     size: int  # the number of results
     waits: bool  # whether it is a long poll, which can take minutes
     results: list[Any]  # those received so far
@@ -218,7 +218,7 @@ class Link:
             self.submit(release, discard_outcomes)
 
     async def read(self, query: Any, *, stale: bool = False) -> ReadResult:
-        """Answer a query of ``wire.QUERIES``. Raises as ``Service.read``."""
+        """Run a query of ``wire.QUERIES``. Raises as ``Service.read``."""
         index, rows = await self._request(wire.READ, (type(query).__name__, query, stale))
         return ReadResult(index, list(map(wire.ROWS[type(query)]._make, rows)))
 
@@ -231,7 +231,7 @@ class Link:
         return index, decode(reply, verb.reply, fmt)
 
     async def _request(self, kind: str, body: Any, *, waits: bool = False) -> tuple[int, Any]:
-        """Send a ``READ`` or an ``CALL``, and return the log index and the answer."""
+        """Send a ``READ`` or an ``CALL``, and return the log index and the result."""
         inbox = asyncio.Queue[Any]()  # unlike a future, it takes a reply after a cancellation too
         number = self._send(kind, body, lambda *reply: inbox.put_nowait(reply), waits=waits)
         try:
@@ -241,8 +241,8 @@ class Link:
             raise
         if isinstance(result, Refusal):
             raise result
-        # If ``end_waits`` has cancelled the request, the other node answers with an empty claim.
+        # If ``end_waits`` has cancelled the request, the other node responds with an empty claim.
         if isinstance(result, NotDone | Claimed):
-            why = getattr(result, "detail", f"the shard {self._name} has not answered")
+            why = getattr(result, "detail", f"the shard {self._name} has not responded")
             raise Refusal("unavailable", why)  # never unknown, because a read changes nothing
         return index, result

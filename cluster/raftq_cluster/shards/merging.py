@@ -1,8 +1,8 @@
-"""Merge the answers of several shards to the same read into one answer. Pure.
+"""Merge the responses of several shards to the same read. Pure.
 
 ``merge_replies`` is for the replies to a verb, such as "queues". ``merge_rows`` is for the rows of a query, which the
 dialects use. Most queues are in one shard, so their lists are only joined and sorted. But while a queue moves (see
-``prefix_moves``), two shards answer for it: first its new shard, then its old one.
+``prefix_moves``), two shards respond: first its new shard, then its old one.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -56,7 +56,7 @@ def merge_replies(verb: str, request: Any, replies: Sequence[Any]) -> Any:
 
 
 def merge_rows(query: Any, lists: Iterable[Iterable[Any]]) -> list[Any]:
-    """Merge the rows that answer a query for ``Tasks``, ``Queues`` or ``Namespaces``."""
+    """Merge the rows of a query for ``Tasks``, ``Queues`` or ``Namespaces``."""
     if isinstance(query, queries.Tasks):
         return in_order_of(query.ids, lists)
     if isinstance(query, queries.Queues):
@@ -78,8 +78,8 @@ def _merge_task_replies(request: TasksRequest, replies: Sequence[TasksReply]) ->
     # A page can exceed the limit. If it were cut, the next page would skip the dropped tasks.
     limit = None if is_paged else request.limit
     if request.queue:
-        # The queue is moving. A cursor belongs to one shard, so the listing goes on only in the new shard, and shows no
-        # more than this first page of the old one (see ``VerbRouter._shards_for``).
+        # The queue is moving. A cursor belongs to one shard, so the listing continues only in the new shard, and shows
+        # no more than this first page of the old one (see ``VerbRouter._shards_for``).
         cursor = replies[0].next
     else:
         # The request names ids, which have no pages, or lists the tasks that wait for one task, which share its shard.

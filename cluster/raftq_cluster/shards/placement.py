@@ -1,10 +1,10 @@
-"""Find the *home* of an operation: the shard that must execute it. Refuse an atomic operation that would need two.
+"""Find the shard that must execute an operation. Refuse an atomic operation that would need two.
 
-An operation names queues, namespaces and tasks, its *parts* (see ``routing_keys``). The shards file gives the shard of a queue
-or namespace, and the ``Locator`` that of a task. Usually all parts are in one shard, and ``known_shards`` says so without
-any request. Otherwise the router divides the operation if it can, as it does a renewal, or else calls ``find_shard``.
+An operation names queues, namespaces and tasks, its parts (see ``routing_keys``). The shards file gives the shard of a
+queue or namespace, and the ``Locator`` that of a task. Usually all parts are in one shard, which ``known_shards`` finds
+without a request. Otherwise the router splits the operation if it can, as with a renewal, or calls ``find_shard``.
 
-A queue that is *moving* has two shards, the new one and the old one (see ``prefix_moves``). For example, a modification that
+A moving queue has two shards, the new one and the old one (see ``prefix_moves``). For example, a modification that
 only inserts into such a queue goes to the new shard. If it also deletes a task of the old shard, all of it goes there.
 """
 
@@ -23,7 +23,7 @@ _SLOW_PATH_KINDS: Final = {op.TRANSACT, op.CLAIM_DOCS, op.CONFIGURE, op.CHANGE_S
 
 
 def known_shards(locator: Locator, operations: Iterable[Any]) -> list[str]:
-    """Return the home of each operation, or "" if it is not known at once.
+    """Return the shard of each operation, or "" if it is not known at once.
 
     It is not known for the ``_SLOW_PATH_KINDS`` kinds, for a task that must be searched for, for a moving queue, and for
     parts in different shards.
@@ -67,9 +67,9 @@ def common_shard(targets: Iterable[str]) -> str:
 
 
 async def find_shard(locator: Locator, operation: Any) -> str:
-    """Return the home of an atomic operation, and ask all shards for its tasks if necessary.
+    """Return the shard of an atomic operation, and ask all shards for its tasks if necessary.
 
-    Return "" if none of its parts was found, or if one of its tasks may be in a shard that did not answer. The router
+    Return "" if none of its parts was found, or if one of its tasks may be in a shard that did not respond. The router
     then tries the operation in each shard.
 
     Raises:

@@ -1,15 +1,16 @@
-"""Move queues to another shard while they are used: prevent duplicate inserts, copy settings, find what is left behind.
+"""Move a prefix to another shard online: prevent duplicate inserts, copy settings, and detect orphaned data.
 
-A *word*, the first segment of a queue's name, is moving while the shards file names its old shard under ``was``. Claims
+A prefix is moving while the shards file names its old shard under ``was``. Claims
 then go to both shards, and new tasks to the new one. But a client can retry an insert that the old shard has already
 executed, and the nodes do not all reload the file at the same moment.
 
-So the ``router`` first *closes* the insert in the old shard: it sends the request there with an added delete that
-always fails. If the old shard knows the idempotency key, it returns its stored answer. Otherwise it stores the refusal
+So the ``router`` first fences the insert in the old shard: it sends the request there with an added delete that
+always fails. If the old shard knows the idempotency key, it replays the outcome. Otherwise it stores the refusal
 under that key, and so can never execute this insert. Only then does the router send the insert to the new shard.
 
-Docs, and tasks with integer ids, stay in the old shard while the word moves, because two shards cannot share them (see
-``Part.is_pinned``). ``Reconciler`` does the background work of a move: it copies settings and finds what is left behind.
+Docs, and tasks with integer ids, stay in the old shard while the prefix moves, because two shards cannot share them
+(see ``Part.is_pinned``). ``Reconciler`` does the background work of a move: it copies settings and detects orphaned
+data.
 """
 
 import asyncio
@@ -26,13 +27,13 @@ from raftq_cluster.shards.routing_keys import with_field
 from raftq_cluster.shards.shard_file import ShardFile
 
 RECONCILE_S: Final = 60.0  # between two rounds of ``Reconciler``
-RETRY_S: Final = 1.0  # the pause after a round that has failed
+RETRY_S: Final = 1.0  # the backoff after a failed round
 MAX_NAMES: Final = 10_000  # the most queues, and the most namespaces, that one check reads
 _MISSING_TASK: Final = op.Target(" ", 0)  # no task has this id, because ids have no spaces
 
 
 def fencing_copy(operation: Any) -> Any:
-    """Return a copy of a modification that closes it: the copy fails, unless its key has a stored answer."""
+    """Return a copy of a modification that fences it: the copy fails, unless its key has a stored outcome."""
     return with_field(operation, deletes=(*op.unwrap(operation).deletes, _MISSING_TASK))
 
 
@@ -42,21 +43,22 @@ def is_fenced(outcome: Outcome) -> bool:
 
 
 def outcome_from_old_shard(outcome: Outcome) -> Outcome | None:
-    """Return the client's answer from the outcome of a ``fencing_copy``, or None if the new shard must insert."""
-    if not isinstance(outcome, Refused):  # the stored answer of an earlier attempt, or ``NotDone``
+    """Return the client's outcome, given that of a ``fencing_copy``, or None if the new shard must insert."""
+    if not isinstance(outcome, Refused):  # the replay of an earlier attempt, or ``NotDone``
         return outcome
     if collisions := tuple([part for part in outcome.failed if part.part == INSERT]):
         # The old shard has tasks with these ids. Report only them, and not the added delete.
         return outcome._replace(failed=collisions)
     if outcome.code == STORE_FULL:
-        # The old shard does not know the key, and has no room for keys. So the insert is not closed, but the old shard
-        # refuses it too while it is full. If it gets room, a retry through a node with the old file can be a duplicate.
+        # The old shard does not know the key, and has no capacity for keys. So the insert is not fenced, but the old
+        # shard refuses it too while it is full. Afterwards, a retry through a node with the old file can create a
+        # duplicate.
         return None
     return None if is_fenced(outcome) else outcome
 
 
 class Reconciler:
-    """Periodically copies the settings of queues that move to this shard, and looks for data that a move left here."""
+    """Periodically copies the settings of queues that move to this shard, and checks for orphaned data."""
 
     def __init__(self, service: Service, file: ShardFile, links: Mapping[str, Link]) -> None:
         self._service, self._file, self._links = service, file, links
@@ -75,7 +77,7 @@ class Reconciler:
 
     def warnings(self) -> list[str]:
         """Return a warning if this shard has data that belongs to another."""
-        why = f"is still in the shard {self._file.own} and belongs to another, so nobody gets its tasks or docs"
+        why = f"is still in the shard {self._file.own} and belongs to another, so its tasks and docs are unreachable"
         return [f"{self._orphan} {why}"] if self._orphan else []
 
     async def _run(self) -> None:

@@ -1,11 +1,11 @@
-"""Send each operation to its *home*, the shard that must execute it.
+"""Send each operation to the shard that owns its queues and tasks.
 
 The router reaches this node's shard through its ``Service``, and each other shard through a ``Link``. It keeps one link
 for each shard in the shards file.
 
-Usually ``placement`` knows the home at once, and ``submit`` only passes the operation on. That is the *fast path*. Any
-other operation takes the *slow path*, ``_execute``, in an asyncio task of its own. There the router can ask other shards
-where a task is, and can give one operation to several shards (see ``fan_out``).
+Usually ``placement`` knows the shard at once, and ``submit`` only forwards the operation (the fast path). Any other
+operation takes the slow path, ``_execute``, in an asyncio task of its own. There the router can ask other shards where
+a task is, and can give one operation to several shards (see ``fan_out``).
 """
 
 import asyncio
@@ -32,15 +32,15 @@ from raftq_cluster.shards.shard_file import ShardFile
 from raftq_cluster.shards.task_locator import Locator
 from raftq_cluster.shards.wire import refusal_as_outcome
 
-# The outcome of an insert that reaches the old shard of a moving queue after an earlier attempt was *closed* there, that
-# is, barred from that shard (see ``prefix_moves``). The outcome is unknown, because the new shard may have executed the insert.
-MOVED: Final = NotDone(UNKNOWN, "this queue moves to another shard: ask again")
+# The outcome of an insert that reaches the old shard of a moving queue after an earlier attempt was fenced there (see
+# ``prefix_moves``). It is unknown, because the new shard may have executed the insert.
+MOVED: Final = NotDone(UNKNOWN, "this queue is moving to another shard: retry")
 
 _log = structlog.get_logger(__name__)
 
 
 class _Routed(list[op.Operation]):
-    """Operations that all belong to the shard ``shard``, so that ``submit`` need not find it again."""
+    """Operations that all belong to ``shard``, so that ``submit`` need not find it again."""
 
     shard = ""
 
@@ -79,7 +79,7 @@ class Router:
         return self._own if shard == self.file.own else self.links[shard]
 
     def with_leader(self, shards: Collection[str]) -> Collection[str]:
-        """Leave out the shards without a leader, which would answer only after seconds, unless none has one."""
+        """Leave out the shards without a leader, which would respond only after seconds, unless none has one."""
         return [shard for shard in shards if self.shard(shard).status().leader] or shards
 
     def end_waits(self) -> None:
@@ -112,7 +112,7 @@ class Router:
     def split(
         self, operations: list[op.Operation], tags: list[Any], *, is_one_queue: bool = False
     ) -> list[tuple[list[op.Operation], list[Any]]]:
-        """Group operations and their tags by home (see ``service/api.py``). One without a known home stays alone."""
+        """Group operations and their tags by shard (see ``service/api.py``). One without a known shard stays alone."""
         if shard := common_shard(
             known_shards(self.locator, operations[:1] if is_one_queue else operations)
         ):
@@ -164,7 +164,7 @@ class Router:
         sink(index, [outcome])
 
     async def _execute(self, operation: Any) -> IndexedOutcome:
-        """Execute an operation for which the fast path has found no single home."""
+        """Execute an operation for which the fast path has found no single shard."""
         kind = op.unwrap(operation)[0]
         # These four kinds can concern several shards.
         if kind == op.CLAIM:
@@ -192,16 +192,16 @@ class Router:
         return await fan_out.try_each(self.run_in, operation, leaders_first)
 
     async def _renewal_shards(self, renewal: Any) -> dict[str, str]:
-        """Return the shard for each id in a renewal. Leave out the tasks that may be in a shard that does not answer."""
+        """Return the shard for each id in a renewal. Omit the tasks that may be in a shard that does not respond."""
         ids = [id_ for id_, _version in op.unwrap(renewal).targets]
         shards, undecided = await self.locator.locate(ids)
         # A task that no shard has goes to this node's shard, which reports it as lost.
         return {id_: shards.get(id_, self.file.own) for id_ in ids if id_ not in undecided}
 
     async def _fence_in_old_shards(self, shard: str, operation: Any) -> IndexedOutcome | None:
-        """*Close* the inserts into moving queues: make sure that their old shards never execute them (see ``prefix_moves``).
+        """Fence inserts into moving queues, so that their old shards never execute them (see ``prefix_moves``).
 
-        Return None if ``shard`` may now execute the operation. Otherwise return the answer for the client: what an old
+        Return None if ``shard`` may now execute the operation. Otherwise return the outcome for the client: what an old
         shard has stored for an earlier attempt, or its refusal or failure.
         """
         queues = [part.name for part in parts_of(operation) if part.insert_position is not None]
@@ -214,6 +214,6 @@ class Router:
         return None
 
     async def run_in(self, shard: str, operation: op.Operation) -> IndexedOutcome:
-        """Execute an operation in the shard ``shard``."""
+        """Execute an operation in ``shard``."""
         index, (outcome,) = await submitted(partial(self._submit_to, shard), [operation])
         return index, outcome

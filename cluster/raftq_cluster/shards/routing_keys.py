@@ -1,6 +1,6 @@
 """Say which queues, namespaces and tasks an operation names, because they decide its shard. Pure.
 
-Here, each of them is a *part* of the operation. For example, a modification that deletes the task ``t1`` and inserts
+Here, each of them is a ``Part`` of the operation. For example, a modification that deletes the task ``t1`` and inserts
 ``t2`` into ``/mail`` has the parts ``Part("", "t1")`` and ``Part("/mail", "t2", insert_position=0)``.
 
 An operation that another shard has forwarded can be a plain tuple, whose first item is its kind. So the functions that
@@ -22,8 +22,8 @@ class Part(NamedTuple):
 
     name: str  # a queue or namespace; "" if the part is a task that is named only by its id
     id: str = ""  # of the task
-    # Whether it stays in the old shard while its word moves (see ``prefix_moves``), because two shards cannot share it. Docs
-    # with one key have one version and lease. Integer ids (``serial``) come from one counter for each queue.
+    # Whether it stays in the old shard while its prefix moves (see ``prefix_moves``), because two shards cannot share
+    # it. Docs with one key have one version and lease. Integer ids (``serial``) come from one counter for each queue.
     is_pinned: bool = False
     insert_position: int | None = None  # among the inserts of the request; None for other parts
 

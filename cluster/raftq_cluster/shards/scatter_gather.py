@@ -1,4 +1,4 @@
-"""Ask several shards at once, and wait for as many answers as the request needs. ``merging`` makes one of them."""
+"""Query several shards concurrently, and wait for as many responses as the request needs. ``merging`` combines them."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
@@ -15,10 +15,10 @@ async def gather_responses(
     is_partial: bool,
     is_enough: Callable[[Iterable[T]], bool] = lambda _: False,
 ) -> dict[str, T]:
-    """Return the answers by shard, in the order of ``requests``.
+    """Return the responses by shard, in the order of ``requests``.
 
-    As soon as ``is_enough`` accepts the answers so far, the other shards are left out. With ``is_partial``, shards that
-    cannot answer are left out too, if at least one has answered.
+    As soon as ``is_enough`` accepts the responses so far, the other shards are left out. With ``is_partial``, shards
+    that fail are left out too, if at least one has responded.
 
     Raises:
         Refusal: that of a shard. ``invalid`` and ``forbidden`` are raised at once, because the request itself is wrong.

@@ -10,8 +10,8 @@ The forwarding node has authenticated the client. Who applies the client's permi
 - ``CALL`` (a verb): the permissions come with the request, and this node applies them.
 
 A claim that waits in several shards takes no task at first (see ``waiting_claims``). The other node submits it here with the
-flag ``only_watches``, and this node answers ``WOKEN`` when a task is ready. Only one waiter is woken for each task. So
-if the other node then does not want the task, it sends a ``WAKE`` frame, and this node wakes the next waiter.
+flag ``only_watches``, and this node responds with ``WOKEN`` when a task is ready. Only one waiter is woken for each
+task. So if the other node then does not want the task, it sends a ``WAKE`` frame, and this node wakes the next waiter.
 """
 
 import asyncio
@@ -67,7 +67,7 @@ class ShardServer:
     def drain(self) -> None:
         """Tell the connected nodes to switch to another node of this shard."""
         for connection in self._running:
-            connection.send(number=0, kind=wire.LEAVING, body=None)  # it answers no request
+            connection.send(number=0, kind=wire.LEAVING, body=None)  # unsolicited
 
     def stop(self) -> None:
         """Close all connections."""
@@ -78,7 +78,7 @@ class ShardServer:
         for cancel in list(self._running.pop(connection).values()):
             cancel()  # a cancelled claim releases any task that it still gets
         # The other node can no longer send ``WAKE`` for a claim that was woken. Any waiter here could then sleep
-        # although a task is ready, so let all of them ask again.
+        # although a task is ready, so let all of them retry.
         self._service.end_waits()
 
     def _on_frame(self, connection: ShardConnection, number: int, kind: str, body: Any) -> None:
@@ -138,7 +138,7 @@ class ShardServer:
                 running[number] = cancel
 
     def _refusal_reason(self, operations: Sequence[op.Operation]) -> str:
-        """Return why this shard cannot execute the operations now, or "". A retry by the client is routed afresh."""
+        """Return why this shard cannot execute the operations now, or "". A retry by the client is routed again."""
         names = {part.name for item in operations for part in parts_of(item) if part.name}
         owns_all = all(self._file.own in self._file.owners(name) for name in names)
         return "" if owns_all else "the nodes have different --shards files"
@@ -155,20 +155,20 @@ class ShardServer:
             connection.send(number, wire.DONE, (index, ()))
         else:
             # A single outcome is too large. Its operation was done, so it must not be refused. Aborting makes all
-            # pending outcomes unknown, and their clients retry. A retried modification gets the answer that is stored
-            # under its idempotency key. That answer omits the tasks' values, so it fits and causes no second abort.
+            # pending outcomes unknown, and their clients retry. A retried modification gets the outcome that is stored
+            # under its idempotency key. That replay omits the tasks' values, so it fits and causes no second abort.
             connection.abort()
 
     async def _respond(
         self, connection: ShardConnection, number: int, kind: str, body: Any
     ) -> None:
-        """Run a ``READ`` or an ``CALL``, and send its answer or refusal."""
+        """Run a ``READ`` or an ``CALL``, and send its result or refusal."""
         try:
             run: Any = {wire.READ: self._run_query, wire.CALL: self._call_verb}[kind]
             response = await run(*body)
             if not connection.send(number, wire.RESPONSE, response):  # too large for one frame
-                raise Refusal("too_large", "the answer is too large: ask for less")  # noqa: TRY301
-        except Exception as error:  # noqa: BLE001 - a bug in one answer must not lose the other answers
+                raise Refusal("too_large", "the response is too large: request fewer items")  # noqa: TRY301
+        except Exception as error:  # noqa: BLE001 - a bug in one read must not affect the others
             refusal = error if isinstance(error, Refusal) else INTERNAL
             if refusal is INTERNAL:
                 _log.exception("a read for another shard failed")
@@ -187,7 +187,7 @@ class ShardServer:
         self, name: str, data: bytes, fmt: Format, token: Sequence[Any] | None
     ) -> tuple[int, bytes]:
         if name not in wire.FORWARDED_VERBS:
-            raise Refusal("forbidden", "a shard cannot ask this of another one")
+            raise Refusal("forbidden", "this request cannot be forwarded between shards")
         verb, service = VERBS[name], self.service_for(token)
         index, reply = await call(service, verb, decode(data, verb.request, fmt), fmt)
         return index, encode(reply, fmt)

@@ -1,10 +1,10 @@
 """Read the shards file, which says which shard owns which queues and where its nodes are.
 
-A shard owns *prefixes*. The first segment of a name is its prefix: ``/mail/out`` and ``mail`` both belong to the shard that
-owns ``mail``. One shard, the *default shard*, lists no prefixes and owns everything else. A prefix is *moving* while the
-file also names its old shard.
+A shard owns prefixes. A name's prefix is its first segment: ``/mail/out`` and ``mail`` both belong to the shard that
+owns ``mail``. The default shard lists no prefixes and owns everything else. A prefix is moving while the file also
+names its old shard.
 
-All nodes have the same file, with the secret by which different shards trust each other; see ``docs/shards.md``.
+All nodes have the same file, with the secret with which shards authenticate each other; see ``docs/shards.md``.
 """
 
 import re
@@ -78,9 +78,7 @@ class ShardFile(WatchedFiles):
             if segment.endswith("*"):
                 matches = [owned for owned in self._owners if owned.startswith(segment[:-1])]
                 shards.update(*map(self.owners, matches))
-                shards.add(
-                    self.default_shard
-                )  # the prefix also matches prefixes that no shard lists
+                shards.add(self.default_shard)  # the pattern also matches unlisted prefixes
             else:
                 shards.update(self.owners(pattern))
         return shards or set(self.shards)
@@ -129,7 +127,7 @@ def _errors(own: str, secret: bytes, shards: Mapping[str, Shard]) -> Iterator[st
     if len(shards) > MAX_SHARDS:
         yield f"{len(shards)} shards; there can be {MAX_SHARDS}"
     if sum(not shard.prefixes for shard in shards.values()) != 1:
-        yield "exactly one shard must have no prefixes: it owns all others"
+        yield "exactly one shard must have no prefixes: it is the default shard"
     yield from (f"the shard {name} has no nodes" for name in shards if not shards[name].nodes)
     owners = Counter(prefix for shard in shards.values() for prefix in shard.prefixes)
     yield from (

@@ -1,7 +1,7 @@
-"""The service that the servers of a node get if there are several shards. It passes each request on to its shards.
+"""The service that the servers of a node get if there are several shards. It routes each request to its shards.
 
 Such a node has two services. ``own``, a plain ``Service``, works on this node's shard only. The ``Router`` and the
-``ShardServer`` use it for requests that have reached their shard. ``ShardedService`` stands before it:
+``ShardServer`` use it for requests that have reached their shard. ``ShardedService`` is in front of it:
 
 - Operations go to the ``Router``, and claims that wait in several shards to ``CrossShardWait``.
 - Verbs that only read go to the ``VerbRouter``, which ``verbs.call`` finds in the attribute ``shards``.
@@ -54,7 +54,7 @@ class ShardedService(Service):
         *,
         only_watches: bool = False,
     ) -> Callable[..., None]:
-        """Let a claim wait in the shard of its queues, their *home*, or in several shards."""
+        """Let a claim wait in the shard of its queues, or in several shards."""
         # A stopping node refuses the claim. A claim that only watches for new tasks watches this node's shard.
         if self._stopping or only_watches:
             return super().claim(claim, wait_ms, sink, tenant, only_watches=only_watches)

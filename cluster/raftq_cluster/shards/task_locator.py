@@ -1,7 +1,7 @@
-"""Find the shard that has a task, when a request names only the task's id. That shard is the task's *home*.
+"""Find the shard that has a task, when a request names only the task's id.
 
-Asking all shards (``locate``) always works, but is too slow for the usual request, in which a worker finishes the task
-that it has just claimed. So ``shard_to_change`` and ``shard_to_read`` first try three things that need no request:
+Querying all shards (``locate``) always works, but is too slow for the usual request, in which a worker finishes the
+task that it has just claimed. So ``shard_to_change`` and ``shard_to_read`` first try three things that need no request:
 
 1. The id can contain the queue, and the shards file gives a queue's shard. A job that was enqueued with a key has such
    an id: ``/shop/send_mail:welcome-7``. This fails while the queue moves between two shards (see ``prefix_moves``).
@@ -36,7 +36,7 @@ class Located(NamedTuple):
     """The result of a search for tasks. A task that is in neither field does not exist."""
 
     task_shards: dict[str, str]  # id -> shard, for the tasks that were found
-    undecided: set[str]  # the ids that were not found while a shard could not answer
+    undecided: set[str]  # the ids that were not found while a shard was unavailable
 
 
 class Locator:
@@ -50,21 +50,21 @@ class Locator:
         self._own, self._shard = own, shard
 
     def shard_to_change(self, id_: str) -> str:
-        """Return the shard of a task that is to be changed, or "" if all shards must be asked."""
+        """Return the shard of a task that is to be changed, or "" if all shards must be queried."""
         if ":" in id_ and (queue := _queue_in(id_)):  # the first test saves a call
             return self.file.sole_owner(queue)
         # ``task_claims`` is how often this shard's task was claimed, or None if there is no such task.
         return self.seen.get(id_) or (self.file.own if self._own.task_claims(id_) else "")
 
     def shard_to_read(self, id_: str) -> str:
-        """Return the shard of a task that is only read or waited for, or "" if all shards must be asked."""
+        """Return the shard of a task that is only read or waited for, or "" if all shards must be queried."""
         if queue := _queue_in(id_):
             return self.file.sole_owner(queue)
         exists_here = self._own.task_claims(id_) is not None
         return self.seen.get(id_) or (self.file.own if exists_here else "")
 
     def remember(self, shard: str, outcomes: Sequence[Any]) -> None:
-        """Update the cache with the tasks in outcomes of the shard ``shard``."""
+        """Update the cache with the tasks in outcomes from ``shard``."""
         if shard == self.file.own and not self.seen:
             return
         ids = [row.id for outcome in outcomes if type(outcome) in _WITH_TASKS for row in outcome[0]]
@@ -80,7 +80,7 @@ class Locator:
         """Find the tasks that an operation changes, and those that it makes other tasks wait for (``after``).
 
         Raises:
-            Refusal: two shards have the same id, or a shard whose answer is needed is unavailable.
+            Refusal: two shards have the same id, or a shard that is needed is unavailable.
         """
         guesses = {id_: self.shard_to_read(id_) for id_ in awaited}
         guesses |= {id_: self.shard_to_change(id_) for id_ in to_change}
@@ -88,12 +88,12 @@ class Locator:
         sought = tuple(id_ for id_ in guesses if id_ not in task_shards)
         if not sought:
             return Located(task_shards, set())
-        # An awaited task that is overlooked counts as ended, and its follower would start early.
+        # An awaited task that is overlooked counts as ended, and its dependent would start early.
         is_lax = not awaited
         found, all_responded = await self._query_all_shards(sought, stale=is_lax, is_partial=is_lax)
         missing = tuple(id_ for id_ in sought if id_ not in found)
         if missing and all_responded and is_lax:
-            # A stale state can lack a new task, whose worker would take it for lost. So ask for the current state,
+            # A stale state can lack a new task, whose worker would consider it lost. So read the current state,
             # unless a shard has no leader: waiting for one would hold up the renewal of the other tasks.
             all_responded = all(self._shard(name).status().leader for name in self.file.shards)
             if all_responded:
@@ -108,9 +108,9 @@ class Locator:
     async def _query_all_shards(
         self, ids: tuple[str, ...], *, stale: bool, is_partial: bool
     ) -> tuple[dict[str, list[str]], bool]:
-        """Return the shards that have each id, and whether all shards have answered.
+        """Return the shards that have each id, and whether all shards have responded.
 
-        With ``is_partial``, shards that cannot answer are skipped. Otherwise their refusal is raised.
+        With ``is_partial``, shards that are unavailable are skipped. Otherwise their refusal is raised.
         """
         query = queries.Tasks("", "", ids, len(ids), omit_values=True)
         reads = {name: self._shard(name).read(query, stale=stale) for name in self.file.shards}

@@ -1,7 +1,7 @@
-"""Run a verb that only reads, such as "tasks" or a dry run of "modify", in the shards that can know the answer.
+"""Run a read-only verb, such as "tasks" or a dry run of "modify", in the shards that can have the data.
 
-Each of these shards, the request's *homes*, runs the whole verb itself, because only it knows its events and workers.
-It applies the permissions of the client's token. A queue that is *moving* has two homes: ``ShardFile.owners`` gives its new
+Each of these shards runs the whole verb itself, because only it knows its events and workers.
+It applies the permissions of the client's token. A moving queue has two shards: ``ShardFile.owners`` gives its new
 shard and then its old one (see ``prefix_moves``).
 
 To make a new verb work across shards, list it in ``wire.FORWARDED_VERBS``. Add a case to ``VerbRouter._shards_for`` unless
@@ -25,7 +25,7 @@ from raftq_cluster.shards.scatter_gather import gather_responses, has_all
 from raftq_cluster.shards.server import ShardServer
 from raftq_cluster.shards.wire import FORWARDED_VERBS
 
-# The verbs about a single task or failure. Their replies are not merged: the shard that has the item answers alone.
+# The verbs about a single task or failure. Their replies are not merged: the shard that has the item responds alone.
 _SINGLE_ITEM_VERBS: Final = frozenset({"task", "reason", "history", "failure"})
 
 
@@ -58,7 +58,7 @@ class VerbRouter:
         return await self._merged(verb.name, document, requests)
 
     def _shards_for(self, verb: str, document: Any) -> Collection[str]:
-        """Return the shards that can know the answer to a request."""
+        """Return the shards that can have the data for a request."""
         file, locator = self._router.file, self._router.locator
         shards: Collection[str]
         match verb:
@@ -100,7 +100,7 @@ class VerbRouter:
         self, verb: str, document: Any, requests: Mapping[str, Awaitable[Result]]
     ) -> Result:
         """Wait for the replies of the shards, and merge them into one."""
-        # Accept a partial result only for stale reads and for "problems", with which the web page and ``raftq check``
+        # Accept a partial result only for stale reads and for "problems", with which the dashboard and ``raftq check``
         # report an unreachable shard. Elsewhere a program would mistake a partial result for a complete one.
         is_partial = verb == "problems" or getattr(document, "consistency", "") == "stale"
         ids = document.id if verb == "tasks" else ()
@@ -119,7 +119,7 @@ class VerbRouter:
 
 
 async def _first_found(requests: Mapping[str, Awaitable[Result]]) -> Result:
-    """Return the answer of a shard that has the task or failure. If none has, return an empty history, or raise."""
+    """Return the result of a shard that has the task or failure. If none has, return an empty history, or raise."""
     responses = await gather_responses(
         requests, is_partial=False, is_enough=lambda results: any(map(_is_found, results))
     )

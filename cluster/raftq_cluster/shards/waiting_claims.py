@@ -2,14 +2,14 @@
 
 If the claim itself waited in each shard, tasks that arrive together would all be claimed. All but one would have to be
 released, and each such claim counts against the task's ``max_expired_leases``. So the claim only watches its queues in each
-shard (see ``service/waiters``), and is submitted to one woken shard after the other until it gets a task.
+shard (see ``service/waiters``), and is submitted to the woken shards sequentially until it gets a task.
 
 A shard is watched before it is asked, because a task could otherwise arrive unnoticed in between.
 
-A shard wakes only one waiter for each new task. So a claim that was woken must pass the *wake-up* on to the next waiter
+A shard wakes only one waiter for each new task. So a claim that was woken must pass the wake-up on to the next waiter
 when it ends, unless it has found the shard empty. Otherwise that waiter could sleep although a task is ready.
 
-A shard that fails is retried, and the claim goes on in the others, so that one shard cannot stop a worker. This holds
+A shard that fails is retried, and the claim continues in the others, so that one shard cannot stop a worker. This holds
 even if the outcome there is unknown. The price is that this shard may have leased a task to nobody, which is then free
 only when its lease expires. If the wait ends without a task, the client gets that unknown outcome.
 """
@@ -27,7 +27,7 @@ from raftq_cluster.service.waiters import NO_TASKS, WOKEN, found_nothing
 from raftq_cluster.shards.fan_out import IndexedOutcome, claims_by_shard, ends_claim, is_unknown
 from raftq_cluster.shards.router import Router
 
-RETRY_S: Final = 0.25  # the pause before a waiting claim retries an unavailable shard
+RETRY_S: Final = 0.25  # the backoff before a waiting claim retries an unavailable shard
 _NO_LEADER: Final = NotDone("unavailable", "the shard has no leader")
 
 
@@ -65,7 +65,7 @@ class CrossShardWait:
         router.spawn(self._run())
 
     def cancel(self, *, is_gone: bool = True) -> None:
-        """End the wait without an answer. With ``is_gone``, the shards count the worker as ended."""
+        """End the wait without a response. With ``is_gone``, the shards count the worker as ended."""
         self._is_cancelled = True
         self._inbox.put_nowait(None)
         self._clean_up(is_gone=is_gone)
@@ -107,7 +107,7 @@ class CrossShardWait:
             self._sink(index, [outcome])
 
     async def _wait(self) -> IndexedOutcome:
-        """Handle one message after the other, until there is an answer for the client."""
+        """Handle messages until there is an outcome for the client."""
         while (message := await self._inbox.get()) is not None and not self._is_cancelled:
             if isinstance(message, _TryClaim):
                 index, outcome = await self._claim_in(message.shard)
@@ -149,7 +149,7 @@ class CrossShardWait:
         if is_unknown(outcome):
             self._unknown[shard] = outcome
         elif claim.key and found_nothing(outcome):
-            # An earlier claim with an unknown outcome took nothing, or this one would have got its stored answer.
+            # An earlier claim with an unknown outcome took nothing, or this one would have replayed its outcome.
             self._unknown.pop(shard, None)
         return index, outcome
 

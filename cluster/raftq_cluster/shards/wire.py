@@ -1,8 +1,8 @@
 """Define what the frames between nodes of different shards contain. Pure.
 
 A ``Link`` sends requests, and the ``ShardServer`` of another shard responds. A frame has the number of its request, a
-kind and a body (see ``connection``). In a body, a list of operations is encoded as in the log, and is called a
-*segment*. An outcome is a pair from ``pack_outcome``. A document is encoded as in the HTTP API.
+kind and a body (see ``connection``). In a body, a list of operations is encoded as in the log, and is called a segment.
+An outcome is a pair from ``pack_outcome``. A document is encoded as in the HTTP API.
 """
 
 from collections.abc import Mapping
@@ -26,12 +26,12 @@ from raftq_cluster.service.refusals import Refusal, refusal_of
 # Execute operations. Body: (segment, None). For a single claim that waits for a task, None is replaced by the arguments
 # of ``Service.claim``: (wait_ms, tenant, only_watches).
 SUBMIT: Final = "submit"
-# Answer a query. Body: (its name in ``QUERIES``, its fields, whether a stale answer will do).
+# Run a query. Body: (its name in ``QUERIES``, its fields, whether a stale read is allowed).
 READ: Final = "read"
 # Run a verb. Body: (its name, document, JSON or MessagePack, the fields of the client's ``Principal`` or None).
 CALL: Final = "call"
 # Cancel the waiting claim or the read that has this frame's number. Body: True if the server is to count the claim's
-# worker as ended. A request that was still running is answered with an empty claim, which for a read means "cancelled".
+# worker as ended. A request that was still running gets an empty claim, which for a read means "cancelled".
 CANCEL: Final = "end"
 # Wake the next waiter. The server wakes only one waiting claim for each ready task, so the link sends this if its claim
 # was woken but will not take the task (see ``waiting_claims``). Body: a segment with that claim. There is no response.
@@ -41,9 +41,9 @@ STATUS: Final = "status"
 
 # The kinds of frames that a server sends, with their bodies.
 
-DONE: Final = "done"  # answers SUBMIT: (log index, outcomes)
+DONE: Final = "done"  # for SUBMIT: (log index, outcomes)
 PART: Final = "part"  # like DONE, with the first outcomes, if one frame is too small for all
-RESPONSE: Final = "response"  # answers READ, CALL or STATUS: (log index, the rows, reply or status)
+RESPONSE: Final = "response"  # for READ, CALL or STATUS: (log index, the rows, reply or status)
 # Refuses READ or CALL: (log index, the refusal as an outcome, the name of the request's field that is wrong or "").
 REFUSAL: Final = "refusal"
 LEAVING: Final = "leaving"  # unsolicited: this node is stopping, so use another one
@@ -56,7 +56,7 @@ _OPERATIONS: Final[Mapping[int, Any]] = {
     op.CHANGE_SETTINGS: op.ChangeSettings, op.FORGET: op.Forget, op.TRANSACT: op.Transact,
     op.CLAIM_DOCS: op.ClaimDocs, op.RESTRICTED: op.Restricted, op.WITHDRAW: op.Withdraw,
 }  # fmt: skip
-# The queries that another shard may ask, with the class of their rows.
+# The queries that another shard may send, with the class of their rows.
 ROWS: Final[Mapping[type, Any]] = {
     queries.Tasks: out.TaskRow,
     queries.Queues: out.QueueStats,
@@ -65,7 +65,7 @@ ROWS: Final[Mapping[type, Any]] = {
     queries.AllSettings: SettingsRow,
 }
 QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in ROWS}
-# The verbs that another shard may ask for. None changes the membership; "modify" is for dry runs.
+# The verbs that another shard may forward. None changes the membership; "modify" is for dry runs.
 FORWARDED_VERBS: Final = {
     "task", "reason", "history", "failure", "tasks", "queues", "namespaces", "docs", "settings", "failures", "problems",
     "workers", "durations", "series", "events", "modify",
@@ -73,7 +73,7 @@ FORWARDED_VERBS: Final = {
 
 
 class ShardStatus(NamedTuple):
-    """The answer to ``STATUS``."""
+    """The response to ``STATUS``."""
 
     cluster_id: str = ""
     leader: str = ""  # id of the node; "" if there is none
@@ -88,7 +88,7 @@ def unpack_operations(segment: bytes) -> list[Any]:
     try:
         return [_OPERATIONS[operation[0]]._make(operation) for operation in operations]
     except KeyError as error:
-        raise CodecError(f"no client asks for operations of the kind {error}") from None
+        raise CodecError(f"clients cannot submit operations of the kind {error}") from None
 
 
 def pack_outcome(outcome: Any) -> tuple[int, Any]:
@@ -120,7 +120,7 @@ def refusal_as_outcome(refusal: Refusal) -> out.Refused | out.NotDone:
 
 
 def unpack_response(kind: str, index: int | None, content: Any, field: str = "") -> list[Any]:
-    """Return what a response frame carries: outcomes, one answer, or one ``Refusal``."""
+    """Return what a response frame carries: outcomes, one result, or one ``Refusal``."""
     if kind == REFUSAL:
         refusal = refusal_of(_unpack_outcome(*content), index)
         refusal.field = field

@@ -110,7 +110,7 @@ class Monitor:
         self, client: AsyncClient, pool: WorkerPool, files: int, say: Callable[[str], None]
     ) -> None:
         self._client = client
-        self._workforce = pool
+        self._pool = pool
         self._files = files
         self._say = say
 
@@ -118,7 +118,7 @@ class Monitor:
         """Wait until the queues are as wanted; fails if a worker dies meanwhile."""
         polls = 0
         while not is_reached(progress := await poll(self._client)):
-            self._workforce.check()
+            self._pool.check()
             if polls % POLLS_PER_LINE == 0:
                 self._say(self._describe(progress))
             polls += 1

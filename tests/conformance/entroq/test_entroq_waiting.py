@@ -105,7 +105,7 @@ async def claimed_by(service: ScriptedService) -> Any:
 async def test_claim_wait_survives_leader_change_and_keeps_key_when_in_doubt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(retries, "RETRY_PAUSE_S", 0.0)
+    monkeypatch.setattr(retries, "RETRY_BACKOFF_S", 0.0)
     async with serving() as node, entroq(node) as eq:
         await insert(eq)
         operation = handlers.claim_of(protojson.CLAIM.read({"queues": ["/q"]}), "k")
@@ -124,7 +124,7 @@ async def test_claim_wait_continues_if_task_of_lost_response_is_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The answer was lost, the lease ended, others did the task: the key remembers a claim of nothing."""
-    monkeypatch.setattr(retries, "RETRY_PAUSE_S", 0.0)
+    monkeypatch.setattr(retries, "RETRY_BACKOFF_S", 0.0)
     async with serving() as node, entroq(node) as eq:
         service, lost = node.service, [True]
 

@@ -59,7 +59,7 @@ class Troubled(Service):
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retries, "RETRY_PAUSE_S", 0.0)
+    monkeypatch.setattr(retries, "RETRY_BACKOFF_S", 0.0)
 
 
 async def do(service: Service, caller: RetryingCaller, method: str, **document: Any) -> Any:

@@ -126,7 +126,7 @@ def test_apply_tolerates_raising_sink(replica, caplog):
     replica.apply(2, command([put("c")]))
     assert len(good.calls) == 1
     assert replica.machine.usage()[0] == 3
-    assert "a sink has raised" in caplog.text
+    assert "a sink raised" in caplog.text
 
 
 def test_apply_uses_decoded_forwarded_proposal_without_sink(replica):

@@ -344,7 +344,7 @@ async def test_renew_succeeds_for_other_tasks_during_shard_outage():
 async def test_link_cannot_change_members_of_other_shard():
     async with joined_shards(mail="mail") as shards:
         link = shards.nodes["main"].router.links["mail"]
-        with pytest.raises(Refusal, match="a shard cannot ask this of another one"):
+        with pytest.raises(Refusal, match="cannot be forwarded between shards"):
             await link.ask(None, VERBS["remove_member"], RemoveMemberRequest(id="mail"), "json")
 
 

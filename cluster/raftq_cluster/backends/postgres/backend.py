@@ -5,19 +5,19 @@ and returns the entries that the node lacks. So a batch costs one round trip, an
 insert tasks by SQL. Those tasks wait in the table ``inbox`` until the next ``append`` moves them into the log.
 
 One loop, ``_run``, makes all round trips. ``Peers`` wakes it through ``refresh`` at least once a second. So an
-idle node sees the entries of others, a node that is behind goes on reading, and a database that is back is noticed.
+idle node sees the entries of others, a node that is behind continues to read, and a database that is back is noticed.
 
-An import, such as that of the tasks in the tables of version 1, needs an empty state, and the state machine refuses
-other changes until it is complete. So the inbox is *held* meanwhile: each entry says whether its tasks must stay there.
+An import needs an empty state, and the state machine refuses
+other changes until it is complete. So the inbox is held meanwhile: each entry says whether its tasks must stay there.
 
-What may go wrong, and why nothing is lost or done twice:
+What may go wrong, and why nothing is lost or duplicated:
 
 - *The connection breaks during an append.* The node sends the entry again with the same id. ``append`` recognizes the
   id, so the entry is logged only once, whichever attempt arrives first.
 - *The log has lost entries that this node has applied* (a standby took over), *or was trimmed while the node lagged.*
   Each call names the node's last entry. If the log does not have that entry, the node reloads the snapshot.
-- *An old primary comes back.* The node refuses it, because each promotion increases PostgreSQL's *timeline* number.
-- *The database does not answer for some seconds.* A batch that was sent may still commit, so its callers get
+- *An old primary comes back.* The node refuses it, because each promotion increases PostgreSQL's timeline number.
+- *The database does not respond for some seconds.* A batch that was sent may still commit, so its callers get
   ``outcome_unknown``. All other callers get ``unavailable``.
 """
 
@@ -67,7 +67,7 @@ from raftq_cluster.config.settings import without_password
 from raftq_cluster.core.operations import IMPORT, Operation, Tick
 from raftq_cluster.core.rules import NEWEST
 
-REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a database that does not answer
+REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a database that does not respond
 YIELD_AFTER_S: Final = 0.01  # yield to the event loop after applying entries for this long
 _RETRY_DELAY_S: Final = 0.05  # delay before a failed round trip is retried
 _TIMEOUT_CHECK_S: Final = 0.25  # interval of the check for callers that have timed out
@@ -110,7 +110,7 @@ class PostgresBackend(LogBackend):
         self._position = START  # the last applied entry
         self._missing_index = 0  # index of the last entry that was found missing from the log
 
-        # The work for ``_run``. Whoever adds some sets ``_has_work``.
+        # The work for ``_run``. Set ``_has_work`` after adding any.
         self._waiting: deque[Proposal] = deque()  # submitted, but not in a batch yet
         self._batch: Batch | None = None  # kept until it is applied or its callers have given up
         self._readers: list[asyncio.Future[bool]] = []  # reads that wait for the next round trip
@@ -213,7 +213,7 @@ class PostgresBackend(LogBackend):
         await self._wait_until_fresh()
 
     async def _wait_until_fresh(self) -> bool:
-        """Wait until all entries that are in the log now are applied. Return False if the database does not answer."""
+        """Wait until all entries that are in the log now are applied. Return False if the database does not respond."""
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._readers.append(future)
         self._has_work.set()
@@ -261,7 +261,7 @@ class PostgresBackend(LogBackend):
                 reason = error_message(error)
                 if reason != self._last_failure:  # log each failure only once
                     self._last_failure = reason
-                    _log.warning("the database does not answer", reason=reason)
+                    _log.warning("the database does not respond", reason=reason)
                 await asyncio.sleep(_RETRY_DELAY_S)
         self._wake_readers(len(self._readers), is_fresh=False)
 
@@ -299,7 +299,7 @@ class PostgresBackend(LogBackend):
         return is_caught_up
 
     async def _read_and_answer(self, batch: Batch | None) -> bool:
-        """Apply the new entries, then answer a batch that changes nothing. Return whether this node has caught up.
+        """Apply the new entries, then complete a batch that changes nothing. Return whether this node has caught up.
 
         The read comes first, because another node may have acknowledged a task that a claim in the batch must find.
         """

@@ -3,8 +3,8 @@
 Before a connection is made, and during a slow append, clients may have been unable to renew their leases. So the next
 append first logs the marker entry ``AFTER_GAP``, which gives the leases a grace period (see ``LeaseGrace``).
 
-The *inbox* is the table of tasks that applications have inserted by SQL. An append first moves them into the log,
-unless the caller *holds* the inbox, as during an import.
+The inbox is the table of tasks that applications have inserted by SQL. An append first moves them into the log,
+unless the caller holds the inbox, as during an import.
 """
 
 import time
@@ -171,7 +171,7 @@ class _AppendArguments(NamedTuple):
     reads_format: int
     holds: bool  # keep new tasks in the inbox
     # The first append over this connection. It checks whether the tables were copied to another server, and if so
-    # repairs the transaction numbers in the inbox.
+    # repairs the transaction ids in the inbox.
     is_first: bool
     new_id: UUID
     new_entry: bytes

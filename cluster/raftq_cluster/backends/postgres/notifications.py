@@ -160,7 +160,7 @@ class Peers:
             self._disconnect()
 
     async def raise_format(self, number: int) -> bool:
-        """Switch the log to format ``number``, over this connection. Return False if the database does not answer."""
+        """Switch the log to format ``number``, over this connection. Return False if the database does not respond."""
         sql = f"SELECT {self._database.schema}.raise_format($1)"
         async with self._connection_lock:
             return await self._try_step(

@@ -1,4 +1,4 @@
-"""One HTTP/2 connection of a gRPC client: its streams, deadlines, flow control, and share of the node's limits.
+"""One HTTP/2 connection of a gRPC client: its streams, deadlines, flow control, and quotas.
 
 Each gRPC call is one stream, and is served by one asyncio task. ``h2`` keeps the protocol state. ``servers/http`` hands
 over the connections that begin with the HTTP/2 preface. Source: RFC 9113; PROTOCOL-HTTP2.md of gRPC.
@@ -44,8 +44,8 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.quotas import NO_TOKEN, Reservation
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of
 
-# The most concurrent streams on one connection. It is high, so that waiting claims leave room for the calls that finish
-# tasks. It is not higher, because h2 counts all open streams whenever a new one opens.
+# The most concurrent streams on one connection. It is high, so that waiting claims leave capacity for the calls that
+# finish tasks. It is not higher, because h2 counts all open streams whenever a new one opens.
 MAX_STREAMS: Final = 2_000
 WINDOW_BYTES: Final = 2**20  # the flow-control window for data from the client
 MAX_HEADERS_BYTES: Final = 16 * 2**10
@@ -138,7 +138,7 @@ class GrpcConnection(asyncio.Protocol):
         self._flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel all calls, and release the connection's share of the limits."""
+        """Cancel all calls, and release the connection's quotas."""
         del exc
         for stream in self._streams.values():
             stream.task.cancel()
@@ -189,7 +189,7 @@ class GrpcConnection(asyncio.Protocol):
     def sweep(self, now_s: float) -> None:
         """Abort if the client is not reading or has sent no token in time.
 
-        Otherwise keep waiting calls alive: send their response headers and a ping, so that proxies see an answer.
+        Otherwise keep waiting calls alive: send their response headers and a ping, so that proxies see a response.
         """
         if min(self._token_deadline_s, self._read_deadline_s) < now_s:
             self.abort()
@@ -202,7 +202,7 @@ class GrpcConnection(asyncio.Protocol):
             self._flush()
 
     def end(self) -> None:
-        """Send GOAWAY, and close once all calls are answered. The client reconnects for its next call."""
+        """Send GOAWAY, and close once all calls have ended. The client reconnects for its next call."""
         if not self._is_closing:
             self._is_closing = True
             last_id = self._h2.highest_inbound_stream_id
@@ -218,7 +218,7 @@ class GrpcConnection(asyncio.Protocol):
     # --- writing to the transport -------------------------------------------------------------
 
     def _flush_soon(self) -> None:
-        """Write at the end of this turn of the event loop, together with the answers to other calls."""
+        """Write at the end of this event loop iteration, together with the responses to other calls."""
         if not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             self._loop.call_soon(self._flush)

@@ -22,7 +22,7 @@ from raftq_cluster.service.refusals import Refusal
 
 SERVICE: Final = "/api.EntroQ/"
 HEALTH: Final = "/grpc.health.v1.Health/Check"
-# Rows encoded in one turn of the event loop. Each takes about 20 microseconds.
+# Rows encoded per event loop iteration. Each takes about 20 microseconds.
 ROWS_PER_CHUNK: Final = 100
 # Larger messages are translated in a thread, because that can take milliseconds.
 THREAD_THRESHOLD_BYTES: Final = 32 * 1024
@@ -84,7 +84,7 @@ async def run_method(call: Call, name: str, body: bytes) -> AsyncIterator[bytes]
 
 
 def health_response(body: bytes, *, is_ready: bool) -> bytes:
-    """Answer a health check of the whole server, or of its one service."""
+    """Respond to a health check of the whole server, or of its one service."""
     names_this_service = protobuf.write("HealthCheckRequest", {"service": SERVICE.strip("/")})
     if _unframe(body) not in (b"", names_this_service):
         raise Refusal("not_found", "this server has one service, api.EntroQ")
@@ -102,7 +102,7 @@ def status_of(error: Exception) -> Status:
     if isinstance(error, TimeoutError):
         error = Refusal("request_timeout", "the deadline has passed")
     elif not isinstance(error, Refusal):
-        _LOG.error("a call could not be answered", exc_info=error)
+        _LOG.error("a gRPC call failed", exc_info=error)
         error = Refusal("internal", "the node has an internal error; its log has the details")
     code = errors.code_of(error)
     if error.code == "forbidden":  # the Go client shows the details, and not the message

@@ -47,7 +47,7 @@ MAX_LISTED: Final = 100_000  # the most rows in a listing, whatever limit the cl
 MAX_HELD_DOCS_NAMED: Final = 1_000  # the most docs that an error names as held by other clients
 
 
-class DependencyRefused(Exception):  # noqa: N818 - a refusal is an answer
+class DependencyRefused(Exception):  # noqa: N818 - a refusal is not a failure
     """A modification was refused because some of its preconditions failed. ``details`` names those parts."""
 
     def __init__(self, refusal: Refusal, details: list[Json]) -> None:
@@ -110,7 +110,7 @@ def _with_sent_values(rows: Sequence[Any], parts: Sequence[Any]) -> list[Any]:
 async def _with_stored_values(
     call: Call, rows: Sequence[TaskRow], changes: Sequence[op.Change]
 ) -> list[TaskRow]:
-    """Fill in the values of changed tasks, because the stored outcome of a repeated request has none.
+    """Fill in the values of changed tasks, because the outcome that is replayed for a retry has none.
 
     If a change sets a value, that value is used. Otherwise a missing value is read from the stored task, provided that
     the task still has the version of the row.
@@ -231,7 +231,7 @@ def _limit_of(message: Message) -> int:
 
 
 async def encode_rows(rows: Sequence[Any], write: Callable[[Any], Json]) -> list[Raw]:
-    """Encode rows as JSON in portions, so that a long listing does not block the event loop."""
+    """Encode rows as JSON in batches, so that a long listing does not block the event loop."""
     return await convert_rows(rows, lambda row: Raw(encode(write(row), "json")))
 
 

@@ -1,6 +1,6 @@
 """Read EntroQ's messages from protobuf-JSON strictly, and keep the bytes of task values.
 
-The tables at the end give a *reader* and a default for each field of each message. A reader takes an item and its path
+The tables at the end give a reader and a default for each field of each message. A reader takes an item and its path
 for error messages, and returns the field's value. The item is raw JSON, or it comes from a query string or from
 protobuf as a string, a list or a dict.
 

@@ -1,8 +1,8 @@
 """Turn EntroQ's messages into operations.
 
 EntroQ has two protocol versions. Protocol 1 gives arrival times as instants (``atMs``), protocol 2 as durations from
-now (``byMs``). In both, a client that writes a future arrival time holds the task until then. A *set* is all docs with
-the same namespace and key; clients hold whole sets, not single docs.
+now (``byMs``). In both, a client that writes a future arrival time holds the task until then. A doc set is all docs
+with the same namespace and key; clients hold whole sets, not single docs.
 
 An invalid message raises a ``Refusal``. A feature that raftq does not have raises ``UnsupportedError`` (status 501).
 """

@@ -4,7 +4,7 @@ EntroQ's clients do not retry a modification whose outcome is unknown, and their
 So the node retries for them while there is no leader, with the same idempotency key, for up to ``RETRY_TIMEOUT_S``. If
 an attempt may have succeeded and the last one fails with a temporary error, the outcome is reported as unknown.
 
-The key of an answered request is *spent*. A later request of the same token deletes spent keys, to free the cluster's
+The key of a completed request is spent. A later request of the same token deletes spent keys, to free the cluster's
 memory early. That may fail or never happen, which does no harm, because all keys expire.
 """
 
@@ -23,7 +23,7 @@ from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import STOPPING
 
 RETRY_TIMEOUT_S: Final = 20.0  # how long the node retries; much longer than an election
-RETRY_PAUSE_S: Final = 0.1  # between two attempts
+RETRY_BACKOFF_S: Final = 0.1  # between two attempts
 # The length of one wait for a task. When it ends, the node starts another one.
 WAIT_MS: Final = 86_400_000
 # The wait of a retried claim, which only has to learn the outcome of the previous attempt.
@@ -52,7 +52,10 @@ class _Attempts:
     def final_outcome(self, last: Outcome) -> Outcome:
         """Return the overall outcome: ``last``, or unknown if it is temporary and an earlier attempt may be done."""
         if self._may_be_done and _is_retryable(last) and last.code != _UNKNOWN:
-            return NotDone(_UNKNOWN, f"an earlier try may have been done; the last: {last.detail}")
+            return NotDone(
+                _UNKNOWN,
+                f"an earlier attempt may have succeeded; the last one failed: {last.detail}",
+            )
         return last
 
 
@@ -72,7 +75,7 @@ class RetryingCaller:
         return f"entroq.{secrets.token_hex(16)}"
 
     async def run(self, service: ServiceApi, operation: Any) -> tuple[int, Outcome]:
-        """Run an operation whose key is from :meth:`new_key`. Retry for up to ``RETRY_TIMEOUT_S`` until it is answered."""
+        """Run an operation whose key is from :meth:`new_key`. Retry for up to ``RETRY_TIMEOUT_S``."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + RETRY_TIMEOUT_S
         operations = [*self._pop_forget_operations(service), operation]
@@ -83,12 +86,12 @@ class RetryingCaller:
                 self._mark_spent(service, operation.key)
                 return index, attempts.final_outcome(outcomes[-1])
             operations = [operation]
-            await asyncio.sleep(RETRY_PAUSE_S)
+            await asyncio.sleep(RETRY_BACKOFF_S)
 
     async def wait_for_task(self, service: ServiceApi, operation: op.Claim) -> TaskRow:
         """Wait until a claim gets a task, and return that task.
 
-        A change of leader does not end the wait. The node repeats the claim with the same idempotency key, to learn
+        A change of leader does not end the wait. The node retries the claim with the same idempotency key, to learn
         whether it got a task.
 
         Raises:
@@ -104,14 +107,14 @@ class RetryingCaller:
                 deadline = deadline or loop.time() + RETRY_TIMEOUT_S
                 if loop.time() < deadline:
                     wait_ms = RETRY_WAIT_MS
-                    await asyncio.sleep(RETRY_PAUSE_S)
+                    await asyncio.sleep(RETRY_BACKOFF_S)
                     continue
             rows = checked(attempts.final_outcome(outcome), index, Claimed).tasks  # raises errors
             self._mark_spent(service, operation.key)
             if rows:
                 return rows[0]
             # Either the claim got no task, or it got one that has changed since. In the second case its key would only
-            # ever replay this empty answer, so wait again with a new key.
+            # ever replay this empty outcome, so wait again with a new key.
             deadline = None
             attempts = _Attempts()
             operation = operation._replace(key=self.new_key())
@@ -127,7 +130,7 @@ class RetryingCaller:
             except Refusal as refusal:
                 if refusal.code != "unavailable" or loop.time() > deadline:
                     raise
-            await asyncio.sleep(RETRY_PAUSE_S)
+            await asyncio.sleep(RETRY_BACKOFF_S)
 
     def _mark_spent(self, service: ServiceApi, key: str) -> None:
         """Mark an idempotency key as no longer needed, so that a later request deletes it."""

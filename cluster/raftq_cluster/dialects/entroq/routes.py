@@ -1,7 +1,7 @@
 """EntroQ's HTTP routes: REST under ``/api/v0``, Connect under ``/api.EntroQ``.
 
 Connect (connectrpc.com) is a protocol that calls gRPC methods with plain HTTP POST requests. In a streaming call, each
-message is wrapped in an *envelope*, or frame: one byte of flags, four bytes of length, then the message.
+message is wrapped in an envelope, or frame: one byte of flags, four bytes of length, then the message.
 
 An error is a google.rpc.Status over REST, and a Connect error over Connect. Every response lists the supported protocol
 versions in the header ``entroq-protocol``.

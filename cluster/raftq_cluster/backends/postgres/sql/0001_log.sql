@@ -1,5 +1,5 @@
 -- The database keeps the log, and each node applies it to its own state machine.
--- "raftq." stands for the name of the schema, which can be another one.
+-- "raftq." stands for the name of the schema, which is configurable.
 
 CREATE TABLE raftq.schema_version (  -- one row for each migration that was applied
     version integer PRIMARY KEY,
@@ -11,15 +11,15 @@ CREATE TABLE raftq.store (
 );
 INSERT INTO raftq.store VALUES (md5(gen_random_uuid()::text));
 
--- The entries, without a gap. The oldest are deleted once a snapshot has what they did.
+-- The entries, without gaps. The oldest are deleted once a snapshot covers them.
 CREATE TABLE raftq.log (
     index bigint PRIMARY KEY,
-    at bigint NOT NULL,                 -- ms since the epoch, by the clock of the database: one that is ahead would end all leases
+    at bigint NOT NULL,                 -- ms since the epoch, by the database's clock: a fast node clock would expire all leases
     timeline bigint NOT NULL,           -- of the server: each promotion begins a new one
-    server bigint NOT NULL,             -- its system identifier: another server numbers its transactions anew
+    server bigint NOT NULL,             -- its system identifier: transaction ids are valid only on that server
     kind smallint NOT NULL,             -- what "entry" is: 0 operations of a node, 1 tasks from the inbox, 2 nothing: a promotion,
                                         -- 4 nothing: "format" was raised
-    format smallint NOT NULL,           -- by which "entry" is written and applied
+    format smallint NOT NULL,           -- the log format of "entry"
     holds_inbox boolean NOT NULL,       -- an import is unfinished, so that tasks stay in the inbox
     id uuid NOT NULL,                   -- random
     taken pg_snapshot NOT NULL,         -- the transactions whose tasks have left the inbox by now
@@ -27,7 +27,7 @@ CREATE TABLE raftq.log (
 );
 ALTER TABLE raftq.log ALTER entry SET STORAGE EXTERNAL;  -- compressing costs more than it saves
 
--- The state as of one entry, in parts. A node begins with it, and applies the entries that follow.
+-- The state as of one entry, in parts. A node loads it, and applies the entries that follow.
 CREATE TABLE raftq.snapshot (
     index bigint NOT NULL,
     part integer NOT NULL,
@@ -37,8 +37,8 @@ CREATE TABLE raftq.snapshot (
     PRIMARY KEY (index, part)
 );
 
--- Tasks that programs insert in their own transactions. They stay here until the next snapshot; "log.taken" tells which of
--- them are in the log. So each is read once, although no transaction is waited for and no row is updated.
+-- Tasks that applications insert in their own transactions. They stay here until the next snapshot; "log.taken" says
+-- which of them are in the log. So each is read once, without waiting for a transaction or updating a row.
 CREATE TABLE raftq.inbox (
     xid xid8 NOT NULL DEFAULT pg_current_xact_id(),
     at timestamptz NOT NULL DEFAULT clock_timestamp(),
@@ -48,7 +48,7 @@ CREATE TABLE raftq.inbox (
     PRIMARY KEY (xid, at, id)
 );
 
--- The nodes that run, as of some seconds ago. After a crash of the server the table is empty, until they write their rows again.
+-- The running nodes, as of their last heartbeat. After a server crash the table is empty until the next heartbeats.
 CREATE UNLOGGED TABLE raftq.member (
     session uuid PRIMARY KEY,
     name text NOT NULL,
@@ -57,13 +57,13 @@ CREATE UNLOGGED TABLE raftq.member (
     version text NOT NULL,
     applied bigint NOT NULL,            -- log index
     reads_format smallint NOT NULL,     -- the newest log format that it knows
-    workers bytea NOT NULL,             -- that ask it for tasks, as MessagePack
+    workers bytea NOT NULL,             -- its workers, as MessagePack
     warnings text[] NOT NULL,           -- its problems, which the other nodes report too
     seen_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     started_at timestamptz NOT NULL DEFAULT clock_timestamp()
 ) WITH (fillfactor = 50);
 
--- Hosted servers may refuse to tell either of these. Then it is always 0.
+-- Managed servers may deny access to either value. It is then always 0.
 CREATE FUNCTION raftq.timeline() RETURNS bigint LANGUAGE plpgsql VOLATILE AS $$
 BEGIN
     RETURN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::bigint;
@@ -78,14 +78,14 @@ EXCEPTION WHEN OTHERS THEN
     RETURN 0;
 END $$;
 
--- Tasks that were committed since. No row is read twice, so rows that vacuum cannot remove yet cost nothing.
+-- Tasks committed after "taken". No row is read twice, so rows that vacuum cannot remove yet cost nothing.
 CREATE FUNCTION raftq.pending_tasks(taken pg_snapshot) RETURNS SETOF raftq.inbox LANGUAGE sql STABLE AS $$
     SELECT i.* FROM raftq.inbox i WHERE i.xid >= pg_snapshot_xmax(taken)
     UNION ALL
     SELECT i.* FROM pg_snapshot_xip(taken) AS was_open (xid) JOIN raftq.inbox i ON i.xid = was_open.xid
 $$;
 
--- Raises an error unless what a node has applied last is in this log.
+-- Raises an error unless a node's last applied entry is in this log.
 CREATE FUNCTION raftq.check_node(after bigint, after_id uuid) RETURNS void LANGUAGE plpgsql STABLE AS $$
 #variable_conflict use_column
 DECLARE
@@ -103,10 +103,10 @@ BEGIN
     RAISE EXCEPTION 'the log does not have entry %', after USING ERRCODE = 'RQ003';
 END $$;
 
--- Gives the timeline. Raises an error if a node has seen a newer one: this is an old primary that came back.
+-- Returns the timeline. Raises an error if a node has seen a newer one: this is an old primary that came back.
 CREATE FUNCTION raftq.check_timeline(seen bigint) RETURNS bigint LANGUAGE plpgsql VOLATILE AS $$
 DECLARE
-    found bigint := CASE WHEN seen = 0 THEN raftq.timeline()  -- a node that has seen one need not be careful
+    found bigint := CASE WHEN seen = 0 THEN raftq.timeline()  -- otherwise access is known to be allowed
         ELSE ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::bigint END;
 BEGIN
     IF found < seen THEN
@@ -115,7 +115,7 @@ BEGIN
     RETURN found;
 END $$;
 
--- The next entries: up to 500, and some 16 MiB.
+-- The next entries: up to 500, and about 16 MiB.
 CREATE FUNCTION raftq.entries(after bigint)
 RETURNS TABLE (index bigint, id uuid, at bigint, timeline bigint, kind smallint, format smallint, entry bytea)
 LANGUAGE sql STABLE AS $$
@@ -126,11 +126,12 @@ LANGUAGE sql STABLE AS $$
     WHERE l.bytes_before < 16777216 ORDER BY l.index
 $$;
 
--- What follows the last entry that a node has applied. Before it comes a row of kind 3 if the inbox has tasks for the log.
--- Here and below, a plan made while the tables were small would read all of the log for ever, if it did not use the index.
+-- Returns the entries after a node's last applied entry, preceded by a row of kind 3 if the inbox has new tasks.
+-- Here and in "append", sequential scans are disabled: a plan cached while the log was small would keep scanning it.
+-- That inflates the cost of plans that still need one, so JIT is disabled too, or it would compile trivial queries.
 CREATE FUNCTION raftq.read(after bigint, after_id uuid, seen_timeline bigint)
 RETURNS TABLE (index bigint, id uuid, at bigint, timeline bigint, kind smallint, format smallint, entry bytea)
-LANGUAGE plpgsql STABLE SET enable_seqscan = off AS $$
+LANGUAGE plpgsql STABLE SET enable_seqscan = off SET jit = off AS $$
 #variable_conflict use_column
 DECLARE
     last record;
@@ -148,17 +149,17 @@ BEGIN
     END IF;
 END $$;
 
--- Gives the next index to an entry, unless it has one, and returns what follows the last entry that the node has applied.
--- Before the entry come the tasks that programs have committed since the last one. The lock is held until the commit is
--- through, so it needs the isolation level READ COMMITTED: each statement behind the lock sees all that was logged.
+-- Appends an entry unless the log has it, and returns the entries after the node's last applied entry. Tasks that
+-- applications have committed meanwhile are appended first. The lock is held until the commit. This needs the isolation
+-- level READ COMMITTED, so that each statement after the lock sees the whole log.
 CREATE FUNCTION raftq.append(
     after bigint, after_id uuid, seen_timeline bigint,
     reads_format integer, holds boolean,     -- of the node: the newest format that it knows; whether an import is unfinished
-    is_first boolean,                        -- call over this connection: it may lead to another server
+    is_first boolean,                        -- the first call on this connection, which may be to another server
     new_id uuid, new_entry bytea, test_ms bigint
 )
 RETURNS TABLE (index bigint, id uuid, at bigint, timeline bigint, kind smallint, format smallint, entry bytea)
-LANGUAGE plpgsql VOLATILE SET enable_seqscan = off AS $$
+LANGUAGE plpgsql VOLATILE SET enable_seqscan = off SET jit = off AS $$
 #variable_conflict use_column
 DECLARE
     last raftq.log;
@@ -174,11 +175,11 @@ BEGIN
         PERFORM raftq.check_node(after, after_id);
         v_is_known := EXISTS (SELECT FROM raftq.log l WHERE l.index > after AND l.index <= after + 500 AND l.id = new_id);
         IF v_is_known THEN
-            -- The process that has committed the entry may have ended while it waited for a standby. A transaction waits for the
-            -- standbys, and for all before it, only if it writes something.
+            -- The process that committed the entry may have died while it waited for a standby. A transaction waits
+            -- until the standbys have its WAL, and all earlier WAL, only if it writes something.
             PERFORM pg_logical_emit_message(true, 'raftq', '');
         END IF;
-        -- A node that is far behind must not read with the lock in its hands.
+        -- A node that is far behind must not read while it holds the lock.
         IF v_is_known OR last.index > after + 500 THEN
             RETURN QUERY SELECT * FROM raftq.entries(after);
             RETURN;
@@ -192,7 +193,7 @@ BEGIN
         last.taken := '1:1:';
     ELSIF last.format > reads_format THEN
         RAISE EXCEPTION 'the log has format %, and this node knows up to %', last.format, reads_format USING ERRCODE = 'RQ004';
-    ELSIF is_first AND last.server <> raftq.server() THEN  -- the tables were copied: this server numbers transactions anew
+    ELSIF is_first AND last.server <> raftq.server() THEN  -- the tables were copied: their transaction ids are invalid here
         DELETE FROM raftq.inbox i WHERE i.server = last.server AND pg_visible_in_snapshot(i.xid, last.taken);
         UPDATE raftq.inbox i SET xid = '1', server = raftq.server() WHERE i.server = last.server;
         last.server := raftq.server();
@@ -211,10 +212,10 @@ BEGIN
         INSERT INTO raftq.log SELECT last.*;
     END IF;
     IF NOT last.holds_inbox THEN
-        -- A quick look, which also finds some rows that are in the log already. It is of the same moment as the snapshot.
+        -- A cheap check, which can also match rows that are already logged. It uses the snapshot that it returns.
         SELECT EXISTS (SELECT FROM raftq.inbox i WHERE i.xid >= pg_snapshot_xmin(last.taken)), pg_current_snapshot()
             INTO v_may_have_tasks, v_now;
-        IF v_may_have_tasks THEN  -- some 4 MB an entry, or 1,000 tasks
+        IF v_may_have_tasks THEN  -- about 4 MB per entry, or 1,000 tasks
             INSERT INTO raftq.log
             SELECT last.index + row_number() OVER (ORDER BY p.part), last.at, last.timeline, last.server, 1, last.format, false,
                 gen_random_uuid(), pg_current_snapshot(), p.tasks
@@ -239,7 +240,7 @@ BEGIN
     END IF;
 END $$;
 
--- Lets the log go on in a newer format.
+-- Switches the log to a newer format.
 CREATE FUNCTION raftq.raise_format(new_format integer) RETURNS void LANGUAGE sql VOLATILE AS $$
     SELECT pg_advisory_xact_lock(hashtextextended('raftq.log', 0));
     INSERT INTO raftq.log
@@ -247,7 +248,7 @@ CREATE FUNCTION raftq.raise_format(new_format integer) RETURNS void LANGUAGE sql
         FROM (SELECT * FROM raftq.log ORDER BY index DESC LIMIT 1) l WHERE l.format < new_format;
 $$;
 
--- Deletes what a new snapshot makes superfluous. The last entries before it stay, for nodes that are a little late.
+-- Deletes what a new snapshot covers, but keeps the last entries before it for nodes that lag slightly.
 CREATE FUNCTION raftq.compact(snapshot_index bigint, entries_kept bigint) RETURNS void LANGUAGE sql VOLATILE AS $$
     DELETE FROM raftq.inbox i USING raftq.log l
         WHERE l.index = snapshot_index AND i.server = l.server AND i.xid < pg_snapshot_xmin(l.taken);
@@ -258,10 +259,9 @@ $$;
 --
 --     SELECT raftq.insert('/mail/out', '{"to": "ada@example.org"}');
 --
--- The task exists exactly if that transaction commits, and if there is no task with its id by then. Nodes look for such tasks
--- once a second. With wake => true they are told at the commit; but PostgreSQL lets only one transaction with a notification
--- commit at a time, so leave that to programs that insert seldom. The caller needs the right to use the schema, and no right on
--- its tables.
+-- The task is created if and only if that transaction commits and no task has its id by then. Nodes poll for such tasks
+-- once a second. With wake => true they are notified at the commit. PostgreSQL serializes commits that notify, so use
+-- that only at low insert rates. The caller needs USAGE on the schema, and no privileges on its tables.
 CREATE FUNCTION raftq.insert_bytes(
     queue text, value bytea, id text DEFAULT NULL, at bigint DEFAULT NULL, delay_ms bigint DEFAULT 0,
     priority integer DEFAULT 0, attempt integer DEFAULT 0, kind integer DEFAULT 1, wake boolean DEFAULT false,
@@ -295,7 +295,8 @@ BEGIN
         RAISE EXCEPTION 'raftq: at most one of at and delay_ms may be given; delay_ms and attempt are 0 or more'
             USING ERRCODE = '22023';
     END IF;
-    -- Half of a surrogate pair: the type json lets it pass, and clients cannot read it. jsonb finds it, but takes no \u0000.
+    -- Lone surrogates: the type json accepts them, but clients cannot read them. jsonb detects them, but rejects
+    -- \u0000.
     IF insert_bytes.kind = 0 AND strpos(lower(convert_from(insert_bytes.value, 'UTF8')), v_backslash || 'ud') > 0 THEN
         BEGIN
             PERFORM replace(convert_from(insert_bytes.value, 'UTF8'), v_backslash || 'u0000', v_backslash || 'u0001')::jsonb;
@@ -303,12 +304,13 @@ BEGIN
             RAISE EXCEPTION 'raftq: a text in the value has half of a surrogate pair' USING ERRCODE = '22023';
         END;
     END IF;
-    -- Nodes apply the task unchecked. So NULL becomes the default, and the time is cut to 2^53 - 1, which a backup can hold.
+    -- Nodes apply the task unchecked. So NULL becomes the default, and the time is clamped to 2^53 - 1, which a backup
+    -- can hold.
     v_head := convert_to(json_build_array(
         insert_bytes.queue, v_id, least(greatest(coalesce(insert_bytes.at, v_now + insert_bytes.delay_ms), v_now), 9007199254740991),
         coalesce(insert_bytes.kind, 1), coalesce(insert_bytes.attempt, 0), coalesce(insert_bytes.priority, 0),
         insert_bytes.id IS NULL, coalesce(insert_bytes.task_group, ''))::text, 'UTF8');
-    -- The length of the head and that of the value, in 4 bytes each, and both.
+    -- The lengths of the head and of the value (4 bytes each), then the head and the value.
     INSERT INTO raftq.inbox (id, server, task)
         VALUES (v_id, raftq.server(), int4send(octet_length(v_head)) || int4send(octet_length(insert_bytes.value)) || v_head || insert_bytes.value)
         ON CONFLICT DO NOTHING;
