@@ -1,10 +1,10 @@
 # One node of raftq: docker build --tag raftq .
 # To pin the base by digest, name it: --build-arg PYTHON_IMAGE=python:3.13.11-slim-bookworm@sha256:…
-# tests/integration/packaging runs what this file says, without an engine. docs/deploying.md#docker has the rest.
+# tests/integration/packaging executes this file without a container engine. docs/deploying.md#docker has the rest.
 ARG PYTHON_IMAGE=python:3.13.11-slim-bookworm
 
 FROM ${PYTHON_IMAGE} AS build
-# --build-arg COMPILED=true compiles the busiest modules, which takes minutes.
+# --build-arg COMPILED=true compiles the hot modules, which takes minutes.
 ARG COMPILED=
 RUN [ -z "${COMPILED:-}" ] || { apt-get update && apt-get install --yes gcc libc6-dev; }
 WORKDIR /src
@@ -17,7 +17,7 @@ COPY client client
 COPY cluster cluster
 RUN HATCH_BUILD_HOOKS_ENABLE="${COMPILED:-}" \
     python -m pip --python /opt/raftq install --quiet --no-cache-dir --no-deps /src
-# The data directory as the node wants it: a new volume takes its owner and mode from here.
+# The data directory with the permissions that the node requires: a new volume inherits its owner and mode from here.
 RUN install -d -m 0700 /data
 
 FROM ${PYTHON_IMAGE}
@@ -29,7 +29,7 @@ USER 10001:10001
 WORKDIR /var/lib/raftq
 VOLUME /var/lib/raftq
 EXPOSE 7677 7979 7678
-# raftqd itself is process 1: it starts nothing, and drains on SIGTERM.
+# raftqd itself is PID 1: it has no children, and drains on SIGTERM.
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s --retries=3 CMD ["raftqd", "health"]
 ENTRYPOINT ["raftqd"]

@@ -1,5 +1,5 @@
-# Three nodes, closed by default: mutual TLS between them, TLS and tokens for clients, published on 127.0.0.1 alone;
-# and Prometheus with Grafana. docs/deploying.md#docker says how to get in.
+# Three nodes, secure by default: mutual TLS between them, TLS and tokens for clients, published on 127.0.0.1 only;
+# and Prometheus with Grafana. docs/deploying.md#docker says how to connect.
 #
 #   docker compose --file docker-compose.cluster.yml up --build --detach --wait
 #   docker compose --file docker-compose.cluster.yml run --rm raftq cluster
@@ -41,7 +41,7 @@ x-node: &node
 services:
   secrets:
     <<: [*image, *hardened]
-    # Its files go to others: each to the user who reads it.
+    # It changes the owner of each file to the user that reads it.
     user: "0:0"
     cap_add: [CHOWN, FOWNER]
     network_mode: none
@@ -50,7 +50,7 @@ services:
     environment:
       NODE_UID: 10001
       PROMETHEUS_UID: 65534
-      # Name and permissions (docs/security.md) of each token; take a line in or out, and say up again.
+      # Name and permissions (docs/security.md) of each token; after a change, run docker compose up again.
       TOKENS: |
         admin all:*
         prometheus read:*
@@ -139,7 +139,7 @@ services:
     image: grafana/grafana:12.2.1
     depends_on: [prometheus]
     environment:
-      # Whoever reaches the port sees the dashboards, as with Prometheus, and nobody can change anything.
+      # Anonymous read-only access, as with Prometheus.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_BASIC_ENABLED: "false"
       GF_AUTH_DISABLE_LOGIN_FORM: "true"

@@ -1,4 +1,4 @@
-"""A connection to RabbitMQ that costs as little as Python can: AMQP 0-9-1, one channel, small messages.
+"""A minimal, low-overhead RabbitMQ client: AMQP 0-9-1, one channel, small messages.
 
 ``rabbitmq.py`` loads RabbitMQ with it. Source of the numbers: the protocol's own list of methods, amqp0-9-1.xml.
 """
@@ -49,7 +49,7 @@ def method(number: int, arguments: bytes, channel: int = 1) -> bytes:
 
 
 class Connection(asyncio.Protocol):
-    """Publishes to one queue, or gets its messages. ``on_message`` is told the number of each, for ``ack``."""
+    """Publishes to one queue, or gets its messages. ``on_message`` gets each delivery tag, for ``ack``."""
 
     def __init__(self, queue: str, on_message: Callable[[int], None] = lambda _tag: None) -> None:
         self._queue = queue
@@ -73,28 +73,28 @@ class Connection(asyncio.Protocol):
         await self._ask(method(CHANNEL_OPEN, short("")))
 
     async def declare(self) -> None:
-        """Make the queue: durable, and replicated by Raft."""
+        """Declare a durable quorum queue."""
         table = short("x-queue-type") + b"S" + long(b"quorum")
         await self._ask(method(DECLARE, bytes(2) + short(self._queue) + b"\x02" + long(table)))
 
     async def confirm(self) -> None:
-        """Have the server say when it has stored what is published."""
+        """Enable publisher confirms."""
         await self._ask(method(CONFIRM, b"\0"))
 
     async def consume(self, prefetch: int) -> None:
-        """Get messages, as many at a time as are not acknowledged."""
+        """Start consuming, with a prefetch limit."""
         await self._ask(method(QOS, bytes(4) + prefetch.to_bytes(2, "big") + b"\0"))
         await self._ask(
             method(CONSUME, bytes(2) + short(self._queue) + short("") + b"\0" + NO_TABLE)
         )
 
     def publish(self, body: bytes) -> None:
-        """Add a message that outlives the server."""
+        """Publish a persistent message."""
         head = struct.pack(">HHQHB", PUBLISH >> 16, 0, len(body), 0x1000, 2)
         self._send(self._publish + frame(2, head) + frame(BODY, body))
 
     def ack(self, tag: int) -> None:
-        """Delete a message. The server says nothing to that."""
+        """Acknowledge a message. The server does not respond."""
         self._send(method(ACK, tag.to_bytes(8, "big") + b"\0"))
 
     def close(self) -> None:
@@ -136,7 +136,7 @@ class Connection(asyncio.Protocol):
     def _take(self, answer: bytes) -> None:
         number = int.from_bytes(answer[:4], "big")
         if number == DELIVER:
-            begin = 5 + answer[4]  # behind the consumer's name
+            begin = 5 + answer[4]  # after the consumer tag
             self._tag = int.from_bytes(answer[begin : begin + 8], "big")
         elif number in {CLOSE, CHANNEL_CLOSE}:
             raise ConnectionError(f"RabbitMQ closes the connection: {answer!r}")

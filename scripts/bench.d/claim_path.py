@@ -1,4 +1,4 @@
-"""How many modules of raftq a claim enters on a node by itself: what somebody must read to follow it.
+"""Count the modules that a claim enters on a standalone node: the code that a reader must follow.
 
 With --list, prints the names of the modules.
 """
@@ -18,7 +18,7 @@ from raftq_cluster.node import Node, NodeInfo
 from raftq_cluster.observability import logs
 
 ANY = Address("127.0.0.1", 0)
-CLAIMS = 20  # what all of them enter counts: a timer that runs meanwhile belongs to none
+CLAIMS = 20  # only modules that all claims enter count, which excludes timers
 PACKAGES = ("raftq", "raftq_cluster")
 CLAIM = json.dumps({"queues": ["/q"], "claimant": "w"}).encode()
 INSERTS = json.dumps({"inserts": [{"queue": "/q"}] * 2 * CLAIMS}).encode()
@@ -43,7 +43,7 @@ async def ask_http(streams: Streams, verb: str, body: bytes) -> bytes:
 
 
 async def modules_of(ask: Ask, address: Address) -> set[str]:
-    """Give the modules that each of many claims enters."""
+    """Return the modules that each of many claims enters."""
     streams = await asyncio.open_connection(*address)
     await ask(streams, "modify", INSERTS)
     entered: set[str] = set()

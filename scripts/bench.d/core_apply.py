@@ -31,7 +31,7 @@ PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class Log:
-    """Feeds a machine with entries, one after the other."""
+    """Feeds a machine with entries, sequentially."""
 
     def __init__(self) -> None:
         self.machine = Machine()
@@ -76,7 +76,7 @@ def resident_bytes() -> int:
 
 
 def filled(tasks: int) -> tuple[Log, float]:
-    """A machine with that many ready tasks, and the bytes that each of them takes over its value."""
+    """A machine with that many ready tasks, and the bytes that each of them takes in addition to its value."""
     gc.collect()
     log, before = Log(), resident_bytes()
     for _ in range(tasks // BATCH):
@@ -88,7 +88,7 @@ def filled(tasks: int) -> tuple[Log, float]:
 
 
 def rate(log: Log) -> float:
-    """Cycles a second."""
+    """Cycles per second."""
     for _ in log.cycles(ROUNDS_MEASURED // 10):
         pass
     begin = time.process_time()
@@ -98,7 +98,7 @@ def rate(log: Log) -> float:
 
 
 def snapshot_pauses(log: Log) -> tuple[float, float]:
-    """Seconds of a whole snapshot's own work, and of its longest uninterrupted piece."""
+    """Seconds of a whole snapshot's own work, and of its longest pause."""
     work = log.cycles(MANY)
     settle_memory()  # as a node does: else most pauses are those of the garbage collector
     begin = time.perf_counter()
@@ -115,22 +115,22 @@ def snapshot_pauses(log: Log) -> tuple[float, float]:
         took = time.perf_counter() - begin
         longest, total = max(longest, took), total + took
         if number % CHUNKS_A_ROUND == 0:
-            next(work)  # the machine goes on meanwhile: some tasks change before their turn
+            next(work)  # the machine continues meanwhile: some tasks change before their turn
     return total, longest
 
 
 def main() -> None:
     empty, _ = filled(FEW)
     crowded, task_bytes = filled(MANY)
-    # Turn by turn, and the best of each: what else the machine does must not look like a ratio.
+    # Alternate and take the best of each, so that background load does not distort the ratio.
     rates = [(rate(empty), rate(crowded)) for _ in range(TURNS)]
     few, many = (max(column) for column in zip(*rates, strict=True))
     total_s, longest_s = snapshot_pauses(crowded)
     rows = [
         ("core, 1,000 tasks", few, "cycles/s", "higher"),
         ("core, 1,000,000 tasks", many, "cycles/s", "higher"),
-        ("core, a million against a thousand", 100 * many / few, "%", "higher"),
-        ("a waiting task over its value", task_bytes, "bytes", "lower"),
+        ("core, 1,000,000 vs. 1,000 tasks", 100 * many / few, "%", "higher"),
+        ("memory overhead per task", task_bytes, "bytes", "lower"),
         ("snapshot of 1,000,000 tasks", total_s, "s", "lower"),
         ("longest pause of that snapshot", longest_s * 1000, "ms", "lower"),
     ]

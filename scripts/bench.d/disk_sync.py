@@ -1,6 +1,6 @@
-"""What the disk allows: append 256 bytes and fdatasync, one after the other, to a preallocated file.
+"""Disk latency: append 256 bytes and fdatasync, sequentially, to a preallocated file.
 
-The floor below which no acknowledged operation can be. The file lies where the node's data lies.
+This is the lower bound for any acknowledged operation. The file is on the same disk as the node's data.
 """
 
 import json

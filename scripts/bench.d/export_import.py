@@ -1,9 +1,10 @@
-"""Whether a large export or import holds anybody up, and how long it takes.
+"""Measure the duration of a large export and import, and the stalls that they cause.
 
 usage: export_import.py [--tasks N] [--nodes N]
 
-Fills a node, exports it, and imports the file into a cluster, while each node is pinged. The figures are the slowest answers to a ping and
-the time taken; see ``large_state.py`` for what a slow ping means. On standard error, a line for each node and phase.
+Fills a node, exports it, and imports the file into a cluster, while each node is pinged. The figures are the maximum
+ping latency and the duration; see ``large_state.py`` for what a slow ping means. On standard error, a line for each
+node and phase.
 """
 
 import argparse
@@ -26,7 +27,7 @@ from local_cluster import LocalCluster
 
 
 class Pings(Probe):
-    """Pings alone: nothing else is answered while a store is imported into, and it must be empty before."""
+    """Only pings: a store must be empty for an import, and refuses other requests during it."""
 
     def _cycle(self, stream: Stream) -> None:
         self._ping(stream)
@@ -40,7 +41,7 @@ class Bench:
 
     @contextmanager
     def phase(self, name: str, cluster: LocalCluster) -> Iterator[None]:
-        """Note how long something takes, and the slowest answer of all nodes meanwhile."""
+        """Note how long something takes, and the slowest response of all nodes meanwhile."""
         logs = {id_: node.logs() for id_, node in cluster.nodes.items()}
         with ExitStack() as opened:
             probes = {
@@ -57,13 +58,13 @@ class Bench:
             log = cluster[id_].logs()[len(logs[id_]) :]
             own_ms = max(map(int, LATE.findall(log)), default=0)
             print(
-                f"{name}: {id_} slowest ping {slowest_ms:.0f} ms, longest work of a late loop"
+                f"{name}: {id_} slowest ping {slowest_ms:.0f} ms, longest event loop stall"
                 f" {own_ms} ms",
                 file=sys.stderr,
                 flush=True,
             )
             worst_ms = max(worst_ms, slowest_ms)
-        self._note(f"slowest answer to a ping during an {name}", worst_ms, "ms")
+        self._note(f"max ping latency during an {name}", worst_ms, "ms")
         self._note(name, took_s, "s")
 
     def _note(self, name: str, value: float, unit: str) -> None:

@@ -1,10 +1,10 @@
-"""How long nothing is acknowledged when the leader dies or falls silent.
+"""Measure failover time: how long no write is acknowledged after the leader is killed or paused.
 
 usage: failover.py [--nodes N] [--times N] [--pause]
 
-A client inserts, one task after the other, through all nodes with retries, connected to the leader first. The
-leader is killed with -9, or stopped with SIGSTOP (``--pause``: its connections live and nothing comes), the time until the
-next acknowledgement is taken, and the node comes back before the next round.
+A client inserts tasks sequentially, with retries through all nodes, starting at the leader. The leader is killed with
+SIGKILL, or paused with SIGSTOP (``--pause``: its connections stay open). The time until the next acknowledgement is
+measured, and the node is restored before the next round.
 """
 
 import argparse
@@ -24,7 +24,7 @@ QUEUE = "/bench/failover"
 
 
 def await_leader(cluster: LocalCluster) -> str:
-    """The leader, once all nodes agree on one and have applied the same."""
+    """The leader, once all nodes agree on one and have the same applied index."""
     while True:
         known = [cluster.status(id_) for id_ in cluster.nodes]
         if len({(one.get("leader"), one.get("term"), one.get("index")) for one in known}) == 1:
@@ -32,7 +32,7 @@ def await_leader(cluster: LocalCluster) -> str:
 
 
 def one_round(cluster: LocalCluster, number: int, *, pause: bool) -> float:
-    """Seconds until a client of the leader is answered again."""
+    """Seconds until a client of the leader gets a response again."""
     name = await_leader(cluster)
     leader = cluster[name]
     others = [id_ for id_ in cluster.nodes if id_ != name]

@@ -1,4 +1,4 @@
-"""Puts many waiting tasks into the queue that ``text_client.py`` goes round in.
+"""Insert a backlog of tasks into the queue that ``text_client.py`` uses.
 
 usage: fill.py HOST:PORT TASKS
 
@@ -11,7 +11,7 @@ import sys
 
 QUEUE = "/bench/text"
 VALUE = "x" * 64
-BATCH = 1_000  # inserts in a modify: what a node takes
+BATCH = 1_000  # inserts in a modify: the node's limit
 
 
 def request(number: int, inserts: int) -> bytes:
@@ -29,7 +29,7 @@ def main() -> None:
             connection.sendall(request(number, min(BATCH, tasks - first)))
             reply = replies.readline()
             if reply.split(b" ", 2)[1] != b"ok":
-                raise ConnectionError(f"the node answered {reply[:200]!r}")
+                raise ConnectionError(f"the node responded {reply[:200]!r}")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""Cycles over HTTP v1: insert, claim, delete, one task or a batch of them a request.
+"""Cycles over HTTP v1: insert, claim, delete, one task or a batch per request.
 
 usage: http_client.py HOST:PORT… [--connections N] [--batch N] [--seconds S]
 
-Each connection has one request under way. The client is a protocol of its own: a client library
+Each connection has one request in flight. The client is a bare asyncio protocol: a client library
 would cost more than the node does.
 """
 
@@ -29,7 +29,7 @@ class Claimed(msgspec.Struct):
 
 
 class Reply(msgspec.Struct):
-    """What is needed of a claim's answer."""
+    """What is needed of a claim's response."""
 
     tasks: list[Claimed]
 
@@ -49,7 +49,7 @@ def request(path: str, document: object) -> bytes:
 
 
 class Connection(asyncio.Protocol):
-    """Goes round insert, claim, delete until told to stop."""
+    """Runs insert-claim-delete cycles until told to stop."""
 
     def __init__(self, batch: int, until: Callable[[], bool]) -> None:
         self.took_s: list[float] = []
@@ -121,7 +121,7 @@ class Connection(asyncio.Protocol):
 
 
 async def drive(addresses: list[str], connections: int, batch: int, seconds: float) -> list[float]:
-    """Let all connections go round for a time; give how long each round took."""
+    """Run cycles on all connections for a time; return how long each round took."""
     places = [address.rpartition(":")[::2] for address in addresses]
     loop = asyncio.get_running_loop()
     end_s = loop.time() + seconds

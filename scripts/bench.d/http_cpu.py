@@ -1,9 +1,9 @@
-"""What one insert costs a node in CPU time: over HTTP, over the text protocol, and beside a bare aiohttp handler.
+"""Measure a node's CPU time per insert, over HTTP and the text protocol, and compare with a bare aiohttp handler.
 
 usage: http_cpu.py [--connections N] [--seconds S] [--rounds N]
 
-The bare handler reads the body and answers a constant, so it shows what aiohttp itself costs. The text protocol shows
-what an insert costs without HTTP. Each connection has one request under way, and the three servers take turns, because
+The bare handler reads the body and returns a constant, so it shows what aiohttp itself costs. The text protocol shows
+what an insert costs without HTTP. Each connection has one request in flight, and the three servers alternate, because
 the speed of a machine changes.
 """
 
@@ -36,7 +36,7 @@ TEXT = f"1 enq {QUEUE} {len(VALUE)} {VALUE}\n".encode()
 
 
 class Connection(asyncio.Protocol):
-    """Sends the same request again and again until told to stop."""
+    """Sends the same request repeatedly until told to stop."""
 
     def __init__(self, message: bytes, end_s: float) -> None:
         self._loop = asyncio.get_running_loop()
@@ -55,7 +55,7 @@ class Connection(asyncio.Protocol):
         if not self._is_whole():
             return
         if not self._buffer.startswith((b"HTTP/1.1 200", b"1 enqed")):
-            self.done.set_exception(ConnectionError(f"the server answered {self._buffer[:500]!r}"))
+            self.done.set_exception(ConnectionError(f"the server responded {self._buffer[:500]!r}"))
             return
         self._buffer = b""
         self.answers += 1
@@ -78,7 +78,7 @@ class Connection(asyncio.Protocol):
 
 
 async def drive(address: str, message: bytes, connections: int, seconds: float) -> int:
-    """Keep all connections busy for a time; give the number of answers."""
+    """Keep all connections busy for a time; return the number of responses."""
     loop = asyncio.get_running_loop()
     host, _, port = address.rpartition(":")
     end_s = loop.time() + seconds
@@ -115,7 +115,7 @@ async def serve_bare() -> None:
 
 @contextmanager
 def bare_server() -> Iterator[tuple[str, int]]:
-    """Give the address and the process id of a server with the bare handler."""
+    """Return the address and the process id of a server with the bare handler."""
     command = [sys.executable, __file__, "--serve-bare"]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -126,7 +126,7 @@ def bare_server() -> Iterator[tuple[str, int]]:
 
 
 def measure(connections: int, seconds: float, rounds: int) -> dict[str, list[float]]:
-    """Give the CPU time of each server for a request, in microseconds, one for each round."""
+    """Return the CPU time of each server for a request, in microseconds, one for each round."""
     took_us: dict[str, list[float]] = {"bare": [], "http": [], "text": []}
     with (
         tempfile.TemporaryDirectory(prefix="raftq-http-cpu-") as folder,

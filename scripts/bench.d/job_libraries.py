@@ -1,10 +1,10 @@
-"""Empty jobs through the workers of raftq and of other libraries, in turns: how many a second, and how long one enqueue takes.
+"""Compare raftq with other job libraries on empty jobs: throughput and enqueue latency.
 
 usage: job_libraries.py [--rounds N] [--scale X]
 
-Each library uses its own worker with two processes. raftq has one node, which syncs before each answer. The others have one
-Redis, which syncs once a second, as most people run it. They are installed in an environment of their own at the first
-call. Without the program ``redis-server``, only raftq is measured.
+Each library uses its own worker with two processes. raftq has one node, which syncs before each response. The others
+have one Redis, which syncs once a second, as most people run it. They are installed in a separate environment on the
+first run. Without the program ``redis-server``, only raftq is measured.
 """
 
 import argparse
@@ -42,7 +42,7 @@ JOBS = {
 
 @contextmanager
 def redis(folder: Path) -> Iterator[str]:
-    """Run a Redis that syncs once a second; give its URL."""
+    """Run a Redis that syncs once a second; return its URL."""
     (port,) = free_ports(1)
     options = f"--port {port} --bind 127.0.0.1 --appendonly yes --appendfsync everysec --save"
     server = subprocess.Popen(
@@ -58,7 +58,7 @@ def redis(folder: Path) -> Iterator[str]:
 
 
 def measure(library: str, scale: float) -> dict[str, float]:
-    """Measure once, with a server that has seen no job before. Gives what ``job_worker.py`` prints."""
+    """Measure once, with a server that has seen no job before. Returns what ``job_worker.py`` prints."""
     is_ours = library.startswith("raftq")
     with tempfile.TemporaryDirectory(prefix="raftq-bench-") as name, ExitStack() as stack:
         folder = Path(name)
@@ -106,7 +106,7 @@ def main() -> None:
 
 
 def rate_rows(rates: dict[str, float]) -> list[dict[str, Any]]:
-    """Give the rows of the table that tell the jobs a second, and how raftq compares."""
+    """Return the rows of the table for throughput, and how raftq compares."""
     missing = "" if len(rates) > 2 else "redis-server is not installed: no other library measured"
     rows = []
     for library, rate in rates.items():
@@ -120,7 +120,7 @@ def rate_rows(rates: dict[str, float]) -> list[dict[str, Any]]:
 
 
 def latency_rows(latencies: dict[str, float]) -> list[dict[str, Any]]:
-    """Give those that tell how long it takes to enqueue one job and to wait for the answer."""
+    """Return the rows for enqueue latency."""
     ours = latencies["raftq, def"]
     return [
         {

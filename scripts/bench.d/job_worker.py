@@ -30,7 +30,7 @@ WORKERS: Final = {
 }
 LIBRARY: Final = os.environ["LIBRARY"]
 URL: Final = os.environ["URL"]
-ONES: Final = 500  # jobs that are enqueued one after the other
+ONES: Final = 500  # jobs that are enqueued sequentially
 POLL_S: Final = 0.02
 WORKER_S: Final = 300.0  # for all jobs
 END_S: Final = 5.0
@@ -38,9 +38,9 @@ END_S: Final = 5.0
 enqueue: Callable[[int], None]
 """Enqueue so many jobs."""
 enqueue_one: Callable[[], object] | None = None
-"""Enqueue one job and wait for the answer, as a web request does; None: only an event loop can."""
+"""Enqueue one job and wait for the response, as a web request does; None: only an event loop can."""
 left: Callable[[], int]
-"""Count those that have not ended."""
+"""Count the unfinished jobs."""
 
 if LIBRARY.startswith("raftq"):
     import raftq
@@ -134,7 +134,7 @@ if LIBRARY == "Taskiq":
 
 
 def main() -> None:
-    """Enqueue jobs, start the worker, and print the jobs a second, and how long it took to enqueue one."""
+    """Enqueue jobs, start the worker, and print the jobs per second, and how long it took to enqueue one."""
     jobs = int(sys.argv[1])
     enqueue_ms = enqueue_one and 1_000 * statistics.median(map(seconds_of, [enqueue_one] * ONES))
     enqueue(jobs)
@@ -149,14 +149,14 @@ def main() -> None:
 
 
 def seconds_of(step: Callable[[], object]) -> float:
-    """Take a step; give how long it took."""
+    """Take a step; return how long it took."""
     began_s = time.perf_counter()
     step()
     return time.perf_counter() - began_s
 
 
 def watch(jobs: int, worker: "subprocess.Popen[bytes]") -> float:
-    """Wait until no job is left; give the jobs a second from the first one that was gone."""
+    """Wait until no job is left; return the jobs per second from the first one that was gone."""
     give_up_at_s = time.perf_counter() + WORKER_S
     first_s, first_left = 0.0, 0
     while count := left():

@@ -1,9 +1,10 @@
-"""Whether a large state holds anybody up: a node joins, snapshots are taken, a node restarts.
+"""Measure stalls with a large state while a node joins, snapshots are taken, and a node restarts.
 
 usage: large_state.py [--tasks N] [--nodes N]
 
-Fills a cluster, and then measures at each node that takes no part how long it takes to answer a ping while a new
-node joins, while all nodes take a snapshot, and while a follower is restarted. The figures are the slowest
+Fills a cluster, then measures the ping latency of the uninvolved nodes while a new node joins, while all nodes take a
+snapshot, and while a follower restarts. The figures are the maximum latencies. Only a blocked event loop or a lack of
+CPU can delay a ping; the note, taken from the nodes' logs, tells which. Prints a line per node and phase on stderr.
 answers: nothing can make one wait but the node's event loop, or a machine that has no processor for it. Which of the two it was
 is in the nodes' own words, see the note. On standard error, a line for each node and phase.
 """
@@ -43,7 +44,7 @@ class Bench:
 
     @contextmanager
     def phase(self, name: str, *left_out: str) -> Iterator[None]:
-        """Note the slowest answers of all nodes but those left out."""
+        """Record the maximum latency of all nodes except the excluded ones."""
         names = [id_ for id_ in self.probes if id_ not in left_out]
         said = {id_: len(self.log_of(id_)) for id_ in names}
         began_s = time.monotonic()
@@ -61,17 +62,17 @@ class Bench:
             role = "leader" if id_ == self.cluster.leader() else "follower"
             print(
                 f"{name}: {id_} ({role}) slowest ping {worst[id_]:.0f} ms,"
-                f" slowest cycle {cycle_ms:.0f} ms, longest work of a late loop {own_ms} ms",
+                f" slowest cycle {cycle_ms:.0f} ms, longest event loop stall {own_ms} ms",
                 file=sys.stderr,
                 flush=True,
             )
         self.figures.append(
             {
-                "name": f"slowest answer to a ping while {name}",
+                "name": f"max ping latency while {name}",
                 "value": max(worst.values()),
                 "unit": "ms",
                 "better": "lower",
-                "note": f"within {took_s:.0f} s; a loop's own work while late: {max(own.values())} ms",
+                "note": f"within {took_s:.0f} s; longest event loop stall: {max(own.values())} ms",
             }
         )
 

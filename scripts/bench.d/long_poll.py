@@ -1,4 +1,4 @@
-"""How soon a worker that waits at one node gets what was put in through another.
+"""Measure pickup latency: a worker long-polls one node, and a task is inserted through another.
 
 usage: long_poll.py [--nodes N] [--times N]
 
@@ -33,7 +33,7 @@ async def measure(addresses: list[str], times: int) -> list[float]:
     for number in range(times):
         inserter, worker = pairs[number % len(pairs)]
         waiting = asyncio.create_task(worker.claim(QUEUE, wait=WAIT_S))
-        await asyncio.sleep(IDLE_S)  # it waits by then, and the cluster is at rest
+        await asyncio.sleep(IDLE_S)  # it waits by then, and the cluster is idle
         began_s = time.perf_counter()
         put = asyncio.create_task(inserter.put(QUEUE, number))
         (task,) = await waiting
@@ -56,7 +56,7 @@ def main() -> None:
     ):
         took_s = asyncio.run(measure(cluster.addresses(), given.times))
     figure = {
-        "name": f"a waiting worker at another of {given.nodes} nodes has the task",
+        "name": f"pickup latency across nodes, cluster of {given.nodes}",
         "value": 1e3 * statistics.median(took_s),
         "unit": "ms",
         "better": "lower",

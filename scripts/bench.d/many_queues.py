@@ -1,8 +1,8 @@
-"""What holds the event loop of a node with very many queues, and for how long.
+"""Measure how long operations block the event loop of a node with very many queues.
 
 usage: many_queues.py [--queues N] [--only WORD] [--postgres DSN]
 
-Runs nodes in threads of this process, fills the first one, and then asks for one thing after the other: settings, listings,
+Runs nodes in threads of this process, fills the first one, and then runs these sequentially: settings, listings,
 metrics, a snapshot, an import. Each figure is the longest CPU time that one callback of the event loop took meanwhile. CPU
 time does not depend on how busy the machine is. Other requests wait as long.
 """
@@ -27,9 +27,9 @@ from raftq_cluster.config.settings import KIB, Address, Settings
 from raftq_cluster.node import Node, NodeInfo
 from raftq_cluster.process.main import settle_memory
 
-BATCH = 1_000  # what a node takes in one request
+BATCH = 1_000  # the node's limit per request
 SETTLE_S = 0.3
-ROUNDS = 3  # of each question; the figure is the median
+ROUNDS = 3  # of each request; the figure is the median
 ANY_PORT = Address("127.0.0.1", 0)
 
 longest_s: defaultdict[int, float] = defaultdict(float)  # thread -> CPU time
@@ -79,7 +79,7 @@ class RunningNode:
         self.thread.join()
 
     def ask(self, method: str, path: str, document: Any = None, **query: Any) -> bytes:
-        """Send a request and give the body of the answer."""
+        """Send a request and return the body of the response."""
         url = f"http://{self.facts.http}{path}?{urllib.parse.urlencode(query, doseq=True)}"
         is_file = isinstance(document, bytes)
         body = document if is_file else None if document is None else json.dumps(document).encode()
@@ -90,7 +90,7 @@ class RunningNode:
         return found
 
     def longest_ms(self, action: Callable[[], object]) -> float:
-        """Give the longest CPU time of a callback while something is done."""
+        """Return the longest CPU time of a callback while something is done."""
         time.sleep(SETTLE_S)  # what went before is over
         thread = self.thread.ident or 0
         longest_s[thread] = 0.0
@@ -100,7 +100,7 @@ class RunningNode:
 
 
 def fill(node: RunningNode, queues: int) -> None:
-    """Put a task into each queue, a doc into as many sets, and some keys of requests."""
+    """Put a task into each queue, a doc into as many sets, and some idempotency keys."""
     space = "/docs"
     for first in range(0, queues, BATCH):
         numbers = range(first, first + BATCH)
@@ -120,7 +120,7 @@ def snapshot(node: RunningNode) -> None:
 
 
 def cases(node: RunningNode) -> Iterator[tuple[str, Callable[[], object]]]:
-    """Give what is asked of a full node."""
+    """Yield the requests for a full node."""
 
     def get(path: str, **query: Any) -> Callable[[], object]:
         return lambda: node.ask("GET", path, **query)
@@ -129,7 +129,7 @@ def cases(node: RunningNode) -> Iterator[tuple[str, Callable[[], object]]]:
         return lambda: node.ask("PUT", "/v1/settings", fields)
 
     yield "nothing happens", lambda: None
-    yield "settings of a pattern that fits all queues", configure(pattern="/shop/*", lease_ms=7_000)
+    yield "settings of a pattern for all queues", configure(pattern="/shop/*", lease_ms=7_000)
     yield "settings of a pattern are removed", configure(pattern="/shop/*")
     yield "settings of one queue", configure(pattern="/shop/000001/mail", lease_ms=7_000)
     yield "keys are forgotten", lambda: node.ask("POST", "/v1/forget", {"keys": [str(n) for n in range(1_000)]})  # fmt: skip
@@ -137,7 +137,7 @@ def cases(node: RunningNode) -> Iterator[tuple[str, Callable[[], object]]]:
     yield "GET /v1/problems", get("/v1/problems")
     yield "all queues are paused", configure(pattern="*", paused=True)
     yield "GET /v1/problems, if all queues are paused", get("/v1/problems")
-    yield "all queues go on", configure(pattern="*")
+    yield "all queues are resumed", configure(pattern="*")
     yield "GET /v1/queues", get("/v1/queues")
     yield "GET /v1/queues, with a prefix", get("/v1/queues", prefix="/shop/05")
     yield "GET /v1/queues, with 100 prefixes", get("/v1/queues", prefix=[f"/x{n}" for n in range(100)])  # fmt: skip

@@ -1,10 +1,10 @@
-"""How long a client waits beside another one that asks for as much as it can.
+"""Measure a client's latency while another client sends as much load as it can.
 
 usage: noisy_neighbor.py [--seconds S] [--only WORD]
 
-A node with tokens serves two clients. The honest one inserts, claims and deletes one task after the other. The greedy one
-has a token of its own, and keeps 16 requests under way on each of 16 connections. Each figure is the 95th percentile of
-the honest client's operations.
+A node with tokens serves two clients. The normal one inserts, claims and deletes tasks sequentially. The greedy one
+has a token of its own, and keeps 16 requests in flight on each of 16 connections. Each figure is the 95th percentile of
+the normal client's latency.
 """
 
 import argparse
@@ -32,7 +32,7 @@ LARGE_TASKS, LARGE_BYTES = 20, 500_000
 
 
 def call(verb: str, **fields: object) -> bytes:
-    """Give the bytes of a request, whose reply is one line."""
+    """Return the bytes of a request, whose reply is one line."""
     body = json.dumps(fields).encode()
     return b"7 call %b %d %b\n" % (verb.encode(), len(body), body)
 
@@ -71,7 +71,7 @@ async def take_all(address: str, request: bytes) -> None:
 
 
 async def work(address: str, seconds: float) -> list[float]:
-    """Go round insert, claim, delete; give how long each operation took, in seconds."""
+    """Run insert-claim-delete cycles; return how long each operation took, in seconds."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     took_s: list[float] = []

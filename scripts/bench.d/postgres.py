@@ -1,10 +1,10 @@
-"""Cycles through the text protocol of a node over PostgreSQL, and jobs through other queues on the same server.
+"""Compare the throughput of a node on PostgreSQL with that of other queues on the same server.
 
 usage: postgres.py [--in-flight N] [--seconds S] [--no-peers]
 
 A PostgreSQL server of its own, with fsync and synchronous_commit on. A cycle is insert, claim and delete, each
-answered before the next is sent. The other queues (PgQueuer, Procrastinate) run by their own producers and workers,
-installed in an environment of their own that is made at the first call.
+acknowledged before the next is sent. The other queues (PgQueuer, Procrastinate) run by their own producers and workers,
+installed in a separate environment on the first run.
 """
 
 import argparse

@@ -3,8 +3,8 @@
 usage: postgres_library.py pgqueuer|procrastinate DSN JOBS
 
 Run by ``postgres.py`` in an environment of its own, which has that queue. A process inserts jobs one by one over many
-connections, another one works them off as they come; the time is from the first insertion to the last job's end. Both queues
-are as their documentation sets them up, with the largest batches and concurrency that help them.
+connections, another one processes them concurrently; the time is from the first insertion to the last job's end. Both
+queues are as their documentation sets them up, with the largest batches and concurrency that help them.
 """
 
 import asyncio

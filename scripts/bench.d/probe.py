@@ -1,7 +1,7 @@
-"""How long a node takes to answer a ping, all the time, and what comes of a light load beside it.
+"""Continuously measure a node's ping latency, and the latency of a light load.
 
-Part of ``large_state.py``. A ping waits for nothing but the node's event loop, so its slowest answer is the longest
-time that something held the loop (or that the machine had no processor for it).
+Part of ``large_state.py``. A ping waits for nothing but the node's event loop, so its maximum latency is the longest
+time that the loop was blocked (or that the machine had no processor for it).
 """
 
 import io
@@ -22,7 +22,7 @@ Stream: TypeAlias = io.BufferedRWPair
 
 
 class Ping(NamedTuple):
-    """One ping: when it was sent, and how long its answer took."""
+    """One ping: when it was sent, and how long its response took."""
 
     at_s: float
     took_s: float
@@ -57,7 +57,7 @@ class Probe:
             thread.join()
 
     def worst(self, pings: list[Ping], since_s: float) -> float:
-        """Seconds of the slowest answer to what was sent since then."""
+        """Seconds of the slowest response to what was sent since then."""
         return max((took_s for at_s, took_s in pings if at_s >= since_s), default=0.0)
 
     def _run(self, work: Callable[[Stream], None], every_s: float, into: list[Ping]) -> None:
@@ -92,6 +92,6 @@ def _call(stream: Stream, verb: str, document: dict[str, Any]) -> dict[str, Any]
     stream.flush()
     _rid, word, *rest = stream.readline().split(b" ", 3)
     if word != b"ok":
-        raise ConnectionError(f"the node answered {word!r} {rest!r}")
+        raise ConnectionError(f"the node responded {word!r} {rest!r}")
     ping: dict[str, Any] = json.loads(rest[1])
     return ping

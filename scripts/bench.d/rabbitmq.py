@@ -1,16 +1,17 @@
-"""Three nodes of raftq, and a quorum queue of three nodes of RabbitMQ, in turns.
+"""Compare three raftq nodes with a quorum queue on three RabbitMQ nodes, in alternating runs.
 
 usage: rabbitmq.py [--rounds N] [--seconds S]
 
-- **How long a waiting worker waits for a new task,** while there are no others. The worker asks the same node as the
+- **Pickup latency** of a new task on an idle cluster. The worker asks the same node as the
   producer, or another one.
-- **One cycle alone:** a task is inserted, confirmed, handed to the waiting worker and ended, and then the next one. RabbitMQ
-  does not answer when a task is ended, so its next cycle begins earlier.
-- **Tasks a second.** Each worker has a connection of its own. It deletes a task and takes the next one in the same write.
+- **Cycle latency:** a task is inserted, acknowledged, delivered to the waiting worker and completed, sequentially.
+  RabbitMQ does not respond to a completion, so its next cycle begins earlier.
+- **Throughput.** Each worker has a connection of its own. It deletes a task and takes the next one in the same write.
   For each task that is done, a new one is inserted, so 2,000 always wait.
 
-Both systems sync the disks of two nodes before they confirm a task. Without the program ``rabbitmq-server``, only raftq is
-measured. ``micromamba create -p DIR -c conda-forge rabbitmq-server`` installs it into ``DIR/bin``, which belongs on your PATH.
+Both systems sync the disks of two nodes before they acknowledge a task. Without the program ``rabbitmq-server``, only
+raftq is measured. ``micromamba create -p DIR -c conda-forge rabbitmq-server`` installs it into ``DIR/bin``, which
+belongs on your PATH.
 """
 
 import argparse
@@ -54,11 +55,11 @@ PAUSE_S: Final = 0.002  # between two tasks that are handed over: then the worke
 
 # whether the worker asks the producer's node, and whether the whole cycle is measured
 WAITS: Final = {
-    "until a waiting worker has a new task, same node": (True, False),
-    "until a waiting worker has a new task, another node": (False, False),
-    "one cycle alone": (True, True),
+    "pickup latency, same node": (True, False),
+    "pickup latency, another node": (False, False),
+    "cycle latency": (True, True),
 }
-# workers, and how many tasks each has in hand: of raftq, and of RabbitMQ (its prefetch)
+# workers, and how many tasks each holds: of raftq, and of RabbitMQ (its prefetch)
 CASES: Final[tuple[tuple[int, int, int], ...]] = ((8, 1, 1), (8, 1, 32), (8, 4, 32), (64, 1, 1))
 _numbers = count()
 
@@ -94,14 +95,14 @@ class Pair(Protocol):
         ...
 
     async def finish(self) -> None:
-        """End that task, and let the worker wait for the next one. Return when the producer has its answer."""
+        """End that task, and let the worker wait for the next one. Return when the producer has its response."""
         ...
 
     def close(self) -> None: ...
 
 
 class RaftqConnection(asyncio.Protocol):
-    """Inserts tasks, or has some in hand at any time."""
+    """Inserts tasks, or holds some at any time."""
 
     def __init__(self, queue: bytes, load: Load) -> None:
         self._queue, self._load = queue, load
@@ -139,7 +140,7 @@ class RaftqConnection(asyncio.Protocol):
             elif words[1] == b"acked":
                 self._load.add()
             elif words[1] != b"enqed":
-                raise ConnectionError(f"the node answered {line[:200]!r}")
+                raise ConnectionError(f"the node responded {line[:200]!r}")
 
 
 class RaftqPair:
@@ -168,7 +169,7 @@ class RaftqPair:
     async def _answer(self, streams: Streams) -> bytes:
         line = await streams[0].readline()
         if b" error " in line or not line:
-            raise ConnectionError(f"the node answered {line[:200]!r}")
+            raise ConnectionError(f"the node responded {line[:200]!r}")
         return line
 
     def close(self) -> None:
@@ -235,7 +236,7 @@ class RabbitMqPair:
 
 
 class RabbitMq:
-    """Three nodes with a quorum queue on each; all connections go to the node that leads the queue."""
+    """Three nodes with a quorum queue on each; all connections go to the queue's leader."""
 
     def __init__(self, ports: list[int]) -> None:
         self._ports = ports
@@ -330,7 +331,7 @@ async def wait_ms(system: System, seconds: float, is_near: bool, is_whole: bool)
 
 @contextmanager
 def rabbitmq(folder: Path) -> Iterator[list[int]]:
-    """Run three nodes of RabbitMQ as one cluster, and give their ports."""
+    """Run three nodes of RabbitMQ as one cluster, and return their ports."""
     folder.mkdir()
     epmd, *ports = free_ports(7)
     cookie = folder / ".erlang.cookie"
@@ -441,7 +442,7 @@ def main() -> None:
 def _figure(
     system: str, what: str | tuple[int, int, int], value: float, note: str
 ) -> dict[str, Any]:
-    """Give a row of the table. ``what`` is one of ``WAITS`` or ``CASES``."""
+    """Return a row of the table. ``what`` is one of ``WAITS`` or ``CASES``."""
     if isinstance(what, str):
         unit, better = "ms", "lower"
     else:

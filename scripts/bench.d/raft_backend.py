@@ -23,7 +23,7 @@ SINGLE_OPERATIONS = 1_000
 RUN_S = 2.0
 LOADS = ((64, 16), (1_024, 64))  # operations in flight, and how many a submission has
 IDLE_S = 2.0
-SWITCH_INTERVAL_S = 0.0005  # as a node sets it: the sync thread must get the interpreter soon
+SWITCH_INTERVAL_S = 0.0005  # as a node sets it: the sync thread must get the GIL quickly
 CLAIM = op.Claim(op.CLAIM, "", b"", "bench", (QUEUE,), 30_000, 1, False)
 
 
@@ -44,7 +44,7 @@ async def submit(backend: RaftBackend, operations: Sequence[op.Operation]) -> Se
 
 
 class Load:
-    """Keeps batches going round: insert, claim, delete."""
+    """Cycles batches: insert, claim, delete."""
 
     def __init__(self, backend: RaftBackend, batch: int) -> None:
         self._backend = backend

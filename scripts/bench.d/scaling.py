@@ -1,9 +1,10 @@
-"""What a cluster does in a large case, as a share of what it does in the small one.
+"""Measure a cluster's throughput in large cases, relative to small ones.
 
 usage: scaling.py [--rounds N] [--only WORD]
 
-There is a cluster for each of the two, and their clients take turns. ``text_client.py`` keeps 64 cycles under way, or 8 with
-large values. All nodes run on this machine, so a cluster of five has less CPU time for each node than one of three.
+Each of the two cases has its own cluster, and their clients alternate. ``text_client.py`` keeps 64 cycles in flight,
+or 8 with large values. All nodes run on this machine, so a cluster of five has less CPU time for each node than one of
+three.
 """
 
 import argparse
@@ -73,7 +74,7 @@ async def many_claims(address: str) -> AsyncIterator[None]:
 
 @dataclass(frozen=True)
 class Case:
-    """A large case beside a small one. The unit is what must stay the same: cycles or bytes a second."""
+    """A large case and a small one. The unit is what should stay constant: cycles/s or bytes/s."""
 
     name: str
     prepare: Callable[[str], AbstractAsyncContextManager[None]] = nothing_else
@@ -83,16 +84,16 @@ class Case:
 
 
 CASES = (
-    Case("100,000 queues in use beside ten", queues=(10, MANY_QUEUES)),
-    Case("10,000 claims that wait", many_claims),
-    Case("1,000,000 tasks that wait", many_tasks),
-    Case("five nodes beside three", nodes=(3, 5)),
-    Case("bytes a second with values of 1 MiB beside 64 KiB", value_bytes=(64 * KIB, 1024 * KIB)),
+    Case("100,000 queues in use vs. ten", queues=(10, MANY_QUEUES)),
+    Case("10,000 waiting claims", many_claims),
+    Case("backlog of 1,000,000 tasks", many_tasks),
+    Case("five nodes vs. three", nodes=(3, 5)),
+    Case("bytes/s with values of 1 MiB vs. 64 KiB", value_bytes=(64 * KIB, 1024 * KIB)),
 )
 
 
 async def rate(cluster: LocalCluster, value_bytes: int, queues: int) -> float:
-    """Give the cycles a second, times the bytes of a value."""
+    """Return the cycles per second, times the bytes of a value."""
     in_flight = "64" if value_bytes < KIB else "8"
     client = await asyncio.create_subprocess_exec(
         sys.executable, HERE / "text_client.py", *cluster.addresses(), "--in-flight", in_flight,
@@ -104,7 +105,7 @@ async def rate(cluster: LocalCluster, value_bytes: int, queues: int) -> float:
 
 
 async def share(case: Case, rounds: int) -> float:
-    """Give the rate of the large case divided by that of the small one."""
+    """Return the rate of the large case divided by that of the small one."""
     with (
         tempfile.TemporaryDirectory(prefix="raftq-bench-") as folder,
         LocalCluster(Path(folder) / "small", case.nodes[0]) as small,

@@ -1,8 +1,8 @@
-"""What shards cost: the processor time of a node for one cycle (insert, claim, delete), with 512 cycles in flight.
+"""Sharding overhead: the CPU time of a node for one cycle (insert, claim, delete), with 512 cycles in flight.
 
 usage: shard_cpu.py [--rounds N] [--seconds S]
 
-A node without shards takes turns with a node that owns the queue as one of two shards. Then both shards work at once.
+A node without shards alternates with a node that owns the queue as one of two shards. Then both shards work at once.
 Each shard is a single node. Linux only, because the times are read from ``/proc``.
 """
 
@@ -37,7 +37,7 @@ def cpu_us(cluster: LocalCluster) -> float:
 
 
 async def cycle_us(clusters: list[LocalCluster], seconds: float) -> float:
-    """Load all nodes at once, each with its own queue, and return their processor time for one cycle."""
+    """Load all nodes at once, each with its own queue, and return their CPU time for one cycle."""
     before_us = sum(map(cpu_us, clusters))
     loads = [
         text_client.drive(cluster.addresses(), 4, IN_FLIGHT, b"x" * 64, [queue], seconds)

@@ -1,4 +1,4 @@
-"""A function of ten steps that add two numbers, in one library. Prints its steps a second for each number of callers.
+"""A workflow of ten steps that add two numbers, in one library. Prints its steps/s for each number of callers.
 
 usage: ten_steps.py LIBRARY KIND URL SECONDS CALLERS...
 

@@ -3,10 +3,9 @@
 usage: text_client.py HOST:PORT [HOST:PORT ...] [--connections C] [--in-flight N] [--seconds S] [--value-bytes N]
        [--queues N]
 
-N cycles are under way at any time, spread over C connections, and these over the addresses; each cycle
-waits for one reply after another. The client costs about as little as Python can: no library, no
-object per request, one write per piece of replies. RAFTQ_TOKEN is what it says who it is with, RAFTQ_CA the
-authority of nodes that speak TLS.
+N cycles are in flight at any time, spread over C connections, and these over the addresses. Each cycle is sequential.
+The client has minimal overhead: no library, no object per request, one write per chunk of replies. RAFTQ_TOKEN is its
+token, and RAFTQ_CA the CA certificate for nodes that use TLS.
 """
 
 import argparse
@@ -73,7 +72,7 @@ class Connection(asyncio.Protocol):
                 else:
                     self._open_slots -= 1
             elif word != b"authed":
-                self._fail(ConnectionError(f"the node answered {line[:200]!r}"))
+                self._fail(ConnectionError(f"the node responded {line[:200]!r}"))
             if rid == b"0":
                 self.took_s.append(now_s - self._asked_s)
                 self._asked_s = now_s
@@ -99,7 +98,7 @@ async def drive(
     queues: list[bytes],
     seconds: float,
 ) -> list[Connection]:
-    """Keep cycles going for a time; give the connections, which have counted them."""
+    """Keep cycles going for a time; return the connections, which have counted them."""
     loop = asyncio.get_running_loop()
     end_s = time.monotonic() + seconds
     tls = ssl.create_default_context(cafile=CA) if CA else None
@@ -126,7 +125,7 @@ def main() -> None:
     parser.add_argument("--in-flight", type=int, default=64)
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("--value-bytes", type=int, default=VALUE_BYTES)
-    parser.add_argument("--queues", type=int, default=0, help="go round in QUEUE/0, QUEUE/1, …")
+    parser.add_argument("--queues", type=int, default=0, help="cycle through QUEUE/0, QUEUE/1, …")
     given = parser.parse_args()
     connections = given.connections or min(CONNECTIONS, given.in_flight)
     queues = [b"%b/%d" % (QUEUE, number) for number in range(given.queues)] or [QUEUE]

@@ -1,9 +1,10 @@
-"""A function of ten steps in raftq, DBOS and Temporal, in turns: steps a second, with one caller and with 50.
+"""Compare a ten-step workflow in raftq, DBOS and Temporal: steps per second, with one caller and with 50.
 
 usage: workflows.py [--rounds N] [--seconds S]
 
-raftq has one node and DBOS has a PostgreSQL; both sync before each answer. Temporal has its dev server with a file, which is
-not its server for production. The first call installs the libraries, and Temporal's server with ``micromamba``.
+raftq has one node and DBOS has a PostgreSQL; both sync before each response. Temporal has its dev server with a file,
+which is not its server for production. The first call installs the libraries, and Temporal's server with
+``micromamba``.
 """
 
 import argparse
@@ -72,7 +73,7 @@ def temporal(folder: Path) -> Iterator[str]:
 
 
 def measure(seconds: float) -> Iterator[tuple[tuple[int, str], float]]:
-    """Measure each library once, while only its own server runs. Gives the callers, the name, and the steps a second."""
+    """Measure each library once, while only its own server runs. Returns the callers, the name, and the steps/s."""
     for library, server in (("raftq", node), ("DBOS", postgres), ("Temporal", temporal)):
         python = sys.executable if library == "raftq" else ENVIRONMENT / "bin" / "python"
         with tempfile.TemporaryDirectory(prefix="raftq-bench-") as name, server(Path(name)) as url:
@@ -92,7 +93,7 @@ def install() -> None:
 
 
 def rows(rounds: list[dict[tuple[int, str], float]], callers: int) -> Iterator[dict[str, Any]]:
-    """Give the rows for one number of callers. Those of raftq compare it with the fastest of the others."""
+    """Return the rows for one number of callers. Those of raftq compare it with the fastest of the others."""
     rates = {
         name: statistics.median(measured[callers, name] for measured in rounds)
         for _, name in rounds[0]

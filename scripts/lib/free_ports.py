@@ -1,9 +1,8 @@
 """Loopback ports for servers that are still to be started, and to be started again.
 
-A port where nobody listened a moment ago may be given meanwhile to an outgoing connection, or to another process that
-looked at the same moment. So these lie below the ports from which systems serve outgoing connections (Linux: from 32768 on),
-and each process has a block of its own, held for its life by a UDP socket, which is in no TCP server's way.
-Standard library alone.
+A port that was free a moment ago can be taken by an outgoing connection, or by another process that checked at the same
+time. So these ports are below the ephemeral range (Linux: from 32768), and each process reserves its own block for its
+lifetime with a UDP socket, which does not conflict with TCP servers. Uses only the standard library.
 """
 
 import atexit
@@ -20,7 +19,7 @@ _BLOCK: Final = 200  # ports; a cluster of one test needs a dozen at once
 
 
 def free_ports(count: int) -> list[int]:
-    """So many different ports of 127.0.0.1 where nobody listens, given before as long ago as there are.
+    """Return distinct free ports of 127.0.0.1, least recently used first.
 
     Raises ``RuntimeError`` if there are not so many.
     """
@@ -69,7 +68,7 @@ def _block_of(_process: int) -> _Block:
 
 def _is_free(port: int) -> bool:
     with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # those who closed may linger
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # ignore sockets in TIME_WAIT
         try:
             probe.bind((_HOST, port))
         except OSError:

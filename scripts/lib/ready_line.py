@@ -1,6 +1,6 @@
-"""A child ``raftqd`` until it serves: its environment, and its first line.
+"""Start-up of a child ``raftqd``: its environment and its ready line.
 
-One home for what the demo, the benchmarks and the tests need to know of that. Standard library alone.
+Shared by the demo, the benchmarks and the tests. Uses only the standard library.
 """
 
 import os

@@ -38,15 +38,15 @@ _HTTP: Final = """# Reference: HTTP requests
 {generated}
 
 [The HTTP API](../http.md) explains how to use these requests. A field in **bold** is required. `/openapi.json` of each
-node has the same in OpenAPI 3.1, with the types of all answers.
+node has the same in OpenAPI 3.1, with the types of all responses.
 """
 _SETTINGS: Final = """# Reference: settings of a node
 
 {generated}
 
 `--data-dir DIR` is also the variable `RAFTQ_DATA_DIR` and `data-dir = "DIR"` in `raftq.toml`. [Running a
-node](../operations.md#settings) explains which one counts. SIZE is a number of bytes, or a number with `KiB`, `MiB` or
-`GiB`.
+node](../operations.md#settings) explains which takes precedence. SIZE is a number of bytes, or a number with `KiB`,
+`MiB` or `GiB`.
 """
 _LIMITS: Final = """## Limits
 
@@ -69,14 +69,14 @@ _FIXED: Final = {
     "max_key_bytes": (names.MAX_KEY_BYTES, "an idempotency key; printable and without spaces"),
     "max_namespace_bytes": (names.MAX_NAMESPACE_BYTES, "the name of a namespace; printable and without spaces"),
     "max_doc_key_bytes": (names.MAX_DOC_KEY_BYTES, "the key of a doc; any text without NUL"),
-    "max_claim_bytes": (MAX_CLAIM_BYTES, "the docs in the answer to a claim of docs: their values, and 350 bytes for each"),
+    "max_claim_bytes": (MAX_CLAIM_BYTES, "the docs in the response to a claim of docs: their values, and 350 bytes for each"),
     "max_empty_sets": (MAX_EMPTY_SETS, "sets without docs that are locked, or were locked recently"),
     "max_stored_keys": (MAX_KEYS, "idempotency keys that the cluster remembers. Above it, only inserts are refused, and everything at twice as many"),
-    "max_stored_key_bytes": (MAX_STORED_KEY_BYTES, "memory for these keys and their answers; likewise"),
+    "max_stored_key_bytes": (MAX_STORED_KEY_BYTES, "memory for these keys and their stored responses; likewise"),
     "max_header_bytes": (MAX_HEADER_BYTES, "one header of a request"),
     "max_parameters": (MAX_PARAMETERS, "query parameters of a request"),
 }  # fmt: skip
-"""Limits that are no settings: their values, and what they limit."""
+"""Limits that are not configurable: their values, and what they limit."""
 
 
 _PYTHON: Final = """# Reference: Python
@@ -106,7 +106,7 @@ _COMMON: Final[frozenset[str | None]] = frozenset(
 
 
 def pages() -> Iterator[tuple[str, str]]:
-    """Give the path of each generated file below ``docs``, and its text."""
+    """Return the path of each generated file below ``docs``, and its text."""
     yield "openapi.json", openapi_text()
     yield "reference/http.md", _page(_HTTP, _requests(openapi_document()))
     yield "reference/settings.md", _page(_SETTINGS, _settings())

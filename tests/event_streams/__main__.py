@@ -53,12 +53,12 @@ class Reader:
         return self._output.read_text("utf-8").split("\n")
 
     def has(self, ids: list[str]) -> bool:
-        """Tell whether the client got these events, once each and in order."""
+        """Return whether the client got these events, once each and in order."""
         return [line for line in self.lines if line not in {"", "begin"}] == ids
 
 
 def happen(cluster: ClusterProcess, address: SharedAddress) -> list[str]:
-    """Insert tasks while connections break; give their ids."""
+    """Insert tasks while connections break; return their ids."""
     ids: list[str] = []
 
     def insert(id_: str) -> None:
@@ -81,7 +81,7 @@ def happen(cluster: ClusterProcess, address: SharedAddress) -> list[str]:
 
 
 def begins_without_leader(cluster: ClusterProcess) -> bool:
-    """Tell whether a node begins a stream although it knows no leader: browsers give up after an error."""
+    """Return whether a node begins a stream although it knows no leader: browsers give up after an error."""
     cluster.kill("n1", "n2")
     until(lambda: cluster.status("n3").get("leader") == "", "n3 knows no leader")
     request = Request(cluster["n3"].http_url + EVENTS, headers={"Accept": "text/event-stream"})

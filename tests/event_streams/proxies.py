@@ -1,4 +1,4 @@
-"""Proxies with their default settings, but for one: if a node does not answer, they try another one."""
+"""Proxies with their default settings, but for one: if a node does not respond, they try another one."""
 
 import sys
 from collections.abc import Iterator, Sequence
@@ -80,7 +80,7 @@ SETTINGS: Final = {"nginx": _NGINX, "haproxy": _HAPROXY, "caddy": _CADDY}
 
 @contextmanager
 def proxy(name: str, folder: Path, nodes: Sequence[tuple[str, int]]) -> Iterator[str]:
-    """Run a proxy before these nodes, and give its address."""
+    """Run a proxy before these nodes, and return its address."""
     (port,) = free_ports(1)
     settings = folder / f"{name}.conf"
     settings.write_text(

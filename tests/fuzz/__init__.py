@@ -1,4 +1,4 @@
-"""Fuzzing: one target per kind of bytes that strangers, disks or peers give us, and a corpus for each.
+"""Fuzzing: one target per kind of input from clients, disks or peers, and a corpus for each.
 
 A target is a module of ``tests.fuzz.targets`` with ``fuzz(data)``, which raises when a property of it does not
 hold, and ``seeds()``, real inputs to start from. ``scripts/fuzz`` searches with coverage feedback,

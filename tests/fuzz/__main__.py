@@ -1,4 +1,4 @@
-"""``scripts/fuzz``: searches, keeps what they find, and writes the seeds anew."""
+"""``scripts/fuzz``: runs searches, updates the corpus, and regenerates the seeds."""
 
 import argparse
 import os
@@ -33,7 +33,7 @@ class Search(NamedTuple):
     name: str
     seconds: float
     executions: int
-    met: int  # inputs that met something new, of this and earlier searches
+    met: int  # inputs with new coverage, of this and earlier searches
     peak_mib: int
     crashes: list[Path]  # new files
     code: int = 0  # of its end: a crash that is in a file already has no new one
@@ -80,7 +80,7 @@ def search(name: str, seconds: int) -> Search:
 
 
 def keep_found(name: str) -> None:
-    """Keep what searches have met that nothing that is kept meets: libFuzzer tells."""
+    """Add the inputs with new coverage to the corpus, with libFuzzer's merge."""
     corpus, least = SCRATCH / name, SCRATCH / f"{name}.least"
     least.mkdir(exist_ok=True)
     for path in least.iterdir():

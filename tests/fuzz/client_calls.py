@@ -1,7 +1,7 @@
-"""Calls of the client library to a node that answers anything, and what may come of them.
+"""Calls of the client library to a node that sends arbitrary responses, and their allowed outcomes.
 
-A call succeeds only by a whole, readable answer to it. One that changes something and has an answer that cannot be
-read, or none, has an unknown outcome, unless what answers has shown that it is no node at all.
+A call succeeds only by a whole, readable response to it. One that changes something and has a response that cannot be
+read, or none, has an unknown outcome, unless the server is evidently not a node.
 """
 
 import json
@@ -15,17 +15,17 @@ from raftq.transport.backoff import Backoff
 from raftq.transport.failover import Failover, Timeouts
 
 TIMEOUT_S: Final = 5.0
-_ONE_TRY: Final = Timeouts(backoff=Backoff(60.0, 60.0))  # whatever is retryable is told instead
+_ONE_TRY: Final = Timeouts(backoff=Backoff(60.0, 60.0))  # whatever is retryable is raised instead
 
 
 class Call(NamedTuple):
-    """One call: what it is called, whether it changes something, and which ids its answer gives."""
+    """One call: what it is called, whether it changes something, and which ids its response gives."""
 
     verb: str
     changes: bool
     do: Callable[[AsyncClient], Awaitable[Any]]
     told: Callable[[Any], Any]  # of what the call gave
-    said: Callable[[Any], Any]  # of the answer's document
+    said: Callable[[Any], Any]  # of the response's document
 
 
 def _ids(tasks: Any) -> list[Any]:

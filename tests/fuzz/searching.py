@@ -19,7 +19,7 @@ AGAIN: Final = "RAFTQ_FUZZ_AGAIN"  # a program that starts this one again: libFu
 def main() -> None:
     """Search until libFuzzer has enough."""
     name, *flags = sys.argv[1:]
-    logging.lastResort = None  # what strangers say makes nodes log a lot
+    logging.lastResort = None  # malformed input makes nodes log a lot
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     with atheris.instrument_imports(include=["raftq", "raftq_cluster"]):
         module = target(name)

@@ -1,6 +1,6 @@
 """A node's servers without sockets: bytes in at a connection, bytes out, time that stands still.
 
-Whatever a server logs as an error is a failure of the property that bytes of strangers upset nothing.
+Whatever a server logs as an error is a failure of the property that untrusted input causes no internal error.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ from raftq_cluster.service.service import Service
 from tests.support.in_process.node import START_MS
 from tests.support.in_process.text_transport import FakeTransport
 
-MAX_TURNS = 300  # of the loop, until an answer must be there
+MAX_TURNS = 300  # of the loop, until a response must be there
 
 
 class ErrorLog(logging.Handler):
@@ -105,7 +105,7 @@ class Served:
 
 
 async def settle(transport: FakeTransport) -> None:
-    """Let the loop turn until nothing more is said."""
+    """Run the event loop until there is no more output."""
     silent = 0
     for _ in range(MAX_TURNS):
         said = len(transport.writes)
@@ -162,7 +162,7 @@ class Stage:
             self._runner.run(play)
 
     def close(self) -> None:
-        """Give everything back."""
+        """Release all resources."""
         self._runner.run(self._close())
         self._runner.close()
 

@@ -1,4 +1,4 @@
-"""Each target notices a bug: with a line of the code under test broken, an input that is kept breaks a property."""
+"""Each target detects a mutant: with a line of the code under test broken, a corpus input violates a property."""
 
 import re
 import zlib

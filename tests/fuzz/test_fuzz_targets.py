@@ -1,4 +1,4 @@
-"""Every input that is kept, and a small search around them: the same every day. ``scripts/fuzz`` searches for longer."""
+"""Replay the corpus, with a small deterministic search around it. ``scripts/fuzz`` searches for longer."""
 
 import logging
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ EXAMPLES = 100
 
 @pytest.fixture(autouse=True)
 def _quiet(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """Log nothing: what strangers say makes nodes log a lot."""
+    """Log nothing: malformed input makes nodes log a lot."""
     caplog.set_level(logging.ERROR)
     with structlog.testing.capture_logs():
         yield
@@ -31,7 +31,7 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
 
 @st.composite
 def changed(draw: st.DrawFn, inputs: list[bytes]) -> bytes:
-    """An input that is kept, with a few bytes of it changed, removed or added."""
+    """A corpus input, with a few bytes of it changed, removed or added."""
     data = bytearray(draw(st.sampled_from(inputs)))
     for _ in range(draw(st.integers(0, 4))):
         at = draw(st.integers(0, len(data)))

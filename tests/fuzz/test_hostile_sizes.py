@@ -1,4 +1,4 @@
-"""Large and hostile inputs: whoever reads them takes time and memory in proportion to their length.
+"""Large and hostile inputs: parsers take time and memory linear in their length.
 
 Times are of this process' CPU, and bounds are far above what a slow machine takes and far below what anything
 but linear would.

@@ -61,7 +61,7 @@ class Operator:
         self.certificates = self._folder / "raftq-certs"
 
     def run(self, script: str) -> str:
-        """Run commands, and give what they print."""
+        """Run commands, and return what they print."""
         done = subprocess.run(
             ["bash", "-euxc", script],
             cwd=self._folder,
@@ -94,7 +94,7 @@ class Operator:
 
 
 def pods() -> dict[str, dict[str, Any]]:
-    """Give the pods by name."""
+    """Return the pods by name."""
     found = ask("GET", "/api/v1/namespaces/default/pods")["items"]
     return {pod["metadata"]["name"]: pod for pod in found}
 

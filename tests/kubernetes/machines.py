@@ -112,7 +112,7 @@ class Machines:
             known.deleted.set()
 
     def new_address(self) -> str:
-        """Give the next container another address than all before it."""
+        """Return the next container another address than all before it."""
         self._containers += 1
         return f"10.9.1.{self._containers}"
 
@@ -244,7 +244,7 @@ class _Pod(Thread):
             _ip("-n", network, "link", "set", name, "up")
 
     def _command(self, network: str) -> list[str]:
-        """Give the command that runs others in the container."""
+        """Return the command that runs others in the container."""
         words = ["ip", "netns", "exec", network, "bwrap", "--clearenv", "--proc", "/proc"]
         words += ["--dev", "/dev", "--tmpfs", "/tmp"]
         words += [word for name in _LINKS for word in ("--symlink", f"usr/{name}", f"/{name}")]

@@ -2,7 +2,7 @@
 
 Their tokens end after 2 s, and the node accepts them for ``LEEWAY_S`` longer. Vault gives no refresh tokens, and its client
 has a secret. The build of conda-forge has no login page, so this program answers in its place, by Vault's API.
-``oidc-provider`` has one. It names itself in its answers (RFC 9207), and each of its refresh tokens counts once.
+``oidc-provider`` has one. It names itself in its responses (RFC 9207), and each of its refresh tokens counts once.
 """
 
 import json
@@ -76,7 +76,7 @@ class Vault:
             return False
 
     def prepare(self, page_address: str) -> tuple[str, str]:
-        """Make the account and the client of the web page; give the client's id and secret."""
+        """Make the account and the client of the dashboard; return the client's id and secret."""
         read = 'path "identity/oidc/token/*" { capabilities = ["read"] }'
         self.ask("sys/policies/acl/programs", {"policy": read})
         self.ask("sys/auth/userpass", {"type": "userpass"})
@@ -126,7 +126,7 @@ def tell(what: str) -> None:
 
 
 def people_of_vault(page: Page, url: str, vault: Vault, _other: str) -> None:
-    """Their tokens cannot be renewed, so the page asks them to sign in again."""
+    """Their tokens cannot be renewed, so the dashboard asks them to sign in again."""
     page.goto(f"{url}/ui/cluster.html")
     page.get_by_role("button", name=f"Sign in with {vault.address}").click()
     expect(page.locator("rq-frame")).to_contain_text("ada@example.org")
@@ -144,7 +144,7 @@ def people_of_vault(page: Page, url: str, vault: Vault, _other: str) -> None:
 
 
 def people_of_oidc_provider(page: Page, url: str, _vault: Vault, address: str) -> None:
-    """The page renews their tokens."""
+    """The dashboard renews their tokens."""
     page.goto(f"{url}/ui/cluster.html")
     page.get_by_role("button", name=f"Sign in with {address}").click()
     page.locator("[name=login]").fill("bob")

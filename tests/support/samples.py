@@ -1,4 +1,4 @@
-"""How much of a large search a run of the tests does: a part that still finds each planted bug, or all of it.
+"""How much of a large search a run of the tests does: a part that still finds each mutant, or all of it.
 
 ``HYPOTHESIS_PROFILE=long scripts/test`` does all of it, with new random data for hypothesis.
 """

@@ -1,4 +1,4 @@
-"""The rules of the house that no linter knows: sizes, names, who may import what, what lies where."""
+"""Conventions that no linter checks: sizes, names, who may import what, what lies where."""
 
 import ast
 import os
@@ -19,7 +19,7 @@ VAGUE_NAMES: Final = frozenset(
     for name in ("util", "helper", "common", "manager", "misc")
     for plural in ("", "s")
 )
-# Foreign libraries that stay behind one door: the folders that may import them.
+# Third-party libraries that are confined to one place: the folders that may import them.
 DOORS: Final = {
     "celery": ("client/raftq/adapters/celery",),
     "kombu": ("client/raftq/adapters/celery",),
@@ -134,7 +134,7 @@ def facts(path: Path) -> Facts:
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
-    """Give all statements in a node, at any depth, without the expressions that they are made of."""
+    """Return all statements in a node, at any depth, without the expressions that they are made of."""
     for child in ast.iter_child_nodes(node):
         if isinstance(child, ast.stmt | ast.excepthandler | ast.match_case):
             yield child
@@ -352,7 +352,7 @@ def test_threat_model_attackers_each_have_tests() -> None:
 
 
 def test_docstrings_reference_only_existing_names() -> None:
-    """A name that was changed everywhere else misleads whoever reads the old one."""
+    """A name that was changed everywhere else misleads readers where the old one remains."""
     known, named = set(NAMED_ELSEWHERE), set()
     for path in files():
         if path.suffix in {".py", ".sql", ".toml"}:

@@ -18,9 +18,9 @@ NAMES = tuple(dict.fromkeys(program.name for program in PROGRAMS))
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
-        description="Run the benchmarks and print one table: medians of several runs, CPU time a "
+        description="Run the benchmarks and print one table: medians of several runs, CPU time per "
         "cycle (insert + claim + delete) over client and node, and the cores that other processes "
-        "used meanwhile. Nodes are real ones, with fdatasync before every answer.",
+        "used meanwhile. Nodes are real ones, with fdatasync before every response.",
     )
     parser.add_argument("name", nargs="*", help=f"which ones, default all: {', '.join(NAMES)}")
     parser.add_argument("--runs", type=int, default=3, help="runs of each [3]")
@@ -38,12 +38,12 @@ def arguments() -> argparse.Namespace:
         "--ratio",
         type=float,
         default=0.7,
-        help="with --against: fail below this share of the baseline [0.7]",
+        help="with --against: fail below this fraction of the baseline [0.7]",
     )
     given = parser.parse_args()
     unknown = sorted(set(given.name) - set(NAMES))
     if unknown:
-        parser.error(f"no benchmark is called {', '.join(unknown)}")
+        parser.error(f"unknown benchmark: {', '.join(unknown)}")
     if given.runs < 1:
         parser.error("--runs must be 1 or more")
     return given

@@ -1,4 +1,4 @@
-"""Measure an earlier version of raftq beside this one, so that a slowdown is noticed.
+"""Compare this version of raftq with an earlier one, to detect performance regressions.
 
 The two versions run alternately, because the speed of a machine changes from minute to minute. Each runs the benchmark
 programs of its own commit, so their APIs may differ. Figures are paired by name.

@@ -5,7 +5,7 @@ from enum import Enum
 
 
 class Listener(Enum):
-    """What a program is given: nothing, or the address of a listener of a fresh node."""
+    """The listener of a fresh node whose address a program gets, if any."""
 
     NONE = ""
     TEXT = "text"

@@ -1,4 +1,4 @@
-"""Figures: several runs of one thing become a row; rows become a table, or are held against a baseline."""
+"""Figures: several runs of one thing become a row; rows become a table, or are compared with a baseline."""
 
 import json
 import statistics
@@ -26,7 +26,7 @@ class Figure(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A figure, the CPU time a cycle of all our processes, and the cores that others used meanwhile."""
+    """A figure, the CPU time per cycle of all our processes, and the cores that others used meanwhile."""
 
     figure: Figure
     cpu_us_per_cycle: float
@@ -63,14 +63,14 @@ class Row:
         )
 
     def falls_behind(self, baseline: float, ratio: float) -> bool:
-        """Tell whether the median is worse than ``ratio`` times as good as the baseline."""
+        """Return whether the median is worse than ``ratio`` times as good as the baseline."""
         if self.samples[0].figure.better == "higher":
             return self.median < baseline * ratio
         return self.median * ratio > baseline
 
 
 def number(value: float) -> str:
-    """Three digits that count, or a whole number."""
+    """Three significant digits, or a whole number."""
     if abs(value) >= 100:
         return f"{value:,.0f}"
     return f"{value:.3g}"
@@ -97,7 +97,7 @@ def save(rows: Iterable[Row], path: Path) -> None:
 
 
 def regressions(rows: Iterable[Row], path: Path, ratio: float) -> list[str]:
-    """One sentence for each row that fell behind the baseline; rows that it has not pass."""
+    """Return a message for each row that is worse than the baseline. Rows without a baseline pass."""
     baseline = msgspec.json.decode(path.read_bytes(), type=dict[str, float])
     return [
         f"{row.name}: {number(row.median)} against {number(baseline[row.name])}"

@@ -1,7 +1,7 @@
 """Runs a benchmark program, with a node of its own where it needs one, and measures CPU time.
 
 CPU time is that of the node and the program together; what the rest of the machine used meanwhile is
-reported beside it, for a busy neighbour can halve a figure.
+reported separately, because background load can halve a figure.
 """
 
 import os
@@ -29,7 +29,7 @@ _BUSY: Final = (1, 2, 3, 6, 7, 8)  # fields of /proc/stat: user nice system irq 
 
 
 class BenchmarkFailedError(Exception):
-    """A program ended badly; the message has what it said."""
+    """A program failed. The message has its output."""
 
 
 class Spent(NamedTuple):
@@ -45,7 +45,7 @@ def run(program: Program, runs: int) -> list[Row]:
     """Run a program several times and give a row for each of its figures.
 
     Raises:
-        BenchmarkFailedError: it ended badly.
+        BenchmarkFailedError: it failed.
     """
     by_name: dict[str, list[Sample]] = {}
     with _nodes(program) as (address, pids):
@@ -61,7 +61,7 @@ def run(program: Program, runs: int) -> list[Row]:
 
 
 def _fill(program: Program, address: list[str], pids: list[int]) -> dict[str, list[Sample]]:
-    """Fill the nodes, and tell what memory a task takes at the node where it takes most."""
+    """Fill the nodes, and return the memory per task at the node where it is highest."""
     before = [_resident_bytes(pid) for pid in pids]
     _start(program.name, FILLING, address[0], str(program.waiting))
     after = [_resident_bytes(pid) for pid in pids]
@@ -69,7 +69,7 @@ def _fill(program: Program, address: list[str], pids: list[int]) -> dict[str, li
         (now - then) / program.waiting for then, now in zip(before, after, strict=True)
     )
     figure = Figure(
-        name=f"memory of a waiting task over its value, {program.name}",
+        name=f"memory overhead per task, {program.name}",
         value=bytes_each - FILLING_VALUE_BYTES,
         unit="bytes",
         better="lower",
@@ -80,7 +80,7 @@ def _fill(program: Program, address: list[str], pids: list[int]) -> dict[str, li
 
 @contextmanager
 def _nodes(program: Program) -> Iterator[tuple[list[str], list[int]]]:
-    """Give the arguments that lead to fresh nodes, and their process ids."""
+    """Return the addresses of fresh nodes, and their process ids."""
     if program.listener is Listener.NONE:
         yield [], []
         return
@@ -105,7 +105,7 @@ def _figures(program: Program, address: list[str]) -> list[Figure]:
 
 
 def _start(name: str, file: str, *arguments: str) -> bytes:
-    """Run a program to its end and give what it printed."""
+    """Run a program to its end and return what it printed."""
     command = [sys.executable, str(FOLDER / file), *arguments]
     try:
         return subprocess.run(

@@ -1,4 +1,4 @@
-"""``scripts/run``: the demo job on three nodes of its own, from nothing to a verified result."""
+"""``scripts/run``: the demo job on a new three-node cluster, with a verified result."""
 
 import argparse
 import asyncio
@@ -59,7 +59,7 @@ def main() -> int:
 
 
 def demonstrate(cluster: LocalCluster, folder: Path) -> bool:
-    """Run the job, print its result, tell whether all of it is as it must be."""
+    """Run the job, print its result, and return whether all checks pass."""
     poisoned = folder / "poisoned.py"
     poisoned.write_bytes(POISON)
     good = standard_library()
@@ -74,7 +74,7 @@ def demonstrate(cluster: LocalCluster, folder: Path) -> bool:
 
 
 async def lose_leader(cluster: LocalCluster, url: str) -> None:
-    """Kill the leader, see how long nothing is acknowledged, and bring it back."""
+    """Kill the leader, measure the failover time, and restart the node."""
     leader = cluster.leader()
     async with AsyncClient(url) as client:
         begin_s = time.perf_counter()
@@ -83,7 +83,7 @@ async def lose_leader(cluster: LocalCluster, url: str) -> None:
         took_ms = 1e3 * (time.perf_counter() - begin_s)
     say(
         f"killed {leader}, the leader (kill -9): the next task was acknowledged after {took_ms:.0f} ms;"
-        f" {cluster.leader()} leads now"
+        f" {cluster.leader()} is now the leader"
     )
     await asyncio.to_thread(cluster.nodes[leader].start)
     say(f"{leader} is back and catches up")
@@ -99,7 +99,7 @@ def agree(cluster: LocalCluster) -> bool:
 
 
 def compare_digests(url: str) -> bool:
-    """Have the nodes digest all they hold as of one log entry, by the command that operators use."""
+    """Compare the nodes' state digests at one log entry, with ``raftq cluster verify``."""
     command = [sys.executable, "-m", "raftq.cli", "--url", url, "cluster", "verify", "-o", "json"]
     ran = subprocess.run(
         command, capture_output=True, text=True, check=False, env=without_settings()
@@ -113,12 +113,12 @@ def compare_digests(url: str) -> bool:
 
 
 def said(text: str, holds: bool) -> str:
-    """What a command that failed has said."""
+    """The output of a failed command."""
     return "" if holds else f": {text.strip()}"
 
 
 async def everything(address: str) -> list[tuple[str, int, str]]:
-    """Id, version and value of every task, as one node tells them."""
+    """Id, version and value of every task, as one node reports them."""
     async with AsyncClient(f"raftq://{address}") as client:
         found = []
         for queue in await client.queues():
@@ -127,7 +127,7 @@ async def everything(address: str) -> list[tuple[str, int, str]]:
 
 
 def report(finished: job.Finished) -> None:
-    """Print the top and the speed."""
+    """Print the most used identifiers and the throughput."""
     result = finished.result
     say(f"\nThe {TOP} most used identifiers of {len(result.counts):,}, in {result.files} files:")
     for name, count in top(result.counts, TOP):

@@ -29,7 +29,7 @@ def sources(root: Path) -> list[Path]:
 
 
 def identifiers(path: Path) -> Counter[str]:
-    """How often each identifier stands in a source file; keywords are not counted.
+    """How often each identifier occurs in a source file; keywords are not counted.
 
     Raises:
         SyntaxError, UnicodeDecodeError, tokenize.TokenError, OSError: it cannot be read as Python.
@@ -57,7 +57,7 @@ class Partial:
 
 
 def merge(partials: Iterable[Partial]) -> Partial:
-    """One partial result that says what all of them say. Their order does not matter."""
+    """Merge partial results into one. Their order does not matter."""
     files, merges, lost_leases, counts = 0, 1, 0, Counter[str]()
     for partial in partials:
         files += partial.files
@@ -76,5 +76,5 @@ def count_here(paths: Iterable[Path]) -> dict[str, int]:
 
 
 def top(counts: dict[str, int], number: int) -> list[tuple[str, int]]:
-    """The most frequent identifiers, ties in the alphabet's order."""
+    """The most frequent identifiers, with ties in alphabetical order."""
     return sorted(counts.items(), key=lambda item: (-item[1], item[0]))[:number]

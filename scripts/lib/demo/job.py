@@ -1,12 +1,12 @@
-"""The job from outside: fills the queue, watches, kills a worker, recognises the end.
+"""The job's driver: fills the queue, monitors progress, kills a worker, and detects completion.
 
 All it knows of the work's state is what the queues say. A file's task turns into a partial result, or
 moves to the dead-letter queue, in one step, and so does a merge; so at each moment
 
     files inserted = waiting files + files in partial results + files in the dead-letter queue
 
-and the job is done when no file waits and one partial result is left. Nobody has to tell that they have
-finished, so nobody can die before telling.
+and the job is done when no file waits and one partial result is left. Workers do not report completion, so a crash
+cannot lose such a report.
 """
 
 import asyncio
@@ -64,13 +64,13 @@ async def run(
     say: Callable[[str], None],
     disturb: Callable[[], Awaitable[None]] | None = None,
 ) -> Finished:
-    """Do the whole job on files nobody has inserted yet, and tell how it went through ``say``.
+    """Insert the files, run the whole job, and report progress through ``say``.
 
     ``disturb`` is called once in the middle of it.
 
     Raises:
         TimeoutError: it did not end in ``TIME_LIMIT_S``.
-        WorkerDiedError: a worker ended that nobody killed.
+        WorkerDiedError: a worker exited unexpectedly.
     """
     clock = asyncio.get_running_loop().time
     async with AsyncClient(url) as client, asyncio.timeout(TIME_LIMIT_S):
@@ -104,7 +104,7 @@ async def run(
 
 
 class Monitor:
-    """Looks at the queues every now and then, and says what has changed."""
+    """Polls the queues, and reports progress."""
 
     def __init__(
         self, client: AsyncClient, pool: WorkerPool, files: int, say: Callable[[str], None]
@@ -134,7 +134,7 @@ class Monitor:
 
 
 async def poll(client: AsyncClient) -> Progress:
-    """Count what is in the queues: one answer, so one moment."""
+    """Count what is in the queues, in one consistent read."""
     tasks = dict.fromkeys((FILES, PARTIALS, DEAD_LETTERS), 0)
     for queue in await client.queues(exact=list(tasks)):
         tasks[queue.name] = queue.tasks
@@ -144,7 +144,7 @@ async def poll(client: AsyncClient) -> Progress:
 
 
 async def kill_at_work(client: AsyncClient, pool: WorkerPool, worker: WorkerProcess) -> list[Task]:
-    """Kill a worker at a moment when it holds a task; give what it held.
+    """Kill a worker at a moment when it holds a task; return what it held.
 
     It is frozen first, so that it does not finish while we look, and resumed if it holds nothing.
     Gives nothing if the files have run out before.
@@ -160,9 +160,9 @@ async def kill_at_work(client: AsyncClient, pool: WorkerPool, worker: WorkerProc
 
 
 async def still_held(client: AsyncClient, worker: WorkerProcess) -> list[Task]:
-    """What a frozen worker holds, and will hold until its lease runs out.
+    """What a frozen worker holds, and will hold until its lease expires.
 
-    It may have sent a task's end just before it froze. A modify that only depends comes behind that in
+    It may have sent a task's end just before it froze. A modify that only depends comes after that in
     the log, and fails if the task has another version by then.
     """
     held = await client.tasks(FILES, claimant=worker.name)

@@ -3,8 +3,8 @@
 usage: python -m demo.mapper NAME URL
 
 The worker claims, renews the lease while ``count`` runs, and commits in one ``modify`` what it returns
-together with the deletion of the task. If ``count`` raises, the task is tried again with growing pauses and in
-the end moved to ``/demo/files/err`` with the error.
+together with the deletion of the task. If ``count`` raises, the task is retried with exponential backoff, and finally
+moved to ``/demo/files/err`` with the error.
 """
 
 import sys

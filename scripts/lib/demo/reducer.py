@@ -3,7 +3,7 @@
 usage: python -m demo.reducer NAME URL
 
 Deleting the parts and inserting the sum is one ``modify``. If this process dies on the way, or is so slow
-that its lease runs out, nothing has happened and another reducer takes the same parts.
+that its lease expires, nothing has happened and another reducer takes the same parts.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ async def reduce(client: AsyncClient, held: list[Task]) -> None:
 
 
 async def give_back(client: AsyncClient, task: Task) -> None:
-    """Let others have a part that found no other part, and let them have it first."""
+    """Release a part that has nothing to merge with, and let other reducers claim it first."""
     await client.modify(changes=[task.change(delay=0)])
     await asyncio.sleep(WAIT_S[0])
 
@@ -62,7 +62,7 @@ async def work(client: AsyncClient, stopping: asyncio.Event) -> None:
             elif held:
                 await give_back(client, held[0])
         except DependencyError:
-            pass  # a lease expired and somebody else has the part: nothing was done, nothing is lost
+            pass  # a lease expired and another reducer has the part: nothing was done, nothing is lost
 
 
 async def main(name: str, url: str) -> None:

@@ -37,7 +37,7 @@ class WorkerProcess:
         return self._process.pid
 
     def freeze(self) -> None:
-        """Let it do nothing until it is thawed."""
+        """Pause the process until ``thaw``."""
         self._process.send_signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
@@ -62,7 +62,7 @@ class WorkerProcess:
         self._process.terminate()
 
     def wait(self) -> None:
-        """Wait for its end, and bring it about if it does not come."""
+        """Wait for it to exit, and kill it after a timeout."""
         try:
             self._process.wait(STOP_S)
         except subprocess.TimeoutExpired:

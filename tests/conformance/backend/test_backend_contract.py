@@ -1,4 +1,4 @@
-"""What every Backend promises, whatever keeps its tasks. Source: ``raftq_cluster.backends.api``."""
+"""The contract of every Backend. Source: ``raftq_cluster.backends.api``."""
 
 import asyncio
 from collections.abc import Sequence

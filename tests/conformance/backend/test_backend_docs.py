@@ -1,4 +1,4 @@
-"""What every Backend promises about docs, whatever keeps them."""
+"""The contract of every Backend for docs."""
 
 import asyncio
 from typing import Any

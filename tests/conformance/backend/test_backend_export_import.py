@@ -1,4 +1,4 @@
-"""Export and import between any two kinds of backend: what was there is there, and nothing else happened."""
+"""Export and import between any two kinds of backend: the state is preserved exactly."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -108,7 +108,7 @@ async def move(source: str, target: str, random: Random, steps: int) -> None:
         await other.backend.import_state(state)
         assert (await exported(other)).said == state.said
         assert await view(other) == await view(one)
-        # Both go on alike, where chance has no say.
+        # Both continue identically, except for random choices.
         ids = ("n1", "n2")
         inserts = [op.Insert("/a", id_, serial=True) for id_ in ids]
         for operation in (modify(inserts=inserts), claim("q", serial=True, key="k1", mark=b"9")):
@@ -245,7 +245,7 @@ async def leaves_nothing_that_looks_whole(subject: Subject) -> None:
 
 
 class _Broken(Cut):
-    """A file that breaks off."""
+    """A truncated file."""
 
     async def parts(self) -> AsyncIterator[Any]:
         for part in self.cut[:2]:

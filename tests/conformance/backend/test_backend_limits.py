@@ -1,4 +1,4 @@
-"""Limits on how many tasks of a queue can be held, and handed out in a time, on every backend."""
+"""Concurrency limits and rate limits of a queue, on every backend."""
 
 import pytest
 from tests.support.in_process.backend_subjects import Subject

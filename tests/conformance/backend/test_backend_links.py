@@ -1,4 +1,4 @@
-"""Tasks that wait for the end of others, on every backend. The state machine's own tests have the edges."""
+"""Task dependencies, on every backend. The state machine's own tests have the edges."""
 
 import pytest
 from tests.support.in_process.backend_subjects import START_MS, Subject

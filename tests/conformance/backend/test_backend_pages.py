@@ -77,7 +77,7 @@ async def test_task_page_scans_long_queue_incrementally(
     while cursor:
         rows, cursor = await subject.ask(page_of(cursor=cursor, limit=3))
         seen += [row.id for row in rows]
-        if len(seen) == 6:  # another listing begins, and the first one goes on
+        if len(seen) == 6:  # another listing begins, and the first one continues
             await subject.do(modify(deletes=[op.Target(ids[1], 0), op.Target(ids[10], 0)]))
             assert [row.id for row in (await subject.ask(page_of()))[0]] == ids[2:5]
     assert seen == [id_ for id_ in ids[1:] if id_ != ids[10]]

@@ -1,4 +1,4 @@
-"""Claims that wait at a backend, and follow new tasks into the log."""
+"""Direct handoff of new tasks to waiting claims."""
 
 import pytest
 from tests.support.in_process.backend_subjects import Subject

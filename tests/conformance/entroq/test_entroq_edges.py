@@ -1,4 +1,4 @@
-"""The edges of EntroQ's cases: what each says besides its main line. Numbers as in ``README.md``."""
+"""Edge cases of EntroQ's conformance cases. Numbers as in ``README.md``."""
 
 import asyncio
 from collections import Counter

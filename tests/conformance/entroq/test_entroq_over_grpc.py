@@ -105,7 +105,7 @@ async def test_grpc_claim_ends_at_deadline() -> None:
 @pytest.mark.asyncio
 async def test_grpc_long_claim_gets_keepalive_before_proxy_timeout() -> None:
     async with serving() as node, connected(node) as channel:
-        # Asked as a stream, because this library keeps the headers of other answers until their end.
+        # Asked as a stream, because this library keeps the headers of other responses until their end.
         waiting = channel.unary_stream("/api.EntroQ/Claim")(claim().SerializeToString())
         await node.until_waiting()
         node.look_at_connections(later_s=30)

@@ -1,4 +1,4 @@
-"""Tokens over EntroQ's dialect: what is told to whom. ``permissions/test_permissions_matrix.py`` has the permissions of each method."""
+"""Tokens over EntroQ's dialect: what each client can see. See also ``permissions/test_permissions_matrix.py``."""
 
 import json
 import struct

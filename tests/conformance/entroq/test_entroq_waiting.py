@@ -30,7 +30,7 @@ async def wait(peer: Peer, path: str) -> Any:
 async def test_claim_wait_outlasts_internal_waits_and_keeps_connection(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(retries, "WAIT_MS", 1)  # a thousand waits a second, one after the other
+    monkeypatch.setattr(retries, "WAIT_MS", 1)  # a thousand waits a second, sequentially
     async with serving() as node, entroq(node) as eq, node.peer() as peer:
         for queue in ("/q", "/r"):
             waiting = asyncio.create_task(wait(peer, path))
@@ -82,7 +82,7 @@ async def test_claim_wait_releases_task_racing_disconnect(path: str) -> None:
 
 
 class ScriptedService:
-    """Gives outcomes in turn."""
+    """Returns outcomes in turn."""
 
     owner = ""
 
@@ -123,7 +123,7 @@ async def test_claim_wait_survives_leader_change_and_keeps_key_when_in_doubt(
 async def test_claim_wait_continues_if_task_of_lost_response_is_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The answer was lost, the lease ended, others did the task: the key remembers a claim of nothing."""
+    """The response was lost, the lease ended, others did the task: the key remembers a claim of nothing."""
     monkeypatch.setattr(retries, "RETRY_BACKOFF_S", 0.0)
     async with serving() as node, entroq(node) as eq:
         service, lost = node.service, [True]

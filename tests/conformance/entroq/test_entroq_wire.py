@@ -1,4 +1,4 @@
-"""How EntroQ's dialect is said: headers, names, numbers, errors, Connect; see ``README.md``."""
+"""The wire format of EntroQ's dialect: headers, names, numbers, errors, Connect; see ``README.md``."""
 
 import base64
 import json

@@ -1,7 +1,7 @@
-"""What a token may do: each verb of each protocol, with each right and without it.
+"""What a token may do: each verb of each protocol, with each permission and without it.
 
-The expected answer follows from the rule of the verb in ``tests/support/auth/permissions_matrix.py``. Where nothing may be told, the answer has to be
-the same as before the queue had anything in it.
+The expected response follows from the rule of the verb in ``tests/support/auth/permissions_matrix.py``. Where nothing
+may be disclosed, the response has to be the same as before the queue had anything in it.
 """
 
 import json
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.asyncio
 
 BEARER: Final = ("Authorization", f"Bearer {secret_of('caller')}")
 ENTROQ: Final = (BEARER, ("entroq-protocol", "2"))
-# What differs from answer to answer, whatever the caller may see.
+# What differs between responses, whatever the caller may see.
 CHANGING: Final = re.compile(
     r'"(index|cursor|since|end|timeMs)": ?"?[\w-]+"?|(?<=^7 ok )\d+|(?<=^7 fail )\w+ \d+'
 )
@@ -139,7 +139,7 @@ RULES: Final = [
 ]
 
 
-# Each right alone on the queues of one place, and all but that one on all queues.
+# Each permission alone on the queues of one place, and all but that one on all queues.
 PERMISSIONS: Final = [(frozenset({permission}), False) for permission in sorted(ALL)] + [
     (ALL - {permission}, True) for permission in sorted(ALL)
 ]
@@ -155,7 +155,7 @@ async def test_permission_rules_cover_every_verb(protocol: str) -> None:
 
 
 def lacking(rule: Rule, permissions: frozenset[str], *, everywhere: bool) -> Requirement | None:
-    """Give the first need that a token does not meet."""
+    """Return the first requirement that a token does not meet."""
     for requirement in rule.requirements:
         if not permissions & set(requirement.permission.split("|")) or (
             requirement.on == "*" and not everywhere

@@ -45,7 +45,7 @@ class Room:
         return self._authenticator.admit(secret_of(name)).service
 
     async def ask(self, name: str, verb: str, **fields: Any) -> str:
-        """Give the code of the refusal, or ok."""
+        """Return the code of the refusal, or ok."""
         document = decode(encode(fields, "json"), VERBS[verb].request, "json")
         try:
             await call(self.enter(name), VERBS[verb], document, "json")

@@ -1,4 +1,4 @@
-"""``raftq.postgres.insert`` and its SQL function: a task is there exactly if somebody's transaction commits."""
+"""``raftq.postgres.insert`` and its SQL function: a task exists if and only if the caller's transaction commits."""
 
 import asyncio
 import json

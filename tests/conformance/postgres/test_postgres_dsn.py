@@ -1,4 +1,4 @@
-"""What a person reads of a DSN that cannot be used: never its password."""
+"""Errors about an unusable DSN never contain its password."""
 
 import pytest
 from tests.support.postgres.server import shared_server

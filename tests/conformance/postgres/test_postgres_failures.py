@@ -1,4 +1,4 @@
-"""What becomes of operations when the database or a connection fails: nothing is lost, nothing is done twice."""
+"""Failures of the database or a connection neither lose nor duplicate operations."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -119,7 +119,7 @@ async def test_append_that_cannot_be_looked_up_is_outcome_unknown(
         assert not subject.backend.status().ready
         proxy.refuses = False
         await until(lambda: subject.backend.status().ready)
-        # The repeat with the same key tells what was done, and does it no second time.
+        # A retry with the same key replays the outcome, and is not executed again.
         assert [row.id for row in (await subject.do(keyed)).inserted] == ["the-task"]
         assert await ids_in(subject) == ["the-task"]
 
@@ -239,7 +239,7 @@ async def test_append_resent_after_lost_commits_is_not_applied_twice(
 async def test_idle_node_readiness_tracks_database_reachability(
     database: Database, proxy: CuttingProxy
 ) -> None:
-    """A load balancer sends no request to a node that is not ready. So the node must find back without one."""
+    """A load balancer sends no request to a node that is not ready. So the node must recover without one."""
     async with node_over(behind(database, proxy)) as subject:
         for _ in range(2):
             proxy.refuses = True

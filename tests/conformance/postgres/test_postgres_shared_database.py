@@ -19,7 +19,7 @@ from raftq_cluster.core.outcomes import Modified, Refused
 
 pytestmark = pytest.mark.asyncio
 
-# Another server numbers its transactions anew: those of before are of no meaning there.
+# Transaction ids of one server mean nothing on another.
 COPY = """
 UPDATE {0}.log SET server = 42, timeline = 7,
     taken = CASE WHEN index < (SELECT max(index) FROM {0}.log) THEN taken ELSE '9000000000:9000000000:' END;
@@ -112,7 +112,7 @@ async def test_deleted_log_tail_is_rolled_back_on_all_nodes(
         assert len((await two.do(claim("/a", limit=9))).tasks) == 2
         await person.execute(f"DELETE FROM {database.schema}.log WHERE index > {last - 1}")
         assert await ids_in(one) == await ids_in(two) == ["a", "b", "c"]
-        # No place of a limit is lost.
+        # No slot of a concurrency limit is lost.
         assert len((await one.do(claim("/a", limit=9))).tasks) == 2
         assert isinstance(await two.do(insert("e")), Modified)
         assert isinstance(await two.do(insert("f")), Refused)

@@ -25,7 +25,7 @@ FIELDS: Final = (b"X-Raftq-Index: 7", b"X-Raftq-Index: " + b"9" * 5_000, b"X-Raf
 
 
 class Server:
-    """Says the same to whoever asks, and hangs up."""
+    """Sends the same response to every request, and disconnects."""
 
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
@@ -46,7 +46,7 @@ class Server:
             writer.write_eof()
             await reader.read()
         except OSError:
-            pass  # the client has hung up
+            pass  # the client has disconnected
         writer.close()
 
     def close(self) -> None:
@@ -106,7 +106,7 @@ def _odd(source: Source, body: bytes) -> bytes:
 
 
 def seeds() -> Iterator[bytes]:
-    """Each call with the answer that fits; statuses, types and fields of all kinds."""
+    """Each call with the response that fits; statuses, types and fields of all kinds."""
     for number in range(len(CALLS)):
         for answer in range(len(ANSWERS)):
             yield bytes((number, answer, 0, 0, 0, 0, 0))

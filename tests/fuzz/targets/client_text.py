@@ -19,7 +19,7 @@ LINES: Final = (b"1 error no\n", b"1 error unavailable: none\n", b"- error bad_r
 
 
 class AnyNode(FakeTransport):
-    """Answers what it is asked first with all it has to say, and hangs up."""
+    """Answers what it is asked first with all it has to say, and disconnects."""
 
     def __init__(self, protocol: asyncio.Protocol, pieces: list[bytes]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -109,7 +109,7 @@ def _read(pieces: list[bytes]) -> tuple[list[Reply], bool]:
 
 
 def seeds() -> Iterator[bytes]:
-    """Each call with the answer that fits it, with others, and with lines that answer nothing."""
+    """Each call with the response that fits it, with others, and with lines that answer nothing."""
     for number in range(len(CALLS)):
         for answer in range(len(ANSWERS)):
             yield bytes((number, 1, 0, answer, 0, 0))

@@ -108,7 +108,7 @@ def _values(segment: Any) -> Iterator[bytes]:
 
 
 def _check_value(text: bytes) -> None:
-    """What was stored can be read by whoever asks for it, in either encoding."""
+    """What was stored can be read by any client, in either encoding."""
     said = json.loads(text, parse_int=_integer)
     assert msgspec.msgpack.decode(bytes(value_from_json(text, "msgpack"))) == said
     assert json.loads(json.dumps(decode_json(text)), parse_int=_integer) == said
@@ -122,7 +122,7 @@ def _integer(digits: str) -> int | float:
 
 
 def _without_values(segment: Any) -> Any:
-    """An operation, but for its mark and its values, whose texts may differ: 1.0 and 1.00, spaces."""
+    """An operation, except for its fingerprint and its values, whose texts may differ: 1.0 and 1.00, spaces."""
     (operation,) = segment
     if operation[0] not in (2, 8):
         return (operation[:2], operation[3:])

@@ -1,4 +1,4 @@
-"""A connection to the HTTP port: any bytes get whole answers and upset nothing; encodings and dialects agree.
+"""A connection to the HTTP port: any bytes get complete responses and cause no crash; encodings and dialects agree.
 
 The first byte chooses: any bytes in pieces; a v1 document in JSON and in MessagePack, to two nodes in the same state;
 or a message of EntroQ over REST and over Connect.
@@ -34,7 +34,7 @@ BEFORE: Final = (
 
 
 class Answer(NamedTuple):
-    """One answer."""
+    """One response."""
 
     status: int
     head: str
@@ -54,7 +54,7 @@ def _stage() -> Stage:
 
 
 def answers(said: bytes) -> list[Answer]:
-    """Whole answers, whatever the method was."""
+    """Whole responses, whatever the method was."""
     found = []
     while said:
         head, end, rest = said.partition(b"\r\n\r\n")
@@ -133,7 +133,7 @@ async def _v1(source: Source, node: Served) -> None:
 
 
 def _outcome(answer: Any) -> Any:
-    """An answer without what is made by chance, or is in the words of a reader of one encoding."""
+    """A response without what is made by chance, or is in the words of a reader of one encoding."""
     if isinstance(answer, dict):
         if "code" in answer:
             return (answer["code"], answer.get("field"), answer.get("failed"))
@@ -206,7 +206,7 @@ async def _entroq(source: Source, node: Served) -> None:
 
 
 def _same(answer: Any) -> Any:
-    """An answer without the ids that nodes make."""
+    """A response without the ids that nodes make."""
     if isinstance(answer, dict):
         return {name: _same(item) for name, item in answer.items() if name != "id"}
     return [_same(item) for item in answer] if isinstance(answer, list) else answer

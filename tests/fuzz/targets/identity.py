@@ -1,4 +1,4 @@
-"""Whose a data directory is: any bytes are an identity as it was written, or refused in one sentence."""
+"""The identity file of a data directory: any bytes are an identity as it was written, or refused in one sentence."""
 
 import zlib
 from collections.abc import Iterator

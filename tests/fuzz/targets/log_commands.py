@@ -1,4 +1,4 @@
-"""Bytes of log entries, their origins, member lists and formats: a value that is written back alike, or CodecError."""
+"""Bytes of log entries, their origins, member lists and formats: a value that round-trips, or CodecError."""
 
 from collections.abc import Iterator
 from typing import Final

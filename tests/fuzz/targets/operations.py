@@ -1,4 +1,4 @@
-"""Segments of operations: what is taken from a peer can be applied, and the state goes on from a snapshot alike.
+"""Segments of operations: what is taken from a peer can be applied, and the state continues from a snapshot alike.
 
 The first byte chooses: any bytes as a segment, or operations of good shape whose fields say anything.
 """
@@ -106,7 +106,7 @@ def checked(segment: bytes) -> list[Any] | None:
 
 
 def fuzz(data: bytes) -> None:
-    """Take segments as from a peer, apply them, and go on from a snapshot."""
+    """Take segments as from a peer, apply them, and continue from a snapshot."""
     source = Source(data)
     machine = Machine()
     is_raw = source.below(3) == 2

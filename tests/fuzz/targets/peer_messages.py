@@ -1,4 +1,4 @@
-"""Frames between members: one that is none is refused and changes nothing; any other one does not upset the engine.
+"""Frames between members: a malformed one is refused without effect; no other crashes the engine.
 
 The first byte chooses: frames are read and written back, or a live engine of three is given them by ``n2``: any bytes, or
 messages of good shape whose fields say anything.
@@ -31,7 +31,7 @@ CHECKS: Final = messages._KINDS
 
 
 def fuzz(data: bytes) -> None:
-    """Give frames to the codec, or to an engine."""
+    """Return frames to the codec, or to an engine."""
     source = Source(data)
     if source.below(2):
         asyncio.run(_engine(source))
@@ -74,7 +74,7 @@ async def _engine(source: Source) -> None:
         node.engine.on_received()
         await group.settle()
         await group.pass_s(source.pick((0, 0, 0.1)))
-    # That two lead in one term, or a log is acknowledged that nobody has, is proof that Raft is broken: it stops.
+    # Two leaders in one term, or an acknowledgement of missing entries, violate Raft: the node stops.
     upset = [sentence for sentence in node.failures if "has failed:" in sentence]
     assert not [sentence for sentence in upset if "TwoLeadersError" not in sentence], upset
     group.stop()

@@ -1,4 +1,4 @@
-"""What nodes ask each other, members or not, and answer: a value that is written back alike, or PeerError."""
+"""Requests and responses between nodes, members or not: a value that round-trips, or PeerError."""
 
 from collections.abc import Callable, Iterator
 from typing import Any, Final

@@ -137,7 +137,7 @@ async def _accepted(source: Source) -> None:
         assert len(connection._reader._buffer) <= limit + LENGTH_BYTES + len(piece)
     for _ in range(3):
         await asyncio.sleep(0)
-    assert bool(host.error_log) <= transport.is_closing(), "it complains, and goes on"
+    assert bool(host.error_log) <= transport.is_closing(), "it logs a refusal but stays open"
     transport.lose()
     assert host.has_left
 
@@ -193,7 +193,7 @@ async def _dialled(source: Source) -> None:
     assert connection.response.done()
     assert isinstance(connection.ready.exception() or PeerError(), PeerError)
     assert isinstance(connection.response.exception() or PeerError(), PeerError)
-    assert connection.response.exception() or told, "an answer of whoever has not said who it is"
+    assert connection.response.exception() or told, "accepted a response from an unidentified peer"
 
 
 def seeds() -> Iterator[bytes]:

@@ -141,7 +141,7 @@ async def _install(source: Source) -> None:
             return  # one number for two tasks: of good shape, and a lie
         later_ms = min(machine.now_ms + 10**9, 2**53)
         claim = op.Claim(op.CLAIM, "key3", b"m", "w", ("/q", "/later"), 1, 9, True)
-        machine.apply(machine.index + 1, later_ms, 1, [[op.Tick(), claim]])  # it can go on
+        machine.apply(machine.index + 1, later_ms, 1, [[op.Tick(), claim]])  # it can continue
         machine.digest()
     else:
         assert follower.applier.machine.digest() == before

@@ -11,7 +11,7 @@ MAX_BODIES: Final = (120, 16, 1, 5_000)
 
 
 def read(pieces: list[bytes], max_body_bytes: int) -> tuple[list[Request], bool]:
-    """Feed pieces to a new parser; give the requests, the broken one without its message."""
+    """Feed pieces to a new parser; return the requests, the broken one without its message."""
     parser = RequestParser(max_body_bytes)
     requests: list[Request] = []
     for piece in pieces:

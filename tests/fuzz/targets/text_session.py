@@ -1,4 +1,4 @@
-"""A connection to the text port: any bytes get replies, one for each request, and upset nothing.
+"""A connection to the text port: any bytes get replies, one for each request, and cause no crash.
 
 Bodies of ``call`` are v1 documents, in JSON or MessagePack: the same document in both gets the same outcome.
 """
@@ -20,7 +20,7 @@ LIMITS: Final = Limits(
 
 
 def fuzz(data: bytes) -> None:
-    """Say these bytes in pieces, and hang up."""
+    """Say these bytes in pieces, and disconnect."""
     asyncio.run(_talk(Source(data)))
 
 

@@ -14,7 +14,7 @@ import raftq
 RUNS = "/runs"  # a task here for each begun run of `stay`
 
 url = os.environ.get("SHOP_URL", "raftq://127.0.0.1:1")
-client = raftq.Client(url)  # connects when it is used, and anew in each process of a pool
+client = raftq.Client(url)  # connects when it is used, and again in each process of a pool
 app = Celery("shop", broker=url, backend=url)
 app.conf.broker_transport_options = {"lease": int(os.environ.get("SHOP_LEASE_MS", "60000")) / 1e3}
 app.conf.broker_connection_retry_on_startup = True
@@ -55,7 +55,7 @@ def refuse() -> None:
 
 @app.task(acks_late=True)
 def stay(name: str) -> str:
-    """Say that it runs, and go on when the test opens the gate of this name."""
+    """Say that it runs, and continue when the test opens the gate of this name."""
     client.put(RUNS, name)
     while not client.claim(f"/gates/{name}", wait=20):
         pass

@@ -53,7 +53,7 @@ class CeleryWorker:
         self._running.terminate()
 
     def wait(self) -> int:
-        """Wait for its end, and give the exit code."""
+        """Wait for its end, and return the exit code."""
         return self._running.wait(END_S)
 
     def kill(self) -> None:

@@ -281,7 +281,7 @@ def write_with_the_booking(connection: object, guest: str) -> None:
 
 
 def refused() -> None:
-    """Give type checkers what they must refuse. Is never called."""
+    """Return type checkers what they must refuse. Is never called."""
     write_to.enqueue()  # type: ignore[call-arg]
     write_to.enqueue("ada", subject="Hi")  # type: ignore[call-arg]
     write_to.options(delay="1m").enqueue(7)  # type: ignore[arg-type]

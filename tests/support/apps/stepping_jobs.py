@@ -1,4 +1,4 @@
-"""Jobs of several steps, for tests that kill their workers. Each step gives another result whenever it runs."""
+"""Workflows, for tests that kill their workers. Each step gives another result whenever it runs."""
 
 import os
 import secrets

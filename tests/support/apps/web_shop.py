@@ -1,4 +1,4 @@
-"""A node with tokens and something in each state, and a browser for its web page."""
+"""A node with tokens and something in each state, and a browser for its dashboard."""
 
 import shutil
 from typing import Literal
@@ -57,12 +57,12 @@ class Shop:
             self.errors.append(f"{path}: {said.text}")
 
     def errors_but_not_found(self) -> list[str]:
-        """Take the errors away, and return all but the browser's word on what is gone. A page asks again and again."""
+        """Take the errors away, and return all but the browser's word on what is gone. A page asks repeatedly."""
         errors, self.errors = self.errors, []
         return [error for error in errors if "status of 404" not in error]
 
     def failed_task(self, queue: str, err: str = TRACEBACK) -> Task:
-        """A new task that has failed for good."""
+        """A new task that has failed permanently."""
         task = self.client.put(queue, {"order": 7, HOSTILE: HOSTILE})
         change = task.change(queue=f"{queue}/err", delay=0, attempt=5, err=err)
         return self.client.modify(changes=[change]).changed[0]

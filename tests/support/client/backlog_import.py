@@ -9,7 +9,7 @@ from tests.support.client.raftq_command import invoke
 
 
 def run_import(cluster: MemoryQueue[Any], *arguments: str) -> tuple[list[dict[str, Any]], str]:
-    """Give what the command reports: rows on stdout, and what it says on stderr."""
+    """Return what the command reports: rows on stdout, and what it says on stderr."""
 
     class Opening:
         def connect(self, _url: str, **_options: object) -> raftq.Client:

@@ -24,7 +24,7 @@ class Ran(NamedTuple):
 
 
 class Opened:
-    """Gives the command a client of the double."""
+    """Returns the command a client of the double."""
 
     def __init__(self, queue: MemoryQueue[ManualClock]) -> None:
         self._queue = queue

@@ -4,8 +4,8 @@
     result = invoke(client, "claim", "emails")
     assert client.calls == [("claim", ("emails",), {"lease": 30, …}), …]
 
-An answer that is an exception is raised; one that is a function is called with the arguments; a
-verb without an answer gives an empty one.
+A response that is an exception is raised; one that is a function is called with the arguments; a
+verb without a response gives an empty one.
 """
 
 import asyncio

@@ -45,7 +45,7 @@ class ScriptedNode:
         self.pings = 0
         self.cluster_requests = 0  # answered without the script
         self._pinged = asyncio.Condition()
-        self.pongs = True  # whether it gives signs of life
+        self.pongs = True  # whether it responds to pings
         self.url = ""
         self.called = asyncio.Event()
         self._writers: list[asyncio.StreamWriter] = []
@@ -80,7 +80,7 @@ class ScriptedNode:
             writer.close()
 
     async def pinged(self, times: int) -> None:
-        """Wait until it was asked so many times for a sign of life."""
+        """Wait until it has received this many pings."""
         async with self._pinged:
             await self._pinged.wait_for(lambda: self.pings >= times)
 
@@ -109,7 +109,7 @@ async def _read_call(reader: asyncio.StreamReader) -> Call:
 
 
 def reply_ok(call: Call, document: Any) -> bytes:
-    """Write a good answer."""
+    """Write a good response."""
     body = json.dumps(document).encode()
     return b"%d ok %d %b\n" % (call.rid, len(body), body)
 

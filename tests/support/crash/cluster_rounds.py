@@ -1,4 +1,4 @@
-"""Rounds of: let clients loose on nodes, and do something to them; whoever is gone comes back."""
+"""In each round, put the nodes under load, inject a fault, and restart the nodes that are down."""
 
 import asyncio
 import random
@@ -13,7 +13,7 @@ from tests.chaos.networks.api import HTTP
 from tests.support.processes.cluster import ClusterProcess
 
 _LOAD: Final = (20, 300)  # calls before something happens
-_LOAD_S: Final = (0.1, 0.8)  # before it is put right: with no majority no call is answered
+_LOAD_S: Final = (0.1, 0.8)  # until the fault is healed: without a quorum no call completes
 # A node that was stopped for so long has lost its leadership, and leases that it granted have run out.
 _SILENT_S: Final = LEASE_MS / 1_000 + 1.2
 
@@ -35,7 +35,7 @@ class ClusterRounds:
         return node.http if door == HTTP else node.text
 
     async def run(self, rounds: int) -> Load:
-        """So many rounds; every kind of fault has its turn before one comes again. Give the load with the verdict."""
+        """So many rounds; every kind of fault has its turn before one comes again. Return the load with the verdict."""
         faults: list[Callable[[], list[str]]] = []
         try:
             await asyncio.to_thread(self._cluster.start)
@@ -44,7 +44,7 @@ class ClusterRounds:
                 faults = faults or self._chance.sample(self._faults(), len(self._faults()))
                 await self._round(faults.pop())
             await self.load.finish()
-            # What clients have sent last may be under way for seconds. A node that ends well has finished it.
+            # What clients have sent last may be in flight for seconds. A node that ends well has finished it.
             gone = await asyncio.to_thread(self._stop_all)
             await asyncio.to_thread(self._cluster.start, *gone)
             await self.load.check()

@@ -1,4 +1,4 @@
-"""Worker processes under load that are killed, stopped, frozen and made to leak: is each job done, and who did it twice?"""
+"""Workers under load are killed, stopped, frozen and made to leak: does each job finish, and which ran twice?"""
 
 import math
 import os
@@ -23,7 +23,7 @@ from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.node import child_environment
 
 LEASE_S: Final = 5.0
-SLACK_S: Final = 5.0  # for a worker to have room, on a busy machine
+SLACK_S: Final = 5.0  # for a worker to have capacity, on a busy machine
 IN_FLIGHT: Final = 24
 FLOWS_IN_FLIGHT: Final = 8
 FAULT_EACH_S: Final = 5.0
@@ -64,7 +64,7 @@ class WorkerRounds:
         self._lost_at: dict[int, float] = {}  # process -> since when it does nothing for its tasks
 
     def run(self, seconds: float) -> list[str]:
-        """Work under faults for so long. Give a sentence for each broken promise."""
+        """Work under faults for so long. Return a message for each violation."""
         self._runs.touch()
         self._steps.touch()
         with self._cluster, raftq.Client(self._cluster.text_url(), timeout=DRAIN_S) as client:
@@ -129,7 +129,7 @@ class WorkerRounds:
         self.jobs[number] = work.options(key=str(number)).enqueue(number, how)
 
     def _harm(self, supervisor: "subprocess.Popen[bytes]") -> bool:
-        """Do one fault; tell whether the supervisor is gone."""
+        """Do one fault; return whether the supervisor is gone."""
         workers = self._workers_of(supervisor)
         faults = ("killed",) * 4 + ("stopped",) * 2 + ("frozen",) * 2 + ("supervisor killed",)
         fault = self._chance.choice(faults + ("leader killed",) * len(self._cluster.nodes))

@@ -1,4 +1,4 @@
-"""A proxy before a PostgreSQL server that can hang up at the moment that hurts most: after a commit, before its answer.
+"""A PostgreSQL proxy that can drop the connection at the worst moment: after a commit, before its response.
 
 async with CuttingProxy(port) as proxy:
     proxy.cut_after(b"COMMIT\0")      # the server is told, the client never hears
@@ -43,12 +43,12 @@ class CuttingProxy:
         return port
 
     def cut_after(self, word: bytes, *, permanently: bool = False) -> None:
-        """Hang up once, when the server answers a message that has this word; let nobody in again if ``permanently``."""
+        """Disconnect once, at the response to a message with these bytes. ``permanently`` refuses reconnects."""
         self._word = word
         self._is_permanent = permanently
 
     def fall_silent(self) -> None:
-        """Pass nothing on any more over the connections that there are, as a firewall that has forgotten them."""
+        """Blackhole the existing connections, like a firewall that has dropped their state."""
         self._silent |= self._writers
 
     def hang_up(self) -> None:

@@ -38,7 +38,7 @@ START_S: Final = 300.0  # on a machine that others keep busy
 STOP_S: Final = 120.0
 USERS: Final = ("postgres", "nobody")  # whom root lets run it
 # Safe against everything but the loss of the machine, which tests do not have; and small.
-# With JIT, the first read of an empty log loads LLVM, which takes twice as long as the rest of a typical test.
+# JIT loads LLVM at its first use, which takes twice as long as the rest of a typical test.
 FAST: Final = {"fsync": "off", "full_page_writes": "off", "shared_buffers": "64MB", "jit": "off"}
 _PR_SET_PDEATHSIG: Final = 1
 _EMPTY: Final = """
@@ -177,7 +177,7 @@ class PostgresServer:
         assert done.returncode == 0, done.stderr.decode(errors="replace")
 
     def _wait(self) -> None:
-        """Wait until it takes connections: its answer to a client is the only sure sign."""
+        """Wait until it takes connections: its response to a client is the only sure sign."""
         deadline = time.monotonic() + START_S
         ready = [str(self._binaries / "pg_isready"), "-q", "-h", "127.0.0.1", "-p", str(self.port)]
         while time.monotonic() < deadline:
@@ -225,7 +225,7 @@ def shared_server() -> Server:
 
 @asynccontextmanager
 async def fresh_schema(server: Server, *, listens: bool = True) -> AsyncIterator[Database]:
-    """Give a schema without any tasks. It is kept for the next one who asks: emptying is quick."""
+    """Return a schema without any tasks. It is kept for the next one who asks: emptying is quick."""
     name = await _taken_schema(server)
     yield Database(server.dsn, name, listens)
     _free[server.dsn].append(name)
@@ -233,7 +233,7 @@ async def fresh_schema(server: Server, *, listens: bool = True) -> AsyncIterator
 
 @contextmanager
 def fresh_flags(server: Server) -> Iterator[tuple[str, ...]]:
-    """Give the flags of nodes over a schema without any tasks, for tests without a loop."""
+    """Return the flags of nodes over a schema without any tasks, for tests without a loop."""
     name = asyncio.run(_taken_schema(server))
     yield "--backend", "postgres", "--postgres-dsn", server.dsn, "--postgres-schema", name
     _free[server.dsn].append(name)
@@ -267,7 +267,7 @@ def _empty(dsn: str, name: str) -> None:
 
 
 def _who() -> dict[str, Any]:
-    """Whom to be: root gives its permissions up."""
+    """The user to run as: root drops its privileges."""
     if os.getuid() != 0:
         return {}
     for name in USERS:

@@ -3,7 +3,7 @@
     with ClusterProcess(tmp_path, 3) as cluster:
         cluster.kill(cluster.leader())     # SIGKILL, as a power cut would
         cluster.start("n1")                # comes back with its directory and its ports
-        cluster.join("n4")                 # through whoever lives
+        cluster.join("n4")                 # through any live node
 
 Ports stay a node's own from one start to the next. Nothing waits by the clock: ``until`` asks until it is so.
 """
@@ -22,13 +22,13 @@ from free_ports import free_ports
 from tests.support.processes.node import NodeFailedError, NodeProcess
 
 WAIT_S: Final = 120.0  # a machine that others keep busy does what a quiet one does in a second
-_ASK_S: Final = 2.0  # a node that is stopped does not answer
+_ASK_S: Final = 2.0  # a node that is stopped does not respond
 _PAUSE_S: Final = 0.01
 _PAUSE_MAX_S: Final = 0.1
 
 
 def until(condition: Callable[[], bool], what: str) -> None:
-    """Ask until something is so. Only for what nobody can be told of.
+    """Poll until a condition holds. Use this only if there is no event to wait for.
 
     Raises:
         AssertionError: it did not become so; ``what`` says what was waited for.
@@ -90,9 +90,9 @@ class ClusterProcess:
         return self
 
     def refusal_of(self, id_: str) -> str:
-        """Start a node that the others must refuse, wait until it has failed, and give its logs.
+        """Start a node that the others must refuse, wait until it has failed, and return its logs.
 
-        If they are slow to answer, the node is ready first: it waits only a few seconds for a leader.
+        If they are slow to respond, the node is ready first: it waits only a few seconds for a leader.
         """
         node = self.nodes[id_]
         try:
@@ -103,14 +103,14 @@ class ClusterProcess:
         return node.logs()
 
     def join(self, id_: str, through: str = "") -> NodeProcess:
-        """Start a new node that asks to be taken in, and wait until it is ready."""
+        """Start a new node that asks to join, and wait until it is ready."""
         asked = [through] if through else self._answering()
         addresses = ",".join(self._peers[name] for name in asked)
         self._ports += free_ports(3)
         return self._make(id_, "--join", addresses).start()
 
     def rejoin(self, id_: str, through: tuple[str, int]) -> None:
-        """Have a node ask others to be taken in at its next start, with the directory that it has."""
+        """Have a node ask to join at its next start, with the directory that it has."""
         node = self.nodes[id_]
         self.nodes[id_] = NodeProcess(node.data_dir, "--join", f"{through[0]}:{through[1]}")
 
@@ -131,7 +131,7 @@ class ClusterProcess:
             self.nodes[id_].signal(signal.SIGSTOP)
 
     def resume(self, *ids: str) -> None:
-        """Let stopped nodes go on."""
+        """Let stopped nodes continue."""
         for id_ in ids:
             self.nodes[id_].signal(signal.SIGCONT)
             self._stopped.discard(id_)
@@ -140,7 +140,7 @@ class ClusterProcess:
         """What a node answers to a GET.
 
         Raises:
-            OSError: it does not answer in time, or with an error.
+            OSError: it does not respond in time, or with an error.
         """
         host, port = self.nodes[id_].http
         with urllib.request.urlopen(f"http://{host}:{port}{path}", timeout=_ASK_S) as answer:
@@ -148,7 +148,7 @@ class ClusterProcess:
             return text
 
     def status(self, id_: str) -> dict[str, Any]:
-        """What a node says of the cluster; nothing if it does not answer."""
+        """What a node says of the cluster; nothing if it does not respond."""
         try:
             document: dict[str, Any] = json.loads(self.page(id_, "/v1/cluster"))
         except (OSError, ValueError):
@@ -167,7 +167,7 @@ class ClusterProcess:
         return document
 
     def leader(self) -> str:
-        """Wait until somebody leads, as the leader itself knows; give its name."""
+        """Wait until a node reports that it is the leader; return its name."""
         found: list[str] = []
 
         def is_known() -> bool:
@@ -178,7 +178,7 @@ class ClusterProcess:
         return found[0]
 
     def follower(self) -> str:
-        """A node that lives and does not lead."""
+        """A live node that is not the leader."""
         leader = self.leader()
         return next(id_ for id_ in self._answering() if id_ != leader)
 

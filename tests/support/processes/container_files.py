@@ -178,7 +178,7 @@ class Compose:
         self._addresses = addresses
 
     def container(self, name: str) -> Container:
-        """Mount the volumes of a service and give its container."""
+        """Mount the volumes of a service and return its container."""
         service = self.services[name]
         sandbox = Sandbox(self._root / "containers" / name, self._addresses)
         for mount in service.get("volumes", ()):
@@ -217,7 +217,7 @@ class StatefulSet:
         return self._root / "secrets" / name
 
     def start(self, number: int) -> Container:
-        """Mount the volumes of a pod and give its container."""
+        """Mount the volumes of a pod and return its container."""
         name = f"{self.document['metadata']['name']}-{number}"
         host = f"{name}.{self.document['spec']['serviceName']}"
         own = {**self._addresses, name: self._addresses[host]}

@@ -5,7 +5,7 @@
     with OF_THREE["postgres"](tmp_path) as nodes:    # also "cluster"
         nodes.kill(nodes.leader())
 
-Over PostgreSQL every node says that it leads.
+Over PostgreSQL every node reports itself as the leader.
 """
 
 from collections.abc import Callable, Iterator

@@ -78,7 +78,7 @@ class _Parent:
         atexit.register(self.close)
 
     def fork(self, command: bytes, standard: list[int]) -> int:
-        """Start a child with these standard files; give its process id."""
+        """Start a child with these standard files; return its process id."""
         with self._lock:
             socket.send_fds(self._requests, [command], standard)
             answer = self._requests.recv(_PID_BYTES)

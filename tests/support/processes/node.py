@@ -4,7 +4,7 @@
         client = raftq.Client(node.text_url)
         node.kill()      # SIGKILL, as a power cut would
         node.start()     # the same data directory, new ports
-        node.stop()      # SIGTERM, waits for the drain, gives the exit code
+        node.stop()      # SIGTERM, waits for the drain, returns the exit code
 
 Nothing of the caller's ``RAFTQ_…`` environment reaches the child; its logs go to a file beside the
 data directory. Processes are ended by their own id only.
@@ -39,7 +39,7 @@ class NodeFailedError(AssertionError):
 class NodeProcess:
     """One ``raftqd``. Ports are the system's choice unless a flag says otherwise.
 
-    ``program`` is the module that is run: ``raftqd`` itself, or one with something planted. ``before`` is a
+    ``program`` is the module that is run: ``raftqd`` itself, or one with an injected bug. ``before`` is a
     command that becomes the node, in another namespace say: it must not stay its parent.
     """
 
@@ -133,13 +133,13 @@ class NodeProcess:
         self._running.send_signal(number)
 
     def wait(self, timeout_s: float = STOP_S) -> int:
-        """Wait until the node has ended by itself, and give its exit code."""
+        """Wait until the node has ended by itself, and return its exit code."""
         code = self._running.wait(timeout_s)
         self._close_pipe()
         return code
 
     def stop(self) -> int:
-        """Ask the node to drain, wait for it, and give its exit code."""
+        """Ask the node to drain, wait for it, and return its exit code."""
         self.signal(signal.SIGTERM)
         return self.wait()
 
@@ -198,7 +198,7 @@ def _start_with(env: Mapping[str, str] | None) -> type[subprocess.Popen[Any]]:
 
 
 def child_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Give the environment of a child: the caller's, less ``RAFTQ_…``, with both source roots."""
+    """Return the environment of a child: the caller's, less ``RAFTQ_…``, with both source roots."""
     env = without_settings()
     roots = [str(REPOSITORY / "client"), str(REPOSITORY / "cluster"), str(REPOSITORY)]
     if inherited := env.get("PYTHONPATH"):

@@ -30,7 +30,7 @@ def say(line: str) -> None:
 
 
 def modified(told: Sequence[Outcome]) -> Modified:
-    """Give the one outcome. Any other ends the process: nobody would hear of an exception."""
+    """Return the one outcome. Any other ends the process: nobody would hear of an exception."""
     (outcome,) = told
     if not isinstance(outcome, Modified):
         sys.stderr.write(f"{outcome}\n")

@@ -42,11 +42,11 @@ class SecuredNode:
         self.process.kill()
 
     def certify(self) -> None:
-        """Make the certificates of the node and of a client, anew."""
+        """Make the certificates of the node and of a client, again."""
         run_raftq("cert", "dev", "--out", str(self.certs), "n1", cwd=self.folder).check_returncode()
 
     def grant(self, name: str, *permissions: str) -> str:
-        """Make a token; gives its secret."""
+        """Make a token; returns its secret."""
         grants = [word for right in permissions for word in ("--grant", right)]
         made = run_raftq("token", "new", name, *grants, "--file", str(self.tokens), cwd=self.folder)
         made.check_returncode()

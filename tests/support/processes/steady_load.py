@@ -18,7 +18,7 @@ _PAUSE_S: Final = 0.005  # between two cycles: what the test does needs the proc
 
 
 class SteadyLoad:
-    """Puts a task in, claims one, and deletes it, again and again, with retries as every client has them."""
+    """Puts a task in, claims one, and deletes it, repeatedly, with retries as every client has them."""
 
     def __init__(self, url: str) -> None:
         self.failures: list[str] = []

@@ -6,7 +6,7 @@
 
 A sync is an ``fdatasync`` or ``fsync``, or the kernel's own: ``io_submit`` with ``FDSYNC``, done when ``io_getevents`` has
 given its result. It covers what was written to that file before it began. Does not know what is in a file: a
-task is found by its id, in what is written to the journal as well as in the answer to the client.
+task is found by its id, in what is written to the journal as well as in the response to the client.
 """
 
 import re
@@ -57,7 +57,7 @@ class Trace:
 
 @contextmanager
 def traced(pids: Mapping[str, int], folder: Path) -> Iterator[dict[str, Path]]:
-    """Trace running processes by name; gives the files that are complete at the end."""
+    """Trace running processes by name; returns the files that are complete at the end."""
     files = {name: folder / f"{name}.strace" for name in pids}
     tracers = [_attach(pid, files[name]) for name, pid in pids.items()]
     try:

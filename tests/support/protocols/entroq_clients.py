@@ -2,7 +2,7 @@
 
     python -m tests.support.protocols.entroq_clients 10000 0.15.0 0.14.0 cluster postgres
 
-has each version process so many tasks through three nodes, of which one that leads is killed twice, and says what was found.
+has each version process so many tasks through three nodes, whose leader is killed twice, and says what was found.
 """
 
 import os
@@ -26,7 +26,7 @@ IN: Final = "/entroq/in"
 
 
 def python_of(version: str) -> Path:
-    """Give the interpreter that has this version; makes the environments if they are not there.
+    """Return the interpreter that has this version; makes the environments if they are not there.
 
     Raises:
         AssertionError: they could not be made.
@@ -45,7 +45,7 @@ def python_of(version: str) -> Path:
 
 
 def run_program(version: str, name: str, *arguments: str, timeout_s: float) -> str:
-    """Run a program to its end, and give what it said."""
+    """Run a program to its end, and return what it said."""
     ran = subprocess.run(
         [python_of(version), PROGRAMS / name, *arguments],
         capture_output=True, text=True, timeout=timeout_s, check=False,
@@ -65,7 +65,7 @@ class Found(NamedTuple):
 
 
 def process(version: str, tasks: int, cluster: ClusterProcess, folder: Path) -> Found:
-    """Have tasks processed through three nodes; kill one that leads at a third and at two thirds."""
+    """Have tasks processed through three nodes; kill the leader at a third and at two thirds."""
     began_s = time.monotonic()
     kills = 0
     urls = [node.http_url for node in cluster.nodes.values()]

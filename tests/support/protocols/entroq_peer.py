@@ -1,4 +1,4 @@
-"""EntroQ over a connection: its requests as a client writes them, its answers read.
+"""EntroQ over a connection: its requests as a client writes them, its responses read.
 
     async with serving() as node, entroq(node) as eq:
         (task,) = (await eq.modify(inserts=[eq.insert("/q", value=1)]))["inserted"]
@@ -43,7 +43,7 @@ class Entroq:
         return await self.done("POST", "/modify", {"claimantId": self.claimant, **parts})
 
     async def refused(self, **parts: Any) -> list[Json]:
-        """Give the details of a dependency error, behind the first, which says what happened."""
+        """Return the details of a dependency error, behind the first, which says what happened."""
         answer = await self.ask("POST", "/modify", {"claimantId": self.claimant, **parts})
         return dependency(answer)
 

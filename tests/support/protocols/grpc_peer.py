@@ -52,7 +52,7 @@ def call(channel: grpc.aio.Channel, name: str, request: Any, **options: Any) -> 
 
 
 class GrpcEntroq(Entroq):
-    """Asks over gRPC what an :class:`Entroq` asks over HTTP, and gives the answer as if it had come that way."""
+    """Asks over gRPC what an :class:`Entroq` asks over HTTP, and gives the response as if it had come that way."""
 
     channel: grpc.aio.Channel
 
@@ -88,7 +88,7 @@ async def grpc_entroq(node: Node, protocol: int = 2, claimant: str = "me") -> As
 
 
 def _document(parameters: list[tuple[str, str]]) -> Json:
-    """Give the parameters of a query as a message has them."""
+    """Return the parameters of a query as a message has them."""
     document: Json = {}
     for name, value in parameters:
         *outer, field = name.split(".")

@@ -23,7 +23,7 @@ class Step(NamedTuple):
 
 
 def steps(text: str, *, line_ends: bool) -> list[Step]:
-    """Give the steps of an exchange in their order."""
+    """Return the steps of an exchange in their order."""
     turns = [match.groups() for line in text.splitlines() if (match := _TURN.match(line))]
     joined = [
         (who, b"".join(_bytes(shown, line_ends=line_ends) for _, shown in lines))

@@ -66,7 +66,7 @@ class Reading:
         self._position += len(line) + 1
 
     def _counted(self, line: bytes) -> tuple[bytes, bytes, bytes, int, int] | None:
-        """Give rid, verb, name, LEN and the body's start, if LEN counts the body's bytes."""
+        """Return rid, verb, name, LEN and the body's start, if LEN counts the body's bytes."""
         digits, space, words = line.partition(b" ")
         if not space or not digits.isdigit():
             return None

@@ -1,4 +1,4 @@
-"""``scripts/e2e upgrades``: many changes of the version, one line of result; exit code 1 if a promise was broken."""
+"""``scripts/e2e upgrades``: many version changes, one line of result; exit code 1 if a guarantee was violated."""
 
 import argparse
 import asyncio
@@ -15,7 +15,7 @@ from tests.support.upgrades.versions import environment_of, later_environment, l
 
 
 def order_of(names: list[str], changes: int, chance: random.Random) -> list[str]:
-    """Choose nodes by chance, and then those that would be left with the earlier version."""
+    """Choose nodes at random, and then those that would be left with the earlier version."""
     order = chance.choices(names, k=changes)
     return order + [name for name in names if order.count(name) % 2 == 0]
 

@@ -1,4 +1,4 @@
-"""Rounds of: let clients loose on the nodes, and restart one of them with the other version of raftq."""
+"""In each round, put the nodes under load, and restart one of them with the other version of raftq."""
 
 import subprocess
 import sys
@@ -28,7 +28,7 @@ class Versions(NamedTuple):
 class UpgradeRounds(ClusterRounds):
     """A cluster that begins with the earlier of two versions.
 
-    Nodes change their version one after the other, by a clean stop or by a kill. Between that a program uses all calls,
+    Nodes change their version sequentially, by a clean stop or by a kill. Between that a program uses all calls,
     with the client of one version or the other.
     """
 
@@ -48,7 +48,7 @@ class UpgradeRounds(ClusterRounds):
         self._order: list[str] = []
 
     async def change_versions(self, order: Sequence[str]) -> Load:
-        """Let these nodes change their version, one after the other, allow the newest log format, and kill a node once more.
+        """Let these nodes change their version, sequentially, allow the newest log format, and kill a node once more.
 
         An odd number of times each, because all must have the later version then.
         """

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.asyncio
 
 
 def chosen(seed: int) -> list[str]:
-    """Insert twenty tasks, claim them one by one, and give the order of their ids."""
+    """Insert twenty tasks, claim them one by one, and return the order of their ids."""
     backend = MemoryBackend(clock=lambda: START_MS, seed=seed)
     told: list[Outcome] = []
     inserts = [op.Insert("/a", f"x{number}") for number in range(20)]

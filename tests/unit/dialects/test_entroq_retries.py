@@ -1,4 +1,4 @@
-"""What the EntroQ dialect does while the cluster has no leader: it repeats a request, and does it once."""
+"""What the EntroQ dialect does while the cluster has no leader: it retries a request, which is executed once."""
 
 import asyncio
 from collections.abc import Sequence
@@ -83,7 +83,7 @@ async def test_modify_with_unknown_outcome_is_retried_and_applied_once() -> None
 
 
 def let_each_try_take_15_s(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of patience for 20 s."""
+    """The retry timeout is 20 s."""
     loop, late = asyncio.get_running_loop(), [0.0]
     time, run, wait_claim = loop.time, Troubled.run, Troubled.wait_claim
 

@@ -23,7 +23,7 @@ async def waiting_in(shards, names, **more):
     asked = claim(*[QUEUES.get(name, f"/{name}") for name in names], **more)
     waiting = asyncio.create_task(shards["main"].wait_claim(asked, LONG_MS))
     await until(lambda: all(shards.own(name).waiting() > before[name] for name in names))
-    for name in names * 2:  # the shards are asked one after the other
+    for name in names * 2:  # the shards are asked sequentially
         await do(shards["main"], claim(f"/{name}/none"))
     return waiting
 

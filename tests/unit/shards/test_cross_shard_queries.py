@@ -1,4 +1,4 @@
-"""Questions that several shards answer: the client never takes a part of the answer for the whole."""
+"""Queries across shards: the client never mistakes a partial result for a complete one."""
 
 import asyncio
 

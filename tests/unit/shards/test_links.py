@@ -1,4 +1,4 @@
-"""The connection to another shard: when it fails, no request is left without an answer, and no node is flooded."""
+"""The connection to another shard: when it fails, no request is left without a response, and no node is flooded."""
 
 import asyncio
 import socket
@@ -22,7 +22,7 @@ async def test_link_backs_off_from_unreachable_leader(monkeypatch):
         shards.nodes["mail"].server._status = lambda: wire.ShardStatus("memory", "n2", "gone:1")
         link._changed.set()  # as when the pause is over
         await until(lambda: dialed)
-        for id_ in "abcde":  # requests go on through the follower
+        for id_ in "abcde":  # requests continue through the follower
             assert (await put(shards["main"], ("/mail", id_))).inserted
         assert dialed == ["gone:1"]
 

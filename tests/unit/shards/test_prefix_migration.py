@@ -1,4 +1,4 @@
-"""A prefix that moves to another shard while it is used: nothing is lost, done twice, or out of reach."""
+"""A prefix that moves to another shard online: nothing is lost, duplicated or unreachable."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""The file of the shards: who owns a name, and what a node says of a file that it cannot use."""
+"""The shards file: which shard owns a name, and the errors for an invalid file."""
 
 import pytest
 from tests.support.in_process.shard_pair import SECRET, file_text, shard_file

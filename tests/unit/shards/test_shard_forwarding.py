@@ -1,4 +1,4 @@
-"""Requests that are asked of one shard and done by another: nothing is lost, done twice, or done in the wrong place."""
+"""Requests that one shard forwards to another are not lost, duplicated or misrouted."""
 
 import asyncio
 from dataclasses import replace
