@@ -2,8 +2,8 @@
 
 usage: job_worker.py JOBS
 
-The variables LIBRARY (a key of ``WORKERS``) and URL (of Redis, or of a node) say which library it is and where its jobs are.
-The workers import this file, too. ``job_libraries.py`` runs it, with a Python that has the library.
+The variables LIBRARY (a key of ``WORKERS``) and URL (of Redis, or of a node) say which library it is and where its jobs
+are. The workers import this file, too. ``job_libraries.py`` runs it, with a Python that has the library.
 """
 
 import asyncio

@@ -5,8 +5,6 @@ usage: large_state.py [--tasks N] [--nodes N]
 Fills a cluster, then measures the ping latency of the uninvolved nodes while a new node joins, while all nodes take a
 snapshot, and while a follower restarts. The figures are the maximum latencies. Only a blocked event loop or a lack of
 CPU can delay a ping; the note, taken from the nodes' logs, tells which. Prints a line per node and phase on stderr.
-answers: nothing can make one wait but the node's event loop, or a machine that has no processor for it. Which of the two it was
-is in the nodes' own words, see the note. On standard error, a line for each node and phase.
 """
 
 import argparse

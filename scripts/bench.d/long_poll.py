@@ -2,8 +2,8 @@
 
 usage: long_poll.py [--nodes N] [--times N]
 
-One worker waits at a time, and the cluster is idle otherwise. The time runs from the request of the insert until the worker
-has the task.
+One worker waits at a time, and the cluster is idle otherwise. The time runs from the request of the insert until the
+worker has the task.
 """
 
 import argparse

@@ -3,8 +3,8 @@
 usage: many_queues.py [--queues N] [--only WORD] [--postgres DSN]
 
 Runs nodes in threads of this process, fills the first one, and then runs these sequentially: settings, listings,
-metrics, a snapshot, an import. Each figure is the longest CPU time that one callback of the event loop took meanwhile. CPU
-time does not depend on how busy the machine is. Other requests wait as long.
+metrics, a snapshot, an import. Each figure is the longest CPU time that one callback of the event loop took meanwhile.
+CPU time does not depend on how busy the machine is. Other requests wait as long.
 """
 
 import argparse

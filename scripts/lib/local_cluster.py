@@ -1,4 +1,4 @@
-"""The nodes of the demo and the benchmarks: those that the tests start, but with the raftq that this process imports."""
+"""Nodes for the demo and the benchmarks: like those of the tests, but with the raftq that this process imports."""
 
 import os
 import sys

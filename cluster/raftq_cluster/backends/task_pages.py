@@ -37,7 +37,7 @@ class _Cursor(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "_Cursor":
-        """Parse a cursor that ``TasksRequest`` has validated. Text that does not begin with a number means the first page."""
+        """Parse a cursor that ``TasksRequest`` has validated. Text without a leading number means the first page."""
         last_seq, _, start_index = text.partition("-")
         return cls(int(last_seq), int(start_index or 0)) if last_seq.isdecimal() else cls()
 

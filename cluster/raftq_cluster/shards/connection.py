@@ -30,7 +30,7 @@ _log = structlog.get_logger(__name__)
 
 
 class ShardConnection(asyncio.Protocol):
-    """One connection between shards. ``on_frame`` is called with each frame, and ``on_lost`` when the connection closes.
+    """One connection between shards. ``on_frame`` is called with each frame, and ``on_lost`` when it closes.
 
     A malformed frame aborts the connection, also if ``on_frame`` finds it so and raises one of ``_MALFORMED``.
     ``is_server`` is true on the serving side, which stops reading requests while the other side does not read the

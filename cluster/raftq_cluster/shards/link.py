@@ -231,7 +231,7 @@ class Link:
         return index, decode(reply, verb.reply, fmt)
 
     async def _request(self, kind: str, body: Any, *, waits: bool = False) -> tuple[int, Any]:
-        """Send a ``READ`` or an ``CALL``, and return the log index and the result."""
+        """Send a ``READ`` or a ``CALL``, and return the log index and the result."""
         inbox = asyncio.Queue[Any]()  # unlike a future, it takes a reply after a cancellation too
         number = self._send(kind, body, lambda *reply: inbox.put_nowait(reply), waits=waits)
         try:

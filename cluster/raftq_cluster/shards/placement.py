@@ -25,8 +25,8 @@ _SLOW_PATH_KINDS: Final = {op.TRANSACT, op.CLAIM_DOCS, op.CONFIGURE, op.CHANGE_S
 def known_shards(locator: Locator, operations: Iterable[Any]) -> list[str]:
     """Return the shard of each operation, or "" if it is not known at once.
 
-    It is not known for the ``_SLOW_PATH_KINDS`` kinds, for a task that must be searched for, for a moving queue, and for
-    parts in different shards.
+    It is not known for ``_SLOW_PATH_KINDS``, for a task that must be searched for, for a moving queue, and
+    for parts in different shards.
     """
     file = locator.file
     targets = []

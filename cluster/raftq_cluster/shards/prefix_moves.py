@@ -103,7 +103,7 @@ async def copy_settings(service: Service, file: ShardFile, links: Mapping[str, L
     """Copy from the old shards each setting that this shard lacks and whose pattern can match one of its queues."""
     for old in set(file.shards[file.own].was.values()):
         # Read our settings first. Otherwise a pattern that both shards delete between the two reads would be restored.
-        # If a deletion has reached this shard but not yet the old one, we copy the setting back: the user must repeat it.
+        # If a deletion has reached this shard but not yet the old one, the setting is restored: delete it again.
         ours = {row.pattern for row in (await service.read(queries.AllSettings())).value}
         theirs = (await links[old].read(queries.AllSettings())).value
         new = [row for row in theirs if row.pattern not in ours]

@@ -99,7 +99,7 @@ class Router:
     # --- the fast path ----------------------------------------------------------------------------
 
     def sink_for(self, shard: str, sink: Sink) -> Sink:
-        """Wrap a sink for the outcomes of ``shard``, to tell the locator where their tasks are and to report ``MOVED``."""
+        """Wrap a sink for the outcomes of ``shard``, to update the locator's cache and to report ``MOVED``."""
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
             self.locator.remember(shard, outcomes)

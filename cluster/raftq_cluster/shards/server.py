@@ -4,14 +4,15 @@ A forwarded request is never forwarded again, so that it cannot loop.
 
 The forwarding node has authenticated the client. Who applies the client's permissions depends on the kind of request:
 
-- ``SUBMIT`` (operations): the forwarding node has checked them. If the permissions depend on where a task is, it has wrapped
-  the operation in ``Restricted``, which the state machine checks.
+- ``SUBMIT`` (operations): the forwarding node has checked them. If the permissions depend on where a task is, it has
+  wrapped the operation in ``Restricted``, which the state machine checks.
 - ``READ`` (a query): the forwarding node has checked the query, and filters the rows.
 - ``CALL`` (a verb): the permissions come with the request, and this node applies them.
 
-A claim that waits in several shards takes no task at first (see ``waiting_claims``). The other node submits it here with the
-flag ``only_watches``, and this node responds with ``WOKEN`` when a task is ready. Only one waiter is woken for each
-task. So if the other node then does not want the task, it sends a ``WAKE`` frame, and this node wakes the next waiter.
+A claim that waits in several shards takes no task at first (see ``waiting_claims``). The other node submits it here
+with the flag ``only_watches``, and this node responds with ``WOKEN`` when a task is ready. Only one waiter is woken for
+each task. So if the other node then does not want the task, it sends a ``WAKE`` frame, and this node wakes the next
+waiter.
 """
 
 import asyncio
@@ -118,7 +119,7 @@ class ShardServer:
         segment: bytes,
         wait: tuple[int, str, bool] | None,
     ) -> None:
-        """Submit the encoded operations in ``segment``. With ``wait``, they are a single claim that waits for a task."""
+        """Submit the encoded operations in ``segment``. With ``wait``, they are a single waiting claim."""
         operations = wire.unpack_operations(segment)
         sink = partial(self._send_outcomes, connection, number)
         if why := self._refusal_reason(operations):
@@ -162,7 +163,7 @@ class ShardServer:
     async def _respond(
         self, connection: ShardConnection, number: int, kind: str, body: Any
     ) -> None:
-        """Run a ``READ`` or an ``CALL``, and send its result or refusal."""
+        """Run a ``READ`` or a ``CALL``, and send its result or refusal."""
         try:
             run: Any = {wire.READ: self._run_query, wire.CALL: self._call_verb}[kind]
             response = await run(*body)
@@ -193,7 +194,7 @@ class ShardServer:
         return index, encode(reply, fmt)
 
     def service_for(self, token: Sequence[Any] | None) -> ServiceApi:
-        """Return this shard's service with the permissions of a token (the fields of a ``Principal``), or all for None."""
+        """Return this shard's service with the permissions of a ``Principal``'s fields, or all for None."""
         if token is None:
             return self._service
         principal = Principal(*token)  # the token itself is not sent, so there is no digest

@@ -70,7 +70,7 @@ class ShardedService(Service):
             self._router.shard(shard).give_back(claim, outcome)
 
     def cluster(self) -> Status:
-        """Return the status with the shards, and with the default shard's cluster id, so that clients retry at any node."""
+        """Return the status with the shards and the default shard's cluster id, so that clients retry at any node."""
         file, status = self._router.file, super().cluster()
         cluster_id = self._router.shard(file.default_shard).status().cluster_id
         return replace(status, cluster_id=cluster_id, shard=file.own, shards=file.owned())

@@ -4,8 +4,9 @@ Each of these shards runs the whole verb itself, because only it knows its event
 It applies the permissions of the client's token. A moving queue has two shards: ``ShardFile.owners`` gives its new
 shard and then its old one (see ``prefix_moves``).
 
-To make a new verb work across shards, list it in ``wire.FORWARDED_VERBS``. Add a case to ``VerbRouter._shards_for`` unless
-all shards are to be asked. Then list it in ``_SINGLE_ITEM_VERBS``, or give it a rule in ``merging.merge_replies``.
+To make a new verb work across shards, list it in ``wire.FORWARDED_VERBS``. Add a case to ``VerbRouter._shards_for``
+unless all shards are to be asked. Then list it in ``_SINGLE_ITEM_VERBS``, or give it a rule in
+``merging.merge_replies``.
 """
 
 from collections.abc import Awaitable, Collection, Mapping

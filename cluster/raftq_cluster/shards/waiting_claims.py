@@ -1,8 +1,8 @@
 """Wait for a task in several shards, and claim in only one of them at a time.
 
 If the claim itself waited in each shard, tasks that arrive together would all be claimed. All but one would have to be
-released, and each such claim counts against the task's ``max_expired_leases``. So the claim only watches its queues in each
-shard (see ``service/waiters``), and is submitted to the woken shards sequentially until it gets a task.
+released, and each such claim counts against the task's ``max_expired_leases``. So the claim only watches its queues in
+each shard (see ``service/waiters``), and is submitted to the woken shards sequentially until it gets a task.
 
 A shard is watched before it is asked, because a task could otherwise arrive unnoticed in between.
 
@@ -155,5 +155,5 @@ class CrossShardWait:
 
 
 def _is_worth_retrying(outcome: Outcome) -> bool:
-    """Return whether a shard has failed for now: it is unavailable or its outcome is unknown, and it is not stopping."""
+    """Return whether a failure is transient: the shard is unavailable or the outcome unknown, and it is not stopping."""
     return isinstance(outcome, NotDone) and outcome != STOPPING

@@ -50,7 +50,7 @@ def decode_row(row: Row) -> tuple[int, list[Sequence[op.Operation]]]:
 
 
 def decode_tasks(data: bytes) -> op.InsertCommitted:
-    """Return the operation for the tasks that applications have inserted with the SQL function ``raftq.insert_bytes``."""
+    """Return the operation for the tasks that were inserted with the SQL function ``raftq.insert_bytes``."""
     inserts, offset = [], 0
     while offset < len(data):
         head_bytes, value_bytes = _LENGTHS.unpack_from(data, offset)

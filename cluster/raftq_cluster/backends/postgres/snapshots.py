@@ -1,7 +1,7 @@
 """Write a snapshot of the state to the database, and load it. All nodes share one snapshot.
 
-The parameter ``timeline`` is the highest PostgreSQL timeline that the node has seen; each failover increases it. The SQL
-functions that are called here are in ``sql/0001_log.sql``.
+The parameter ``timeline`` is the highest PostgreSQL timeline that the node has seen; each failover increases it. The
+SQL functions that are called here are in ``sql/0001_log.sql``.
 """
 
 import asyncio

@@ -105,7 +105,8 @@ def details_of(
 ) -> list[Json]:
     """Return the details of a dependency error: a ModifyDep with the message, then one for each failed part.
 
-    Version 2 of EntroQ's protocol names a set of docs by its key, without an id. Clients of version 1 expect an id, so they get "".
+    Version 2 of EntroQ's protocol names a set of docs by its key, without an id. Clients of version 1 expect an id, so
+    they get "".
     """
     if refusal.code != "dependency" or operation is None:
         return []
@@ -166,8 +167,8 @@ def _doc_details(
 ) -> Iterator[Json]:
     """Yield the details for a failed doc.
 
-    If another client holds the doc's set, name the set (once) and then the doc, because not all clients know sets. These
-    details have the set's current version instead of ``version``.
+    If another client holds the doc's set, name the set (once) and then the doc, because not all clients know sets.
+    These details have the set's current version instead of ``version``.
     """
     if part.reason != CLAIMED:
         identifier: Json = {"id": part.id} if part.id else {"key": part.key}

@@ -278,7 +278,7 @@ class ModifyBuilder:
     def _doc_arrival(self, data: Message) -> tuple[int, int]:
         """Return ``(arrival, ms)`` for a write of a doc: a future time holds its set.
 
-        For docs, ``KEEP`` means that the write asks for no lease. The set is released unless another write asks for one.
+        For docs, ``KEEP`` means that the write asks for no lease. The set is released unless another write does.
         """
         ms = self._arrival_ms(data)
         return (self._hold, ms) if ms > 0 else (op.KEEP, 0)
