@@ -155,5 +155,5 @@ class CrossShardWait:
 
 
 def _is_worth_retrying(outcome: Outcome) -> bool:
-    """Return whether a failure is transient: the shard is unavailable or the outcome unknown, and it is not stopping."""
+    """Return whether a failure is transient: the shard is unavailable but not stopping, or the outcome unknown."""
     return isinstance(outcome, NotDone) and outcome != STOPPING

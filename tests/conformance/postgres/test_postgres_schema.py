@@ -150,3 +150,14 @@ async def test_start_rejects_unsafe_server_settings(
 ) -> None:
     sign = "&" if "?" in database.dsn else "?"
     assert says in await refusal(database._replace(dsn=f"{database.dsn}{sign}{setting}"))
+
+
+async def test_functions_that_disable_seqscan_disable_jit(database: Database) -> None:
+    connection = await connect(database)
+    rows = await connection.fetch(
+        "SELECT proname, 'jit=off' = ANY(proconfig) FROM pg_proc"
+        " WHERE pronamespace = to_regnamespace($1) AND 'enable_seqscan=off' = ANY(proconfig)",
+        database.schema,
+    )
+    await connection.close()
+    assert dict(map(tuple, rows)) == {"read": True, "append": True}
