@@ -87,7 +87,7 @@ def _header(backend: Backend, head: Record) -> Header:
 
 
 class IncomingFile:
-    """Reads the bytes of an export file as an :class:`~raftq_cluster.backends.api.Incoming`.
+    """Reads the bytes of an export file as an :class:`~raftq_cluster.backends.api.ImportSource`.
 
     Args:
         chunks: the bytes, as they arrive.

@@ -111,9 +111,8 @@ class ShardFile(WatchedFiles):
             for name, shard in shards.items()
             for prefix in shard.prefixes
         }
-        self.sole_owner = lru_cache(MAX_NAMES)(
-            self._sole_owner
-        )  # a new cache, because owners may have changed
+        # A new cache, because owners may have changed.
+        self.sole_owner = lru_cache(MAX_NAMES)(self._sole_owner)
         self.default_shard = next(name for name, shard in shards.items() if not shard.prefixes)
         self.on_change()
 

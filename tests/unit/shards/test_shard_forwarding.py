@@ -345,7 +345,7 @@ async def test_link_cannot_change_members_of_other_shard():
     async with joined_shards(mail="mail") as shards:
         link = shards.nodes["main"].router.links["mail"]
         with pytest.raises(Refusal, match="cannot be forwarded between shards"):
-            await link.ask(None, VERBS["remove_member"], RemoveMemberRequest(id="mail"), "json")
+            await link.call(None, VERBS["remove_member"], RemoveMemberRequest(id="mail"), "json")
 
 
 @pytest.mark.parametrize("claims", [{}, {"team": "shop"}])
