@@ -129,7 +129,7 @@ def people_of_vault(page: Page, url: str, vault: Vault, _other: str) -> None:
     """Their tokens cannot be renewed, so the dashboard asks them to sign in again."""
     page.goto(f"{url}/ui/cluster.html")
     page.get_by_role("button", name=f"Sign in with {vault.address}").click()
-    expect(page.locator("rq-frame")).to_contain_text("ada@example.org")
+    expect(page.locator("rq-sidebar")).to_contain_text("ada@example.org")
     tell("Vault: Ada signs in")
     vault.ask("identity/oidc/key/default/rotate", {})
     page.get_by_role("link", name="Sign in again").click()
@@ -151,7 +151,7 @@ def people_of_oidc_provider(page: Page, url: str, _vault: Vault, address: str) -
     page.locator("[name=password]").fill("p")
     page.locator("[type=submit]").click()
     page.get_by_role("button", name="Continue").click()
-    expect(page.locator("rq-frame")).to_contain_text("bob@example.org")
+    expect(page.locator("rq-sidebar")).to_contain_text("bob@example.org")
     tell("oidc-provider: Bob signs in")
     tokens = {page.evaluate(TOKEN)}
     until(lambda: len(tokens.union([page.evaluate(TOKEN)])) == 2, "the page has renewed the token")

@@ -17,8 +17,8 @@ async def test_root_leads_browser_to_dashboard() -> None:
     async with serving() as node, node.peer() as peer:
         led = await peer.ask("GET", "/", BROWSER)
         page = await peer.ask("GET", led.headers["location"], BROWSER)
-        script = await peer.ask("GET", "/ui/parts/api.js")
-        again = await peer.ask("GET", "/ui/parts/api.js", ("If-None-Match", script.headers["etag"]))
+        script = await peer.ask("GET", "/ui/lib/api.js")
+        again = await peer.ask("GET", "/ui/lib/api.js", ("If-None-Match", script.headers["etag"]))
         none = await peer.ask("GET", "/ui/DESIGN.md")
     assert (led.status, page.status, again.status, none.code) == (302, 200, 304, "not_found")
     assert page.body.startswith(b"<!doctype html>")
@@ -54,7 +54,7 @@ async def test_cross_origin_request_is_rejected_without_tokens(
 @pytest.mark.parametrize("site", ["cross-site", "same-site", "same-origin", "none"])
 async def test_cross_site_plain_request_leaks_nothing_without_tokens(site: str) -> None:
     """Browsers send no Origin with them, but tell where they come from."""
-    page = {"/", "/ui", "/ui/", "/ui/parts/api.js"}
+    page = {"/", "/ui", "/ui/", "/ui/lib/api.js"}
     async with serving() as node, node.peer() as peer:
         for path in {route.path for route in ROUTES} | {"/none", "/apps/taskq"} | page:
             headers = (("Sec-Fetch-Site", site), BROWSER)

@@ -1,4 +1,4 @@
-"""A shop for all tests of the web page in a module."""
+"""A node with sample data and a browser, shared by the dashboard tests of a module."""
 
 from collections.abc import Iterator
 from pathlib import Path

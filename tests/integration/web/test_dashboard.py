@@ -1,4 +1,4 @@
-"""The web page in a real browser, on a real node with tokens: each screen tells the truth, and its buttons work."""
+"""The dashboard's pages and actions, in a real browser against a real node with tokens."""
 
 import re
 from itertools import cycle
@@ -14,27 +14,27 @@ from tests.support.auth.tokens import secret_of
 from raftq import Insert
 from raftq.wire import export_file
 
-SCREENS: dict[str, str | re.Pattern[str]] = {
+PAGES: dict[str, str | re.Pattern[str]] = {
     "": re.compile("needs? attention"),  # after some seconds, /shop/mail also falls behind
     "queues.html": "queues",
     "queue.html?name=/shop/mail": "/shop/mail",
-    "failed.html": "failed, in",
+    "failed.html": "dead-lettered, ",
     "schedules.html": "report runs next",
-    "workers.html": "1 worker, 1 task is in hand",
-    "cluster.html": "n1 works alone",
-    "events.html?queue=/shop/mail": "What happens now",
-    "token.html": "ada may do everything",
+    "workers.html": "1 worker, 1 task running",
+    "cluster.html": "Standalone node",
+    "events.html?queue=/shop/mail": "Live events",
+    "token.html": "ada has full access",
 }
 
 
 @pytest.mark.parametrize(
-    ("path", "scheme"), [*zip(SCREENS, cycle(("light", "dark")), strict=False)], ids=SCREENS
+    ("path", "scheme"), [*zip(PAGES, cycle(("light", "dark")), strict=False)], ids=PAGES
 )
-def test_screen_opens_with_summary_and_without_errors(
+def test_page_opens_with_summary_and_without_errors(
     shop: Shop, path: str, scheme: Literal["light", "dark"]
 ) -> None:
     page = shop.open(path, scheme=scheme)
-    expect(page.locator("h1")).to_contain_text(SCREENS[path])
+    expect(page.locator("h1")).to_contain_text(PAGES[path])
     assert Axe().run(page).response["violations"] == []
     page.context.close()
     assert shop.errors == []
@@ -47,11 +47,11 @@ def test_task_page_explains_and_requeues_failed_task(shop: Shop) -> None:
     expect(page.locator("rq-traceback .last")).to_contain_text("price = prices[order]")
     page.keyboard.press("r")
     expect(page.get_by_role("status").last).to_contain_text(f"raftq requeue {failed.id}")
-    expect(page.locator(".says")).to_contain_text("waiting")
+    expect(page.locator(".summary")).to_contain_text("waiting")
     again = shop.client.task(failed.id)
     assert (again.queue, again.attempt, again.err) == ("/shop/charge", 0, "")
     shop.client.delete(again)
-    expect(page.locator(".says")).to_contain_text(
+    expect(page.locator(".summary")).to_contain_text(
         re.compile(f"deleted .*, by {shop.client.claimant}")
     )
     page.context.close()
@@ -63,7 +63,7 @@ def test_schedules_page_lists_failed_schedule_first(shop: Shop) -> None:
     value = {"queue": "/shop/settle", "schedule": "15m", "timezone": "UTC", "last_job": failed.id}
     schedule = shop.client.put("/shop/schedules", value, delay="2h")
     page = shop.open("schedules.html")
-    expect(page.locator("h1")).to_have_text("settle failed last time")
+    expect(page.locator("h1")).to_have_text("settle failed on the last run")
     expect(page.get_by_role("link", name="failed", exact=True)).to_have_attribute(
         "href", f"task.html?id={failed.id}"
     )
@@ -86,15 +86,15 @@ def test_schedules_page_reports_malformed_schedule_and_shows_others(shop: Shop) 
         good | {"last_job": ["x"], "timezone": {}, "arguments": 5},
     ]
     tasks = shop.client.put_many(Insert("/odd/schedules", value, delay="1h") for value in odd)
-    # Too long for one answer of the node.
+    # Too long for one response.
     for _ in range(65):
         tasks.append(shop.client.put("/odd/schedules", "x" * 1_040_000, delay="2h"))
     page = shop.open("index.html")
-    expect(page.locator(".next tr")).to_contain_text(["report"] * 2 + ["not a schedule"] * 3)
+    expect(page.locator(".next tr")).to_contain_text(["report"] * 2 + ["invalid schedule"] * 3)
     page.goto(f"{shop.node.http_url}/ui/schedules.html")
     expect(page.locator(".schedules tbody tr")).to_have_count(2)
-    expect(page.locator(".odd tbody tr")).to_have_count(50)
-    expect(page.locator(".odd")).to_contain_text("queue=5, schedule=7")
+    expect(page.locator(".invalid tbody tr")).to_have_count(50)
+    expect(page.locator(".invalid")).to_contain_text("queue=5, schedule=7")
     shop.client.delete(*tasks)
     page.context.close()
     assert shop.errors == []
@@ -127,8 +127,8 @@ def test_task_page_shows_celery_task_as_call(shop: Shop) -> None:
     page = shop.open(f"task.html?id={task.id}")
     expect(page.locator("h1")).to_contain_text("shop.mail.send")
     expect(page.locator(".call")).to_have_text("shop.mail.send('ada', **{'copy': True})")
-    expect(page.locator(".says")).to_contain_text("after 1 attempt,")
-    expect(page.locator(".facts")).to_contain_text("Attempts1")
+    expect(page.locator(".summary")).to_contain_text("after 1 attempt,")
+    expect(page.locator(".details")).to_contain_text("Attempts1")
     page.context.close()
     assert shop.errors == []
 
@@ -150,7 +150,7 @@ def test_task_page_shows_wait_reason_first(shop: Shop) -> None:
     page = shop.open("")
     for id_, why in waiting.items():
         page.goto(f"{shop.node.http_url}/ui/task.html?id={id_}")
-        expect(page.locator(".says")).to_contain_text(why)
+        expect(page.locator(".summary")).to_contain_text(why)
     page.context.close()
     assert shop.errors == []
 
@@ -164,14 +164,12 @@ def test_task_page_lists_dependency_states_with_failed_first(
     (total,) = shop.client.put_many([Insert("/shop/total", 1, after=after)])
     shop.client.claim("/shop/bill", lease="10m")
     page = shop.open(f"task.html?id={total.id}")
-    why = (
-        f"{failed.id}, which has failed for good, and of 7 others. Next: raftq requeue {failed.id}"
-    )
-    expect(page.locator(".says")).to_contain_text(why)
-    expect(page.locator(".flow li")).to_contain_text(
+    why = f"{failed.id}, which has failed for good, and of 7 others. Next step: raftq requeue {failed.id}"
+    expect(page.locator(".summary")).to_contain_text(why)
+    expect(page.locator(".dependencies li")).to_contain_text(
         [failed.id, "running in /shop/bill", *["waiting in /shop/bill"] * 3, "and 3 more"]
     )
-    expect(page.locator(".flow .lines path")).to_have_count(6)
+    expect(page.locator(".dependencies .lines path")).to_have_count(6)
     assert Axe().run(page).response["violations"] == []
     page.context.close()
     assert shop.errors == []
@@ -181,16 +179,16 @@ def test_task_page_links_to_dependents(shop: Shop) -> None:
     failed = shop.failed_task("/shop/pay")
     waiting = shop.client.put_many(Insert("/shop/send", n, after=[failed.id]) for n in range(7))
     page = shop.open(f"task.html?id={failed.id}")
-    shown = page.locator("section", has_text="What waits for it")
+    shown = page.locator("section", has_text="Dependents")
     expect(shown.get_by_role("listitem")).to_have_text(
         [re.compile("blocked in /shop/send")] * 5 + ["and more"]
     )
     expect(shown).to_contain_text(f"raftq tasks --after {failed.id}")
     page.goto(f"{shop.node.http_url}/ui/queue.html?name=/shop/send")
-    expect(page.locator(".says")).to_contain_text(
+    expect(page.locator(".summary")).to_contain_text(
         f"it waits for the end of {failed.id}, which has failed"
     )
-    page.locator(".says").get_by_role("link").click()
+    page.locator(".summary").get_by_role("link").click()
     shown.get_by_role("link").first.click()
     expect(page.locator("h1")).to_contain_text(re.compile("|".join(task.id for task in waiting)))
     page.context.close()
@@ -202,23 +200,23 @@ def test_failed_page_requeues_all_tasks_of_error_after_one_confirmation(shop: Sh
         shop.failed_task("/shop/ship")
     page = shop.open("failed.html")
 
-    def begin_with_others(route: Route) -> None:
+    def empty_first_page(route: Route) -> None:
         """Let the queue be so long that none of these tasks is on its first page."""
         if "cursor=next" in route.request.url:
             route.continue_(url=route.request.url.replace("cursor=next", "cursor=0"))
         else:
             route.fulfill(json={"tasks": [], "next": "next"}, headers={"X-Raftq-Index": "1"})
 
-    page.route("**/v1/tasks?queue=*", begin_with_others)
+    page.route("**/v1/tasks?queue=*", empty_first_page)
     page.locator("tr", has_text="/shop/ship").get_by_role("checkbox").check()
-    page.get_by_role("button", name="Run again").click()
+    page.get_by_role("button", name="Retry").click()
     dialog = page.get_by_role("dialog")
     expect(dialog).to_be_visible()
     assert Axe().run(page).response["violations"] == []
     dialog.get_by_label("All at once").check()
     expect(dialog).to_contain_text("raftq requeue /shop/ship/err --error")
-    dialog.get_by_role("button", name="Run 12 tasks again").click()
-    expect(page.get_by_role("status").last).to_contain_text("12 tasks run again")
+    dialog.get_by_role("button", name="Retry 12 tasks").click()
+    expect(page.get_by_role("status").last).to_contain_text("12 tasks requeued")
     (stats,) = shop.client.queues(exact="/shop/ship")
     assert stats.ready == 12
     page.context.close()
@@ -236,14 +234,14 @@ def test_failed_page_deletes_only_shown_tasks_of_error(shop: Shop) -> None:
     expect(dialog).to_contain_text("raftq rm --queue /shop/call/err --error")
     shop.failed_task("/shop/call", f"urllib.error.URLError: <urlopen error {refused}>")
     dialog.get_by_role("button", name="Delete 2 tasks").click()
-    expect(dialog).to_contain_text("Nothing was done: there were 2, and now there are 3.")
+    expect(dialog).to_contain_text("No changes made: the count changed from 2 to 3.")
     assert len(shop.client.tasks("/shop/call/err")) == 5
     dialog.get_by_role("button", name="Delete 3 tasks").click()
     expect(page.get_by_role("status").last).to_contain_text("3 tasks deleted")
     left = shop.client.tasks("/shop/call/err")
     assert {"not known" in task.err for task in left} == {True}
     assert len(left) == 2
-    expect(page.locator("h1")).to_have_text("No task has this error any more")
+    expect(page.locator("h1")).to_have_text("No tasks with this error")
     page.context.close()
     assert shop.errors_but_not_found() == []
 
@@ -258,19 +256,19 @@ def test_failed_page_shows_shared_traits_and_prior_changes(shop: Shop) -> None:
     page.get_by_role("row", name="/shop/label").get_by_role("link").click()
     expect(page.locator("aside li")).to_contain_text(
         [
-            "/shop/label got other rules by",
+            "/shop/label was reconfigured by",
             re.compile(r"order 7\s+100 % of these, 0 % of the others"),
             f"worker {shop.client.claimant}",
         ]
     )
     expect(page.locator("aside")).to_contain_text(
-        "Compared: 3 of these with 7 tasks in /shop/label."
+        "Compared 3 of these with 7 tasks in /shop/label."
     )
     assert Axe().run(page).response["violations"] == []
     assert shop.errors == []
     shop.client.requeue("/shop/label/err", err="KeyError")
     page.reload()
-    expect(page.locator("h1")).to_have_text("No task has this error any more")
+    expect(page.locator("h1")).to_have_text("No tasks with this error")
     page.context.close()
     assert shop.errors_but_not_found() == []
 
@@ -280,20 +278,20 @@ def test_failed_page_requeues_ten_first_and_reports_missing_worker(shop: Shop) -
     page = shop.open("failed.html")
     page.get_by_role("row", name="/shop/pack-up").get_by_role("link").click()
     page.get_by_role("link", name=failed[-1].id).click()
-    page.get_by_role("button", name="Run again").click()
-    expect(page.locator(".says")).to_contain_text("waiting")
+    page.get_by_role("button", name="Retry").click()
+    expect(page.locator(".summary")).to_contain_text("waiting")
     page.go_back()
     expect(page.get_by_role("row", name=failed[0].id)).to_be_visible()
     expect(page.get_by_role("row", name=failed[-1].id)).to_have_count(0)
-    page.get_by_role("button", name="Run 12 again").click()
+    page.get_by_role("button", name="Retry 12").click()
     dialog = page.get_by_role("dialog")
     expect(dialog.locator("rq-command")).to_contain_text(f"raftq requeue {failed[0].id} ")
     dialog.get_by_label("All at once").check()
     expect(dialog.locator("rq-command")).to_contain_text("raftq requeue /shop/pack-up/err --error")
     dialog.get_by_label("10 first").check()
-    dialog.get_by_role("button", name="Run 12 tasks again").click()
-    says = "0 of 10 done, and no worker takes from /shop/pack-up"
-    expect(page.get_by_role("status").last).to_contain_text(says)
+    dialog.get_by_role("button", name="Retry 12 tasks").click()
+    message = "0 of 10 completed, and no worker is polling /shop/pack-up"
+    expect(page.get_by_role("status").last).to_contain_text(message)
     page.context.close()
     assert shop.errors == []
 
@@ -302,13 +300,13 @@ def test_queue_page_requeues_failed_tasks(shop: Shop) -> None:
     failed = shop.failed_task("/shop/refund")
     page = shop.open("queue.html?name=/shop/refund&state=failed")
     expect(page.locator("rq-command").last).to_contain_text("raftq tasks /shop/refund/err")
-    page.get_by_role("button", name="Run 1 again").click()
-    page.get_by_role("dialog").get_by_role("button", name="Run 1 task again").click()
-    expect(page.get_by_role("status").last).to_contain_text("1 task runs again")
+    page.get_by_role("button", name="Retry 1").click()
+    page.get_by_role("dialog").get_by_role("button", name="Retry 1 task").click()
+    expect(page.get_by_role("status").last).to_contain_text("1 task requeued")
     (again,) = shop.client.claim("/shop/refund")
     assert again.id == failed.id
     shop.client.delete(again)
-    expect(page.get_by_role("status").last).to_contain_text("It is done")
+    expect(page.get_by_role("status").last).to_contain_text("It completed")
     page.context.close()
     assert shop.errors == []
 
@@ -323,8 +321,8 @@ DRAW = """counts => {
 
 def test_chart_starts_with_activity_and_scales_to_peak(shop: Shop) -> None:
     page = shop.open("")
-    says, legend, texts = page.evaluate(DRAW, [0] * 198 + [15] * 40 + [300])
-    assert "over the last 10 min;" in says
+    label, legend, texts = page.evaluate(DRAW, [0] * 198 + [15] * 40 + [300])
+    assert "over the last 10 min;" in label
     assert "now" not in legend
     assert texts[:2] == ["15", "30"]  # a second
     texts = page.evaluate(DRAW, [15] * 238 + [300])[2]
@@ -337,7 +335,7 @@ def test_queue_page_shows_wait_and_run_times(shop: Shop) -> None:
     shop.client.put("/shop/wrap", 1)
     shop.client.delete(*shop.client.claim("/shop/wrap"))
     page = shop.open("queue.html?name=/shop/wrap")
-    for what in ("wait at most", "run at most"):
+    for what in ("Wait time", "Run time"):
         times = page.get_by_role("row", name=what).locator(".n")
         expect(times).to_have_text([re.compile(r"^\d+.* m?s$")] * 3)
     page.context.close()
@@ -354,7 +352,7 @@ CHANGES = """async () => {
 
 
 def test_dashboard_dom_updates_do_not_grow_with_event_rate(shop: Shop) -> None:
-    """Between two looks at the events pass 20,000 jobs, with three events each."""
+    """20,000 jobs, with three events each, run between two polls."""
     page = shop.open("events.html")
     happened = 1_000_000  # log entries, each with 100 events
 
@@ -374,7 +372,7 @@ def test_dashboard_dom_updates_do_not_grow_with_event_rate(shop: Shop) -> None:
     page.route("**/v1/events?*", answer)
     page.evaluate(CHANGES)
     expect(page.locator(".stream li")).to_have_count(50)
-    expect(page.locator(".says")).to_contain_text("More happens than can be shown")
+    expect(page.locator(".summary")).to_contain_text("The event rate is too high")
     assert 50 <= page.evaluate(CHANGES) <= 50 * 12  # parts of a row
     expect(page.locator(".stream li")).to_have_count(50)
     page.context.close()
@@ -385,15 +383,17 @@ def test_queue_page_pauses_and_resumes(shop: Shop) -> None:
     page = shop.open("queue.html?name=/shop/mail")
     page.get_by_role("button", name="Pause").click()
     page.get_by_role("dialog").get_by_role("button", name="Pause").click()
-    expect(page.locator(".says")).to_contain_text("paused")
+    expect(page.locator(".summary")).to_contain_text("paused")
     assert shop.client.queues(exact="/shop/mail")[0].paused
     page.get_by_role("button", name="Resume").click()
     expect(page.get_by_role("button", name="Pause")).to_be_visible()
     assert not shop.client.queues(exact="/shop/mail")[0].paused
-    expect(page.get_by_label("Times and rules")).to_contain_text("Last resumed by page:ada")
+    expect(page.get_by_label("Timings and settings")).to_contain_text(
+        "Last resumed by dashboard:ada"
+    )
     page.goto(f"{shop.node.http_url}/ui/events.html")
     page.get_by_role("button", name="changes").click()
-    expect(page.locator(".stream li", has_text="resumed").first).to_contain_text("by page:ada")
+    expect(page.locator(".stream li", has_text="resumed").first).to_contain_text("by dashboard:ada")
     page.context.close()
     assert shop.errors == []
 
@@ -413,16 +413,16 @@ def test_queue_page_resume_keeps_setting_only_to_override_prefix(shop: Shop) -> 
 def test_dashboard_disables_buttons_for_read_only_token(shop: Shop) -> None:
     failed = shop.failed_task("/shop/charge")
     page = shop.open(f"task.html?id={failed.id}", token="reader")
-    press = page.get_by_role("button", name="Run again")
-    expect(press).to_be_disabled()
-    assert "delete:/shop/charge/err" in str(press.get_attribute("title"))
+    button = page.get_by_role("button", name="Retry")
+    expect(button).to_be_disabled()
+    assert "delete:/shop/charge/err" in str(button.get_attribute("title"))
     page.context.close()
 
 
 def test_token_page_shows_permissions(shop: Shop) -> None:
     page = shop.open("token.html", token="reader")
-    expect(page.locator("h1")).to_have_text("reader may look, and change nothing")
-    expect(page.get_by_role("row", name="See tasks, errors and events read all")).to_be_visible()
+    expect(page.locator("h1")).to_have_text("reader has read-only access")
+    expect(page.get_by_role("row", name="View tasks, errors and events read all")).to_be_visible()
     expect(page.get_by_role("row", name="Delete and cancel tasks delete none")).to_be_visible()
     page.context.close()
     assert shop.errors == []
@@ -444,13 +444,13 @@ def test_cluster_page_downloads_complete_backup(shop: Shop) -> None:
 def test_dashboard_without_token_signs_in_and_returns_to_requested_page(shop: Shop) -> None:
     page = shop.browser.new_page()
     page.goto(f"{shop.node.http_url}/ui/cluster.html")
-    for secret, told in (
-        ("wrong", "does not know your token"),
-        (secret_of("ada"), "n1 works alone"),
+    for secret, expected in (
+        ("wrong", "Invalid token"),
+        (secret_of("ada"), "Standalone node"),
     ):
         page.get_by_label("Token").fill(secret)
         page.get_by_role("button", name="Sign in").click()
-        expect(page.locator("main")).to_contain_text(told, timeout=WAIT_MS)
+        expect(page.locator("main")).to_contain_text(expected, timeout=WAIT_MS)
     page.context.close()
 
 
@@ -484,8 +484,10 @@ def test_dashboard_truncates_long_lists_and_search_finds_all(shop: Shop) -> None
     page.route("**/v1/failures?*", lambda route: route.fulfill(json={"failures": failures}))
     page.route("**/v1/failures?*retried=true*", lambda route: route.fulfill(json=retried))
     page.goto(f"{shop.node.http_url}/ui/failed.html")
-    expect(page.locator("h1")).to_have_text("At least 2,000 tasks failed, in 1,000 ways")
-    again = page.get_by_role("region", name="Will be tried again")
+    expect(page.locator("h1")).to_have_text(
+        "At least 2,000 tasks dead-lettered, 1,000 distinct errors"
+    )
+    again = page.get_by_role("region", name="Retrying")
     expect(page.locator("tbody tr")).to_have_count(2 * 50)
     expect(again.locator("tbody tr")).to_have_count(50)
     others = page.get_by_role("link", name="No error message")

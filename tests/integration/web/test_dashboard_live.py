@@ -1,4 +1,4 @@
-"""The web page is live: one event stream tells all tabs of a browser that something has happened."""
+"""Live updates: all tabs of a browser share one event stream."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,10 +13,10 @@ from tests.support.processes.node import NodeProcess
 
 from raftq import Client, Credentials
 
-WAIT_MS = 120_000  # a machine that others keep busy
+WAIT_MS = 120_000  # a loaded machine
 TABS = 3
-IS_QUIET = "import('/ui/parts/news.js').then(({ isNews }) => !isNews(performance.now()))"
-FIVE_SECONDS_LATER = "import('/ui/parts/api.js').then(({ node }) => { node.heardAt -= 5000 })"
+IS_IDLE = "import('/ui/lib/updates.js').then(({ needsFetch }) => !needsFetch(performance.now()))"
+FIVE_SECONDS_LATER = "import('/ui/lib/api.js').then(({ node }) => { node.lastResponseAt -= 5000 })"
 HIDE = """() => {
     Object.defineProperty(document, 'hidden', { value: true })
     document.dispatchEvent(new Event('visibilitychange'))
@@ -29,28 +29,28 @@ def browser() -> Iterator[Browser]:
         yield launch_browser(playwright)
 
 
-def without_old_age(route: Route) -> None:
-    """Let the page ask again only if there is news, and not also every 15 seconds."""
+def disable_periodic_refresh(route: Route) -> None:
+    """Make the dashboard fetch only after an event, not also every 15 seconds."""
     answer = route.fetch()
     text = answer.text()
     assert "15_000" in text
     route.fulfill(response=answer, body=text.replace("15_000", "Infinity"))
 
 
-def until_quiet(page: Page) -> None:
+def until_idle(page: Page) -> None:
     """Wait until the page relies on the stream. ``wait_for_function`` would take the promise itself for true."""
-    until(lambda: page.evaluate(IS_QUIET), "the page has stopped asking")
+    until(lambda: page.evaluate(IS_IDLE), "the page has stopped polling")
 
 
 def open_tabs(context: BrowserContext, address: SharedAddress, count: int) -> list[Page]:
-    """Tabs that have stopped asking, because nothing happens."""
-    context.route("**/news.js", without_old_age)
+    """Open tabs and wait until they are idle."""
+    context.route("**/updates.js", disable_periodic_refresh)
     context.set_default_timeout(WAIT_MS)
     pages = [context.new_page() for _ in range(count)]
     for page in pages:
         page.goto(f"{address.url}/ui/queues.html")
     for page in pages:
-        until_quiet(page)
+        until_idle(page)
     return pages
 
 
@@ -86,10 +86,14 @@ def test_dashboard_stream_fails_over_to_other_node(tmp_path: Path, browser: Brow
             browser.new_context() as context,
         ):
             (page,) = open_tabs(context, address, 1)
-            expect(page.locator("rq-frame")).to_contain_text(f"Live from {here}", timeout=WAIT_MS)
+            expect(page.locator("rq-sidebar")).to_contain_text(
+                f"Connected to {here}", timeout=WAIT_MS
+            )
             cluster.kill(here)
-            expect(page.locator("rq-frame")).to_contain_text(f"Live from {there}", timeout=WAIT_MS)
-            until_quiet(page)
+            expect(page.locator("rq-sidebar")).to_contain_text(
+                f"Connected to {there}", timeout=WAIT_MS
+            )
+            until_idle(page)
             client.put("/shop/mail", 1)
             expect(page.locator("main")).to_contain_text("/shop/mail", timeout=WAIT_MS)
             assert address.streams == 1
@@ -111,4 +115,4 @@ def test_dashboard_polls_without_shared_worker_and_reports_lost_node(
         expect(page.locator("main")).to_contain_text("/shop/mail", timeout=WAIT_MS)
         node.kill()
         page.evaluate(FIVE_SECONDS_LATER)
-        expect(page.locator(".notices")).to_contain_text("does not answer", timeout=WAIT_MS)
+        expect(page.locator(".notices")).to_contain_text("is unreachable", timeout=WAIT_MS)

@@ -1,4 +1,4 @@
-"""People sign in on the web page with their company's accounts, and lose nothing when a sign-in ends."""
+"""Single sign-on in the dashboard, and recovery from an expired session."""
 
 import time
 from collections.abc import Iterator
@@ -92,19 +92,19 @@ def test_dashboard_keeps_typed_input_when_sign_in_expires(
 def test_sign_in_page_explains_rejection(
     provider: SignOn, node: NodeProcess, page: Page, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told = page.get_by_role("alert")
+    alert = page.get_by_role("alert")
     page.goto(f"{node.http_url}/ui/sign-in.html?state=guessed&code=c0")
-    expect(told).to_contain_text("this tab has not begun the sign-in")
+    expect(alert).to_contain_text("not started in this tab")
     assert Axe().run(page).response["violations"] == []
     monkeypatch.setattr(provider, "refuses", "Bob does not work here")
     page.get_by_role("button", name="Sign in with").click()
-    expect(told).to_contain_text("refuses: Bob does not work here.")
+    expect(alert).to_contain_text("denied access: Bob does not work here.")
     monkeypatch.undo()
     monkeypatch.setattr(
         provider, "claims", provider.claims | {"email": "bob@example.org", "groups": []}
     )
     page.get_by_role("button", name="Sign in with").click()
-    expect(page.locator("main")).to_contain_text("bob@example.org may not see tasks")
+    expect(page.locator("main")).to_contain_text("bob@example.org has no permission to view tasks")
     page.get_by_role("button", name="Sign out").click()
     expect(page.locator("main")).to_contain_text("signed out of raftq, but not of 127.0.0.1")
 

@@ -1,4 +1,4 @@
-"""The web page of a task and of a queue answers what a person on duty asks."""
+"""The dashboard's task and queue pages."""
 
 from playwright.sync_api import expect
 from tests.support.apps.web_shop import Shop
@@ -15,35 +15,35 @@ def test_task_page_shows_progress_note_and_condensed_history(shop: Shop) -> None
         (held,) = shop.client.modify(changes=[held.change(value=value)]).changed
         (held,) = shop.client.renew([held], lease="10m").renewed
     page = shop.open(f"task.html?id={held.id}")
-    expect(page.locator(".facts")).to_contain_text("Notepage 4 of 9")
-    expect(page.locator(".story b")).to_have_text(["renewed", "claimed", "inserted"])
-    expect(page.locator("rq-life rect")).to_have_class("open")
+    expect(page.locator(".details")).to_contain_text("Notepage 4 of 9")
+    expect(page.locator(".history b")).to_have_text(["renewed", "claimed", "inserted"])
+    expect(page.locator("rq-timeline rect")).to_have_class("open")
     page.context.close()
     assert shop.errors == []
 
 
 def test_task_page_sends_signal_to_job(shop: Shop) -> None:
     steps = [{"call": "charge(7)", "result": "receipt 7"}, {"call": "tell(7)"}]
-    question = Insert("/shop/order/ask=approval;gc=1", {"job": "order7"}, id="q7", delay="7d")
+    signal = Insert("/shop/order/ask=approval;gc=1", {"job": "order7"}, id="q7", delay="7d")
     job = Insert("/shop/order", {"order": 7, "#": {"steps": steps}}, id="order7", after=["q7"])
-    shop.client.modify(inserts=[question, job])
+    shop.client.modify(inserts=[signal, job])
     page = shop.open("")
-    page.locator("table.questions").get_by_role("link", name="approval").click()
-    expect(page.locator(".says")).to_contain_text("These questions are open")
+    page.locator("table.signals").get_by_role("link", name="approval").click()
+    expect(page.locator(".summary")).to_contain_text("These signals are pending")
     page.goto(f"{shop.node.http_url}/ui/task.html?id=order7")
     expect(page.locator(".steps p")).to_have_text(['charge(7) "receipt 7"', "tell(7)"])
-    expect(page.locator(".says")).to_contain_text("more. Next: raftq send")
-    page.get_by_role("button", name="Answer approval").click()
+    expect(page.locator(".summary")).to_contain_text("more. Next step: raftq send")
+    page.get_by_role("button", name="Send approval").click()
     expect(page.get_by_role("dialog")).to_contain_text("raftq send order7 approval true")
-    page.get_by_role("button", name="Send the answer").click()
-    expect(page.get_by_text("“approval” is answered")).to_be_visible()
+    page.get_by_role("button", name="Send signal").click()
+    expect(page.get_by_text("Signal “approval” sent")).to_be_visible()
     assert shop.client.task("q7").value == {"answer": True}
     assert shop.client.task("order7").after == ()
-    expect(page.locator(".says")).to_contain_text("waiting")  # so the page has the new version
-    page.get_by_role("button", name="Run again from here").last.click()
+    expect(page.locator(".summary")).to_contain_text("waiting")  # so the page has the new version
+    page.get_by_role("button", name="Retry from here").last.click()
     expect(page.get_by_role("dialog")).to_contain_text("raftq requeue order7 --step 2")
-    page.get_by_role("button", name="Run again", exact=True).click()
-    expect(page.get_by_text("order7 runs again from step 2")).to_be_visible()
+    page.get_by_role("button", name="Retry", exact=True).click()
+    expect(page.get_by_text("order7 requeued from step 2")).to_be_visible()
     assert shop.client.task("order7").value == {"order": 7, "#": {"steps": steps[:1]}}
     page.context.close()
     assert shop.errors == []
@@ -67,9 +67,9 @@ def test_task_page_history_names_who_cancelled_job(shop: Shop) -> None:
     (held,) = shop.client.claim("/shop/film", lease="10m")
     page = shop.open(f"task.html?id={held.id}")
     page.get_by_role("button", name="Cancel").click()
-    page.get_by_role("button", name="Cancel the task").click()
-    expect(page.locator(".says")).to_contain_text("by page:ada")
-    expect(page.locator(".story b")).to_have_text(["deleted", "claimed", "inserted"])
+    page.get_by_role("button", name="Cancel task").click()
+    expect(page.locator(".summary")).to_contain_text("by dashboard:ada")
+    expect(page.locator(".history b")).to_have_text(["deleted", "claimed", "inserted"])
     page.context.close()
     assert shop.errors_but_not_found() == []
 
@@ -80,8 +80,8 @@ def test_task_page_cancel_keeps_slot_until_worker_ends_job(shop: Shop) -> None:
     (held,) = shop.client.claim("/shop/clip", lease="10m")
     page = shop.open(f"task.html?id={held.id}")
     page.get_by_role("button", name="Cancel").click()
-    page.get_by_role("button", name="Cancel the task").click()
-    expect(page.get_by_text(f"{held.id} is cancelled")).to_be_visible()
+    page.get_by_role("button", name="Cancel task").click()
+    expect(page.get_by_text(f"{held.id} cancelled")).to_be_visible()
     task = shop.client.task(held.id)
     assert (task.claimant, task.value["#"]["cancelled"]) == (held.claimant, True)
     page.context.close()
@@ -95,7 +95,7 @@ def test_queue_page_finds_task_by_value_in_long_queue(shop: Shop) -> None:
     expect(page.locator("table.tasks tbody tr")).to_have_count(1)
     expect(page.locator("table.tasks")).to_contain_text("order=1107")
     page.get_by_role("searchbox").fill("order=7777")
-    expect(page.locator("main")).to_contain_text("None is waiting and has “order=7777”")
+    expect(page.locator("main")).to_contain_text("No waiting tasks match “order=7777”")
     page.context.close()
     assert shop.errors == []
 
@@ -103,9 +103,11 @@ def test_queue_page_finds_task_by_value_in_long_queue(shop: Shop) -> None:
 def test_queue_page_explains_why_tasks_wait(shop: Shop) -> None:
     shop.client.put("/shop/nobody", 1)
     page = shop.open("queue.html?name=/shop/nobody")
-    expect(page.locator(".says")).to_contain_text("no worker takes tasks from /shop/nobody")
+    expect(page.locator(".summary")).to_contain_text("no worker takes tasks from /shop/nobody")
     page.goto(f"{shop.node.http_url}/ui/queue.html?name=/shop/mail")
-    expect(page.locator(".says")).to_contain_text("1 task of /shop/mail runs, which is its limit.")
+    expect(page.locator(".summary")).to_contain_text(
+        "1 task of /shop/mail runs, which is its limit."
+    )
     page.context.close()
     assert shop.errors == []
 
@@ -114,25 +116,38 @@ def test_dashboard_reports_revoked_token(shop: Shop) -> None:
     page = shop.browser.new_page()
     page.add_init_script(f"sessionStorage.setItem('raftq-token', '{secret_of('gone')}')")
     page.goto(f"{shop.node.http_url}/ui/queues.html")
-    expect(page.get_by_role("alert")).to_contain_text("does not know your token")
+    expect(page.get_by_role("alert")).to_contain_text("Invalid token")
     page.context.close()
 
 
 def test_queue_page_accepts_settings_in_cli_syntax(shop: Shop) -> None:
     page = shop.open("queue.html?name=/ruled")
-    page.get_by_role("button", name="Rules").click()
+    page.get_by_role("button", name="Settings").click()
     form = page.get_by_role("dialog")
     form.get_by_label("Max running", exact=True).fill("5")
     form.get_by_label("Max lease").fill("1h30")
     form.get_by_role("button", name="Save").click()
-    expect(form.get_by_role("alert")).to_have_text("Max lease: write 30s or 1h30m.")
+    expect(form.get_by_role("alert")).to_have_text(
+        "Max lease: enter a duration such as 30s or 1h30m."
+    )
     form.get_by_label("Max lease").fill("1h30m")
     command = "raftq queues set /ruled --max-running 5 --max-lease 1h30m"
     expect(form.locator("rq-command")).to_contain_text(command)
     form.get_by_role("button", name="Save").click()
-    expect(page.get_by_label("Times and rules")).to_contain_text("Max running5")
+    expect(page.get_by_label("Timings and settings")).to_contain_text("Max running5")
     [row] = [row for row in shop.client.settings() if row.pattern == "/ruled"]
     assert (row.max_running, row.max_lease_ms) == (5, 5_400_000)
     shop.client.configure("/ruled")
     page.context.close()
     assert shop.errors == []
+
+
+def test_task_page_does_not_report_unknown_outcome_as_failure(shop: Shop) -> None:
+    task = shop.client.put("/shop/later", 1, delay="1h")
+    page = shop.open(f"task.html?id={task.id}")
+    problem = {"code": "outcome_unknown", "detail": "leadership was lost"}
+    page.route("**/v1/modify", lambda route: route.fulfill(status=504, json=problem))
+    page.get_by_role("button", name="Run now").click()
+    expect(page.get_by_role("status").last).to_contain_text("Outcome unknown. leadership was lost")
+    page.context.close()
+    shop.errors.clear()  # the browser logs the 504

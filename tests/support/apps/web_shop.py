@@ -1,4 +1,4 @@
-"""A node with tokens and something in each state, and a browser for its dashboard."""
+"""A node with tokens and tasks in each state, and a browser for its dashboard."""
 
 import shutil
 from typing import Literal
@@ -16,7 +16,7 @@ Traceback (most recent call last):
   File "/srv/shop.py", line 7, in charge
     price = prices[order]
 KeyError: {HOSTILE}"""
-WAIT_MS = 60_000  # a machine that others keep busy
+WAIT_MS = 60_000  # a loaded machine
 expect.set_options(timeout=WAIT_MS)
 
 
@@ -29,7 +29,7 @@ def launch_browser(playwright: Playwright) -> Browser:
 
 
 class Shop:
-    """A node with something in each state, and a browser whose pages have had no error."""
+    """A node with sample data, and a browser that records its pages' errors."""
 
     def __init__(self, node: NodeProcess, client: Client, browser: Browser) -> None:
         self.node, self.client, self.browser = node, client, browser
@@ -45,24 +45,24 @@ class Shop:
         context.add_init_script("delete globalThis.Intl")
         page = context.new_page()
         page.on("pageerror", lambda error: self.errors.append(f"{path}: {error}"))
-        page.on("console", lambda said: self._note(path, said))
+        page.on("console", lambda message: self._record(path, message))
         page.on("dialog", lambda dialog: self.errors.append(f"{path}: {dialog.message}"))
         page.goto(f"{self.node.http_url}/ui/{path}")
         expect(page.locator("main h1, main h2").first).to_be_visible(timeout=WAIT_MS)
         return page
 
-    def _note(self, path: str, said: ConsoleMessage) -> None:
-        """Note what a page has said. Chromium also tells when a task was gone before the page could ask about it."""
-        if not ("404" in said.text and said.location["url"].endswith("/reason")):
-            self.errors.append(f"{path}: {said.text}")
+    def _record(self, path: str, message: ConsoleMessage) -> None:
+        """Record a console message, except the 404 for a task that ended before its wait reason was fetched."""
+        if not ("404" in message.text and message.location["url"].endswith("/reason")):
+            self.errors.append(f"{path}: {message.text}")
 
     def errors_but_not_found(self) -> list[str]:
-        """Take the errors away, and return all but the browser's word on what is gone. A page asks repeatedly."""
+        """Clear the errors, and return all except 404s, which a page gets while it polls a deleted task."""
         errors, self.errors = self.errors, []
         return [error for error in errors if "status of 404" not in error]
 
     def failed_task(self, queue: str, err: str = TRACEBACK) -> Task:
-        """A new task that has failed permanently."""
+        """Create a dead-lettered task."""
         task = self.client.put(queue, {"order": 7, HOSTILE: HOSTILE})
         change = task.change(queue=f"{queue}/err", delay=0, attempt=5, err=err)
         return self.client.modify(changes=[change]).changed[0]

@@ -1,6 +1,6 @@
 """Serve the dashboard at ``/ui/`` and its sign-in endpoints, with headers that protect it from cross-site attacks.
 
-The files are in ``web/``, except ``parts/queue-settings.js``, which is generated here. After sign-in, it uses
+The files are in ``web/``, except ``lib/queue-settings.js``, which is generated here. After sign-in, it uses
 only the public API, so it can do no more than any other client.
 """
 
@@ -29,7 +29,7 @@ _TYPES: Final = {
     "svg": "image/svg+xml",
 }
 # The Content Security Policy. Scripts and styles must come from this node. Only the escaping function in
-# web/parts/html.js can create markup. Other sites cannot frame the dashboard, which prevents clickjacking.
+# web/lib/html.js can create markup. Other sites cannot frame the dashboard, which prevents clickjacking.
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none';"
     " form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types raftq"
@@ -58,7 +58,7 @@ def assets() -> dict[str, Asset]:
     settings = [
         setting._asdict() | {"title": setting.heading, "flag": setting.flag} for setting in SETTINGS
     ]
-    by_path["parts/queue-settings.js"] = _file(b"export const SETTINGS = " + encode(settings), "js")
+    by_path["lib/queue-settings.js"] = _file(b"export const SETTINGS = " + encode(settings), "js")
     return by_path
 
 
@@ -84,9 +84,9 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
 
     async def send_file(request: web.BaseRequest) -> web.StreamResponse:
         name = request.path.removeprefix(PREFIX) or INDEX
-        # A screen such as ``queues.html`` has no file of its own: the index loads its script from ``screens/``.
-        is_screen = f"screens/{name.removesuffix('.html')}.js" in by_path
-        asset = by_path.get(name) or (by_path[INDEX] if is_screen else None)
+        # A page such as ``queues.html`` has no file of its own: the index loads its script from ``pages/``.
+        is_page = f"pages/{name.removesuffix('.html')}.js" in by_path
+        asset = by_path.get(name) or (by_path[INDEX] if is_page else None)
         if asset is None:
             raise Refusal("not_found", f"the dashboard has no file {request.path[:100]!r}")
         headers = {**_HEADERS, "ETag": asset.etag}

@@ -1,0 +1,176 @@
+// Client for the public API (docs/http.md) of the node that served the dashboard.
+
+const TOKEN = 'raftq-token'
+const ACCOUNT = 'raftq-account'
+const TIMEOUT_MS = 15_000
+const MAX_ATTEMPTS = 4
+const BACKOFF_MS = 500
+const GRACE_MS = 5000
+
+// Stored per tab, until the tab is closed.
+export const token = {
+  get value() { return sessionStorage.getItem(TOKEN) ?? '' },
+  // With single sign-on: issuer, name and an optional refresh_token.
+  get account() { return JSON.parse(sessionStorage.getItem(ACCOUNT) ?? '{}') },
+  save({ token: secret, ...account }) {
+    sessionStorage.setItem(TOKEN, secret)
+    sessionStorage.setItem(ACCOUNT, JSON.stringify(account))
+    dispatchEvent(new Event('token'))
+  },
+  clear() {
+    sessionStorage.removeItem(TOKEN)
+    sessionStorage.removeItem(ACCOUNT)
+  },
+}
+
+// The node's state, according to the latest responses.
+export const node = { id: '', hasLeader: true, lastResponseAt: -Infinity }
+
+// The actor recorded in events: "dashboard" or "dashboard:TOKEN_NAME".
+export const claimant = { name: 'dashboard' }
+
+// The node's problem document, or the code `unreachable`.
+export class ApiError extends Error {
+  constructor({ detail, ...rest }) {
+    super(detail)
+    Object.assign(this, rest)
+  }
+}
+
+export const isOutcomeUnknown = ({ code }) => code === 'outcome_unknown' || code === 'unreachable'
+
+// An outage is not reported during a grace period, because the node may be restarting or failing over.
+export const isTransient = ({ code }) => code === 'unreachable' && performance.now() - node.lastResponseAt < GRACE_MS
+
+// Preserves numbers that JavaScript would round, also when they are serialized again.
+const keepPrecision = (_, value, context) => (
+  typeof value === 'number' && context?.source !== undefined && String(value) !== context.source && JSON.rawJSON
+    ? JSON.rawJSON(context.source)
+    : value
+)
+export const parse = (text) => JSON.parse(text, keepPrecision)
+
+function urlOf(path, query) {
+  const url = new URL(path, location.origin)
+  for (const [name, values] of Object.entries(query)) {
+    for (const value of [values].flat()) if (value !== undefined) url.searchParams.append(name, value)
+  }
+  return url
+}
+
+async function send(method, path, options = {}) {
+  const { query = {}, body, key, secret = token.value, isExact = false } = options
+  const headers = { Accept: 'application/json' }
+  if (secret) headers.Authorization = `Bearer ${secret}`
+  if (body) headers['Content-Type'] = 'application/json'
+  if (key) headers['Idempotency-Key'] = key
+  const signal = AbortSignal.timeout(TIMEOUT_MS)
+  const text = body && JSON.stringify(body)
+  const request = { method, headers, signal, body: text, credentials: 'omit', cache: 'no-store' }
+  let response, responseText
+  try {
+    response = await fetch(urlOf(path, query), request)
+    responseText = await response.text()
+  } catch {
+    throw new ApiError({ code: 'unreachable', detail: `${node.id || location.host} is unreachable`, retryable: true })
+  }
+  node.id = response.headers.get('X-Raftq-Node') ?? node.id
+  node.lastResponseAt = performance.now()
+  const document = (isExact ? parse : JSON.parse)(responseText)
+  if (response.ok) {
+    isSignedIn ||= options.secret === undefined
+    return document
+  }
+  const isExpired = document.code === 'unauthenticated' && options.secret === undefined && !options.isRetry
+  if (!isExpired || !await renewed(secret)) throw new ApiError(document)
+  return send(method, path, { ...options, isRetry: true })
+}
+
+export const signIn = (account) => send('POST', '/ui/sign-in', { secret: '', body: account })
+
+let isSignedIn = false
+let renewing = null
+
+// Waits until a rejected token has been replaced. Returns false if the user is redirected to the sign-in page.
+async function renewed(refused) {
+  if (token.value !== refused) return true
+  renewing ??= renew().finally(() => { renewing = null })
+  return renewing
+}
+
+async function renew() {
+  const { issuer, refresh_token: key } = token.account
+  if (key) {
+    try {
+      token.save({ issuer, refresh_token: key, ...await signIn({ issuer, refresh_token: key }) })
+      return true
+    } catch (error) {
+      if (error.retryable) throw error
+    }
+  }
+  if (isSignedIn) await (await import('./reauthenticate.js')).reauthenticate(token, randomKey())
+  else redirectToSignIn()
+  return isSignedIn
+}
+
+// Downloads a file; onProgress(bytes) aborts by returning false. A truncated download throws.
+export async function download(path, onProgress) {
+  const headers = token.value ? { Authorization: `Bearer ${token.value}` } : {}
+  const controller = new AbortController()
+  try {
+    const response = await fetch(path, { headers, signal: controller.signal, credentials: 'omit', cache: 'no-store' })
+    if (!response.ok) throw new ApiError(await response.json())
+    let bytes = 0
+    const transform = (chunk, rest) => {
+      bytes += chunk.length
+      if (onProgress(bytes) === false) controller.abort()
+      rest.enqueue(chunk)
+    }
+    return await new Response(response.body.pipeThrough(new TransformStream({ transform }))).blob()
+  } catch (error) {
+    if (error instanceof ApiError) throw error
+    throw new ApiError({ code: 'unreachable', detail: 'The download was interrupted' })
+  }
+}
+
+function redirectToSignIn() {
+  const here = location.pathname.split('/').at(-1) + location.search
+  location.replace(`sign-in.html?to=${encodeURIComponent(here)}`)
+}
+
+// For endpoints without a `consistency` parameter.
+export const get = (path, query, options) => send('GET', path, { query, ...options })
+
+// Listings omit longer values, so that a producer cannot overload the node or the dashboard.
+export const SHORT_VALUES = { max_value_bytes: 20_000 }
+
+// A consistent read, which falls back to a stale read if there is no leader or a shard is unavailable.
+export async function read(path, query = {}, options = {}) {
+  try {
+    if (node.hasLeader) return await get(path, query, options)
+  } catch (error) {
+    if (error.code !== 'unavailable') throw error
+  }
+  return get(path, { ...query, consistency: 'stale' }, options)
+}
+
+// randomUUID() requires a secure context.
+export const randomKey = () =>
+  Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('')
+
+// An idempotent write: retries use the same idempotency key, so the node replays the original response.
+export async function change(method, path, body) {
+  const key = randomKey()
+  for (let attempt = 1; ; attempt += 1) {
+    try {
+      return await send(method, path, { body, key })
+    } catch (error) {
+      if (!error.retryable || attempt === MAX_ATTEMPTS) throw error
+      await new Promise((resolve) => { setTimeout(resolve, error.retry_after_ms ?? BACKOFF_MS) })
+    }
+  }
+}
+
+const withClaimant = (body) => ({ claimant: claimant.name, ...body })
+export const modify = (parts) => change('POST', '/v1/modify', withClaimant(parts))
+export const configure = (settings) => change('PUT', '/v1/settings', withClaimant(settings))

@@ -1,0 +1,27 @@
+// Failure groups from the API. A group's error is one line, with its variable parts replaced by …
+import { read } from './api.js'
+import { parseError } from './format.js'
+
+export const MAX_GROUPS = 1000
+
+// prefix: of queue names. retried: list retrying tasks instead of dead-lettered ones. A group without an error message
+// cannot be selected, because an empty filter would match its entire dead-letter queue.
+export async function failures(prefix, retried) {
+  const response = await read('/v1/failures', { prefix, retried, limit: MAX_GROUPS })
+  return response.failures.map(({ origin, queue, ...group }) => ({
+    ...group, queue: group.error ? queue : '', origin: retried ? queue : origin,
+  }))
+}
+
+export function titleOf({ error }) {
+  const { type, message } = parseError(error)
+  return type ? { type, message } : { type: message || 'No error message', message: '' }
+}
+
+// Whether a task belongs to a group. The node normalizes the error of both in the same way.
+export const belongsTo = ({ queue, origin, error }) => (task) =>
+  task.queue === queue && task.origin === origin && task.error === error
+
+// The permissions required to retry and to delete a group's tasks.
+export const retryPermissions = ({ queue, origin }) => `delete:${queue} insert:${origin}`
+export const deletePermissions = ({ queue }) => `delete:${queue}`

@@ -1,0 +1,84 @@
+// A task's state follows from its queue: the base queue, its dead-letter queue (QUEUE/err), or its result queue.
+
+const DEAD_LETTER = '/err'
+const RESULTS = '/done/gc=0'
+const SCHEDULES = '/schedules'
+
+export const deadLetterQueue = (name) => name + DEAD_LETTER
+export const resultQueue = (name) => name + RESULTS
+export const isSchedules = (name) => name.endsWith(SCHEDULES)
+
+// The suffix after the base queue's name. A queue named just /err is its own base queue.
+const suffixOf = (name) => [RESULTS, DEAD_LETTER].find((suffix) => name.endsWith(suffix) && name !== suffix) ?? ''
+export const baseQueue = (name) => name.slice(0, name.length - suffixOf(name).length)
+
+export const emptyRow = (name) => ({
+  name, waiting: 0, running: 0, scheduled: 0, failed: 0, finished: 0, oldest: null, paused: false, order: '',
+})
+
+// Merges each queue with its dead-letter and result queues into one row. Sorted by name.
+export function grouped(queues) {
+  const rows = new Map()
+  for (const queue of queues) {
+    const name = baseQueue(queue.name)
+    const row = rows.get(name) ?? emptyRow(name)
+    rows.set(name, row)
+    const suffix = suffixOf(queue.name)
+    if (suffix === RESULTS) row.finished = queue.tasks
+    else if (suffix === DEAD_LETTER) row.failed = queue.tasks
+    else {
+      Object.assign(row, {
+        waiting: queue.ready,
+        running: queue.claimed,
+        maxRunning: queue.max_running, // undefined: no limit
+        rate: queue.rate, // likewise
+        nextAt: queue.next_claim_at,
+        scheduled: queue.delayed,
+        oldest: queue.oldest_ready_at,
+        paused: queue.paused,
+        order: queue.order,
+      })
+    }
+  }
+  return [...rows.values()]
+}
+
+const MAX_RULE = 60 // characters displayed
+
+// Whether the node would accept the text as a name.
+const isName = (text, maxBytes) =>
+  typeof text === 'string' && /^[^\p{C}\p{Z}]+$/u.test(text) && new TextEncoder().encode(text).length <= maxBytes
+
+// Parses a task of /APP/schedules; null if it is malformed. The value is untrusted.
+export function parseSchedule({ value }) {
+  const { queue, schedule: rule, timezone, last_job: lastJob, arguments: args, paused, unused_since: unused } = value ?? {}
+  if (!isName(queue, 256) || typeof rule !== 'string' || !rule) return null
+  return {
+    queue,
+    name: queue.split('/').at(-1) || queue,
+    rule: rule.slice(0, MAX_RULE),
+    timezone: typeof timezone === 'string' ? timezone.slice(0, MAX_RULE) : '',
+    lastJob: isName(lastJob, 64) ? lastJob : null,
+    args: args ?? {},
+    isPaused: !!(paused || unused),
+  }
+}
+
+// The most specific pattern that sets a field wins: the exact name, then the longest. -> { value, from }, or undefined
+export function settingOf(name, rule, settings) {
+  const [best] = settings.filter((each) => matches(each.pattern, name) && each[rule] !== undefined)
+    .sort((a, b) => (b.pattern === name) - (a.pattern === name) || b.pattern.length - a.pattern.length)
+  return best && { value: best[rule], from: best.pattern }
+}
+
+export const matches = (pattern, name) =>
+  (pattern.endsWith('*') ? name.startsWith(pattern.slice(0, -1)) : pattern === name)
+
+export function stateOf(task, now) {
+  const suffix = suffixOf(task.queue)
+  if (suffix === RESULTS) return task.value?.['#']?.cancelled ? 'cancelled' : 'finished'
+  if (suffix === DEAD_LETTER) return 'failed'
+  if (task.after?.length) return 'blocked'
+  if (task.at <= now) return 'waiting'
+  return task.claimant && task.version ? 'running' : 'scheduled'
+}

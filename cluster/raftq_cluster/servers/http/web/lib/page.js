@@ -1,0 +1,121 @@
+// The base class of pages: load() fetches data when it may be stale, and view() renders it. A button calls the method
+// that it names. If the node is unreachable, the last data stays, with a notice.
+import { html, render } from './html.js'
+import { clock, exact } from './format.js'
+import { notice, pageHeader } from './components.js'
+import { ApiError, isTransient, node } from './api.js'
+import { currentToken, members, queueList, readable, syncClock } from './cluster.js'
+import { poll, yieldToBrowser } from './poll.js'
+import './command.js'
+
+const NOT_FOUND = ['task_not_found', 'not_found']
+
+const noLeader = ({ members: all }) => notice(
+  'failed', `${node.id} has no leader: claims and writes are unavailable`,
+  `No tasks are lost. Start ${all.filter(({ role }) => role === 'lost').map(({ id }) => id).join(' or ')
+    || 'the other nodes'}. The data shown is from ${node.id} and may be stale.`,
+)
+
+const truncationNote = () => html`
+  <p class="note">There are ${exact(queueList.total.queues)} queues, including dead-letter queues. This page covers
+    only those with the most tasks.</p>`
+
+const noAccess = (name) => notice('warning', `${name} has no permission to view tasks`,
+  'Ask your administrator for a read permission, such as read:*.')
+
+// The last data of recently visited URLs.
+const cache = new Map()
+const MAX_CACHED = 20
+
+export class Page extends HTMLElement {
+  params = new URLSearchParams(location.search)
+  isPublic = false // whether it works without the read permission
+  needsQueues = false // whether it requires the complete queue list
+  isPolled = false // whether its data changes without an event
+  reportsLeader = false // whether it reports a missing leader itself
+
+  // Until the first response, shows the cached data for this URL, or else the previous page.
+  prefill(before) {
+    const { href } = location
+    const last = cache.get(href)
+    this.saveToCache = () => {
+      cache.delete(href)
+      cache.set(href, { cluster: this.cluster, data: this.data, loadedAt: this.loadedAt })
+      if (cache.size > MAX_CACHED) cache.delete(cache.keys().next().value)
+    }
+    this.inert = !last // disables the previous page's buttons
+    if (last) Object.assign(this, last, { isCached: true })
+    else this.append(...before?.childNodes ?? [])
+  }
+
+  connectedCallback() {
+    if (this.data) this.rerender()
+    this.addEventListener('click', ({ target }) => {
+      const button = target.closest('[data-action]')
+      if (button) this[button.dataset.action](button)
+    })
+    this.addEventListener('input', ({ target }) => {
+      if (target.type === 'search') this.onSearch(target.value.trim().toLowerCase(), target.value.trim())
+    })
+    this.addEventListener('submit', (event) => event.preventDefault())
+    this.refresh = poll(this, (needsFetch) => this.show(needsFetch), this.intervalMs)
+  }
+
+  // Returns false if loading failed.
+  async show(needsFetch) {
+    try {
+      const [{ name }] = await Promise.all([currentToken(), syncClock()])
+      this.cluster = await members()
+      if (!readable().length && !this.isPublic) {
+        this.clear()
+        render(this, html`<div class="notices">${noAccess(name)}</div>`)
+        return false
+      }
+      if (needsFetch || this.isPolled) this.data = await this.load()
+      this.isCached = false
+      await yieldToBrowser()
+      this.rerender()
+      this.loadedAt = Date.now()
+      this.saveToCache()
+      return true
+    } catch (error) {
+      if (!(error instanceof ApiError)) throw error
+      if (!isTransient(error)) this.showError(error)
+      return false
+    }
+  }
+
+  // Renders the current data without fetching.
+  rerender() {
+    const notices = [!node.hasLeader && !this.reportsLeader && noLeader(this.cluster), this.needsQueues && queueList.isTruncated && truncationNote()]
+    this.render(html`<div class="notices">${notices}</div>${this.view(this.data)}`)
+    this.afterRender?.()
+  }
+
+  clear() {
+    if (this.inert) this.replaceChildren()
+    this.inert = false
+  }
+
+  render(markup) {
+    this.clear()
+    render(this, markup)
+    if (this.isConnected) document.title = `${this.querySelector('h1').textContent.trim()} · raftq`
+  }
+
+  showError(error) {
+    if (NOT_FOUND.includes(error.code)) return this.render(this.notFound(error))
+    const lastUpdate = this.loadedAt ? ` Last updated at ${clock(this.loadedAt)}.` : ''
+    const banner = error.code === 'forbidden'
+      ? notice('warning', 'Permission denied',
+        `${error.message}. Ask your administrator for access.`)
+      : notice('warning', error.message, `Retrying.${lastUpdate} The other nodes also serve this dashboard.`)
+    this.clear()
+    if (!this.querySelector('.notices')) render(this, html`<div class="notices"></div>`)
+    return render(this.querySelector('.notices'), banner)
+  }
+
+  notFound(error) {
+    return pageHeader({ title: 'Not found', message: `${error.message}.` })
+  }
+}

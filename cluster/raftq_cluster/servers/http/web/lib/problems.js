@@ -1,0 +1,40 @@
+// The "Needs attention" list, from GET /v1/problems.
+import { html } from './html.js'
+import { formatDuration, formatTime, tasks, waiting } from './format.js'
+import { icon } from './icons.js'
+import { now } from './cluster.js'
+import { deadLetterQueue } from './model.js'
+import { errorPage, queuePage } from './routes.js'
+
+const ICONS = {
+  no_leader: 'failed', cannot_commit: 'failed', tasks_failed: 'failed', tasks_retrying: 'failed',
+  no_worker: 'gone', node_lost: 'gone', queue_paused: 'paused',
+}
+const target = ({ kind, queue: name, error }) => {
+  if (error && kind === 'tasks_failed') return [errorPage(deadLetterQueue(name), error), 'View error']
+  if (kind === 'no_worker') return ['workers.html', 'View workers']
+  if (kind === 'tasks_retrying') return [queuePage(name, 'scheduled'), 'View tasks']
+  return name ? [queuePage(name, kind === 'tasks_failed' && 'failed'), 'View queue'] : ['cluster.html', 'View nodes']
+}
+
+function extent({ kind, tasks: n, since }) {
+  if (!n) return since && `, for ${formatDuration(now() - since)}`
+  if (['queue_backlog', 'queue_paused'].includes(kind)) return `: ${waiting(n)}, latency ${formatDuration(now() - since)}`
+  return `: ${kind === 'no_worker' ? waiting(n) : tasks(n)} since ${formatTime(since, now(), false)}`
+}
+
+const item = (problem) => {
+  const [page, label] = target(problem)
+  const mark = ICONS[problem.kind] ?? 'warning'
+  return html`
+    <li>
+      <span class="state ${mark}">${icon(mark)}</span>
+      <p><b>${problem.what}</b>${extent(problem)}</p>
+      <p>${problem.why}${problem.before && `${/[.…]$/.test(problem.why) ? '' : '.'} ${problem.before}`}</p>
+      ${problem.do && html`<p><b>Next step:</b> ${problem.do}</p>`}
+      ${!location.pathname.endsWith(page) && html`<a class="button" href="${page}">${label}</a>`}
+    </li>`
+}
+
+export const problemList = (problems) =>
+  problems.length > 0 && html`<ul class="problems" aria-label="Needs attention">${problems.map(item)}</ul>`

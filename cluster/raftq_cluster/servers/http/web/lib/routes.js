@@ -1,0 +1,26 @@
+// The pages in the menu, in order. `key` is the shortcut after g.
+export const PAGES = [
+  ['overview', 'Overview', 'o', './'],
+  ['queues', 'Queues', 'q'],
+  ['failed', 'Failed', 'f'],
+  ['schedules', 'Schedules', 's'],
+  ['workers', 'Workers', 'w'],
+  ['cluster', 'Cluster', 'c'],
+].map(([name, title, key, page = `${name}.html`]) => ({ name, title, key, page }))
+
+// The other pages, and their parent menu items.
+const PARENTS = { queue: 'queues', task: 'queues', events: 'queues', error: 'failed', token: '' }
+
+// The page for a URL; undefined for the sign-in page, which has no sidebar.
+export function pageOf({ pathname }) {
+  const page = pathname.split('/').at(-1).replace(/^index\.html|\.html/, '') || 'overview'
+  return [...PAGES.map(({ name }) => name), ...Object.keys(PARENTS)].find((name) => name === page)
+}
+export const menuOf = (name) => PARENTS[name] ?? name
+
+export const queuePage = (name, state) =>
+  `queue.html?name=${encodeURIComponent(name)}${state ? `&state=${state}` : ''}`
+export const eventsPage = (queue) => `events.html?queue=${encodeURIComponent(queue)}`
+export const taskPage = (id) => `task.html?id=${encodeURIComponent(id)}`
+export const errorPage = (queue, error) =>
+  `error.html?queue=${encodeURIComponent(queue)}&error=${encodeURIComponent(error)}`

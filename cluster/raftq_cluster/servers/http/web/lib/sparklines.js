@@ -1,0 +1,40 @@
+// Sparklines for table cells. They are functions, not custom elements, so that all rows are parsed in one pass. Each
+// has a text equivalent beside it.
+import { html } from './html.js'
+
+const WIDTH = 72
+const HEIGHT = 18
+
+export const path = (values, x, y) =>
+  values.map((value, n) => `${n ? 'L' : 'M'}${x(n).toFixed(1)} ${y(value).toFixed(1)}`).join('')
+
+// Throughput in the last hour, from a few hundred values.
+export function sparkline(values) {
+  const max = Math.max(...values, 1)
+  const line = path(values, (n) => (n / (values.length - 1)) * WIDTH, (value) => HEIGHT - 1 - (value / max) * 15)
+  return html`
+    <svg class="spark" width="${WIDTH}" height="${HEIGHT}" aria-hidden="true">
+      <path class="base" d="M0 17.5h${WIDTH}"/><path d="${line}"/>
+    </svg>`
+}
+
+const RUNS = 14
+
+// The latest steps of a series in which runs ended, the newest last; a step with a failure is tall and red.
+export function runs({ done, failed, retried }) {
+  const ends = done.map((n, at) => (failed[at] + retried[at] ? 'bad' : n && 'good')).filter(Boolean).slice(-RUNS)
+  return ends.length > 0 && html`
+    <svg class="runs" width="96" height="14" aria-hidden="true">${ends.map((outcome, n) => html`
+      <path class="${outcome}" d="M${n * 7 + 2} 14V${outcome === 'bad' ? 0 : 7}"/>`)}</svg>`
+}
+
+const LAG_SHOWN = 10_000
+
+// A node's replication lag.
+export function lagBar(lag) {
+  const end = `${98 * (1 - Math.min(lag, LAG_SHOWN) / LAG_SHOWN)}%`
+  return html`
+    <svg class="lag ${lag > 1000 && 'late'}" width="100%" height="12" aria-hidden="true">
+      <line class="base" x2="98%" y1="6" y2="6"/><line x2="${end}" y1="6" y2="6"/><circle cx="${end}" cy="6" r="4"/>
+    </svg>`
+}

@@ -1,0 +1,134 @@
+// One failure group: its traceback, the common attributes of its tasks, and bulk actions.
+import { html } from '../lib/html.js'
+import { ago, exact, formatDuration, formatTime, parseError, tasks, valuePreview } from '../lib/format.js'
+import { button, pageHeader, section, table } from '../lib/components.js'
+import { move, remove, retryTasks } from '../lib/bulk.js'
+import '../lib/traceback.js'
+import { ApiError, read, SHORT_VALUES } from '../lib/api.js'
+import { now } from '../lib/cluster.js'
+import { belongsTo, deletePermissions, retryPermissions, titleOf } from '../lib/failures.js'
+import { taskPage } from '../lib/routes.js'
+import { Page } from '../lib/page.js'
+
+const MAX_CHANGES = 3
+const SIGNIFICANT = 0.5 // the difference from other tasks that is highlighted
+
+const percent = (part) => `${Math.round(part * 100)} %`
+
+const CHANGED = {
+  configured: 'was reconfigured',
+  paused: 'was paused',
+  resumed: 'was resumed',
+  connected: 'connected',
+  started: 'started',
+  lost: 'went down',
+}
+
+const changeItem = (first) => ({ kind, at, name, by }) => html`
+  <li>
+    <p><b>${name}</b> ${CHANGED[kind]}${by && ` by ${by}`}</p>
+    <p class="note">${formatDuration(first - at)} before, at ${formatTime(at, now())}</p>
+  </li>`
+
+function sharedItem({ kind, name, value, tasks: having, of, others, others_of: othersOf }) {
+  const failed = having / of
+  const other = othersOf ? others / othersOf : 0
+  return html`
+    <li class="${failed - other > SIGNIFICANT && 'significant'}">
+      <p>${name || kind} <b>${value}</b></p>
+      <p class="note">${percent(failed)} of these${othersOf > 0 && `, ${percent(other)} of the others`}</p>
+      <svg width="100%" height="10" aria-hidden="true">
+        <rect class="base" width="100%" height="4"/>
+        <rect class="bad" width="${failed * 100}%" height="4"/>
+        <rect class="good" y="6" width="${other * 100}%" height="4"/>
+      </svg>
+    </li>`
+}
+
+const row = (task) => html`
+  <tr>
+    <td><a class="row-link id" href="${taskPage(task.id)}">${task.id}</a>
+      <p class="under note clip"><code>${valuePreview(task)}</code></p></td>
+    <td class="fill clip wide"><code>${valuePreview(task)}</code></td>
+    <td class="n">${ago(task.modified, now())}</td>
+  </tr>`
+
+class ErrorPage extends Page {
+  intervalMs = 10_000 // the request scans many tasks and events
+
+  async load() {
+    const [queue, error] = [this.params.get('queue'), this.params.get('error')]
+    const why = await read('/v1/failure', { queue, error })
+    const { failure: group } = why
+    if (group.error !== error) throw new ApiError({ code: 'task_not_found' }) // a different error matched as a substring
+    const { tasks: found } = await read('/v1/tasks', { queue, id: group.examples, ...SHORT_VALUES }, { isExact: true })
+    const list = found.filter(belongsTo(group)) // one may have been retried meanwhile
+    // A common value is meaningless without other tasks to compare with.
+    const shared = why.shared.filter(({ kind, others_of: of }) => of > 0 || !['value', 'group'].includes(kind))
+    return { group, why: { ...why, shared }, list: list.sort((a, b) => b.modified - a.modified) }
+  }
+
+  notFound() {
+    return pageHeader({
+      title: 'No tasks with this error',
+      message: 'They were retried, moved or deleted.',
+      actions: html`<a class="button" href="failed.html">Failed tasks</a>`,
+    })
+  }
+
+  view({ group, why, list }) {
+    const { type, message } = titleOf(group)
+    return html`
+      ${pageHeader({
+        breadcrumb: html`<a href="failed.html">Failed</a>`,
+        title: type,
+        message: html`<b>${tasks(group.tasks)}${group.first && ` since ${formatTime(group.first, now())}`}</b>${
+          group.last && `, most recently ${ago(group.last, now())}`}${message && message !== '…' && `: ${message}`}`,
+        actions: [
+          button('retry', `Retry ${exact(group.tasks)}`, { key: 'r', kind: 'primary', requires: retryPermissions(group) }),
+          button('move', 'Move', { requires: deletePermissions(group) }),
+          button('delete', 'Delete', { kind: 'danger', requires: deletePermissions(group) }),
+        ],
+      })}
+      <div class="two">
+        <div>
+          <rq-traceback></rq-traceback>
+          ${section('Tasks', 'newest first', html`
+            ${table('tasks', [['Task', 'sr-only'], ['Value', 'sr-only'], ['Failed', 'sr-only']], list.map(row))}
+            <p class="note foot">${list.length} of ${exact(group.tasks)}. Open a task to see its history, or to
+              edit and retry it.</p>`)}
+        </div>
+        <aside aria-labelledby="shared">
+          ${why.before.length > 0 && html`
+            <h2>Changes before the first failure</h2>
+            <ul class="shared">${why.before.slice(0, MAX_CHANGES).map(changeItem(group.first))}</ul>`}
+          <h2 id="shared">Common attributes</h2>
+          ${why.shared.length > 0
+            ? html`<ul class="shared">${why.shared.map(sharedItem)}</ul>`
+            : html`<p class="note">${why.others > 0
+              ? `No difference from the other tasks in ${group.origin} was found.`
+              : `There are no other tasks in ${group.origin} to compare with.`}</p>`}
+          <p class="note">${why.others > 0
+            ? `Compared ${why.sampled} of these with ${tasks(why.others)} in ${group.origin}.`
+            : `Sampled ${why.sampled} of these.`}</p>
+        </aside>
+      </div>`
+  }
+
+  afterRender() {
+    const traceback = this.querySelector('rq-traceback')
+    const [newest] = this.data.list ?? []
+    if (traceback && newest) traceback.text = parseError(newest.err).traceback || newest.err
+  }
+
+  async perform(action) {
+    await action([this.data.group])
+    await this.refresh()
+  }
+
+  retry() { return this.perform(retryTasks) }
+  move() { return this.perform(move) }
+  delete() { return this.perform(remove) }
+}
+
+customElements.define('rq-error', ErrorPage)

@@ -1,0 +1,141 @@
+// Dead-lettered and retrying tasks, grouped by error. An action applies to all tasks with the selected errors.
+import { html } from '../lib/html.js'
+import { ago, clock, dayOf, exact, tasks } from '../lib/format.js'
+import { button, filter, pageHeader, section, table } from '../lib/components.js'
+import { move, remove, retryTasks } from '../lib/bulk.js'
+import { now } from '../lib/cluster.js'
+import { deletePermissions, failures, MAX_GROUPS, retryPermissions, titleOf } from '../lib/failures.js'
+import { errorPage, queuePage } from '../lib/routes.js'
+import { Page } from '../lib/page.js'
+
+const NEW_MS = 3_600_000
+const MAX_ROWS = 50
+
+const since = (at) => (dayOf(at, now()) === 'today' ? clock(at, false) : dayOf(at, now()))
+const pageOf = ({ queue, origin, error }) => (queue ? errorPage(queue, error) : queuePage(origin, 'failed'))
+const idOf = ({ queue, error }) => `${queue} ${error}`
+
+const all = html`<input type="checkbox" class="all" aria-label="Select all errors">`
+const COLUMNS = [[all, 'tick'], ['Error'], ['First seen', 'n wide'], ['Last seen', 'n wide'], ['Tasks', 'n']]
+
+const row = (group) => {
+  const { type, message } = titleOf(group)
+  const title = html`<b>${type}</b> <span class="what">${message}</span>`
+  return html`
+    <tr>
+      <td class="tick above">${group.queue && html`
+        <input type="checkbox" value="${idOf(group)}" aria-label="Select ${type} ${message}">`}</td>
+      <td class="fill">
+        ${group.origin ? html`<a class="row-link" href="${pageOf(group)}">${title}</a>` : title}
+        <p class="note where">${group.origin}</p>
+      </td>
+      <td class="n wide">${group.first ? since(group.first) : '–'}</td>
+      <td class="n wide">${group.last ? ago(group.last, now()) : '–'}</td>
+      <td class="n"><b>${exact(group.tasks)}</b></td>
+    </tr>`
+}
+
+// Retrying tasks need no action yet, but a bad release shows up here first.
+const retryingRow = (group) => {
+  const { type, message } = titleOf(group)
+  return html`
+    <tr>
+      <td class="fill"><a class="row-link" href="${queuePage(group.origin, 'scheduled')}"><b>${type}</b> <span class="what">${message}</span></a>
+        <p class="note where">${group.origin}</p></td>
+      <td class="n">${group.last ? ago(group.last, now()) : '–'}</td>
+      <td class="n"><b>${exact(group.tasks)}</b></td>
+    </tr>`
+}
+const retryingSection = (groups) => groups.length > 0 && section('Retrying', tasks(sum(groups)), html`
+  ${table('groups', [['Error'], ['Last seen', 'n'], ['Tasks', 'n']], groups.slice(0, MAX_ROWS).map(retryingRow))}`)
+
+function summary(groups, total) {
+  const [worst] = groups
+  const isNew = now() - worst.first < NEW_MS
+  return html`<b>${titleOf(worst).type}</b> ${isNew && `is new since ${clock(worst.first, false)} and `}${
+    groups.length === 1 ? 'is the only error' : `accounts for ${Math.floor((worst.tasks / total) * 100)} % of them`}.`
+}
+
+const sum = (groups) => groups.reduce((total, group) => total + group.tasks, 0)
+
+class Failed extends Page {
+  query = ''
+  ids = new Set()
+
+  connectedCallback() {
+    this.addEventListener('change', ({ target }) => this.select(target))
+    super.connectedCallback()
+  }
+
+  async load() {
+    const [groups, retried] = await Promise.all([failures(), failures('', true)])
+    return { groups, retried }
+  }
+
+  onSearch(query) {
+    this.query = query
+    this.rerender()
+  }
+
+  get selected() { return this.data.groups.filter((group) => this.ids.has(idOf(group))) }
+
+  view({ groups, retried }) {
+    if (!groups.length) {
+      return html`
+        ${pageHeader({
+          title: retried.length ? `${tasks(sum(retried))} retrying` : 'No failed tasks',
+          message: 'Tasks that fail permanently are dead-lettered and listed here by error.',
+        })}
+        ${retryingSection(retried)}`
+    }
+    const total = sum(groups)
+    const shown = groups.filter((group) => idOf(group).toLowerCase().includes(this.query))
+    const { selected } = this
+    const requires = (of) => selected.map(of).join(' ')
+    return html`
+      ${pageHeader({
+        title: `${groups.length === MAX_GROUPS ? 'At least ' : ''}${tasks(total)} dead-lettered, ${
+          groups.length === 1 ? '1 error' : `${exact(groups.length)} distinct errors`}`,
+        message: summary(groups, total),
+      })}
+      ${filter('Filter failed tasks', 'Filter by error or queue')}
+      ${table('groups', COLUMNS, shown.slice(0, MAX_ROWS).map(row))}
+      ${shown.length > MAX_ROWS && html`<p class="note foot">${MAX_ROWS} of ${exact(shown.length)} errors</p>`}
+      <div class="bulk" ${selected.length === 0 && html`hidden`}>
+        <p aria-live="polite"><b>${tasks(sum(selected))}</b> with
+          ${selected.length === 1 ? 'this error' : `these ${selected.length} errors`}</p>
+        ${button('retry', 'Retry', { key: 'r', kind: 'primary', requires: requires(retryPermissions) })}
+        ${button('move', 'Move', { requires: requires(deletePermissions) })}
+        ${button('delete', 'Delete', { kind: 'danger', requires: requires(deletePermissions) })}
+      </div>
+      ${retryingSection(retried)}`
+  }
+
+  afterRender() {
+    const boxes = [...this.querySelectorAll('tbody input')]
+    for (const box of boxes) box.checked = this.ids.has(box.value)
+    const top = this.querySelector('.all')
+    if (!top) return
+    const checked = boxes.filter((box) => box.checked).length
+    top.checked = checked > 0 && checked === boxes.length
+    top.indeterminate = checked > 0 && !top.checked
+  }
+
+  select(target) {
+    const boxes = target.matches('.all') ? [...this.querySelectorAll('tbody input')] : [target]
+    for (const { value } of boxes) this.ids[target.checked ? 'add' : 'delete'](value)
+    this.rerender()
+  }
+
+  async perform(action) {
+    await action(this.selected)
+    this.ids.clear()
+    await this.refresh()
+  }
+
+  retry() { return this.perform(retryTasks) }
+  move() { return this.perform(move) }
+  delete() { return this.perform(remove) }
+}
+
+customElements.define('rq-failed', Failed)

@@ -1,0 +1,120 @@
+// Overview: problems, throughput and the largest backlogs.
+import { html } from '../lib/html.js'
+import { count, formatDuration, rate, tasks, waiting } from '../lib/format.js'
+import { queue, state } from '../lib/icons.js'
+import { button, empty, pageHeader, section, table } from '../lib/components.js'
+import { sparkline } from '../lib/sparklines.js'
+import '../lib/chart.js'
+import { get, read, SHORT_VALUES } from '../lib/api.js'
+import { series as seriesOf } from '../lib/series.js'
+import {
+  cached, canReadAll, completeRows, faultTolerance, members, now, queueList, queues, readable,
+} from '../lib/cluster.js'
+import { problemList } from '../lib/problems.js'
+import { isSchedules, parseSchedule } from '../lib/model.js'
+import { queuePage } from '../lib/routes.js'
+import { signalsSection } from '../lib/steps.js'
+import { Page } from '../lib/page.js'
+
+const PROBLEMS_SHOWN = 4
+const MANY = 20 // the node's limit per kind of problem
+const BUSIEST = 7
+const SOONEST = 5
+const TRENDS_MS = 15_000 // a step of the series
+
+const stat = (name, value) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`
+
+const queueRow = (trends) => (each, n) => html`
+  <tr>
+    <td class="fill"><a class="row-link" href="${queuePage(each.name)}">${queue(each.name)}</a></td>
+    <td class="n">${count(each.waiting)}</td>
+    <td class="n wide">${each.paused ? state('paused') : each.waiting ? formatDuration(now() - each.oldest) : '–'}</td>
+    <td class="wide">${trends[n] && sparkline(trends[n].done)}</td>
+    <td class="n ${!each.failed && 'none'}">${count(each.failed)}</td>
+  </tr>`
+
+const scheduleRow = (task) => html`
+  <tr>
+    <td class="name"><a class="row-link" href="schedules.html">${parseSchedule(task)?.name ?? 'invalid schedule'}</a></td>
+    <td class="n">${task.at > now() ? `in ${formatDuration(task.at - now())}` : 'due now'}</td>
+  </tr>`
+
+const COLUMNS = [['Queue'], ['Waiting', 'n'], ['Latency', 'n wide'], ['Throughput (1 h)', 'wide'], ['Dead-lettered', 'n']]
+
+// Only recent errors count as problems. Older ones are mentioned if there is nothing else.
+function headline(problems, failed, isCritical) {
+  if (isCritical) return `Critical: ${headline(problems, failed).toLowerCase()}`
+  if (!problems && failed) return `${tasks(failed)} dead-lettered, no other problems`
+  if (!problems) return 'No problems'
+  return problems === 1 ? '1 problem needs attention' : `${problems < MANY ? problems : 'Many'} problems need attention`
+}
+
+async function nextRuns(list) {
+  const scheduleQueues = list.filter(({ name }) => isSchedules(name)).slice(0, SOONEST)
+  const found = await Promise.all(scheduleQueues.map(({ name }) => read('/v1/tasks', { queue: name, ...SHORT_VALUES })))
+  return found.flatMap((response) => response.tasks).sort((a, b) => !parseSchedule(a) - !parseSchedule(b) || a.at - b.at)
+}
+
+class Overview extends Page {
+  reportsLeader = true
+
+  // Cached, so that the rows do not keep reordering.
+  trends = cached(() => {
+    this.busiest = this.list.filter(({ name }) => !isSchedules(name)).sort((a, b) => b.waiting - a.waiting).slice(0, BUSIEST)
+    return Promise.all(this.busiest.map(({ name }) => seriesOf(name)))
+  }, TRENDS_MS)
+
+  async load() {
+    const [cluster, list, { problems }, series] = await Promise.all([
+      members(), queues(), get('/v1/problems'), seriesOf(),
+    ])
+    this.list = list
+    const trends = await this.trends()
+    const rows = await completeRows(this.busiest.map((each) => list.find(({ name }) => name === each.name) ?? each))
+    const next = queueList.isTruncated ? [] : await nextRuns(list) // requires the complete queue list
+    return { cluster, total: queueList.total, problems, series, rows, trends, next }
+  }
+
+  view({ cluster, total, problems, series, rows, trends, next }) {
+    const { ready, failed, oldest_ready_at: oldest } = total
+    const isCritical = problems.some(({ severity }) => severity === 'critical')
+    return html`
+      ${pageHeader({
+        title: headline(problems.filter(({ severity }) => severity !== 'note').length, failed, isCritical),
+        message: html`${ready
+          ? html`${waiting(ready)}, latency <b>${formatDuration(now() - oldest)}</b>.`
+          : !isCritical && 'No backlog.'} ${faultTolerance(cluster, problems)} ${!canReadAll() && `Your token can read ${readable().join(', ')}.`}`,
+      })}
+      ${problemList(problems.slice(0, this.isExpanded ? undefined : PROBLEMS_SHOWN))}
+      ${problems.length > PROBLEMS_SHOWN && !this.isExpanded && html`<p class="rest">
+        ${button('showAll', `Show all ${problems.length}`, { kind: 'bare' })}</p>`}
+      <dl class="stats">
+        ${stat('Throughput', html`${rate(series.rate)}<small> tasks/s</small>`)}
+        ${stat('Running', count(total.claimed))}
+        ${stat('Waiting', count(ready + total.paused))}
+        ${stat('Latency', ready ? formatDuration(now() - oldest) : '–')}
+        ${stat('Dead-lettered', count(failed))}
+      </dl>
+      <rq-chart class="section"></rq-chart>
+      ${signalsSection(this.list)}
+      ${rows.length + next.length === 0 ? !series.inserted.some(Boolean) && gettingStarted : html`
+        <div class="two">
+          ${section('Largest backlogs', html`<a href="queues.html">All queues</a>`,
+            table('queues', COLUMNS, rows.map(queueRow(trends))))}
+          ${next.length > 0 && section('Upcoming runs', html`<a href="schedules.html">All schedules</a>`,
+            table('next', [['Schedule', 'sr-only'], ['Runs in', 'sr-only']], next.slice(0, SOONEST).map(scheduleRow)))}
+        </div>`}`
+  }
+
+  showAll() {
+    this.isExpanded = true
+    this.rerender()
+  }
+
+  afterRender() { this.querySelector('rq-chart').series = this.data.series }
+}
+
+const gettingStarted = empty('No tasks yet', 'Insert a task. Its queue is created automatically.',
+  html`<rq-command line="raftq put emails '{&quot;to&quot;: &quot;ada@example.org&quot;}'"></rq-command>`)
+
+customElements.define('rq-overview', Overview)

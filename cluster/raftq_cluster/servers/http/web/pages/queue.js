@@ -1,0 +1,277 @@
+// Queue: throughput, latency, tasks, settings and actions.
+import { html } from '../lib/html.js'
+import {
+  ago, count, exact, formatDuration, formatElapsed, line, parseDuration, parseError, shellQuote, tasks, valuePreview,
+  waiting,
+} from '../lib/format.js'
+import { labelOf, state } from '../lib/icons.js'
+import { button, empty, filter, pageHeader, table, waitReason } from '../lib/components.js'
+import { checkValue, field, openDialog, valueField, valueOf } from '../lib/dialog.js'
+import { retryTasks } from '../lib/bulk.js'
+import { runAction } from '../lib/progress.js'
+import '../lib/chart.js'
+import { configure, get, modify, parse, read, SHORT_VALUES } from '../lib/api.js'
+import { SETTINGS } from '../lib/queue-settings.js'
+import { series as seriesOf } from '../lib/series.js'
+import { now, queueOf } from '../lib/cluster.js'
+import { retryPermissions } from '../lib/failures.js'
+import { changesOf } from '../lib/events.js'
+import { baseQueue, deadLetterQueue, resultQueue, settingOf } from '../lib/model.js'
+import { eventsPage, queuePage, taskPage } from '../lib/routes.js'
+import { signalOf } from '../lib/steps.js'
+import { Page } from '../lib/page.js'
+
+const ROWS = 50
+const SEARCHED = 500 // tasks per search request, with their values
+
+const first = (text) => {
+  const { type, message } = parseError(text)
+  return html`${type && html`<b>${type}</b>`} ${message}`
+}
+
+const due = ({ at, after }) => (after?.length ? 'after dependencies' : formatDuration(at - now()))
+
+// For each state: its query, and its columns besides id and value.
+const STATES = {
+  waiting: { of: (queue) => ({ queue, state: 'ready' }), columns: ['Waiting for'], cells: (task) => [formatDuration(now() - task.at)] },
+  running: {
+    of: (queue) => ({ queue, state: 'claimed' }),
+    columns: ['Worker', 'Running for'],
+    cells: (task) => [task.claimant, task.claimed_at ? formatDuration(now() - task.claimed_at) : '–'],
+  },
+  scheduled: { of: (queue) => ({ queue, state: 'delayed' }), columns: ['Due in'], cells: (task) => [due(task)] },
+  failed: { of: (queue) => ({ queue: deadLetterQueue(queue) }), columns: ['Failed'], cells: (task) => [ago(task.modified, now())] },
+  finished: { of: (queue) => ({ queue: resultQueue(queue) }), columns: ['Finished'], cells: (task) => [ago(task.modified, now())] },
+}
+
+const has = (query) => (task) =>
+  [task.id, task.err, valuePreview(task), JSON.stringify(task.value)].join('\n').toLowerCase().includes(query)
+
+// The first tasks, or the first that match the search text.
+async function listOf(of, query) {
+  if (!query) return (await read('/v1/tasks', { ...of, ...SHORT_VALUES, limit: ROWS }, { isExact: true })).tasks
+  const found = []
+  for (let cursor = '0'; cursor && found.length < ROWS;) {
+    const page = await read('/v1/tasks', { ...of, ...SHORT_VALUES, limit: SEARCHED, cursor }, { isExact: true })
+    found.push(...page.tasks.filter(has(query)))
+    cursor = page.next
+  }
+  return found.slice(0, ROWS)
+}
+
+// Why the queue's first task is waiting. Ready tasks are listed first.
+async function reasonIn(queue) {
+  const { tasks: [first] } = await read('/v1/tasks', { queue, limit: 1, omit_values: true })
+  try {
+    return first && await read(`/v1/tasks/${encodeURIComponent(first.id)}/reason`)
+  } catch (error) {
+    if (error.code !== 'task_not_found') throw error // it has just ended
+    return null
+  }
+}
+
+const row = (cells, isFailed) => (task) => html`
+  <tr>
+    <td><a class="row-link id" href="${taskPage(task.id)}">${task.id}</a>
+      <p class="under note clip">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>`}</p></td>
+    <td class="wide clip fill">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>${
+      task.err && html`<p class="note">Last error: ${first(task.err)}</p>`}`}</td>
+    ${cells(task).map((cell, n, all) => html`<td class="${n === all.length - 1 ? 'n' : 'wide'}">${cell}</td>`)}
+  </tr>`
+
+const FORMATTERS = { duration: formatDuration, count: exact, switch: (is) => (is ? 'yes' : 'no') }
+
+const PERCENTILES = ['p50', 'p95', 'p99']
+const timings = ({ waited_ms: waited, ran_ms: ran }) => html`
+  <section class="timings" aria-label="Timings">
+    <header><h2>Timings</h2><span class="note">last hour</span></header>
+    ${table('plain', [['Tasks', 'sr-only'], ...PERCENTILES.map((title) => [title, 'n'])],
+      [['Wait time', waited], ['Run time', ran]].map(([what, times]) => times && html`
+        <tr><td class="none">${what}</td>${PERCENTILES.map((name) => html`<td class="n">${formatElapsed(times[name])}</td>`)}</tr>`))}
+  </section>`
+
+const DONE = { configured: 'changed', paused: 'paused', resumed: 'resumed' }
+const changed = ({ kind, queue, by, at }, name) => html`
+  ${queue === name ? 'Last' : `${queue} was last`} ${DONE[kind]} ${by && html`by <b>${by}</b>,`} ${ago(at, now())}`
+
+// The arguments of `raftq queues` that save these settings.
+function setting(name, form) {
+  const args = SETTINGS.filter((each) => form.get(each.name)).map((each) => `${each.flag} ${shellQuote(form.get(each.name))}`)
+  return line('set', [name], args.join(' ') || '--clear')
+}
+
+const PARSERS = { duration: parseDuration, count: Number }
+const settingValue = (form, { name: key, kind }) => (PARSERS[kind] ?? String)(form.get(key) || '0')
+
+class Queue extends Page {
+  query = ''
+  name = baseQueue(this.params.get('name') ?? '')
+  failures = { queue: deadLetterQueue(this.name), origin: this.name }
+
+  onSearch(query) {
+    this.query = query
+    this.refresh()
+  }
+
+  async load() {
+    const { name } = this
+    const { stats, settings } = await queueOf(name)
+    const states = Object.keys(STATES)
+    const named = states.find((each) => each === this.params.get('state'))
+    this.tab ??= named ?? states.find((each) => stats[each]) ?? 'waiting' // and it stays open
+    const { tab, query } = this
+    const [list, series, durations, changes, reason] = await Promise.all([
+      listOf(STATES[tab].of(name), query),
+      seriesOf(name),
+      get('/v1/durations', { exact: name }),
+      changesOf(name),
+      reasonIn(name),
+    ])
+    return { stats, tab, query, list, reason, settings, series, durations: durations.queues[0], change: changes.at(-1) }
+  }
+
+  view({ stats, tab, query, list, reason, settings, series, durations, change }) {
+    const { name } = this
+    const { of, columns, cells } = STATES[tab]
+    const requires = `admin:${name}`
+    return html`
+      ${pageHeader({
+        breadcrumb: html`<a href="queues.html">Queues</a>`,
+        title: name,
+        message: summary(stats, series, reason),
+        actions: [
+          tab === 'failed' && stats.failed > 0 &&
+            button('retry', `Retry ${exact(stats.failed)}`, { key: 'r', kind: 'primary', requires: retryPermissions(this.failures) }),
+          stats.paused ? button('resume', 'Resume', { key: 'p', requires }) : button('pause', 'Pause', { key: 'p', requires }),
+          button('add', 'Add task', { requires: `insert:${name}` }),
+          button('editSettings', 'Settings', { requires }),
+          html`<a class="button" href="${eventsPage(name)}">Events</a>`,
+        ],
+      })}
+      <rq-chart></rq-chart>
+      <div class="two">
+        <section class="section" aria-label="Tasks">
+          <nav class="segmented states" aria-label="State">${Object.keys(STATES).map((each) => html`
+            <a href="${queuePage(name, each)}" ${each === tab && html`aria-current="true"`}>
+              ${state(each)} <b>${count(stats[each])}</b></a>`)}
+          </nav>
+          ${(stats[tab] > ROWS || query) && filter('Filter tasks', 'Filter by ID, value or error')}
+          ${list.length === 0 ? empty(`No ${labelOf(tab)} tasks${query && ` match “${query}”`}`, 'Select another state above.') : html`
+            ${table('tasks', [['Task'], [tab === 'failed' ? 'Error' : 'Value', 'wide'],
+              ...columns.map((title, n) => [title, n === columns.length - 1 ? 'n' : 'wide'])], list.map(row(cells, tab === 'failed')))}
+            <p class="note foot">${exact(list.length)} of ${tasks(Math.max(stats[tab], list.length))}${
+              query && list.length === ROWS && '; more may match'}.
+              ${tab === 'failed' && html`<a href="failed.html">Group by error</a>`}</p>`}
+        </section>
+        <aside class="section" aria-label="Timings and settings">
+          ${durations && timings(durations)}
+          <h2>Settings</h2>
+          <dl class="details">${SETTINGS.map(({ name: key, title, kind, effect }) => {
+            const found = settingOf(name, key, settings)
+            return (found || key === 'order') && html`
+              <dt title="${effect}">${title}</dt><dd>${(FORMATTERS[kind] ?? String)(found?.value ?? (stats.order || 'random'))}
+              ${found && found.from !== name && html`<small>from ${found.from}</small>`}</dd>`
+          })}</dl>
+          ${change && html`<p class="note foot">${changed(change, name)}</p>`}
+          <h3>CLI equivalent</h3>
+          <rq-command line="${line('raftq tasks', [of(name).queue])}"></rq-command>
+        </aside>
+      </div>`
+  }
+
+  afterRender() { this.querySelector('rq-chart').series = this.data.series }
+
+  // An undefined field is removed; omitted fields are unchanged.
+  async updateSettings(fields, verb, message) {
+    const change = { pattern: this.name, ...fields, only: Object.keys(fields) }
+    await runAction(() => configure(change), message, `raftq queues ${verb}`)
+    await this.refresh()
+  }
+
+  async retry() {
+    await retryTasks([{ queue: this.failures.queue }])
+    await this.refresh()
+  }
+
+  async pause() {
+    const { name, data: { stats } } = this
+    const form = await openDialog({
+      title: `Pause ${name}?`,
+      message: `Running tasks (${exact(stats.running)}) can finish. Waiting tasks (${exact(stats.waiting)}) and new ones are not
+        claimed until the queue is resumed.`,
+      commands: () => [line('raftq queues pause', [name])],
+      submit: 'Pause',
+    })
+    if (form) await this.updateSettings({ paused: true }, line('pause', [name]), `${name} paused`)
+  }
+
+  // Like `raftq queues resume`: `false` would override a later pause of a prefix, so it is stored only to override one.
+  async resume() {
+    const { name } = this
+    const { settings } = await read('/v1/settings')
+    const above = settingOf(name, 'paused', settings.filter(({ pattern }) => pattern !== name))
+    await this.updateSettings({ paused: above?.value ? false : undefined }, line('resume', [name]), `${name} resumed`)
+  }
+
+  async add() {
+    const { name, data: { list: [example] } } = this
+    const put = (values) => line('raftq put', [name, valueOf(values)],
+      values.get('delay') && `--delay ${shellQuote(values.get('delay'))}`)
+    const form = await openDialog({
+      title: 'Add task',
+      message: `Inserts a task into ${name}.`,
+      fields: [valueField(example?.value ?? {}), field('Delay', 'delay', '', 'none; or 30s, 5m, 2h')],
+      check: (values) => checkValue(values)
+        || (Number.isNaN(parseDuration(values.get('delay') || '0')) && 'Delay: enter a duration such as 30s or 1h30m.'),
+      commands: (values) => [put(values)],
+      submit: 'Add',
+    })
+    if (!form) return
+    const value = parse(form.get('value'))
+    const delay = parseDuration(form.get('delay') || '0')
+    const insert = { queue: name, value, ...(delay && { delay_ms: delay }) }
+    await runAction(() => modify({ inserts: [insert] }), ({ inserted: [task] }) => `${task.id} added`, put(form))
+    await this.refresh()
+  }
+
+  async editSettings() {
+    const { name, data: { settings } } = this
+    const own = settings.find(({ pattern }) => pattern === name) ?? {}
+    const shown = SETTINGS.filter(({ kind }) => kind !== 'switch') // pausing has its own button
+    const text = (value, kind) => (kind === 'duration' && value ? `${value / 1000}s` : value ?? '')
+    const form = await openDialog({
+      title: `Settings for ${name}`,
+      message: 'Empty fields inherit from a matching prefix, or use the default.',
+      fields: shown.map(({ name: key, title, kind, choices, effect }) => (choices.length ? html`
+        <label class="field">${title}<select name="${key}">${['', ...choices].map((option) => html`
+          <option ${(own[key] ?? '') === option && html`selected`}>${option}</option>`)}
+        </select></label>` : field(title, key, text(own[key], kind), effect))),
+      check: (values) => shown.filter((each) => Number.isNaN(settingValue(values, each)))
+        .map(({ title, kind }) => `${title}: enter ${kind === 'duration' ? 'a duration such as 30s or 1h30m' : 'a number'}.`)[0],
+      commands: (values) => [`raftq queues ${setting(name, values)}`],
+      submit: 'Save',
+    })
+    if (!form) return
+    const fields = Object.fromEntries(shown.map((each) =>
+      [each.name, form.get(each.name) ? settingValue(form, each) : undefined]))
+    await this.updateSettings(fields, setting(name, form), `Settings for ${name} saved`)
+  }
+}
+
+function summary(stats, series, reason) {
+  if (stats.paused) return html`${state('paused')} ${waiting(stats.waiting)} until the queue is resumed.`
+  if (stats.scheduled && signalOf({ queue: stats.name })) return 'These signals are pending. Select one to send it.'
+  const retrying = series.retried.slice(-4).some(Boolean) && 'Some tasks are failing and will be retried.'
+  if (reason?.code === 'after') return html`No task is ready: ${waitReason(reason)}`
+  if (!stats.waiting) return retrying || (stats.running ? 'No backlog: new tasks start immediately.' : 'No backlog.')
+  const waits = html`The oldest task has waited <b>${formatDuration(now() - stats.oldest)}</b>${reason ? html`: ${waitReason(reason)}` : '.'}`
+  const recent = (values) => values.slice(-8).reduce((sum, n) => sum + n, 0) / (8 * series.step / 60_000)
+  const [added, done, failed] = [series.inserted, series.done, series.failed].map(recent).map(Math.round)
+  const fail = failed > 0 && `, ${count(failed)} failed`
+  const throughput = html`${count(done)} completed${fail} per minute.`
+  return added > 1.1 * (done + failed)
+    ? html`Backlog is growing: <b>${count(added)} inserted, ${throughput}</b> ${waits}`
+    : html`${waits} ${done + failed > 0 && throughput}`
+}
+
+customElements.define('rq-queue', Queue)

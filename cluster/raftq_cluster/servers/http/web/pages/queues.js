@@ -1,0 +1,136 @@
+// Queues: backlog, latency and failures. Rows keep their order until the user sorts again.
+import { html } from '../lib/html.js'
+import { count, exact, formatDuration, formatElapsed, waiting } from '../lib/format.js'
+import { icon, queue, state } from '../lib/icons.js'
+import { empty, filter, pageHeader, table } from '../lib/components.js'
+import { get, read } from '../lib/api.js'
+import { completeRows, now, queueList, queues } from '../lib/cluster.js'
+import { grouped } from '../lib/model.js'
+import { queuePage } from '../lib/routes.js'
+import { Page } from '../lib/page.js'
+
+const MAX_ROWS = 50
+const ROWS_FIRST = 25 // rendered first, because all rows at once would block the main thread too long
+
+// title, class, and sort field if it is known for all queues
+const COLUMNS = [
+  ['Queue', '', 'name'],
+  ['Waiting', 'n', 'waiting'],
+  ['Latency', 'n wide', 'oldest'],
+  ['Running', 'n wide', 'running'],
+  ['p95 run time', 'n wide optional'],
+  ['Scheduled', 'n wide optional', 'scheduled'],
+  ['Finished', 'n wide optional', 'finished'],
+  ['Dead-lettered', 'n', 'failed'],
+]
+
+const number = (value, kind = '', shown = count(value)) => html`<td class="n ${kind} ${!value && 'none'}">${shown}</td>`
+const wait = (each) => (each.paused ? state('paused') : each.waiting ? formatDuration(now() - each.oldest) : '–')
+
+const row = (ran) => (each) => html`
+  <tr>
+    <td class="fill">
+      <a class="row-link" href="${queuePage(each.name)}">${queue(each.name)}</a>
+      ${(each.waiting > 0 || each.paused) && html`<p class="under note">${wait(each)}${!each.paused && ' waiting'}</p>`}
+    </td>
+    ${number(each.waiting)}
+    ${number(each.waiting || each.paused, 'wide', wait(each))}
+    ${number(each.running, 'wide')}
+    ${number(ran.get(each.name), 'wide optional', ran.get(each.name) === undefined ? '–' : formatElapsed(ran.get(each.name)))}
+    ${number(each.scheduled, 'wide optional')}
+    ${number(each.finished, 'wide optional')}
+    ${number(each.failed)}
+  </tr>`
+
+const BY = {
+  name: (a, b) => (a.name < b.name ? -1 : 1),
+  oldest: (a, b) => (a.oldest ?? Infinity) - (b.oldest ?? Infinity),
+}
+
+class Queues extends Page {
+  needsQueues = true
+  by = 'waiting'
+  query = ''
+  positions = null
+  rows = ROWS_FIRST
+
+  async load() {
+    if (this.isCached) this.positions = null
+    const list = await this.found()
+    const shown = await completeRows(this.sorted(list).slice(0, MAX_ROWS))
+    const measured = shown.length > 0 && await get('/v1/durations', { exact: shown.map(({ name }) => name) })
+    const times = measured ? measured.queues.filter(({ ran_ms: ran }) => ran) : []
+    const rows = new Map(shown.map((each) => [each.name, each]))
+    return {
+      list: list.map((each) => rows.get(each.name) ?? each),
+      ran: new Map(times.map(({ name, ran_ms: { p95 } }) => [name, p95])),
+    }
+  }
+
+  afterRender() {
+    if (this.rows === MAX_ROWS) return
+    this.rows = MAX_ROWS
+    requestAnimationFrame(() => setTimeout(() => this.rerender()))
+  }
+
+  // Queues missing from a truncated list are found by prefix.
+  async found() {
+    const list = await queues()
+    if (!this.namePrefix || !queueList.isTruncated) return list
+    const { queues: others } = await read('/v1/queues', { prefix: this.namePrefix, sort: 'tasks', limit: MAX_ROWS })
+    const names = new Set(list.map(({ name }) => name))
+    return [...list, ...grouped(others).filter(({ name }) => !names.has(name))]
+  }
+
+  onSearch(query, prefix) {
+    this.query = query
+    this.namePrefix = prefix
+    this.rerender()
+    if (queueList.isTruncated) this.refresh()
+  }
+
+  order({ value }) {
+    this.by = value
+    this.positions = null
+    this.rerender()
+    if (queueList.isTruncated) this.refresh()
+  }
+
+  sorted(list) {
+    const by = BY[this.by] ?? ((a, b) => b[this.by] - a[this.by])
+    this.positions ??= new Map([...list].sort(by).map(({ name }, n) => [name, n]))
+    const position = ({ name }) => this.positions.get(name) ?? Infinity
+    return list.filter(({ name }) => name.toLowerCase().includes(this.query)).sort((a, b) => position(a) - position(b))
+  }
+
+  get columns() {
+    return COLUMNS.map(([title, kind, field]) => [
+      field ? html`<button class="sort" type="button" data-action="order" value="${field}">${title}${icon('down')}</button>` : title,
+      kind,
+      field === this.by && (field === 'name' || field === 'oldest' ? 'ascending' : 'descending'),
+    ])
+  }
+
+  view({ list, ran }) {
+    const busiest = [...list].filter(({ paused }) => !paused).sort((a, b) => b.waiting - a.waiting)[0]
+    const found = this.sorted(list)
+    const message = busiest?.waiting
+      ? html`<b>${busiest.name}</b> has the largest backlog: ${waiting(busiest.waiting)}, latency
+          ${formatDuration(now() - busiest.oldest)}.`
+      : 'No backlog.'
+    return html`
+      ${pageHeader({ title: list.length === 1 ? '1 queue' : `${queueList.isTruncated ? 'At least ' : ''}${exact(list.length)} queues`, message,
+        actions: html`<a class="button" href="events.html">Events</a>` })}
+      ${list.length === 0 ? gettingStarted : html`
+        ${filter('Filter queues', 'Filter by name')}
+        ${table('queues', this.columns, found.slice(0, this.rows).map(row(ran)))}
+        <p class="note foot" aria-live="polite">${found.length
+          ? `${Math.min(found.length, MAX_ROWS)} of ${exact(found.length)} queues`
+          : `No queues match “${this.query}”. A queue is created by its first task.`}</p>`}`
+  }
+}
+
+const gettingStarted = empty('No tasks yet', 'Insert a task. Its queue is created automatically.',
+  html`<rq-command line="raftq put emails '{&quot;to&quot;: &quot;ada@example.org&quot;}'"></rq-command>`)
+
+customElements.define('rq-queues', Queues)

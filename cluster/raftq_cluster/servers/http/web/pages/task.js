@@ -1,0 +1,379 @@
+// Task: state, error, arguments, steps, history and actions.
+import { html } from '../lib/html.js'
+import {
+  ago, argumentsOf, celeryCall, clock, exact, formatDuration, formatTime, line, parseError, shellQuote, valuePreview,
+} from '../lib/format.js'
+import { icon, state as mark } from '../lib/icons.js'
+import { button, pageHeader, section, waitReason } from '../lib/components.js'
+import { checkValue, openDialog, valueField, valueOf } from '../lib/dialog.js'
+import { move, remove, retryTasks } from '../lib/bulk.js'
+import { runAction } from '../lib/progress.js'
+import '../lib/traceback.js'
+import '../lib/timeline.js'
+import { claimant as me, get, modify, parse, read } from '../lib/api.js'
+import { canReadAll, now, runsJobs, workers } from '../lib/cluster.js'
+import { belongsTo, failures } from '../lib/failures.js'
+import { describeEvent } from '../lib/events.js'
+import { dependencyGraph } from '../lib/dependencies.js'
+import { baseQueue, stateOf } from '../lib/model.js'
+import { errorPage, queuePage } from '../lib/routes.js'
+import { sendSignal, sentQueue, signalOf, stepsOf, stepsSection } from '../lib/steps.js'
+import { Page } from '../lib/page.js'
+
+const MAX_DEPENDENTS = 5
+const MAX_DEPENDENCIES = 50 // ids per URL
+
+const breadcrumbOf = (base, state) => html`
+  <a href="queues.html">Queues</a><span>/</span><a href="${queuePage(base, state)}">${base}</a>`
+const titleOf = (name, id) => html`${name} <span class="id">${id}</span>`
+
+const indented = (value) => JSON.stringify(value, null, 4).replaceAll('\n', '\n    ')
+
+const errorSection = (task, similar, isRaw) => {
+  const { type, message, traceback } = parseError(task.err)
+  return html`
+    <section class="section error" aria-labelledby="error">
+      <header>
+        <h2 id="error">${type || message}</h2>
+        ${traceback && html`
+          <button class="bare raw" type="button" data-action="toggleRaw" aria-pressed="${isRaw}">Raw text</button>`}
+      </header>
+      ${type && html`<p class="message">${message}</p>`}
+      ${traceback && html`<rq-traceback></rq-traceback>`}
+      ${similar && similar.tasks > 1 && html`<p class="similar">${icon('failed')}
+        <span>${exact(similar.tasks - 1)} more with this error since ${formatTime(similar.first, now())}.</span>
+        <a href="${errorPage(similar.queue, similar.error)}">View all</a></p>`}
+    </section>`
+}
+
+const call = (name, named) => html`${name}(${named.map(([field, args]) => html`
+    <span>${field}=</span>${indented(args)},`)}\n)`
+
+function valueSection(task, name) {
+  const named = task.value === undefined ? null : argumentsOf(task.value)
+  const called = celeryCall(task.value)
+  if (called) return section('Arguments', '', html`<pre class="call" tabindex="0">${name}(${called.args})</pre>`)
+  const plain = () => (task.value === undefined ? valuePreview(task) : JSON.stringify(task.value, null, 4))
+  return section(named ? 'Arguments' : 'Value', '', html`
+    <pre class="call" tabindex="0">${named ? call(name, named) : plain()}</pre>`)
+}
+
+const resultSection = (task) => section('Result', `retained until ${formatTime(task.at, now())}`, html`
+  <pre class="call" tabindex="0">${JSON.stringify(task.value?.['#']?.result ?? null, null, 4)}</pre>`)
+
+// If some dependents are not shown, the command lists them all.
+function dependencySection(data) {
+  const hasDependents = data.dependents.tasks.length > 0
+  const title = data.dependencies.length ? `Dependencies${hasDependents ? ' and dependents' : ''}` : 'Dependents'
+  return section(title, '', html`
+    ${dependencyGraph(data, now())}
+    ${data.dependents.next && html`<rq-command line="raftq tasks --after ${shellQuote(data.task.id)}"></rq-command>`}`)
+}
+
+// Consecutive heartbeats collapse into the last one: a running job reports progress and renews its lease.
+const isHeartbeat = (event) => ['changed', 'renewed'].includes(event?.kind)
+const condensed = (events) => events.filter((event, n) =>
+  !(isHeartbeat(event) && isHeartbeat(events[n + 1]) && event.by === events[n + 1].by))
+
+const historySection = ({ events, since }, created) => section('History', '', html`
+  ${events.some(({ kind }) => kind === 'claimed') && html`<rq-timeline></rq-timeline>`}
+  <ol class="history">${condensed(events).reverse().map((event) => html`
+    <li><time>${clock(event.at)}</time><p><b>${event.kind}</b> ${describeEvent(event, now())}</p>
+    </li>`)}
+  </ol>
+  ${created < since && html`<p class="note foot">Events before ${formatTime(since, now())} are no longer retained.</p>`}`)
+
+// The attempts for the timeline, each from a claim to its end.
+function timelineOf({ events }, isOver) {
+  const attempts = []
+  for (const event of events) {
+    if (event.kind === 'claimed') attempts.push({ at: event.at, ms: 0, isFailed: false, isOpen: true })
+    const last = attempts.at(-1)
+    if (!last?.isOpen || event.kind === 'claimed') continue
+    last.ms = event.at - last.at
+    last.isOpen = isHeartbeat(event)
+    last.isFailed = ['retried', 'failed', 'expired'].includes(event.kind)
+  }
+  const to = isOver ? events.at(-1).at : now()
+  for (const each of attempts) if (each.isOpen) each.ms = to - each.at
+  return { from: events[0].at, to, attempts }
+}
+
+// A task that was dead-lettered immediately has run once, although its attempt count is 0.
+const attemptsOf = ({ attempt, err }) => attempt || (err ? 1 : 0)
+
+// A deleted task, whose history the node still retains.
+function gone({ history }) {
+  const [first, last] = [history.events[0], history.events.at(-1)]
+  const base = baseQueue(last.queue)
+  const by = describeEvent(last, now())
+  return html`
+    ${pageHeader({
+      breadcrumb: breadcrumbOf(base),
+      title: titleOf(base.split('/').at(-1), last.id),
+      message: html`${mark(last.kind === 'done' ? 'finished' : 'cancelled', last.kind)} ${ago(last.at, now())}${by.length > 0 && ', '}${by}`,
+    })}
+    ${historySection(history, first.kind === 'inserted' ? first.at : 0)}`
+}
+
+const SUMMARIES = {
+  failed: (task) => {
+    const n = attemptsOf(task)
+    return `${n ? `after ${exact(n)} ${n === 1 ? 'attempt' : 'attempts'}, ` : ''}${ago(task.modified, now())}`
+  },
+  waiting: (task) => `for ${formatDuration(now() - task.at)}:`,
+  scheduled: (task) => `for ${formatTime(task.at, now())}:`,
+  blocked: () => 'because',
+  running: (task) => `${task.claimed_at ? `for ${formatDuration(now() - task.claimed_at)}, ` : ''}by ${task.claimant}`,
+  finished: (task) => ago(task.modified, now()),
+  cancelled: (task) => ago(task.modified, now()),
+}
+
+const waitsForChildren = (task) => stepsOf(task).some(({ parts, until }) => parts && until)
+
+class Task extends Page {
+  isRaw = false
+  taskId = this.params.get('id') ?? ''
+  address = `/v1/tasks/${encodeURIComponent(this.taskId)}`
+
+  // The request scans all events, so it is cached per version.
+  async historyOf({ version }) {
+    if (this.known?.version !== version) {
+      this.known = { version, history: await get(`${this.address}/history`) }
+    }
+    return this.known.history
+  }
+
+  // Of dependencies that the token cannot read, only the ids are known.
+  async dependenciesOf({ after }) {
+    const ids = after.slice(0, MAX_DEPENDENCIES)
+    const { tasks } = await read('/v1/tasks', { id: ids, omit_values: true })
+    return ids.map((id) => tasks.find((task) => task.id === id) ?? { id })
+  }
+
+  async load() {
+    try {
+      return await this.loadTask()
+    } catch (error) {
+      if (error.code !== 'task_not_found') throw error
+      const history = await get(`${this.address}/history`)
+      if (!history.events.length) throw error
+      return { history, state: 'finished' }
+    }
+  }
+
+  async loadTask() {
+    const task = await read(this.address, {}, { isExact: true })
+    const history = await this.historyOf(task)
+    const base = baseQueue(task.queue)
+    const state = stateOf(task, now())
+    this.isPolled = ['waiting', 'scheduled', 'blocked'].includes(state) // the reason contains times
+    const reason = this.isPolled && await read(`${this.address}/reason`)
+    const dependencies = state === 'blocked' ? await this.dependenciesOf(task) : []
+    const dependents = await read('/v1/tasks', { after: task.id, limit: MAX_DEPENDENTS, omit_values: true })
+    const similar = state === 'failed' && (await failures(task.queue)).find((group) => belongsTo(group)(task))
+    return { task, history, state, reason, similar, dependencies, dependents, base }
+  }
+
+  view(data) {
+    const { task, history, state, reason, base } = data
+    if (!task) return gone(data)
+    const steps = stepsOf(task)
+    const name = celeryCall(task.value)?.name ?? base.split('/').at(-1)
+    return html`
+      ${pageHeader({
+        breadcrumb: breadcrumbOf(base, state),
+        title: titleOf(name, task.id),
+        message: html`${mark(state)} ${SUMMARIES[state](task)} ${reason && waitReason(reason)}`,
+        actions: [this.signalButton(), this.actionsFor(state, task, base)],
+      })}
+      <div class="two job">
+        <div>
+          ${task.err && errorSection(task, data.similar, this.isRaw)}
+          ${state === 'finished' && resultSection(task)}
+          ${steps.length > 0 && stepsSection(steps, now(), (n) => this.retryFromButton(n, state, task, base), state === 'running')}
+          ${valueSection(task, name)}
+          ${(data.dependencies.length > 0 || data.dependents.tasks.length > 0) && dependencySection(data)}
+          ${historySection(history, task.created)}
+        </div>
+        <aside class="section" aria-label="Details">
+          ${details(task, base)}
+          <h3>CLI equivalent</h3>
+          <rq-command line="${line('raftq get', [task.id])}"></rq-command>
+        </aside>
+      </div>`
+  }
+
+  afterRender() {
+    const { task, history, state } = this.data
+    const traceback = this.querySelector('rq-traceback')
+    if (traceback) {
+      traceback.text = parseError(task.err).traceback
+      traceback.raw = this.isRaw
+    }
+    const timeline = this.querySelector('rq-timeline')
+    if (timeline) timeline.timeline = timelineOf(history, ['failed', 'finished', 'cancelled'].includes(state))
+  }
+
+  // The pending signal that this task is, or the first one that it waits for.
+  signal() { return [this.data.task, ...this.data.dependencies].find(signalOf) }
+
+  signalButton() {
+    const signal = this.signal()
+    return signal && button('sendSignal', `Send ${signalOf(signal)}`,
+      { key: 'a', kind: 'primary', requires: `delete:${signal.queue} change:${sentQueue(signal.queue)}` })
+  }
+
+  sendSignal() {
+    const signal = this.signal()
+    return this.perform(sendSignal(signal, signal.value?.job ?? this.taskId))
+  }
+
+  // Unavailable while the job waits for child jobs: they must be cancelled, which raftq requeue --step does.
+  retryFromButton(n, state, task, base) {
+    const { queue } = task
+    const requires = state === 'failed' ? `delete:${queue} insert:${base} change:${base}` : `change:${queue}`
+    return ['failed', 'waiting', 'scheduled', 'blocked'].includes(state) && !waitsForChildren(task)
+      && button('retryFrom', 'Retry from here', { kind: 'bare', value: n, requires })
+  }
+
+  // Like job.requeue(step=n).
+  async retryFrom({ value: n }) {
+    const { task: { id, version, value }, base } = this.data
+    const command = line('raftq requeue', [id], `--step ${n}`)
+    const form = await openDialog({
+      title: `Retry ${id} from step ${n}?`,
+      message: 'The results of this step and all later steps are discarded.',
+      commands: () => [command],
+      submit: 'Retry',
+    })
+    if (!form) return
+    const header = { ...value['#'], steps: value['#'].steps.slice(0, n - 1) }
+    const change = { id, version, queue: base, delay_ms: 0, attempt: 0, err: '', value: { ...value, '#': header } }
+    await this.perform(runAction(() => modify({ changes: [change] }), `${id} requeued from step ${n}`, command))
+  }
+
+  actionsFor(state, { queue, value }, base) {
+    const back = `delete:${queue} insert:${base}`
+    const editing = state === 'failed' ? back : `change:${queue}`
+    const edit = value !== undefined && button('edit', 'Edit', { key: 'e', requires: editing })
+    const away = button('move', 'Move', { requires: `delete:${queue}` })
+    const gone = button('delete', 'Delete', { kind: 'danger', requires: `delete:${queue}` })
+    return {
+      failed: [button('retry', 'Retry', { key: 'r', kind: 'primary', requires: back }), edit, away, gone],
+      waiting: [edit, away, gone],
+      blocked: [edit, gone],
+      scheduled: [button('runNow', 'Run now', { key: 'r', kind: 'primary', requires: `change:${queue}` }), edit, gone],
+      running: button('cancel', 'Cancel', { kind: 'danger', requires: `delete:${queue}` }),
+    }[state] ?? [button('rerun', 'Rerun', { key: 'r', requires: `insert:${base}` }), gone]
+  }
+
+  notFound() {
+    return pageHeader({
+      title: `Task ${this.taskId} not found`,
+      message: `It ended some time ago, or the ID is wrong${canReadAll() ? '' : ', or your token cannot read it'}.`,
+      actions: html`<a class="button" href="queues.html">Queues</a>`,
+    })
+  }
+
+  toggleRaw() {
+    this.isRaw = !this.isRaw
+    this.rerender()
+  }
+
+  async perform(pending) {
+    await pending
+    await this.refresh()
+  }
+
+  retry() { return this.perform(retryTasks([{ ids: [this.taskId] }])) }
+  move() { return this.perform(move([{ ids: [this.taskId] }])) }
+
+  // Child jobs that the job is waiting for are deleted with it.
+  delete() {
+    const { task } = this.data
+    const ids = [task.id, ...(waitsForChildren(task) && task.after || [])]
+    const batches = Array.from({ length: Math.ceil(ids.length / MAX_DEPENDENCIES) }, (_, n) => ids.slice(n * MAX_DEPENDENCIES, (n + 1) * MAX_DEPENDENCIES))
+    return this.perform(remove(batches.map((batch) => ({ ids: batch }))))
+  }
+
+  runNow() {
+    const { id, version } = this.data.task
+    return this.perform(runAction(() => modify({ changes: [{ id, version, delay_ms: 0 }] }), `${id} is ready to run`,
+      `raftq modify - <<< ${shellQuote(JSON.stringify({ changes: [{ id, version, delay_ms: 0 }] }))}`))
+  }
+
+  rerun() {
+    const { task: { value, value_b64 }, base } = this.data
+    const named = value_b64 === undefined && argumentsOf(value)
+    const plain = named ? Object.fromEntries(named) : value
+    const insert = value_b64 === undefined ? { queue: base, value: plain } : { queue: base, value_b64 }
+    const put = () => modify({ inserts: [insert] })
+    return this.perform(runAction(put, ({ inserted: [task] }) => `${task.id} enqueued with the same value`,
+      line('raftq put', [base, JSON.stringify(plain ?? value_b64)])))
+  }
+
+  async cancel() {
+    const { task } = this.data
+    const { id } = task
+    const form = await openDialog({
+      title: `Cancel ${id}?`,
+      message: `${task.claimant} stops the task at its next lease renewal. Its side effects are not rolled back.`,
+      commands: () => [line('raftq cancel', [id])],
+      submit: 'Cancel task',
+      danger: true,
+    })
+    if (!form) return
+    await this.perform(runAction(async () => {
+      const { version, claimant, queue, value } = await read(this.address) // its lease may have been renewed meanwhile
+      if (!(value instanceof Object) || !runsJobs(await workers(), queue)) {
+        return modify({ claimant, by: me.name, deletes: [{ id, version }] })
+      }
+      // Like job.cancel(): the job keeps its concurrency slot until its function has returned.
+      const header = { ...value['#'], cancelled: true, start_deadline: 0, incompatible_since: 0 }
+      return modify({ claimant, by: me.name, changes: [{ id, version, value: { ...value, '#': header } }] })
+    }, `${id} cancelled`, line('raftq cancel', [id])))
+  }
+
+  async edit() {
+    const { task, state, base } = this.data
+    const { id } = task
+    const isFailed = state === 'failed'
+    const reset = isFailed ? { queue: base, delay_ms: 0, attempt: 0, err: '' } : {}
+    const command = (values) => {
+      const rest = JSON.stringify({ id, version: task.version, ...reset }).slice(1, -1)
+      return `raftq modify - <<< ${shellQuote(`{"changes":[{${rest},"value":${valueOf(values)}}]}`)}`
+    }
+    const form = await openDialog({
+      title: `Edit ${id}`,
+      message: isFailed ? `The task returns to ${base} with its attempt count reset.` : 'The task stays in its queue.',
+      fields: valueField(task.value),
+      check: checkValue,
+      commands: (values) => [command(values)],
+      submit: isFailed ? 'Save and retry' : 'Save',
+    })
+    if (!form) return
+    const change = { id, version: task.version, ...reset, value: parse(form.get('value')) }
+    const message = isFailed ? `${id} requeued` : `${id} updated`
+    await this.perform(runAction(() => modify({ changes: [change] }), message, command(form)))
+  }
+}
+
+const details = (task, base) => {
+  const progress = task.value?.['#']?.progress
+  const all = [
+    ['Progress', progress !== undefined && (typeof progress === 'string' ? progress : JSON.stringify(progress))],
+    ['Queue', html`<a href="${queuePage(base)}">${base}</a>`],
+    ['Group', task.group],
+    ['Inserted', formatTime(task.created, now())],
+    ['Modified', formatTime(task.modified, now())],
+    ['Attempts', exact(attemptsOf(task))],
+    ['Claims', exact(task.claims)],
+    ['Expired leases', task.expired_leases > 0 && exact(task.expired_leases)],
+    ['Priority', task.priority !== 0 && exact(task.priority)],
+    ['Version', exact(task.version)],
+  ]
+  return html`<dl class="details">${all.map(([name, value]) => value && html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`
+}
+
+customElements.define('rq-task', Task)
