@@ -1,7 +1,7 @@
 """Limit the connections to one port, for the HTTP and the text server.
 
 If the node has a tokens file, a connection is unauthenticated until its client has sent a valid token. From then on it
-counts against the quota of that token, its owner. When the limit is reached, an unauthenticated connection is closed
+counts against the quota of that token, its tenant. When the limit is reached, an unauthenticated connection is closed
 to free a slot, so that clients without a token cannot lock others out.
 
 A periodic sweep checks the deadlines of all connections, so that no connection needs a timer of its own.
@@ -106,7 +106,7 @@ class ConnectionLimits(Generic[T]):
         return refused
 
     def assign_tenant(self, connection: LimitedConnection, tenant: str | None) -> Refused | None:
-        """Assign a connection to the owner of the token that its client has sent; None means an invalid token.
+        """Assign a connection to the tenant of the token that its client has sent; None means an invalid token.
 
         Return a refusal if the token already has too many connections. The connection is then unauthenticated.
         """

@@ -1,6 +1,6 @@
-"""Tokens: what clients without one get, and what happens when the tokens change.
+"""Authentication: unauthenticated clients, and reloading the tokens file.
 
-``permissions/test_permissions_matrix.py`` tests what each right allows.
+``permissions/test_permissions_matrix.py`` tests what each permission allows.
 """
 
 from pathlib import Path
@@ -29,7 +29,7 @@ async def test_request_requires_known_token(tmp_path: Path, said: str) -> None:
 
 
 async def test_generated_ids_are_not_predictable_by_token(tmp_path: Path) -> None:
-    """Who has an id first keeps others from it: guessed ones would make their insertions fail."""
+    """Ids are unique, so a client that could predict them could make other clients' inserts fail."""
     tokens = Tokens(tmp_path, caller=["insert:/x"], other=["insert:/y"])
     async with http_node.serving(tokens=tokens.store) as node, node.peer() as peer:
         last = node.service.new_id()
@@ -102,7 +102,7 @@ async def test_removed_token_loses_permissions_and_waits(tmp_path: Path, store: 
         await node.until_waiting()
         tokens.write(other=["all:*"])
         assert (await peer.answer()).code == "unauthenticated"
-        if store == ELSEWHERE:  # the other shard hears of it a moment later
+        if store == ELSEWHERE:  # it reaches the other shard a moment later
             await node.until_waiting(0)
         assert node.service.waiting() == 0
         assert (await peer.ask("GET", "/v1/time", BEARER)).status == 401
@@ -133,7 +133,7 @@ async def test_changed_permissions_apply_to_waits_and_open_connections(
         await node.until_waiting(2)
         tokens.write(caller=["insert,claim:/a"])
         assert (await peer.line()).startswith(b"3 fail forbidden ")
-        if store == ELSEWHERE:  # the other shard hears of it a moment later
+        if store == ELSEWHERE:  # it reaches the other shard a moment later
             await node.until_waiting(1)
         assert node.service.waiting() == 1
         await peer.send(b"4 enq /a 1 x\n")

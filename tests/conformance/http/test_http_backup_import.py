@@ -1,4 +1,4 @@
-"""Backup and import over HTTP: whole files in and out, by whoever may, past whoever is slow."""
+"""Backup and import over HTTP: round trips, permissions and slow clients."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -29,7 +29,7 @@ TASK = {"inserts": [{"queue": "/a", "id": f"t{number}", "value": number} for num
 
 
 async def backup(node: Node, *headers: tuple[str, str]) -> bytes:
-    """Give the whole file."""
+    """Return the whole file."""
     async with node.peer() as peer:
         await peer.send(request("GET", "/v1/backup", [*headers, ("Connection", "close")]))
         head = await peer.answer()
@@ -70,7 +70,7 @@ def file_of(
     seq: int = 9,
     id_: str = moves.FILE_ID,
 ) -> bytes:
-    """A file that somebody made up, with good checksums."""
+    """A forged file with valid checksums."""
     writer = Writer()
     header = Header(format=2, records=records, id=id_, version="0.0", seq=seq)
     pieces = [writer.header(header)]

@@ -1,4 +1,4 @@
-"""The web page is served by every node, and no page of another site can use a node through somebody's browser."""
+"""Every node serves the dashboard, and rejects cross-site requests."""
 
 from pathlib import Path
 

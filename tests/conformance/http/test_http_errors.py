@@ -1,4 +1,4 @@
-"""Bad input of every kind: a stable code, no trace in the log, and nobody else is disturbed."""
+"""Invalid input gets a stable error code, logs no traceback, and does not affect other clients."""
 
 import json
 import logging
@@ -12,7 +12,7 @@ from raftq.wire.codes import CODES
 
 
 class Bad(NamedTuple):
-    """Bytes that are wrong in one way, and what they are answered."""
+    """A request with one defect, and its expected error."""
 
     name: str
     raw: bytes

@@ -1,4 +1,4 @@
-"""Wherever tasks are kept, a node explains an error alike: what its tasks share, and what changed before."""
+"""``/v1/failure`` reports the same common attributes and preceding changes on every backend."""
 
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ async def modify(peer: Peer, by: str, **parts: Any) -> None:
 
 
 async def have_tasks_fail(node: Node, peer: Peer) -> None:
-    """Let w1 fail four tasks that have something in common, and w2 do others."""
+    """Let w1 fail four tasks that have something in common, and w2 complete others."""
     ids = [f"t{number}" for number in range(4)]
     alike = [
         {"queue": "/mail", "id": id_, "value": {"to": "ada", "lang": "en", "id": id_}, "group": "a"}
@@ -85,7 +85,7 @@ async def test_failure_reveals_only_readable_queues(tmp_path: Path) -> None:
 
 
 def of_people(changes: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Leave out that nodes have started, which only nodes with a log tell."""
+    """Omit node start events, which only backends with a log report."""
     return [change for change in changes if change["kind"] != "started"]
 
 

@@ -1,4 +1,4 @@
-"""What the OpenAPI document says holds for whatever schemathesis makes of it, against a live node.
+"""Fuzz a live node with schemathesis, and check its responses against the OpenAPI document.
 
 Every documented operation, with data that the document allows and data that it does not, in JSON and
 in MessagePack. Slow: some seconds per operation.
@@ -68,13 +68,13 @@ def to_msgpack(ctx: schemathesis.SerializationContext, value: Any) -> bytes:
 
 @schemathesis.deserializer("application/msgpack", "application/problem+msgpack")
 def from_msgpack(ctx: schemathesis.DeserializationContext, response: schemathesis.Response) -> Any:
-    """Read an answer into what the document's schema is about."""
+    """Decode a response into the form that the schema describes."""
     return msgspec.to_builtins(msgspec.msgpack.decode(response.content))
 
 
 @contextmanager
 def served() -> Iterator[str]:
-    """Serve from a thread; its clock stands still, and nobody waits for long."""
+    """Serve from a thread; its clock is frozen, and waits are short."""
     loop = asyncio.new_event_loop()
     node = serving()
     thread = threading.Thread(target=loop.run_forever)
@@ -131,10 +131,10 @@ def schema(request: pytest.FixtureRequest) -> schemathesis.BaseSchema:
 def test_node_conforms_to_openapi_document(
     case: schemathesis.Case, base_url: str, session: requests.Session
 ) -> None:
-    heed_what_no_schema_says(case)
+    fix_cross_field_rules(case)
     # In a query everything is text, and any text may be a prefix: there is no invalid one.
     excluded = [negative_data_rejection] if case.path in ANY_TEXT else []
-    if case.path == FILE:  # what bytes are a file no schema can say
+    if case.path == FILE:  # no schema describes a valid export file
         excluded = [negative_data_rejection, positive_data_acceptance]
     case.call_and_validate(
         base_url=base_url, session=session, timeout=ANSWER_S, excluded_checks=excluded
@@ -149,7 +149,7 @@ def keep_one_format(operations: dict[str, Any], number: int) -> None:
             del content[sorted(content)[number % 2]]
 
 
-def heed_bounds(body: dict[str, Any]) -> None:
+def respect_bounds(body: dict[str, Any]) -> None:
     """Put numbers that bound each other into their order."""
     names = [name for name in ("min_lease_ms", "lease_ms", "max_lease_ms") if name in body]
     numbers = [body[name] for name in names]
@@ -157,8 +157,8 @@ def heed_bounds(body: dict[str, Any]) -> None:
         body.update(zip(names, sorted(numbers), strict=True))
 
 
-def heed_only(body: dict[str, Any]) -> None:
-    """Give no setting that ``only`` does not name."""
+def respect_only(body: dict[str, Any]) -> None:
+    """Send no setting that ``only`` does not name."""
     only = body.get("only")
     if isinstance(only, list) and only:
         for name in body.keys() & SETTINGS:
@@ -166,20 +166,20 @@ def heed_only(body: dict[str, Any]) -> None:
                 del body[name]
 
 
-def heed_what_no_schema_says(case: schemathesis.Case) -> None:
-    """Mend valid requests that break a rule between two fields, and shorten waits."""
+def fix_cross_field_rules(case: schemathesis.Case) -> None:
+    """Fix valid requests that break a rule between two fields, and shorten waits."""
     if case.path == "/v1/tasks" and not (case.query.get("queue") or case.query.get("id")):
         case.query["queue"] = "/a"
     if case.path == "/v1/tasks" and case.query.get("id") and is_key(case.query.get("after")):
         del case.query["after"]
     if str(case.query.get("wait_ms")).isdigit():
-        wait_shortly(case.query, int(case.query["wait_ms"]))
+        shorten_waits(case.query, int(case.query["wait_ms"]))
     if not isinstance(case.body, dict):
         return
     case.body = with_integers(case.body)
     if case.path == "/v1/settings":
-        heed_bounds(case.body)
-        heed_only(case.body)
+        respect_bounds(case.body)
+        respect_only(case.body)
     if case.path == "/v1/modify":
         drop_repeated_ids(case.body, TASK_PARTS, ("id",))
         drop_repeated_ids(case.body, DOC_PARTS, ("namespace", "id"))
@@ -189,13 +189,13 @@ def heed_what_no_schema_says(case: schemathesis.Case) -> None:
     if case.path == "/v1/docs/claim":
         drop_repeated_ids(case.body, ("sets",), ("namespace", "key"))
     if type(case.body.get("wait_ms")) is int:
-        wait_shortly(case.body, case.body["wait_ms"])
+        shorten_waits(case.body, case.body["wait_ms"])
     if is_key(case.body.get("idempotency_key")) and is_key(case.headers.get(KEY_HEADER)):
         del case.body["idempotency_key"]
 
 
-def wait_shortly(asked: dict[str, Any], wait_ms: int) -> None:
-    """Let nobody wait for minutes."""
+def shorten_waits(asked: dict[str, Any], wait_ms: int) -> None:
+    """Cap the wait times."""
     if 0 < wait_ms <= MAX_WAIT_MS:
         asked["wait_ms"] = 1
 
@@ -224,7 +224,7 @@ def with_small_integers(value: Any) -> Any:
 def drop_repeated_ids(
     modification: dict[str, Any], lists: Sequence[str], fields: Sequence[str]
 ) -> None:
-    """Let each id (some fields together) stand in one part only."""
+    """Keep each id, which may consist of several fields, in only one part."""
     met: set[tuple[str, ...]] = set()
     for name in lists:
         parts = modification.get(name)

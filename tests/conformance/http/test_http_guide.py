@@ -1,4 +1,4 @@
-"""What ``docs/http.md`` tells users is true: its examples run."""
+"""The examples in ``docs/http.md`` run."""
 
 import re
 import shlex
@@ -17,7 +17,7 @@ OPTIONS = {"-X": "method", "-H": "header", "-d": "body", "--data-binary": "body"
 
 
 def commands(page: str) -> list[str]:
-    """Give every curl command of a page."""
+    """Return every curl command of a page."""
     blocks = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
     parts = [part for block in blocks for part in re.split(r"(?m)^(?=curl )", block)]
     return [part for part in parts if part.startswith("curl ")]

@@ -1,4 +1,4 @@
-"""Wherever tasks are kept, a node tells what happened to them."""
+"""Task history works on every backend."""
 
 import pytest
 from tests.support.in_process.http_node import serving

@@ -1,4 +1,4 @@
-"""A retry with the same key gets the first answer, over any connection and from either place."""
+"""A retry with the same idempotency key is replayed, on any connection, from the header or the body."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Every limit refuses with its name and number, and what lies within it is taken."""
+"""Exceeding a limit returns its name and value; requests at the limit are accepted."""
 
 import pytest
 from tests.support.in_process.http_node import request, serving

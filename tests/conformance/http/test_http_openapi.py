@@ -1,4 +1,4 @@
-"""The OpenAPI document is valid, true to the code, and the one that is committed."""
+"""The OpenAPI document is valid, matches the code, and equals the committed copy."""
 
 from typing import Any
 

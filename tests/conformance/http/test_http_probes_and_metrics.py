@@ -1,4 +1,4 @@
-"""Probes and metrics tell an operator the truth."""
+"""Health probes and metrics reflect the node's state."""
 
 import asyncio
 from dataclasses import replace

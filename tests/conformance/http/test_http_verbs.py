@@ -1,4 +1,4 @@
-"""Every route of the v1 dialect does what its verb says, in JSON and in MessagePack."""
+"""Every ``/v1`` route, in JSON and in MessagePack."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Long polls: a claim waits for a task, and gives the wait up when nobody would get it."""
+"""Long polls: a claim blocks until a task is ready, and is cancelled when its client disconnects."""
 
 import asyncio
 from typing import Any

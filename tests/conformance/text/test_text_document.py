@@ -1,4 +1,4 @@
-"""What ``docs/text-protocol.md`` shows is what the node says."""
+"""The examples in ``docs/text-protocol.md`` match the node's replies."""
 
 import re
 from itertools import count

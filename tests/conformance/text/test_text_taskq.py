@@ -1,4 +1,4 @@
-"""TaskQ over TCP: its recorded bytes, and what its users count on."""
+"""TaskQ compatibility over TCP: recorded exchanges, and behaviour that its clients rely on."""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""``call`` does the verbs of the v1 dialect in either format, and the small verbs do what they say."""
+"""``call`` with the ``/v1`` verbs in both formats, and the short verbs."""
 
 import json
 from typing import Any, Final

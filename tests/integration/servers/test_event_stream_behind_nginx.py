@@ -1,4 +1,4 @@
-"""A proxy passes each event on at once, also one that by default keeps responses back until they are complete."""
+"""Events pass through a proxy immediately, even if it buffers responses by default."""
 
 from pathlib import Path
 from urllib.request import Request, urlopen
@@ -8,7 +8,7 @@ from tests.support.processes.node import NodeProcess
 
 from raftq import Client
 
-WAIT_S = 60.0  # a machine that others keep busy
+WAIT_S = 60.0  # a loaded machine
 
 
 def test_event_stream_is_not_buffered_by_nginx(tmp_path: Path) -> None:

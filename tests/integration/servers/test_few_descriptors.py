@@ -1,4 +1,4 @@
-"""A node that runs out of file descriptors serves on whoever is connected, and recovers."""
+"""A node that runs out of file descriptors keeps serving its open connections, and recovers."""
 
 import socket
 import subprocess
@@ -82,7 +82,7 @@ def test_server_out_of_descriptors_keeps_serving_and_recovers(
             during = ask(served, words)
         after = ask(served, words)
         late = opened.enter_context(connect(child.ports[which]))
-        anew = ask(late, words)
+        recovered = ask(late, words)
     assert before != b""
     assert child.log.read_text().count("Traceback") < MAX_TRACES
-    assert [answer[:12] for answer in (during, after, anew)] == [before[:12]] * 3
+    assert [answer[:12] for answer in (during, after, recovered)] == [before[:12]] * 3

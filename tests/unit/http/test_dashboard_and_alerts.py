@@ -1,4 +1,4 @@
-"""What the alerts and the dashboard ask Prometheus for is in the metrics of a node."""
+"""The alerts and the Grafana dashboard query only metrics that a node exports."""
 
 import json
 import re
@@ -25,14 +25,14 @@ DASHBOARD: Final = REPOSITORY / "deploy/grafana/raftq.json"
 
 
 def expressions() -> Iterator[str]:
-    """Give those of all alerts and panels."""
+    """Return the expressions of all alerts and panels."""
     for group in yaml.safe_load((REPOSITORY / "deploy/alerts.yml").read_text())["groups"]:
         yield from [rule["expr"] for rule in group["rules"]]
     yield from of_panels()
 
 
 def of_panels() -> Iterator[str]:
-    """Give the expressions of the dashboard."""
+    """Return the expressions of the dashboard."""
     for panel in json.loads(DASHBOARD.read_text())["panels"]:
         for target in panel.get("targets", ()):
             expression = target["expr"]
@@ -42,7 +42,7 @@ def of_panels() -> Iterator[str]:
 
 
 def asked_for(node: Any, by: frozenset[str] = frozenset()) -> Iterator[tuple[str, frozenset[str]]]:
-    """Give each metric of an expression with the labels by which it is chosen and grouped."""
+    """Return each metric of an expression with the labels by which it is chosen and grouped."""
     if isinstance(node, promql.VectorSelector):
         yield node.name, by | {matcher.name for matcher in node.matchers.matchers}
     if isinstance(node, promql.AggregateExpr) and node.modifier is not None:
@@ -54,7 +54,7 @@ def asked_for(node: Any, by: frozenset[str] = frozenset()) -> Iterator[tuple[str
 
 
 async def shown() -> set[tuple[str, frozenset[str]]]:
-    """Give the metrics of a node that has something to do, with their labels."""
+    """Return the metrics of a node that has something to do, with their labels."""
     async with serving() as node, node.peer() as peer:
         await peer.ask("POST", "/v1/modify", document={"inserts": [{"queue": "/a"}] * 2})
         claimed = await peer.ask("POST", "/v1/claim", document={"queues": ["/a"]})

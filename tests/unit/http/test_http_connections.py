@@ -1,4 +1,4 @@
-"""Slow, silent, greedy and vanishing peers are met with bounds; the others notice nothing."""
+"""Slow, idle, abusive and vanishing clients are bounded, and do not affect others."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -137,7 +137,7 @@ async def test_rejected_connection_is_aborted_after_linger() -> None:
 
 @pytest.mark.asyncio
 async def test_rejected_connections_get_response_only_up_to_limit() -> None:
-    timeouts = Timeouts(linger_s=3_600)  # nobody leaves, and makes room, meanwhile
+    timeouts = Timeouts(linger_s=3_600)  # no connection frees a slot meanwhile
     async with serving(limits=Limits(max_connections=0), timeouts=timeouts) as node:
         peers = [node.peer() for _ in range(MAX_REFUSED + 3)]
         for peer in peers:
@@ -347,7 +347,7 @@ async def test_stop_is_idempotent() -> None:
 
 
 async def can_talk(peer: Peer) -> bool:
-    """Say something; False once the server has closed the connection."""
+    """Send a byte; return False once the server has closed the connection."""
     try:
         await peer.send(b"x")
     except ConnectionError:

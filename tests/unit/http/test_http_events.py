@@ -1,4 +1,4 @@
-"""What happens to tasks: as a stream, by long polls, as the history of one task, and counted."""
+"""Task events: as a stream, by long polling, as a task's history, and as counts."""
 
 import asyncio
 import json
@@ -45,7 +45,7 @@ class Stream:
         return await self._peer.answer(with_body=False)
 
     async def block(self) -> dict[str, str]:
-        """Give the fields of the next block that has any."""
+        """Return the fields of the next block that has any."""
         while True:
             while "\n\n" not in self._text:
                 self._text += (await self._peer.chunk()).decode()

@@ -1,4 +1,4 @@
-"""A scrape stays bounded, whatever callers do."""
+"""The size of a scrape is bounded, whatever clients do."""
 
 from dataclasses import replace
 
@@ -150,7 +150,7 @@ def test_metrics_count_work_per_queue_and_aggregate_rest() -> None:
 
 
 def spent(ms: int) -> tuple[TimeHistogram, TimeHistogram]:
-    """Give what one task counts for that waited and ran for so long."""
+    """Return what one task counts for that waited and ran for so long."""
     waited, ran = TimeHistogram(), TimeHistogram()
     waited.add(ms, 1)
     ran.add(2 * ms, 1)
@@ -158,7 +158,7 @@ def spent(ms: int) -> tuple[TimeHistogram, TimeHistogram]:
 
 
 def measured(durations: dict[str, tuple[TimeHistogram, TimeHistogram]]) -> dict[str, list[Sample]]:
-    """Give the samples of each histogram, as Prometheus reads them."""
+    """Return the samples of each histogram, as Prometheus reads them."""
     metrics = Metrics("1")
     waits, runs = [{name: both[kind] for name, both in durations.items()} for kind in (0, 1)]
     reading = Reading(

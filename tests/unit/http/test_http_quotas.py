@@ -1,4 +1,4 @@
-"""What one token takes over HTTP leaves enough for the others."""
+"""Quotas keep one token from starving others over HTTP."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -23,8 +23,8 @@ def tokens(tmp_path: Path) -> Tokens:
     return Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
 
 
-async def until_crowded(node: Node) -> None:
-    """Return once the greedy token has as many answers waiting as it can."""
+async def until_at_quota(node: Node) -> None:
+    """Return once the greedy token has used up its quota of unread responses."""
     async with asyncio.timeout(ANSWER_S):
         while node.service.quotas.unread.has_capacity("greedy"):
             await asyncio.sleep(0)
@@ -76,7 +76,7 @@ async def test_claim_response_waits_until_token_reads_pending_responses(tokens: 
         lazy.stop_reading()
         claim = {"queues": ["/a"], "limit": 8}
         await lazy.send(request("POST", "/v1/claim", [GREEDY], document=claim))
-        await until_crowded(node)
+        await until_at_quota(node)
         async with node.peer() as other:
             answering = asyncio.create_task(
                 other.ask("POST", "/v1/claim", GREEDY, document={"queues": ["/a"]})

@@ -1,4 +1,4 @@
-"""Responses are framed as the version and the method of the request want it."""
+"""Response framing for each HTTP version and method."""
 
 import pytest
 from tests.support.in_process.http_node import serving

@@ -1,4 +1,4 @@
-"""TLS on the ports for clients: handshakes good and bad, plain speakers, floods, renewed files."""
+"""TLS on the client ports: handshakes, plaintext clients, floods and certificate reloading."""
 
 import asyncio
 import socket
@@ -24,7 +24,7 @@ LIVEZ = b"GET /livez HTTP/1.1\r\nHost: n\r\n\r\n"
 
 
 class Certified:
-    """An authority with a node and a client."""
+    """A CA with a node certificate and a client certificate."""
 
     def __init__(self, folder: Path) -> None:
         self.authority = CertificateAuthority(folder, datetime.now(UTC))
@@ -187,7 +187,7 @@ def test_tls_handshake_flood_does_not_block_clients(
         ):
             silent = [await stack.enter_async_context(node.peer()) for _ in range(20)]
             assert await ask(node, certified.trusting()) == PONG
-            assert await silent[0].end() == b""  # the oldest had to go
+            assert await silent[0].end() == b""  # the oldest was evicted
 
     runner.run(scenario())
 
@@ -223,10 +223,10 @@ def test_tls_backpressure_loses_no_replies(runner: asyncio.Runner, certified: Ce
             reply = head + await other.read(
                 int(head.split(b" ")[2]) + 1 - len(head.split(b" ", 3)[3])
             )
-            count = 30_000  # more than both systems take for a connection
+            count = 30_000  # more than both socket buffers hold
             slow.writer.transport.pause_reading()  # type: ignore[attr-defined] # it can read too
             slow.writer.write(b"1 help\n" * count + b"2 enq q 1 x\n")
-            for _ in range(200):  # turns of the node's loop, enough for all of it
+            for _ in range(200):  # enough iterations of the node's event loop
                 assert await other.ask(PING, len(PONG)) == PONG
             await other.send(b"3 stats q\n")
             assert await other.line() == b"3 error not_found: there is no task in queue q\n"

@@ -1,4 +1,4 @@
-"""Operations that come together go to the service together, and each caller gets its own outcome."""
+"""Concurrent operations are submitted as one batch, and each caller gets its own outcome."""
 
 import asyncio
 from typing import Any
@@ -13,25 +13,25 @@ from raftq_cluster.service.service import Service
 
 
 class CountingService(Service):
-    """Notes how many operations each batch has."""
+    """Records how many operations each batch has."""
 
     def __init__(self) -> None:
         super().__init__(HeldBackend())
         self.batches: list[int] = []
 
     def submit(self, operations: Any, sink: Any) -> None:
-        """Note and submit."""
+        """Record and submit."""
         self.batches.append(len(operations))
         super().submit(operations, sink)
 
 
 def insert(id_: str) -> op.Modify:
-    """Give an operation that inserts one task."""
+    """Return an operation that inserts one task."""
     return op.Modify(op.MODIFY, "", b"", "", (op.Insert("q", id_),), (), (), ())
 
 
 def id_of(outcome: Any) -> str:
-    """Give the id of the task that was inserted."""
+    """Return the id of the task that was inserted."""
     assert isinstance(outcome, Modified)
     return outcome.inserted[0].id
 

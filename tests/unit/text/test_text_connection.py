@@ -1,4 +1,4 @@
-"""One connection: batches in, one write out; it stops when its peer does not read, and ends well."""
+"""One connection: batching, write coalescing, backpressure and graceful close."""
 
 import asyncio
 import socket
@@ -39,7 +39,7 @@ LATER_S = 1_000_000_000.0  # after every deadline that a connection may have set
 
 @pytest.fixture(autouse=True)
 def _nothing_takes_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy machine, any request can take so long that the next one waits for its turn."""
+    """On a busy machine, any request can take so long that the next one is queued as a slow request."""
     monkeypatch.setattr(batch_pacer, "LONG_BATCH_S", 3_600.0)
 
 
@@ -60,7 +60,7 @@ class Recorder(HeldBackend):
 
 
 class Room(NamedTuple):
-    """Where connections meet."""
+    """The service and limits that the test's connections share."""
 
     backend: Recorder
     service: Service

@@ -1,4 +1,4 @@
-"""Whatever one peer sends, it gets replies of the protocol or is closed, and another one is served."""
+"""Arbitrary input gets well-formed replies or a closed connection, and does not affect other clients."""
 
 import asyncio
 import re
@@ -83,7 +83,7 @@ def read_all(said: bytes) -> list[Reply]:
 
 
 def check_replies(stream: bytes, replies: list[Reply]) -> None:
-    """All rids were in the requests; words about the connection come once and last."""
+    """All rids were in the requests; connection-level errors come once and last."""
     rids = {int(digits) for digits in re.findall(rb"\d+", stream)}
     about_connection = [reply for reply in replies if reply.rid == CONNECTION_RID]
     assert about_connection in ([], replies[-1:])

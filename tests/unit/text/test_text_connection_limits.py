@@ -1,4 +1,4 @@
-"""What a text connection may take, with a token and without: places, time, and bytes of requests and replies."""
+"""Limits on text connections, with and without a token: slots, timeouts, and request and reply bytes."""
 
 import asyncio
 from contextlib import AsyncExitStack

@@ -1,4 +1,4 @@
-"""Requests are read as TaskQ reads them, with our verbs beside its three, and within limits."""
+"""The parser reads TaskQ's three verbs and raftq's extensions, within its limits."""
 
 import time
 

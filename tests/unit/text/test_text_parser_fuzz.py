@@ -1,4 +1,4 @@
-"""Whatever the bytes and however they are cut: the same requests, no exception, bounded memory."""
+"""For any bytes and any chunking: the same requests, no exception, bounded memory."""
 
 from itertools import pairwise
 
@@ -61,14 +61,14 @@ streams = st.lists(good_lines | counted() | lines(), max_size=8).map(b"".join)
 
 @st.composite
 def cut_streams(draw: st.DrawFn) -> list[bytes]:
-    """A stream in pieces."""
+    """A stream in chunks."""
     stream = draw(streams | st.binary(max_size=200))
     cuts = sorted(draw(st.lists(st.integers(0, len(stream)), max_size=12)))
     return [stream[a:b] for a, b in pairwise([0, *cuts, len(stream)])]
 
 
 def read(pieces: list[bytes]) -> tuple[list[Request], bool]:
-    """Feed pieces to a new parser; give the requests, the broken one without its message."""
+    """Feed chunks to a new parser; return the requests, the broken one without its message."""
     parser = RequestParser(MAX_BODY_BYTES)
     requests: list[Request] = []
     for piece in pieces:

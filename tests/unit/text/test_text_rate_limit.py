@@ -1,4 +1,4 @@
-"""How fast a connection's requests are begun where that is limited."""
+"""The per-connection rate limit."""
 
 import asyncio
 

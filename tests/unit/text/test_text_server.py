@@ -1,4 +1,4 @@
-"""The server starts and stops without losing a reply, and one bad peer is one peer's trouble."""
+"""The server starts and stops without losing a reply, and isolates a misbehaving client."""
 
 import asyncio
 import gc
@@ -131,7 +131,7 @@ def test_text_server_applies_backpressure_and_serves_others(loop: Loop) -> None:
             body = b"x" * 100_000
             await greedy.send(b"1 enq q %d %b\n" % (len(body), body))
             await greedy.line()
-            greedy.reader._transport.pause_reading()  # the test is the peer's system here
+            greedy.reader._transport.pause_reading()  # the test acts as the peer's kernel
             cycle = b"2 deq q\n3 nack q 1\n"
             sent = asyncio.create_task(greedy.send(cycle * 20_000))  # 2 GB of replies
             await until_stalled(node)
@@ -144,7 +144,7 @@ def test_text_server_applies_backpressure_and_serves_others(loop: Loop) -> None:
 
 
 async def until_stalled(node: Node) -> None:
-    """Return once requests have been done, and then none for some turns of the loop."""
+    """Return once requests have been applied, and then none for several event loop iterations."""
     quiet_turns, before = 0, node.service.status().index
     index = before
     while quiet_turns < 200 or index == before:

@@ -214,7 +214,7 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
 
 
 async def _wait_for_capacity(context: Context, tenant: str) -> None:
-    """Wait until the owner's unread responses are below its quota.
+    """Wait until the tenant's unread responses are below its quota.
 
     A write has already been applied, so its response can only be delayed. A listing is refused instead (``listings``).
     """

@@ -50,7 +50,7 @@ class Connection(web.RequestHandler):
     ``request_started`` and ``request_ended``. ``http2`` creates the protocol that takes over if the client speaks HTTP/2.
     """
 
-    # Set by ``ConnectionLimits``. The owner is the name of the client's token; None until the client has sent one.
+    # Set by ``ConnectionLimits``. The tenant is the name of the client's token; None until the client has sent one.
     address: str
     tenant: str | None
 
@@ -185,7 +185,7 @@ class Connection(web.RequestHandler):
         super().resume_writing()
 
     def assign_tenant(self, tenant: str) -> None:
-        """Assign the connection and its byte counts to the owner of the token that the client has sent.
+        """Assign the connection and its byte counts to the tenant of the token that the client has sent.
 
         Raises:
             Refusal: ``too_busy``: this token has too many connections.

@@ -7,7 +7,7 @@ them. A long batch has two effects:
 
 - The next batch is smaller, and is queued round-robin with the slow requests of all clients (``service.slow_requests``).
 - The connection is throttled until all its requests are answered. It keeps fewer requests in flight, and counts as a
-  slow request of its *owner*, the name of its client's token.
+  slow request of its tenant, the name of its client's token.
 """
 
 from raftq_cluster.servers.text.limits import (

@@ -10,8 +10,8 @@ A connection is in one of four states:
 - *lingering*: all replies are written, and the client has some time to read them.
 - *lost*: it is closed.
 
-A request is *pending* after it is parsed, and *in flight* from its start until its reply. The *owner* of a connection is
-the name of its client's token. Its buffered bytes count against that owner's quota (``service.quotas``).
+A request is *pending* after it is parsed, and *in flight* from its start until its reply. The tenant of a connection is
+the name of its client's token. Its buffered bytes count against that tenant's quota (``service.quotas``).
 
 ``batch_pacer`` decides how many requests may start. ``client_deadlines`` decides how long to wait for the client.
 """
@@ -242,7 +242,7 @@ class Connection(asyncio.Protocol):
             self._end_with(final_response)
 
     def _assign_tenant(self, tenant: str | None) -> Refused | None:
-        """Assign the connection to a token's owner, or to nobody. Return a refusal if it has too many connections."""
+        """Assign the connection to a token's tenant, or to nobody. Return a refusal if it has too many connections."""
         had_tenant = self.tenant is not None
         refused = self._limits.assign_tenant(self, tenant)
         if had_tenant and self.tenant is None:  # further wrong tokens must not extend the time
@@ -251,7 +251,7 @@ class Connection(asyncio.Protocol):
         return refused
 
     def _transfer_counts_to_tenant(self) -> None:
-        """Move the byte counts of this connection to its current owner."""
+        """Move the byte counts of this connection to its current tenant."""
         quotas, tenant = self._quotas, self.tenant or NO_TOKEN
         received_bytes, unread_bytes = self._received.amount, self._unread.amount
         self._received.release()
@@ -395,7 +395,7 @@ class Connection(asyncio.Protocol):
             while self._outbox and self._is_writable:
                 if self._quotas.unread.has_capacity(self._unread.tenant):
                     self._write(self._next_replies())
-                else:  # this owner has too many unread replies on its connections
+                else:  # this tenant has too many unread replies on its connections
                     self._stop_writing()
                     self._loop.call_later(UNREAD_POLL_S, self.resume_writing)
         except Exception:  # noqa: BLE001 - it must not reach the service, which serves other clients too

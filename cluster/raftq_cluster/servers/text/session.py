@@ -40,7 +40,7 @@ class Session:
         authenticator: authenticates the client and gives access to the service.
         send: takes an iterator of lists of replies, and consumes it as fast as the client reads. It can be called
             before ``begin`` returns. It must not raise, because it runs inside a callback of the service.
-        assign_tenant: assigns the connection to the owner of a token, or to None for a client without a token. Returns a
+        assign_tenant: assigns the connection to the tenant of a token, or to None for a client without a token. Returns a
             refusal if the token has too many connections.
     """
 

@@ -80,7 +80,7 @@ class Chart extends HTMLElement {
     const width = this.clientWidth
     const { at, last } = this
     const x = (n) => (n / last) * width
-    const top = scaleTop(1.12 * Math.max(topWithoutOutliers(done), topWithoutOutliers(added))) // the lines stay clear of the numbers
+    const top = scaleTop(1.12 * Math.max(topWithoutOutliers(done), topWithoutOutliers(added))) // with headroom
     const y = (value) => Math.max(0, TASKS - (value / top) * TASKS)
     const loads = done.map((value, n) => Math.max(value, added[n]))
     const peak = Math.max(...loads) // clipped at the top of the scale, and labelled

@@ -122,7 +122,8 @@ export function missing(requires) {
 // How many more voters can fail without losing quorum; negative if it is already lost.
 function tolerableFailures({ members: all, leader }) {
   const voters = all.filter(({ role }) => role !== 'learner')
-  const healthy = voters.filter(({ role, lag, disk_stalled: isStalled }) => role !== 'lost' && lag <= MAX_LAG && !isStalled).length
+  const healthy = voters.filter(({ role, lag, disk_stalled: isStalled }) =>
+    role !== 'lost' && lag <= MAX_LAG && !isStalled).length
   return leader ? Math.min(healthy, voters.length) - (Math.floor(voters.length / 2) + 1) : -1
 }
 

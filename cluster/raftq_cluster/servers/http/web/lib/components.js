@@ -57,7 +57,8 @@ export const notice = (severity, title, message, next) => html`
 // The node's explanation of why a task is waiting.
 export function waitReason({ text, task: id, do: next }) {
   const [before, after] = id ? text.split(id) : [text]
-  return html`${before}${after !== undefined && html`<a class="id" href="${taskPage(id)}">${id}</a>`}${after}.${next && html` <b>Next step:</b> ${next}`}`
+  const link = after !== undefined && html`<a class="id" href="${taskPage(id)}">${id}</a>`
+  return html`${before}${link}${after}.${next && html` <b>Next step:</b> ${next}`}`
 }
 
 // An empty state, with a suggested next step.

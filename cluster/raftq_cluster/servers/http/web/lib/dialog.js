@@ -25,7 +25,7 @@ export function openDialog({ title, message, fields, commands = () => [], submit
   form.addEventListener('input', renderCommands)
   document.body.append(dialog)
   dialog.showModal()
-  dialog.querySelector(danger ? 'button[value=""]' : 'button.primary').focus()
+  dialog.querySelector(danger ? 'button[value=""]' : 'button.primary').focus({ preventScroll: true })
   form.addEventListener('submit', (event) => {
     const invalid = event.submitter?.value && check?.(new FormData(form))
     dialog.querySelector('.form-error').textContent = invalid || ''

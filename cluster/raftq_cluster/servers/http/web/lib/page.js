@@ -87,7 +87,10 @@ export class Page extends HTMLElement {
 
   // Renders the current data without fetching.
   rerender() {
-    const notices = [!node.hasLeader && !this.reportsLeader && noLeader(this.cluster), this.needsQueues && queueList.isTruncated && truncationNote()]
+    const notices = [
+      !node.hasLeader && !this.reportsLeader && noLeader(this.cluster),
+      this.needsQueues && queueList.isTruncated && truncationNote(),
+    ]
     this.render(html`<div class="notices">${notices}</div>${this.view(this.data)}`)
     this.afterRender?.()
   }

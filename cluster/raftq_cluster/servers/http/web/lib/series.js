@@ -11,5 +11,6 @@ export async function series(queue) {
   const since = now() - (end - step)
   const [previous, current] = counts.done.slice(-2)
   const rate = since >= MIN_ELAPSED_MS ? current / since : previous / step // so that a new worker shows up quickly
-  return { step, end: end - step, rate: rate * 1000, ...Object.fromEntries(COUNTED.map((name) => [name, counts[name].slice(0, -1)])) }
+  const complete = Object.fromEntries(COUNTED.map((name) => [name, counts[name].slice(0, -1)]))
+  return { step, end: end - step, rate: rate * 1000, ...complete }
 }

@@ -28,7 +28,8 @@ const signalRow = ({ name, scheduled }) => html`
 // The signals that jobs are waiting for, from the queue list.
 export function signalsSection(queues) {
   const open = queues.filter(({ name, scheduled }) => scheduled && signalOf({ queue: name }))
-  return open.length > 0 && section('Pending signals', '', table('signals', [['Signal'], ['Waiting jobs', 'n']], open.map(signalRow)))
+  return open.length > 0 && section('Pending signals', '',
+    table('signals', [['Signal'], ['Waiting jobs', 'n']], open.map(signalRow)))
 }
 
 function outcomeOf({ result, error, until, parts, count }, now) {

@@ -10,7 +10,8 @@ const listeners = new Map()
 let isStreaming = false
 let invalidatedAt = 0
 
-export const needsFetch = (since) => !isStreaming || invalidatedAt > since - CACHE_MS || performance.now() - since > MAX_AGE_MS
+export const needsFetch = (since) =>
+  !isStreaming || invalidatedAt > since - CACHE_MS || performance.now() - since > MAX_AGE_MS
 // listener() is called while the element is connected, and also when the tab's visibility changes.
 export const onUpdate = (element, listener) => listeners.set(element, listener)
 

@@ -23,7 +23,6 @@ const statusOf = (member) => {
   if (member.role === 'lost') return 'unreachable'
   if (member.disk_stalled) return 'disk stalled'
   if (member.is_full) return 'disk nearly full'
-  if (member.role === 'leader') return 'up to date'
   return member.lag > MAX_LAG ? `${exact(member.lag)} entries behind` : 'in sync'
 }
 

@@ -40,7 +40,8 @@ const retryingRow = (group) => {
   const { type, message } = titleOf(group)
   return html`
     <tr>
-      <td class="fill"><a class="row-link" href="${queuePage(group.origin, 'scheduled')}"><b>${type}</b> <span class="what">${message}</span></a>
+      <td class="fill"><a class="row-link" href="${queuePage(group.origin, 'scheduled')}">
+        <b>${type}</b> <span class="what">${message}</span></a>
         <p class="note where">${group.origin}</p></td>
       <td class="n">${group.last ? ago(group.last, now()) : '–'}</td>
       <td class="n"><b>${exact(group.tasks)}</b></td>

@@ -83,7 +83,8 @@ class Overview extends Page {
         title: headline(problems.filter(({ severity }) => severity !== 'note').length, failed, isCritical),
         message: html`${ready
           ? html`${waiting(ready)}, latency <b>${formatDuration(now() - oldest)}</b>.`
-          : !isCritical && 'No backlog.'} ${faultTolerance(cluster, problems)} ${!canReadAll() && `Your token can read ${readable().join(', ')}.`}`,
+          : !isCritical && 'No backlog.'} ${faultTolerance(cluster, problems)}
+          ${!canReadAll() && `Your token can read ${readable().join(', ')}.`}`,
       })}
       ${problemList(problems.slice(0, this.isExpanded ? undefined : PROBLEMS_SHOWN))}
       ${problems.length > PROBLEMS_SHOWN && !this.isExpanded && html`<p class="rest">

@@ -31,17 +31,23 @@ const first = (text) => {
 
 const due = ({ at, after }) => (after?.length ? 'after dependencies' : formatDuration(at - now()))
 
+const lastModified = (task) => [ago(task.modified, now())]
+
 // For each state: its query, and its columns besides id and value.
 const STATES = {
-  waiting: { of: (queue) => ({ queue, state: 'ready' }), columns: ['Waiting for'], cells: (task) => [formatDuration(now() - task.at)] },
+  waiting: {
+    of: (queue) => ({ queue, state: 'ready' }),
+    columns: ['Waiting for'],
+    cells: (task) => [formatDuration(now() - task.at)],
+  },
   running: {
     of: (queue) => ({ queue, state: 'claimed' }),
     columns: ['Worker', 'Running for'],
     cells: (task) => [task.claimant, task.claimed_at ? formatDuration(now() - task.claimed_at) : '–'],
   },
   scheduled: { of: (queue) => ({ queue, state: 'delayed' }), columns: ['Due in'], cells: (task) => [due(task)] },
-  failed: { of: (queue) => ({ queue: deadLetterQueue(queue) }), columns: ['Failed'], cells: (task) => [ago(task.modified, now())] },
-  finished: { of: (queue) => ({ queue: resultQueue(queue) }), columns: ['Finished'], cells: (task) => [ago(task.modified, now())] },
+  failed: { of: (queue) => ({ queue: deadLetterQueue(queue) }), columns: ['Failed'], cells: lastModified },
+  finished: { of: (queue) => ({ queue: resultQueue(queue) }), columns: ['Finished'], cells: lastModified },
 }
 
 const has = (query) => (task) =>
@@ -141,7 +147,8 @@ class Queue extends Page {
         message: summary(stats, series, reason),
         actions: [
           tab === 'failed' && stats.failed > 0 &&
-            button('retry', `Retry ${exact(stats.failed)}`, { key: 'r', kind: 'primary', requires: retryPermissions(this.failures) }),
+            button('retry', `Retry ${exact(stats.failed)}`,
+              { key: 'r', kind: 'primary', requires: retryPermissions(this.failures) }),
           stats.paused ? button('resume', 'Resume', { key: 'p', requires }) : button('pause', 'Pause', { key: 'p', requires }),
           button('add', 'Add task', { requires: `insert:${name}` }),
           button('editSettings', 'Settings', { requires }),
@@ -156,9 +163,10 @@ class Queue extends Page {
               ${state(each)} <b>${count(stats[each])}</b></a>`)}
           </nav>
           ${(stats[tab] > ROWS || query) && filter('Filter tasks', 'Filter by ID, value or error')}
-          ${list.length === 0 ? empty(`No ${labelOf(tab)} tasks${query && ` match “${query}”`}`, 'Select another state above.') : html`
+          ${list.length === 0 ? empty(`No ${labelOf(tab)} tasks${query && ` match “${query}”`}`, 'Select another state.') : html`
             ${table('tasks', [['Task'], [tab === 'failed' ? 'Error' : 'Value', 'wide'],
-              ...columns.map((title, n) => [title, n === columns.length - 1 ? 'n' : 'wide'])], list.map(row(cells, tab === 'failed')))}
+              ...columns.map((title, n) => [title, n === columns.length - 1 ? 'n' : 'wide'])],
+            list.map(row(cells, tab === 'failed')))}
             <p class="note foot">${exact(list.length)} of ${tasks(Math.max(stats[tab], list.length))}${
               query && list.length === ROWS && '; more may match'}.
               ${tab === 'failed' && html`<a href="failed.html">Group by error</a>`}</p>`}
@@ -264,7 +272,8 @@ function summary(stats, series, reason) {
   const retrying = series.retried.slice(-4).some(Boolean) && 'Some tasks are failing and will be retried.'
   if (reason?.code === 'after') return html`No task is ready: ${waitReason(reason)}`
   if (!stats.waiting) return retrying || (stats.running ? 'No backlog: new tasks start immediately.' : 'No backlog.')
-  const waits = html`The oldest task has waited <b>${formatDuration(now() - stats.oldest)}</b>${reason ? html`: ${waitReason(reason)}` : '.'}`
+  const latency = formatDuration(now() - stats.oldest)
+  const waits = html`The oldest task has waited <b>${latency}</b>${reason ? html`: ${waitReason(reason)}` : '.'}`
   const recent = (values) => values.slice(-8).reduce((sum, n) => sum + n, 0) / (8 * series.step / 60_000)
   const [added, done, failed] = [series.inserted, series.done, series.failed].map(recent).map(Math.round)
   const fail = failed > 0 && `, ${count(failed)} failed`

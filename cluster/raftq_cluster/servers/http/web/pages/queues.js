@@ -119,8 +119,8 @@ class Queues extends Page {
           ${formatDuration(now() - busiest.oldest)}.`
       : 'No backlog.'
     return html`
-      ${pageHeader({ title: list.length === 1 ? '1 queue' : `${queueList.isTruncated ? 'At least ' : ''}${exact(list.length)} queues`, message,
-        actions: html`<a class="button" href="events.html">Events</a>` })}
+      ${pageHeader({ title: list.length === 1 ? '1 queue' : `${queueList.isTruncated ? 'At least ' : ''}${exact(list.length)} queues`,
+        message, actions: html`<a class="button" href="events.html">Events</a>` })}
       ${list.length === 0 ? gettingStarted : html`
         ${filter('Filter queues', 'Filter by name')}
         ${table('queues', this.columns, found.slice(0, this.rows).map(row(ran)))}

@@ -111,7 +111,8 @@ function gone({ history }) {
     ${pageHeader({
       breadcrumb: breadcrumbOf(base),
       title: titleOf(base.split('/').at(-1), last.id),
-      message: html`${mark(last.kind === 'done' ? 'finished' : 'cancelled', last.kind)} ${ago(last.at, now())}${by.length > 0 && ', '}${by}`,
+      message: html`${mark(last.kind === 'done' ? 'finished' : 'cancelled', last.kind)}
+        ${ago(last.at, now())}${by.length > 0 && ', '}${by}`,
     })}
     ${historySection(history, first.kind === 'inserted' ? first.at : 0)}`
 }
@@ -293,7 +294,8 @@ class Task extends Page {
   delete() {
     const { task } = this.data
     const ids = [task.id, ...(waitsForChildren(task) && task.after || [])]
-    const batches = Array.from({ length: Math.ceil(ids.length / MAX_DEPENDENCIES) }, (_, n) => ids.slice(n * MAX_DEPENDENCIES, (n + 1) * MAX_DEPENDENCIES))
+    const batches = Array.from({ length: Math.ceil(ids.length / MAX_DEPENDENCIES) },
+      (_, n) => ids.slice(n * MAX_DEPENDENCIES, (n + 1) * MAX_DEPENDENCIES))
     return this.perform(remove(batches.map((batch) => ({ ids: batch }))))
   }
 

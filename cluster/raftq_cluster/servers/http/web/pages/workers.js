@@ -85,11 +85,13 @@ class Workers extends Page {
       this.recentlyExpired(),
       workers(),
     ])
-    const longestFirst = found.flatMap((response) => response.tasks).sort((a, b) => (a.claimed_at ?? now()) - (b.claimed_at ?? now()))
+    const longestFirst = found.flatMap((response) => response.tasks)
+      .sort((a, b) => (a.claimed_at ?? now()) - (b.claimed_at ?? now()))
     const claimed = Map.groupBy(longestFirst, ({ claimant }) => claimant)
     const lost = Map.groupBy(expired, ({ by }) => by)
     const byName = new Map(known.map((worker) => [worker.name, worker]))
-    const waiting = [...byName.values()].filter(({ last_seen_at: at, ended_at: end }) => !end && now() - at < IDLE_MS).map(({ name }) => name)
+    const waiting = [...byName.values()]
+      .filter(({ last_seen_at: at, ended_at: end }) => !end && now() - at < IDLE_MS).map(({ name }) => name)
     const isGone = (name) => byName.get(name)?.ended_at
     const all = [...new Set([...lost.keys(), ...claimed.keys(), ...waiting])].filter((name) => !isGone(name)).map((name) => ({
       name,
@@ -130,7 +132,8 @@ class Workers extends Page {
   }
 }
 
-const gettingStarted = empty('Start a worker', 'A worker runs the jobs of a Python module, or with --exec a command for each task.',
+const gettingStarted = empty('Start a worker',
+  'A worker runs the jobs of a Python module, or with --exec a command for each task.',
   html`<rq-command line="raftq work MODULE"></rq-command>`)
 
 customElements.define('rq-workers', Workers)
