@@ -209,7 +209,7 @@ def test_failed_page_requeues_all_tasks_of_error_after_one_confirmation(shop: Sh
 
     page.route("**/v1/tasks?queue=*", empty_first_page)
     page.locator("tr", has_text="/shop/ship").get_by_role("checkbox").check()
-    page.get_by_role("button", name="Retry").click()
+    page.get_by_role("button", name="Retry", exact=True).click()
     dialog = page.get_by_role("dialog")
     expect(dialog).to_be_visible()
     assert Axe().run(page).response["violations"] == []
@@ -278,7 +278,7 @@ def test_failed_page_requeues_ten_first_and_reports_missing_worker(shop: Shop) -
     page = shop.open("failed.html")
     page.get_by_role("row", name="/shop/pack-up").get_by_role("link").click()
     page.get_by_role("link", name=failed[-1].id).click()
-    page.get_by_role("button", name="Retry").click()
+    page.get_by_role("button", name="Retry", exact=True).click()
     expect(page.locator(".summary")).to_contain_text("waiting")
     page.go_back()
     expect(page.get_by_role("row", name=failed[0].id)).to_be_visible()
@@ -413,7 +413,7 @@ def test_queue_page_resume_keeps_setting_only_to_override_prefix(shop: Shop) -> 
 def test_dashboard_disables_buttons_for_read_only_token(shop: Shop) -> None:
     failed = shop.failed_task("/shop/charge")
     page = shop.open(f"task.html?id={failed.id}", token="reader")
-    button = page.get_by_role("button", name="Retry")
+    button = page.get_by_role("button", name="Retry", exact=True)
     expect(button).to_be_disabled()
     assert "delete:/shop/charge/err" in str(button.get_attribute("title"))
     page.context.close()

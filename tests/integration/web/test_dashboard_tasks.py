@@ -15,7 +15,7 @@ def test_task_page_shows_progress_note_and_condensed_history(shop: Shop) -> None
         (held,) = shop.client.modify(changes=[held.change(value=value)]).changed
         (held,) = shop.client.renew([held], lease="10m").renewed
     page = shop.open(f"task.html?id={held.id}")
-    expect(page.locator(".details")).to_contain_text("Notepage 4 of 9")
+    expect(page.locator(".details")).to_contain_text("Progresspage 4 of 9")
     expect(page.locator(".history b")).to_have_text(["renewed", "claimed", "inserted"])
     expect(page.locator("rq-timeline rect")).to_have_class("open")
     page.context.close()
