@@ -1,7 +1,7 @@
-"""The inputs that are kept: a text file for each target, a line for each input, ``NAME BASE64``.
+"""The corpus: a text file for each target, a line for each input, ``NAME BASE64``.
 
-``seed-…`` are written by the target's ``seeds()``, ``found-…`` by searches that met something new, ``crash-…`` once broke a
-property and are mended.
+``seed-…`` come from the target's ``seeds()``, ``found-…`` added coverage in a search, and ``crash-…`` are regression
+inputs for fixed bugs.
 """
 
 import base64
@@ -29,7 +29,7 @@ def target(name: str) -> ModuleType:
 
 
 def kept(name: str) -> dict[str, bytes]:
-    """All inputs of a target that are kept."""
+    """The corpus of a target."""
     path = CORPUS / f"{name}.txt"
     lines = path.read_text("ascii").splitlines() if path.exists() else []
     words = (line.split(" ") for line in lines)
@@ -44,12 +44,12 @@ def keep(name: str, inputs: dict[str, bytes]) -> None:
 
 
 def seeded(name: str) -> dict[str, bytes]:
-    """The inputs of a target with its seeds written anew."""
+    """The inputs of a target with its seeds regenerated."""
     rest = {word: data for word, data in kept(name).items() if not word.startswith("seed-")}
     seeds = dict.fromkeys(target(name).seeds())
     return {f"seed-{number:03d}": data for number, data in enumerate(seeds)} | rest
 
 
 def word_of(data: bytes) -> str:
-    """What an input is called in which something new was met."""
+    """The name of an input that added coverage."""
     return f"found-{blake2b(data, digest_size=6).hexdigest()}"

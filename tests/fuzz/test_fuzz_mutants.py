@@ -131,7 +131,7 @@ def test_every_fuzz_target_has_mutant() -> None:
 
 @pytest.mark.parametrize(
     ("name", "place", "word", "bug"),
-    [*((name, *planted) for name, planted in MUTANTS.items()), *OTHERS],
+    [*((name, *mutant) for name, mutant in MUTANTS.items()), *OTHERS],
 )
 def test_fuzz_corpus_catches_mutant(
     monkeypatch: pytest.MonkeyPatch, name: str, place: Any, word: str, bug: Any

@@ -383,21 +383,21 @@ async def test_incomplete_export_raises_instead_of_finishing(
     await subject.do(transact(doc_inserts=[doc("d1", "k1")]))
     forgotten = {WAITING: "1, docs=1", DOC: "docs=0", KEY: "keys=0"}
     for kind, says in forgotten.items():
-        with monkeypatch.context() as planted:
-            forget(planted, kind)
+        with monkeypatch.context() as patch:
+            forget(patch, kind)
             with pytest.raises(BackendError, match=f"the export is incomplete: .*{says}"):
                 await exported(subject)
     assert (await exported(subject)).counts["tasks"] == 2
 
 
-def forget(planted: pytest.MonkeyPatch, kind: int) -> None:
+def forget(patch: pytest.MonkeyPatch, kind: int) -> None:
     """Let exports of any backend pass over one kind of records."""
     counted = snapshot._counted
 
     def generated(records: Iterable[Any]) -> Iterator[Any]:
         return (record for record in counted(records) if record[0] != kind)
 
-    planted.setattr(snapshot, "_counted", generated)
+    patch.setattr(snapshot, "_counted", generated)
 
 
 @pytest.mark.asyncio

@@ -76,8 +76,8 @@ def next_version(monkeypatch: pytest.MonkeyPatch) -> int:
     """A later raftq, whose schema has one more step."""
     steps = schema.migrations(NAME)
     version = steps[-1].version + 1
-    sql = f"ALTER TABLE {NAME}.store ADD COLUMN planted integer DEFAULT 7"
-    steps.append(schema.Migration(version, "planted", sql))
+    sql = f"ALTER TABLE {NAME}.store ADD COLUMN added integer DEFAULT 7"
+    steps.append(schema.Migration(version, "added", sql))
     monkeypatch.setattr(schema, "migrations", lambda _name: steps)
     monkeypatch.setattr(schema, "latest_version", lambda: version)
     return version
@@ -93,7 +93,7 @@ async def test_schema_upgrade_keeps_data(next_version: int) -> None:
     assert "run raftqd pg upgrade" in await refusal(Database(shared_server().dsn, NAME))
     done = await schema.migrate(connection, NAME, init=False)
     assert done == (next_version - 1, next_version)
-    assert await connection.fetchval(f"SELECT planted FROM {NAME}.store") == 7
+    assert await connection.fetchval(f"SELECT added FROM {NAME}.store") == 7
     assert await connection.fetchval(f"SELECT id FROM {NAME}.inbox") == "t"
     await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
     await connection.close()

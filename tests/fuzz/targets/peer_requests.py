@@ -35,17 +35,17 @@ def fuzz(data: bytes) -> None:
 def seeds() -> Iterator[bytes]:
     """Each of them, and nesting without end."""
     members = encode_members([Member("n1", "h:1", True, "b1")])
-    for question in (
+    for request in (
         join_messages.IdentifyRequest(),
         join_messages.JoinRequest(peer="h:1"),
         join_messages.AdmitNotice(cluster_id="c1", members=members, index=7),
     ):
-        yield b"\0" + join_messages.encode(question)
+        yield b"\0" + join_messages.encode(request)
     formed = join_messages.FormedNode(
         cluster_id="c1", node_id="n1", data_dir_id="b1", members=members, index=7, is_committed=True,
         first_members=members, first_index=1,
     )  # fmt: skip
-    for answer in (
+    for response in (
         join_messages.UnformedNode(node_id="n1", data_dir_id="b1", initial={"n1": "h:1"}),
         formed,
         join_messages.JoinAccepted(cluster_id="c1", members=members, index=7),
@@ -54,7 +54,7 @@ def seeds() -> Iterator[bytes]:
         join_messages.JoinRefused(why="no"),
         join_messages.AdmitAccepted(),
     ):
-        yield b"\1" + join_messages.encode(answer)
+        yield b"\1" + join_messages.encode(response)
     said = Hello(
         min_protocol=2, max_protocol=2, purpose="peer", cluster_id="c1", node_id="n2", data_dir_id="b2", end=(1, 2)
     )  # fmt: skip

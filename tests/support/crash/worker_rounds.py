@@ -191,7 +191,7 @@ class WorkerRounds:
         elif str(after.number) in self._late_leases():
             self._late += 1
         else:
-            yield f"done twice: job {before.number}, in {before.pid} and {after.pid}"
+            yield f"executed twice: job {before.number}, in {before.pid} and {after.pid}"
 
     def _late_leases(self) -> list[str]:
         return _LATE.findall(self._log.read_text(errors="replace"))
