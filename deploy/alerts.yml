@@ -1,7 +1,7 @@
 # Alerts of raftq nodes. The job is called raftq in prometheus.yml; it can have the nodes of several clusters.
 #
-# Most alerts come from raftq_problems, in which each node says what needs attention: the same list as on the web page
-# and in `raftq check`. The nodes know their cluster, so an alert also comes if Prometheus does not know of a node.
+# Most alerts come from raftq_problems, which has the same problems as the dashboard and
+# `raftq check`. The nodes know their cluster, so alerts also fire if Prometheus does not know of a node.
 groups:
   - name: raftq
     rules:
@@ -12,40 +12,40 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "No node of cluster {{ $labels.cluster }} answers"
-          description: All its nodes are down, or Prometheus cannot reach them, or its token is refused. If the cluster was removed, this ends after a day.
+          summary: "No node of cluster {{ $labels.cluster }} is reachable"
+          description: All its nodes are down, Prometheus cannot reach them, or its token is refused. If the cluster was removed, this alert resolves after a day.
 
       - alert: RaftqNodeDown
         expr: up{job="raftq"} == 0
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: The others go on while they are a majority. If it stopped itself, its log says why (docs/operations.md). Bring it back, or replace it (docs/cluster.md).
+          summary: "{{ $labels.instance }} is down"
+          description: The cluster stays available while it has a quorum. If it stopped itself, its log says why (docs/operations.md). Restart it, or replace it (docs/cluster.md).
 
       - alert: RaftqCannotWrite
         expr: max by (cluster) (raftq_problems{kind=~"no_leader|cannot_commit"}) > 0
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "Cluster {{ $labels.cluster }} takes no changes"
-          description: It has no leader, the leader's disk hangs, or PostgreSQL does not answer. `raftq check` says which, and what to do.
+          summary: "Cluster {{ $labels.cluster }} cannot commit writes"
+          description: It has no leader, the leader's disk is stalled, or PostgreSQL does not respond. `raftq check` says which, and what to do.
 
       - alert: RaftqNodeLost
         expr: max by (cluster, node) (raftq_problems{kind="node_lost"}) > 0
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "The other nodes do not hear {{ $labels.node }}"
-          description: Start it again, or put another one in its place (raftq cluster replace).
+          summary: "The other nodes cannot reach {{ $labels.node }}"
+          description: Restart or replace it (raftq cluster replace).
 
       - alert: RaftqNodeLagging
         expr: max by (cluster, node) (raftq_problems{kind="node_lagging"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} falls behind"
-          description: It is too slow for the load, or its disk or its connection is.
+          summary: "{{ $labels.node }} is lagging behind the leader"
+          description: Its CPU, disk or network is too slow for the load.
 
       - alert: RaftqNodeWarning
         expr: max by (cluster, node) (raftq_problems{kind="node_warning"}) > 0
@@ -53,14 +53,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} has a warning"
-          description: A disk or the memory is nearly full, a certificate ends soon, or a clock is wrong. `raftq check` says which.
+          description: A disk or the memory is nearly full, a certificate expires soon, or a clock is skewed. `raftq check` says which.
 
       - alert: RaftqNoWorker
         expr: max by (cluster, queue) (raftq_problems{kind="no_worker"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "The last worker of {{ $labels.queue }} has ended, and {{ $value }} tasks wait"
+          summary: "The last worker of {{ $labels.queue }} has exited, and {{ $value }} tasks are waiting"
           description: Start workers again. `raftq workers` shows where the last ones ran.
 
       - alert: RaftqHighRetryRate
@@ -68,7 +68,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "Many attempts in {{ $labels.queue }} fail; {{ $value }} tasks will be tried again"
+          summary: "Many attempts in {{ $labels.queue }} fail; {{ $value }} tasks will be retried"
           description: "See the errors: raftq failures {{ $labels.queue }} --retrying"
 
       - alert: RaftqTasksFailed
@@ -76,7 +76,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} tasks of {{ $labels.queue }} have failed for good, with a new error"
+          summary: "{{ $value }} tasks of {{ $labels.queue }} were dead-lettered with a new error"
           description: "See why: raftq failures {{ $labels.queue }} --why"
 
       - alert: RaftqQueueBacklog
@@ -84,28 +84,28 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} tasks of {{ $labels.queue }} wait for too long, or soon will"
-          description: Its workers are too few or too slow, or a limit of the queue holds the tasks back. `raftq check` says which.
+          summary: "{{ $value }} tasks of {{ $labels.queue }} have waited too long, or soon will"
+          description: Its workers are too few or too slow, or a queue limit throttles the tasks. `raftq check` says which.
 
       - alert: RaftqHighEventLoopDelay
         expr: histogram_quantile(0.9, sum by (cluster, instance, le) (rate(raftq_event_loop_delay_seconds_bucket[5m]))) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is often {{ $value | humanizeDuration }} late"
-          description: It gets too little CPU time, or has too much to do. If it leads, all others wait for it (raftq cluster transfer).
+          summary: "The p90 event loop delay of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: It is starved of CPU time or overloaded. If it is the leader, it slows down the whole cluster (raftq cluster transfer).
 
       - alert: RaftqFrequentLeaderChanges
         expr: changes(raftq_raft_term[10m]) > 5
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has seen {{ $value }} terms in ten minutes"
-          description: Elections follow each other; look at the network, the disks' syncs and the load.
+          description: Elections are frequent. Check the network, the disks' sync latency and the load.
 
       - alert: RaftqHighErrorRate
         expr: sum by (cluster, instance) (rate(raftq_http_requests_total{status=~"5.."}[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot do what is asked of it"
-          description: Answers 5xx; the node's log says why.
+          summary: "{{ $labels.instance }} returns server errors"
+          description: It responds with status 5xx. See the node's log.

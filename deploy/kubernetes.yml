@@ -14,7 +14,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: 7677}, {port: 7979}] # from everywhere: clients have tokens
-    - ports: [{port: 7678}] # only nodes have anything to say to nodes
+    - ports: [{port: 7678}] # peer traffic, from nodes only
       from:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: raftq}
@@ -24,7 +24,7 @@ kind: PodDisruptionBudget
 metadata:
   name: raftq
 spec:
-  maxUnavailable: 1 # the others go on without one of them
+  maxUnavailable: 1 # the cluster keeps its quorum
   unhealthyPodEvictionPolicy: AlwaysAllow # a broken pod can move, whatever the others do
   selector:
     matchLabels: {app.kubernetes.io/name: raftq}
@@ -76,10 +76,10 @@ spec:
           nodeTaintsPolicy: Honor # do not count machines that take no pods, such as the control plane
           labelSelector:
             matchLabels: {app.kubernetes.io/name: raftq}
-      # A node waits for up to ten minutes until the others can go on without it (preStop).
+      # A node waits for up to ten minutes until the others have a quorum without it (preStop).
       terminationGracePeriodSeconds: 660
       automountServiceAccountToken: false
-      enableServiceLinks: false # they would set RAFTQ_PORT and the like, which are no settings
+      enableServiceLinks: false # they would set RAFTQ_PORT and the like, which are not settings
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001

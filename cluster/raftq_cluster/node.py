@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 
     _Reloading: TypeAlias = TokenStore | ServerTls | ClusterSecret | PeerNetwork | ShardFile
 
-_BACKEND_STOP_S: Final = 30.0  # timeout for stopping the backend, in case its disk hangs
+_BACKEND_STOP_S: Final = 30.0  # timeout for stopping the backend, in case its disk stalls
 # The interval between checks for changed files, such as tokens and certificates.
 _FILE_CHECK_INTERVAL_S: Final = 1.0
 _MEMORY_NODE_ID: Final = "n1"
@@ -95,7 +95,7 @@ class Node:
         self._settings = settings
         self._stopping = stopping
         self._failure = ""  # the message of the first fatal error
-        # The parts that ``reload`` reads again. ``run`` creates those that the settings ask for.
+        # The components that ``reload`` refreshes. ``run`` creates those that the settings ask for.
         self._tls: ServerTls | None = None  # in ``_read_files``
         self._tokens: TokenStore | None = None
         self._secret: ClusterSecret | None = None  # in ``_make_raft_backend``
@@ -128,7 +128,7 @@ class Node:
         self._stopping.set()
 
     def reload(self) -> None:
-        """Read the tokens, certificates, cluster secret and shard file again, whether they have changed or not."""
+        """Reload the tokens, certificates, cluster secret and shard file, whether they have changed or not."""
         self._refresh(always=True)
 
     async def _start(self, service: Service) -> bool:
@@ -367,13 +367,13 @@ class Node:
             self._refresh()
 
     def _refresh(self, *, always: bool = False) -> None:
-        """Read the files again that have changed, or all files if ``always`` is true."""
+        """Reload the files that have changed, or all files if ``always`` is true."""
         parts: list[_Reloading | CertificateExpiry] = [*self._reloading_parts(), self._certificates]
         for part in parts:
             try:
                 part.refresh(always=always)
             except Exception:  # noqa: BLE001 - an error must not end the reloading of all files
-                _log.exception("a file could not be read again")
+                _log.exception("a file could not be reloaded")
 
     def _reload_warnings(self, node_id: str) -> Iterator[str]:
         """Yield a warning for each file that failed to reload. The node uses the old contents, but cannot restart."""

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: raftq
-description: A task queue for work that must not get lost
+description: A distributed task queue, replicated with Raft
 type: application
 version: 0.1.0
 appVersion: 0.1.0

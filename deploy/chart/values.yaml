@@ -1,6 +1,6 @@
 # Settings of the chart. docs/deploying.md#kubernetes says how to make the secrets.
 image: raftq:0.1.0 # docker build --tag YOUR_REGISTRY/raftq:0.1.0 .
-nodes: 3 # 3 go on if one fails, 5 if two fail; up to 5 have certificates
+nodes: 3 # 3 tolerate one failure, 5 tolerate two; up to 5 have certificates
 
 # Secrets that you create: the files of the nodes, and what the raftq command in the pods needs.
 secret: raftq
@@ -30,5 +30,5 @@ affinity: {}
 metrics: # for the Prometheus operator
   podMonitor: false
   rules: false # the alerts of alerts.yml
-  labels: {} # by which your Prometheus chooses monitors and rules
+  labels: {} # by which your Prometheus selects monitors and rules
   tokenSecret: {name: raftq-client, key: admin.token} # a token with read:* is enough

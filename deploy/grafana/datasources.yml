@@ -1,4 +1,4 @@
-# Grafana of docker-compose.cluster.yml asks the Prometheus beside it.
+# Grafana of docker-compose.cluster.yml queries the Prometheus of the same file.
 apiVersion: 1
 datasources:
   - name: Prometheus

@@ -1,4 +1,4 @@
-"""``scripts/e2e alerts``: Prometheus fires each rule of deploy/alerts.yml in the situation that it describes, and no other time.
+"""``scripts/e2e alerts``: check that each rule of deploy/alerts.yml fires in its condition, and only then.
 
 Two clusters report to one Prometheus, which does not wait for as long as the rules say.
 """
@@ -30,7 +30,7 @@ RECORDED_ONLY: Final = {
     "RaftqHighEventLoopDelay",
 }  # a busy machine makes nodes slow
 SCRAPE_S: Final = 5
-SILENCE_S: Final = 60  # within it, a node tells that a queue only grows
+SILENCE_S: Final = 60  # within it, a node reports a growing backlog
 QUEUES: Final = 200
 ERRORS: Final = 60  # in the five minutes that the rule looks at
 CERTIFICATES: Final = (("ca", "ca.pem"), ("cert", "n1.pem"), ("key", "n1.key"))
@@ -41,7 +41,7 @@ scrape_configs:
   - job_name: raftq
     file_sd_configs: [{{files: [nodes.json]}}]
 """
-# What takes long to bring about, as the metrics of a node show it.
+# Recorded metrics for conditions that take long to reproduce.
 RECORDED: Final = """
 rule_files: [alerts.yml]
 tests:
@@ -72,7 +72,7 @@ class Prometheus:
         (group,) = document["groups"]
         group["rules"] = [rule for rule in group["rules"] if rule["alert"] not in RECORDED_ONLY]
         for rule in group["rules"]:
-            rule["for"] = "6s"  # so that it takes two answers of a node
+            rule["for"] = "6s"  # so that it takes two scrapes of a node
         self.names = {rule["alert"] for rule in group["rules"]}
         (folder / "alerts.yml").write_text(yaml.safe_dump(document), "utf-8")
         (folder / "prometheus.yml").write_text(CONFIG, "utf-8")
@@ -102,7 +102,7 @@ class Prometheus:
         new.rename(self._folder / "nodes.json")
 
     def ask(self, query: str) -> list[dict[str, Any]]:
-        """Give the series that a query finds."""
+        """Return the series that a query finds."""
         try:
             with urlopen(f"{self._url}/api/v1/query?query={quote(query)}", timeout=30) as answer:
                 found: list[dict[str, Any]] = json.load(answer)["data"]["result"]
@@ -111,7 +111,7 @@ class Prometheus:
         return found
 
     def alerts(self) -> list[dict[str, str]]:
-        """Give the labels of all alerts that fire."""
+        """Return the labels of all alerts that fire."""
         try:
             with urlopen(f"{self._url}/api/v1/alerts", timeout=30) as answer:
                 found = json.load(answer)["data"]["alerts"]
@@ -122,7 +122,7 @@ class Prometheus:
         return firing
 
     def has(self, name: str, **labels: str) -> bool:
-        """Tell whether an alert with these labels fires."""
+        """Return whether an alert with these labels fires."""
         wanted = {"alertname": name, **labels}.items()
         return any(wanted <= alert.items() for alert in self.alerts())
 
@@ -140,7 +140,7 @@ def fill(client: Client) -> None:
 
 
 def fail_and_wait(prometheus: Prometheus, client: Client, cluster: str) -> None:
-    """Let tasks fail, lose their worker, and come faster than they go, in the smallest of many queues."""
+    """Let tasks fail, lose their worker, and arrive faster than they are claimed, in the smallest of many queues."""
     client.put("/refund", 1)
     (task,) = client.claim("/refund")
     client.dead_letter(task, err="card refused")
@@ -170,7 +170,7 @@ def fill_a_disk(prometheus: Prometheus, folder: Path, nodes: list[str]) -> None:
 
 
 def elect(prometheus: Prometheus, shop: ClusterProcess) -> None:
-    """Let another node lead again and again."""
+    """Transfer leadership repeatedly."""
     with Client(shop.text_url()) as client:
         for _ in range(7):
             shop.leader()
@@ -180,7 +180,7 @@ def elect(prometheus: Prometheus, shop: ClusterProcess) -> None:
 
 
 def lose_nodes(prometheus: Prometheus, shop: ClusterProcess, others: list[str]) -> None:
-    """End one node after the other, while the other cluster is healthy."""
+    """Stop the nodes one by one, while the other cluster is healthy."""
     cluster = shop.status("n1")["cluster_id"]
     http = {id_: node.facts["http"] for id_, node in shop.nodes.items()}
     shop.kill("n3")

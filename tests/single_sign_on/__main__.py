@@ -138,7 +138,7 @@ def people_of_vault(page: Page, url: str, vault: Vault, _other: str) -> None:
     vault.hangs_after_login = True
     page.goto(f"{url}/ui/sign-in.html")
     page.get_by_role("button", name=f"Sign in with {vault.address}").click()
-    expect(page.get_by_role("alert")).to_contain_text("does not answer this node: timed out")
+    expect(page.get_by_role("alert")).to_contain_text("is unreachable from this node: timed out")
     vault.process.send_signal(signal.SIGCONT)
     tell("Vault: it hangs, and the page says so")
 

@@ -99,7 +99,7 @@ class Node:
     def _sweep_if_due(self) -> None:
         """Sweep the queues with ``gc=`` in their names if that is due. Real nodes do this in the background."""
         now_s = self._clock.monotonic()
-        if now_s - self._swept_s >= queue_gc.PAUSE_S:
+        if now_s - self._swept_s >= queue_gc.INTERVAL_S:
             self._swept_s = now_s
             NodeTask(self._loop, self._service.collector.sweep())  # creating it starts it
             self._run_until_idle()

@@ -1,4 +1,4 @@
-"""Find the file with the secret that all nodes of a cluster share, and read it again when it has changed.
+"""Find the file with the secret that all nodes of a cluster share, and reload it when it changes.
 
 Without ``--cluster-secret-file``, all nodes that a user runs on one machine share a file in the user's home directory.
 The node that starts first creates it. If that file cannot be created or read, as in a service or a container without a

@@ -1,4 +1,4 @@
-"""An OpenID Connect provider (an *issuer*) in the tokens file: its metadata, its keys, and the permissions it grants.
+"""An OpenID Connect provider (issuer) in the tokens file: its metadata, its keys, and the permissions it grants.
 
 :class:`Issuer` keeps the keys and decides when they are due; ``signed_tokens`` makes it fetch them. All requests to a
 provider go through a :class:`Fetch`, which is :func:`fetch_from_provider` except in tests.
@@ -44,7 +44,7 @@ _log = structlog.get_logger(__name__)
 
 
 class ProviderUnavailableError(Exception):
-    """The node needs an answer from a provider and has none yet, so the client should retry.
+    """The node needs a response from a provider and has none yet, so the client should retry.
 
     The message is one sentence without a full stop.
     """
@@ -64,8 +64,8 @@ class IssuerEntry(msgspec.Struct, forbid_unknown_fields=True):
     ``name`` is the claim that names a token's owner. ``ca`` is the CA file for the provider's TLS certificate.
     ``token_file`` contains a bearer token, for a provider whose keys are not public.
 
-    With a ``client_id``, people can sign in on the web page. If that client has a secret, it is in
-    ``client_secret_file``. The page requests those scopes in ``scope`` that the provider supports.
+    With a ``client_id``, people can sign in on the dashboard. If that client has a secret, it is in
+    ``client_secret_file``. The dashboard requests those scopes in ``scope`` that the provider supports.
     """
 
     url: str
@@ -80,7 +80,7 @@ class IssuerEntry(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def audiences(self) -> list[str]:
-        """The audiences of which a token must name one. The ID tokens of the web page name its ``client_id``."""
+        """The audiences of which a token must name one. The ID tokens of the dashboard name its ``client_id``."""
         return [self.audience, self.client_id] if self.client_id else [self.audience]
 
 
@@ -190,7 +190,7 @@ class Issuer:
         Concurrency is limited to ``MAX_EXCHANGES``, because unauthenticated clients can trigger this request.
 
         Raises:
-            ProviderUnavailableError: the provider does not answer.
+            ProviderUnavailableError: the provider does not respond.
         """
         try:
             async with self._exchange_slots:
@@ -199,7 +199,7 @@ class Issuer:
                 )
         except (OSError, HTTPException, ValueError) as error:  # ValueError: no usable endpoint
             raise ProviderUnavailableError(
-                f"{self.host} does not answer this node: {error}"
+                f"{self.host} is unreachable from this node: {error}"
             ) from None
 
     def _fetch_keys(self) -> tuple[Metadata, dict[str, Any]]:
@@ -219,7 +219,7 @@ class Issuer:
         }
 
     def _for_browsers(self, url: str) -> str:
-        """Return an address for the web page. One without TLS becomes "", so that the keys can still be used."""
+        """Return an address for the dashboard. One without TLS becomes "", so that the keys can still be used."""
         try:
             if url:
                 _require_tls(url.replace("\\", "/"))  # browsers read a backslash as a slash
@@ -274,7 +274,7 @@ def _owner_name(claim: str, host: str) -> str:
 
 
 def _client_credentials(entry: IssuerEntry) -> str:
-    """Return the HTTP Basic credentials of the web page's client (RFC 6749, section 2.3.1)."""
+    """Return the HTTP Basic credentials of the dashboard's client (RFC 6749, section 2.3.1)."""
     secret = Path(entry.client_secret_file).read_text().strip()
     return b64encode(f"{quote_plus(entry.client_id)}:{quote_plus(secret)}".encode()).decode()
 

@@ -35,7 +35,7 @@ _log = structlog.get_logger(__name__)
 
 
 class Requirement(NamedTuple):
-    """A right that a request needs on a queue or namespace. ``pattern`` is a name, or a prefix followed by ``*``."""
+    """A permission required on a queue or namespace. ``pattern`` is a name, or a prefix followed by ``*``."""
 
     permission: int
     pattern: str
@@ -70,7 +70,7 @@ class PolicyAgent:
     async def allows(
         self, principal: Principal, claimant: str, requirements: Iterable[Requirement]
     ) -> bool | None:
-        """Return whether the policy grants all ``requirements`` together, or None if the agent gives no valid answer."""
+        """Return whether the policy grants all ``requirements`` together; None without a valid response."""
         query = _encode_query(principal, claimant, requirements)
         digest = blake2b(query, digest_size=32).digest()
         now_s = self._monotonic()
@@ -93,10 +93,10 @@ class PolicyAgent:
             await self._session.close()
 
     async def _send_query(self, query: bytes) -> bool | None:
-        """Return the agent's decision, or None if it does not answer, or answers with an error or malformed JSON.
+        """Return the agent's decision, or None if it does not respond, or responds with an error or malformed JSON.
 
-        After None, the client gets ``unavailable`` and can retry, because the failure may pass. An agent that has no
-        policy gives False: it has answered, nothing allows the request, and a retry would get the same answer.
+        After None, the client gets ``unavailable`` and can retry, because the failure may be transient. An agent that
+        has no policy gives False: nothing allows the request, so a retry would get the same decision.
         """
         if self._session is None:
             self._session = aiohttp.ClientSession(
@@ -113,7 +113,7 @@ class PolicyAgent:
             ) as response:
                 result = msgspec.json.decode(await response.read(), type=_Response).result
         except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
-            self._set_failure(str(error) or f"no answer in {TIMEOUT_S:g} s")
+            self._set_failure(str(error) or f"no response in {TIMEOUT_S:g} s")
             return None
         self._set_failure("" if result else _NO_POLICY)
         return result is not None and result.allow

@@ -1,14 +1,14 @@
-"""Sign users of the web page in with their company accounts: OpenID Connect authorization code flow with PKCE.
+"""Sign users of the dashboard in with their company accounts: OpenID Connect authorization code flow with PKCE.
 
-The page redirects the user to the provider, which redirects back with a code. The page sends the code to any node, and
-the node exchanges it for a token. The node keeps no state between these steps.
+The dashboard redirects the user to the provider, which redirects back with a code. The dashboard sends the code to any
+node, and the node exchanges it for a token. The node keeps no state between these steps.
 
-The page does not do the exchange itself, because every provider would have to allow every address of the page (CORS),
-and the page's content security policy would have to allow every provider. The browser would also hide the reason for a
-failure from the page.
+The dashboard does not do the exchange itself, because every provider would have to allow every address of the dashboard
+(CORS), and the dashboard's content security policy would have to allow every provider. The browser would also hide the
+reason for a failure from the dashboard.
 
-If the page's client has a secret, only the nodes know it. A stolen code is useless, because the node also requires the
-PKCE verifier, which only the browser tab has. The node compares the verifier's hash with the token's nonce.
+If the dashboard's client has a secret, only the nodes know it. A stolen code is useless, because the node also requires
+the PKCE verifier, which only the browser tab has. The node compares the verifier's hash with the token's nonce.
 
 raftq uses the ID token, because that token is issued for raftq as the client. The access tokens of many providers are
 opaque to everyone but the provider.
@@ -32,7 +32,7 @@ from raftq_cluster.auth.signed_tokens import (
 
 
 class Provider(Reply):
-    """What the page needs to redirect a user to a provider.
+    """What the dashboard needs to redirect a user to a provider.
 
     ``authorization_endpoint`` is empty until the node has fetched the provider's metadata, or if that URL lacks TLS.
     """
@@ -97,7 +97,7 @@ async def sign_in(signed: SignedTokens, request: SignInRequest) -> SignedIn:
     """Exchange a code or a refresh token for an ID token, and verify that token.
 
     Raises:
-        ProviderUnavailableError: the provider does not answer.
+        ProviderUnavailableError: the provider does not respond.
         TokenRefusedError: the provider refuses, or this node does not accept the token.
     """
     issuer = signed.issuers.get(request.issuer)
@@ -119,10 +119,10 @@ async def sign_in(signed: SignedTokens, request: SignInRequest) -> SignedIn:
         response = decode_response(await issuer.exchange(form), _TokenResponse)
     except msgspec.DecodeError as error:
         raise ProviderUnavailableError(
-            f"{issuer.host} does not answer as a provider does: {error}"
+            f"{issuer.host} sent an invalid token response: {error}"
         ) from None
     if not response.id_token:
-        reason = response.error_description or response.error or "it gave no ID token"
+        reason = response.error_description or response.error or "it returned no ID token"
         raise TokenRefusedError(f"{issuer.host} refuses: {reason}")
     verified = await _verify_token(signed, issuer, response.id_token)
     if request.code and verified.claims.get("nonce") != _challenge(request.code_verifier):
@@ -150,5 +150,5 @@ async def _verify_token(signed: SignedTokens, issuer: Issuer, token: str) -> Ver
 
 
 def _challenge(verifier: str) -> str:
-    """Hash a code verifier (RFC 7636, section 4.2). The page uses this hash as nonce, too."""
+    """Hash a code verifier (RFC 7636, section 4.2). The dashboard uses this hash as nonce, too."""
     return urlsafe_b64encode(sha256(verifier.encode()).digest()).rstrip(b"=").decode()

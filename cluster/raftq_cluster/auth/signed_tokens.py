@@ -1,14 +1,15 @@
 """Verify tokens (JWTs) signed by a single sign-on provider (OpenID Connect), and map their claims to permissions.
 
 To check a token, a node needs only the provider's public keys. It fetches them in the background, and keeps the old
-ones while the provider does not answer. So no request waits for the provider, and valid tokens are accepted even while
-it is down. What may go wrong:
+ones while the provider does not respond. So no request waits for the provider, and valid tokens are accepted even while
+it is down. Failure cases:
 
-- *The provider has a new key.* The node fetches the keys at once. Until they arrive, it cannot check a token with the
-  new key, so it tells the client to retry. Within ``MIN_FETCH_INTERVAL_S`` of the last fetch, it refuses the token instead.
+- *The provider rotates its keys.* The node fetches the keys at once. Until they arrive, it cannot check a token with
+  the new key, so it tells the client to retry. Within ``MIN_FETCH_INTERVAL_S`` of the last fetch, it refuses the token
+  instead.
 - *A token expires while its client waits for a task.* The node forgets the token and ends its open requests, as if it
   had been removed from the tokens file.
-- *The provider withdraws a key, or the operator changes the audience.* The node forgets the affected tokens, too.
+- *The provider revokes a key, or the operator changes the audience.* The node forgets the affected tokens, too.
 
 Source: RFC 7519; RFC 8725.
 """

@@ -1,9 +1,9 @@
-"""Keep the tokens file in memory, and read it again when it has changed.
+"""Keep the tokens file in memory, and reload it when it changes.
 
 A node does not start with an invalid file. If the file becomes invalid later, the node keeps the old tokens and logs an
-error. Besides tokens, the file lists *issuers*: identity providers whose signed tokens the node accepts too.
+error. The file also lists the issuers whose signed tokens the node accepts.
 
-Tokens are looked up by their hash (the *digest*). The lookup need not take constant time, because its time can reveal
+Tokens are looked up by their digest. The lookup need not take constant time, because its time can reveal
 at most parts of stored hashes, from which nobody can compute a secret.
 Source: ``docs/security.md``.
 """

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 from raftq.wire.tokens import parse_permissions
 from raftq_cluster.core.permissions import NAMES, Grant, Grants
 
-_BY_NAME: Final = {name: permission for permission, name in NAMES.items()}  # each right is one bit
+_BY_NAME: Final = {name: permission for permission, name in NAMES.items()}  # one bit each
 
 
 class Principal(NamedTuple):
@@ -19,7 +19,7 @@ class Principal(NamedTuple):
 
 
 def parse_grants(texts: Iterable[str]) -> tuple[Grant, ...]:
-    """Parse strings of the form ``RIGHT[,RIGHT...]:PATTERN``. Permissions for the same pattern are combined.
+    """Parse strings of the form ``PERMISSION[,PERMISSION...]:PATTERN``. Permissions for the same pattern are combined.
 
     Raises:
         ValueError: a string is not valid.

@@ -28,9 +28,9 @@ _WARNING: Final = """\
 Node {node} has {tasks} tasks. Its log ends with entry {index} of term {term}.
 Nothing listens at the addresses of the other members: {others}.
 
-The new cluster can differ from what clients were told:
+The new cluster can lack acknowledged writes:
 - Tasks that this node had not received yet are lost.
-- Tasks run again if this node had not heard that they are done.
+- Tasks run again if this node had not received their completion.
 If other members can still start, stop here and start them: a majority loses nothing.
 If several nodes are left, use the one with the highest term; if terms are equal, the one with the highest entry.
 """
@@ -98,7 +98,7 @@ def _is_listening(address: str) -> bool:
 
 
 def _confirm(*, assume_yes: bool) -> None:
-    question = "Are the other members lost for good?"
+    question = "Are the other members permanently lost?"
     if assume_yes:
         return
     if not sys.stdin.isatty():

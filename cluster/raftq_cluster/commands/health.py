@@ -34,7 +34,7 @@ def probe(settings: Settings, path: str) -> str:
         response = connection.getresponse()
         body = response.read(_MAX_RESPONSE_BYTES)
     except (OSError, HTTPException) as error:
-        return f"nothing answers at {address}: {error}"
+        return f"no response from {address}: {error}"
     finally:
         connection.close()
     return "" if response.status == 200 else _failure_reason(response.status, body)
@@ -47,7 +47,7 @@ def _connection(settings: Settings, address: Address) -> HTTPConnection:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    if settings.tls_ca:  # the node requires a client certificate; its own will do
+    if settings.tls_ca:  # the node requires a client certificate; use its own
         context.load_cert_chain(settings.tls_cert, settings.tls_key)
     return HTTPSConnection(*address, timeout=TIMEOUT_S, context=context)
 
@@ -56,5 +56,5 @@ def _failure_reason(status: int, body: bytes) -> str:
     try:
         detail = json.loads(body)["detail"]
     except (ValueError, KeyError, TypeError):
-        return f"the answer was {status}"
+        return f"the response status was {status}"
     return str(detail)

@@ -1,6 +1,6 @@
 """``raftqd pg``: create, upgrade and inspect the tables of the PostgreSQL backend.
 
-Each action returns the text to print; :func:`script` returns the SQL for those who apply it themselves. Connections
+Each action returns the text to print; :func:`script` returns the SQL for applying it manually. Connections
 have the type ``Any``, because only ``backends.postgres`` may import the database driver.
 """
 

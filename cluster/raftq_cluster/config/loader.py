@@ -210,7 +210,9 @@ def _check_combinations(settings: Settings, origins: Mapping[str, str]) -> None:
     _check_peers(settings, origins)
     _check_backend(settings, origins)
     if bool(settings.shards) != bool(settings.shard):
-        raise _usage_error("--shards and --shard belong together: give the file, and a name in it")
+        raise _usage_error(
+            "--shards and --shard belong together: pass the shards file and the name of this node's shard"
+        )
 
 
 def _check_clients(settings: Settings, origins: Mapping[str, str]) -> None:
@@ -218,10 +220,10 @@ def _check_clients(settings: Settings, origins: Mapping[str, str]) -> None:
         raise _usage_error("--tls-cert and --tls-key belong together: give both")
     if settings.tls_ca and not settings.tls_cert:
         raise _usage_error(
-            "--tls-ca asks clients for certificates, which needs --tls-cert and --tls-key"
+            "--tls-ca requires client certificates, which needs --tls-cert and --tls-key"
         )
     if settings.authorize and not settings.tokens:
-        raise _usage_error("--authorize needs --tokens: that file says who a client is")
+        raise _usage_error("--authorize needs --tokens: the tokens file authenticates clients")
     # A port that other machines can reach needs both TLS and tokens, unless ``--insecure`` is given.
     required = {"--tls-cert and --tls-key": settings.tls_cert, "--tokens": settings.tokens}
     missing = [flags for flags, value in required.items() if not value]

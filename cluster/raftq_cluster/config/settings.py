@@ -6,8 +6,9 @@ Each setting has three names, for example the flag ``--data-dir``, the variable 
 The module has three parts: functions for values such as addresses, the table ``Settings``, and ``OPTIONS``, which is
 made from that table for the command line and the loader.
 
-A setting's *metavar* is the placeholder that ``--help`` shows. Two metavars also decide how the value is parsed: a SIZE
-can have a suffix, as in "4MiB". A DURATION, such as "10s", is stored in ms, and its names lack the ``_ms`` of its field.
+Two metavars also decide how the value is parsed: a SIZE
+can have a suffix, as in "4MiB". A DURATION, such as "10s", is stored in ms, and its names lack the ``_ms`` of its
+field.
 """
 
 import re
@@ -135,7 +136,7 @@ class Settings(Struct, frozen=True, kw_only=True):
         str,
         Meta(
             min_length=1,
-            description="folder for the log and the snapshots",
+            description="directory for the log and the snapshots",
             extra={"metavar": "DIR"},
         ),
     ] = "./raftq-data"
@@ -163,7 +164,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     join: Annotated[
         str,
         Meta(
-            description="--peer addresses of a cluster to join, or the word wait to wait for raftq cluster add;"
+            description="--peer addresses of a cluster to join, or 'wait' to wait for raftq cluster add;"
             " ignored after the node has joined, and on nodes that --initial-cluster names",
             extra={"metavar": "HOST:PORT,..."},
         ),
@@ -172,10 +173,10 @@ class Settings(Struct, frozen=True, kw_only=True):
         _File,
         Meta(description="certificate of this node for other nodes (PEM)"),
     ] = ""
-    peer_key: Annotated[_File, Meta(description="key of that certificate (PEM)")] = ""
+    peer_key: Annotated[_File, Meta(description="private key of that certificate (PEM)")] = ""
     peer_ca: Annotated[
         _File,
-        Meta(description="authority that has signed the certificates of all nodes (PEM)"),
+        Meta(description="CA certificate for verifying nodes (PEM)"),
     ] = ""
     cluster_secret_file: Annotated[
         _File,
@@ -188,22 +189,22 @@ class Settings(Struct, frozen=True, kw_only=True):
         _File,
         Meta(description="certificate of this node for clients (PEM); they must then use TLS"),
     ] = ""
-    tls_key: Annotated[_File, Meta(description="key of that certificate (PEM)")] = ""
+    tls_key: Annotated[_File, Meta(description="private key of that certificate (PEM)")] = ""
     tls_ca: Annotated[
         _File,
-        Meta(description="require client certificates that this authority has signed (PEM)"),
+        Meta(description="require client certificates signed by this CA (PEM)"),
     ] = ""
     tokens: Annotated[
         _File,
         Meta(
-            description="tokens and their permissions, from raftq token new; without this file, every client can do everything"
+            description="tokens and their permissions, from raftq token new; without this file, every client has full access"
         ),
     ] = ""
     authorize: Annotated[
         str,
         Meta(
             pattern="^(opa:https?://[^/]+)?$",
-            description="Open Policy Agent to ask about requests that the tokens file does not allow",
+            description="Open Policy Agent that decides requests that the tokens file does not allow",
             extra={"metavar": "opa:URL"},
         ),
     ] = ""
@@ -223,7 +224,9 @@ class Settings(Struct, frozen=True, kw_only=True):
     ] = "raft"
     shards: Annotated[
         _File,
-        Meta(description="list of all shards, if several clusters act as one: see the page Shards"),
+        Meta(
+            description="list of all shards, if several clusters act as one: see Shards in the manual"
+        ),
     ] = ""
     shard: Annotated[
         _Name,
@@ -262,7 +265,7 @@ class Settings(Struct, frozen=True, kw_only=True):
         Meta(
             ge=0,
             le=600_000,
-            description="how long a stopping node waits for its clients",
+            description="how long a stopping node waits for requests in progress",
             extra={"metavar": "DURATION"},
         ),
     ] = 10_000
@@ -281,8 +284,8 @@ class Settings(Struct, frozen=True, kw_only=True):
             description="write a snapshot after at least this much log; a restart reads about as much"
         ),
     ] = 32 * MIB
-    max_body_bytes: Annotated[Bytes, Meta(description="largest request")] = 4 * MIB
-    max_value_bytes: Annotated[Bytes, Meta(description="largest value of a task")] = MIB
+    max_body_bytes: Annotated[Bytes, Meta(description="maximum size of a request")] = 4 * MIB
+    max_value_bytes: Annotated[Bytes, Meta(description="maximum size of a task's value")] = MIB
     max_stored_bytes: Annotated[
         Bytes,
         Meta(description="memory for tasks and their values; above it, inserts are refused"),
@@ -290,17 +293,21 @@ class Settings(Struct, frozen=True, kw_only=True):
     min_disk_free_bytes: Annotated[
         Bytes, Meta(description="free disk space below which inserts are refused")
     ] = 64 * MIB
-    max_operations: Annotated[Count, Meta(description="most changes in one modify request")] = 1_000
-    max_connections: Annotated[Count, Meta(description="most connections to each port")] = 4_096
+    max_operations: Annotated[
+        Count, Meta(description="maximum number of changes in one modify request")
+    ] = 1_000
+    max_connections: Annotated[
+        Count, Meta(description="maximum number of connections per port")
+    ] = 4_096
     max_waiters: Annotated[
-        Count, Meta(description="most claims that wait for a task at this node")
+        Count, Meta(description="maximum number of waiting claims at this node")
     ] = 10_000
     max_text_rate: Annotated[
         int,
         Meta(
             ge=0,
             le=1_000_000,
-            description="most requests a second on one connection of the text protocol; more must wait. 0: no limit",
+            description="maximum number of requests per second on one text protocol connection; further ones are delayed. 0: no limit",
             extra={"metavar": "N"},
         ),
     ] = 0

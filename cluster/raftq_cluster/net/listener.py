@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from raftq_cluster.net.tls_listener import TlsListener, TlsOptions
 
 BACKLOG: Final = 1_024  # connections that the kernel queues until they are accepted
-_ACCEPTED_AT_ONCE: Final = 1  # the "backlog" that asyncio gets
+_ASYNCIO_BACKLOG: Final = 1  # the "backlog" that asyncio gets
 
 
 class Listener(Protocol):
@@ -53,7 +53,7 @@ async def listen(
     """
     loop = asyncio.get_running_loop()
     server = await loop.create_server(
-        factory, host, port, backlog=_ACCEPTED_AT_ONCE, start_serving=tls is None
+        factory, host, port, backlog=_ASYNCIO_BACKLOG, start_serving=tls is None
     )
     if tls is not None:
         # Asyncio has only bound the sockets. TlsListener accepts connections on duplicates of them.

@@ -1,4 +1,4 @@
-"""Track *newcomers*: connections whose clients have not finished their handshake or authenticated yet."""
+"""Track pending connections, whose clients have not finished their handshake or authenticated yet."""
 
 from collections.abc import Hashable, Iterator
 from ipaddress import IPv6Address
@@ -8,7 +8,7 @@ T = TypeVar("T", bound=Hashable)
 
 
 class PendingConnections(Generic[T]):
-    """Groups newcomers by client address, and chooses which to evict: the oldest of the address that has the most.
+    """Groups connections by client address, and chooses which to evict: the oldest of the address that has the most.
 
     So a program that opens many connections evicts its own, and not those of other machines. Clients behind one proxy
     share an address, and therefore evict each other. IPv6 addresses in one /64 network count as one address.
@@ -26,7 +26,7 @@ class PendingConnections(Generic[T]):
             yield from list(items)
 
     def add(self, item: T, address: str) -> None:
-        """Add a newcomer. It must not be present already, or it would be counted twice."""
+        """Add a connection. It must not be present already, or it would be counted twice."""
         self._by_network.setdefault(_network_of(address), {})[item] = None
         self._count += 1
 
@@ -42,7 +42,7 @@ class PendingConnections(Generic[T]):
                 del self._by_network[network]
 
     def pop(self) -> T:
-        """Remove and return the newcomer to evict. Raises ``ValueError`` if there is none."""
+        """Remove and return the connection to evict. Raises ``ValueError`` if there is none."""
         network, items = max(self._by_network.items(), key=lambda pair: len(pair[1]))
         oldest = next(iter(items))
         self._remove_from(network, oldest)

@@ -22,7 +22,7 @@ SHUTDOWN_S: Final = 30.0  # timeout for flushing buffered data and shutting TLS 
 MAX_PENDING_HANDSHAKES: Final = 256  # handshakes in progress at the same time
 # TCP_USER_TIMEOUT: the kernel closes a connection whose peer accepts no data for this long.
 USER_TIMEOUT_MS: Final = 75_000
-ACCEPT_AGAIN_S: Final = 1.0  # pause in accepting after running out of descriptors or memory
+ACCEPT_BACKOFF_S: Final = 1.0  # pause in accepting after running out of descriptors or memory
 LOG_EVERY_S: Final = 1.0  # minimum interval between log lines about failed connections
 DISCARDED_BYTES: Final = 64 * 1024  # how much of a non-TLS client's request is read and discarded
 _HANDSHAKE_RECORD: Final = b"\x16"  # the first byte of every TLS connection (RFC 8446, 5.1)
@@ -90,7 +90,7 @@ class TlsListener:
                 raise
             self._log_throttled("no connection can be accepted for a moment", error)
             self._pause()
-            self._resume_timer = self._loop.call_later(ACCEPT_AGAIN_S, self._resume)
+            self._resume_timer = self._loop.call_later(ACCEPT_BACKOFF_S, self._resume)
             return
         task = self._loop.create_task(self._handshake(sock, client))
         self._pending_handshakes.add(task, client)

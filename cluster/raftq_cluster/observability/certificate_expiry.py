@@ -1,8 +1,8 @@
 """Warn when certificates of this node expire soon: in the log, in ``raftq check`` and as a metric.
 
-Certificates that were created together also expire together, and then no node can connect to another. *Soon* is when a
-fifth of a certificate's life is left, or 30 days if that is less. So tools that renew certificates in time, each day or
-each quarter, cause no warning.
+Certificates that were created together also expire together, and then no node can connect to another. The warning
+starts when a fifth of a certificate's life is left, or 30 days if that is less. So tools that renew certificates in
+time, each day or each quarter, cause no warning.
 
 A file can hold several certificates. In a chain, the earliest expiry counts, because all certificates must be valid. In
 a CA file, the CA that signed this node's certificate counts. During a rotation the file holds both the old and the new
@@ -26,8 +26,9 @@ MAX_SOON_S: Final = 30 * 86_400
 SOON_DIVISOR: Final = 5  # warn when less than 1/SOON_DIVISOR of a certificate's lifetime is left
 _DAY_S: Final = 86_400
 _PEM: Final = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
-# The extensions subjectKeyIdentifier and authorityKeyIdentifier in DER, up to the length byte of the identifier. ``ssl``
-# does not decode them, and the node does not depend on a package that does. A wrong match can only misplace a warning.
+# The extensions subjectKeyIdentifier and authorityKeyIdentifier in DER, up to the length byte of the identifier.
+# ``ssl`` does not decode them, and the node does not depend on a package that does. A wrong match can only misplace a
+# warning.
 _KEY_ID: Final = re.compile(rb"\x06\x03\x55\x1d\x0e\x04.\x04(.)", re.DOTALL)
 _ISSUER_KEY_ID: Final = re.compile(
     rb"\x06\x03\x55\x1d\x23\x04(?:\x82.|\x81)?.\x30(?:\x82.|\x81)?.\x80(.)", re.DOTALL

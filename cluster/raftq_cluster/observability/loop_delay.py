@@ -1,7 +1,7 @@
-"""Measure how late the event loop runs its timers. Every request and every heartbeat is delayed by that much.
+"""Measure the event loop's delay. Every request and every heartbeat is delayed by that much.
 
-A timer is set every ``INTERVAL_S`` and measures how late it fires. The CPU time used meanwhile shows the cause: the loop's
-own work, another thread of this process that held the GIL, or a machine without a free CPU.
+A timer is set every ``INTERVAL_S`` and measures how late it fires. The CPU time used meanwhile shows the cause: the
+loop's own work, another thread of this process that held the GIL, or a machine without a free CPU.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """The metrics of a node for Prometheus: counters of requests, and the state at the moment of a scrape.
 
 The number of series is limited: only the ``MAX_QUEUES_SHOWN`` largest queues get their own label, and the others are
-added up under ``OTHER_QUEUES``. ``raftq_problems`` is limited by the service, which reports only a few needs of each kind.
-Source: OpenMetrics 1.0 (base units, ``_total``, ``_seconds``).
+added up under ``OTHER_QUEUES``. ``raftq_problems`` is limited by the service, which reports only a few problems of each
+kind. Source: OpenMetrics 1.0 (base units, ``_total``, ``_seconds``).
 """
 
 import re
@@ -76,7 +76,7 @@ class Reading(NamedTuple):
     work: Mapping[str, Sequence[int]] = MappingProxyType({})
     durations: bytes = b""  # the result of ``Metrics.render_durations``
     is_full: bool = False
-    problems: Sequence[Problem] = ()  # what needs attention, as the web page shows it
+    problems: Sequence[Problem] = ()  # what needs attention, as the dashboard shows it
 
 
 class Metrics:
@@ -86,12 +86,12 @@ class Metrics:
         self._registry = CollectorRegistry(auto_describe=False)
         requests = _RequestCollector()
         self._registry.register(requests)
-        # Counts one answered request; see ``_RequestCollector.add``.
+        # Counts one completed request; see ``_RequestCollector.add``.
         self.request: Final = requests.add
         # Records one event loop delay, given in seconds.
         self.loop_delay: Final = Histogram(
             "raftq_event_loop_delay_seconds",
-            "How late the event loop ran its timers, sampled 20 times a second.",
+            "Event loop delay, sampled 20 times per second.",
             buckets=_DELAY_BUCKETS_S,
             registry=self._registry,
         ).observe
@@ -148,28 +148,28 @@ class _RequestCollector(Collector):
     """Counts requests in plain dicts, because the classes of ``prometheus_client`` take 3 µs for each request."""
 
     def __init__(self) -> None:
-        self._answered: defaultdict[tuple[str, int], int] = defaultdict(int)
+        self._completed: defaultdict[tuple[str, int], int] = defaultdict(int)
         self._buckets: defaultdict[str, list[int]] = defaultdict(
             lambda: [0] * (len(_REQUEST_BUCKETS_S) + 1)
         )
         self._sums_s: defaultdict[str, float] = defaultdict(float)
 
     def add(self, route: str, status: int, seconds: float) -> None:
-        """Count one answered request. ``route`` must come from a fixed set, to bound the number of series."""
-        self._answered[route, status] += 1
+        """Count one completed request. ``route`` must come from a fixed set, to bound the number of series."""
+        self._completed[route, status] += 1
         self._buckets[route][bisect_left(_REQUEST_BUCKETS_S, seconds)] += 1
         self._sums_s[route] += seconds
 
     def collect(self) -> Iterator[CounterMetricFamily | HistogramMetricFamily]:
         """Yield the request counts and the histograms of request durations."""
         labels = ("route", "status")
-        answered = CounterMetricFamily(
-            "raftq_http_requests", "HTTP requests answered.", labels=labels
+        completed = CounterMetricFamily(
+            "raftq_http_requests", "Completed HTTP requests.", labels=labels
         )
-        for (route, status), count in self._answered.items():
-            answered.add_metric([route, str(status)], count)
-        yield answered
-        help_text = "Time from a request's head to its answer, long polls included."
+        for (route, status), count in self._completed.items():
+            completed.add_metric([route, str(status)], count)
+        yield completed
+        help_text = "Time from the request headers to the response, including long polls."
         times = HistogramMetricFamily(
             "raftq_http_request_duration_seconds", help_text, labels=labels[:1]
         )
@@ -232,7 +232,7 @@ class _StateCollector(Collector):
         yield from _sweep_metrics(self.reading.sweeps)
         yield _problems_metric(self.reading)
         yield from _queue_metrics(self.reading)
-        yield _work_metric(self._work.rows_to_export(self.reading.work))
+        yield _events_metric(self._work.rows_to_export(self.reading.work))
         yield _certificate_metric(self.certificates())
 
 
@@ -249,21 +249,25 @@ def _node_metrics(reading: Reading, version: str) -> Iterator[_Family]:
     )
     member = next((member for member in status.members if member.id == status.node), None)
     gauges = (
-        ("raftq_tasks", "Tasks held.", load.tasks),
-        ("raftq_value_bytes", "Bytes of values and error texts held.", load.value_bytes),
-        ("raftq_idempotency_keys", "Idempotency records held.", load.keys),
-        ("raftq_idempotency_key_bytes", "Bytes of idempotency records held.", load.key_bytes),
+        ("raftq_tasks", "Stored tasks.", load.tasks),
+        ("raftq_value_bytes", "Bytes of stored values and error texts.", load.value_bytes),
+        ("raftq_idempotency_keys", "Stored idempotency records.", load.keys),
+        ("raftq_idempotency_key_bytes", "Bytes of stored idempotency records.", load.key_bytes),
         ("raftq_raft_applied_index", "Log index applied by this node.", status.index),
-        ("raftq_raft_term", "Term of the log.", status.term),
-        ("raftq_raft_is_leader", "1 on the node that leads.", int(status.leader == status.node)),
-        ("raftq_ready", "1 when this node can serve.", int(status.ready)),
+        ("raftq_raft_term", "Current Raft term.", status.term),
+        (
+            "raftq_raft_is_leader",
+            "1 if this node is the leader.",
+            int(status.leader == status.node),
+        ),
+        ("raftq_ready", "1 if this node is ready to serve.", int(status.ready)),
         (
             "raftq_store_full",
             "1 while this node refuses new tasks because it is full.",
             int(reading.is_full),
         ),
         ("raftq_waiting_claims", "Claims that wait for a task at this node.", reading.waiting),
-        ("raftq_http_connections", "HTTP connections open.", reading.connections),
+        ("raftq_http_connections", "Open HTTP connections.", reading.connections),
     )
     for name, documentation, value in gauges:
         yield GaugeMetricFamily(name, documentation, value)
@@ -284,7 +288,9 @@ def _node_metrics(reading: Reading, version: str) -> Iterator[_Family]:
 def _clock_metrics(member: MemberStatus) -> Iterator[GaugeMetricFamily]:
     is_off = int(member.clock == "off")
     yield GaugeMetricFamily(
-        "raftq_clock_skew_exceeded", "1 while this node does not lead because of its clock.", is_off
+        "raftq_clock_skew_exceeded",
+        "1 while this node is ineligible for leadership because of clock skew.",
+        is_off,
     )
     if member.clock_offset_ms is not None:
         yield GaugeMetricFamily(
@@ -319,8 +325,10 @@ def _sweep_metrics(sweeps: Sweeps) -> Iterator[_Family]:
     yield deleted
     help_text = "Names with a gc= that is not a valid time, at the last sweep of this node."
     yield GaugeMetricFamily("raftq_gc_malformed_names", help_text, sweeps.malformed)
-    yield CounterMetricFamily("raftq_gc_sweeps", "Sweeps of this node's collector.", sweeps.sweeps)
-    help_text = "Time that these sweeps took."
+    yield CounterMetricFamily(
+        "raftq_gc_sweeps", "Garbage collection sweeps on this node.", sweeps.sweeps
+    )
+    help_text = "Total duration of garbage collection sweeps."
     yield CounterMetricFamily("raftq_gc_sweep_seconds", help_text, sweeps.seconds)
 
 
@@ -360,7 +368,7 @@ def _queue_metrics(reading: Reading) -> Iterator[GaugeMetricFamily]:
     yield ages
 
 
-def _work_metric(queues: Mapping[str, Sequence[int]]) -> CounterMetricFamily:
+def _events_metric(queues: Mapping[str, Sequence[int]]) -> CounterMetricFamily:
     help_text = "Task events that this node has applied since it started."
     work = CounterMetricFamily("raftq_queue_events", help_text, labels=("queue", "event"))
     for name, counts in queues.items():

@@ -1,6 +1,6 @@
 """The command line of ``raftqd``: flags, subcommands and exit codes. ``main`` runs the node.
 
-A mistake of the operator is reported as one sentence on stderr, with an exit code other than 0.
+An operator error is reported as one sentence on stderr, with a non-zero exit code.
 """
 
 import os
@@ -29,7 +29,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class Daemon(click.Group):
-    """The command ``raftqd`` itself. It reports every mistake in one sentence."""
+    """The command ``raftqd`` itself. It reports every error in one sentence."""
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         # Without standalone mode, click raises its errors instead of printing them, so ``_run`` can report them.
@@ -159,11 +159,11 @@ def _toml_value(value: object) -> str:
 
 
 @raftqd.command("health")
-@click.option("--live", is_flag=True, help="ask whether it answers, not whether it can serve")
+@click.option("--live", is_flag=True, help="check liveness instead of readiness")
 @settings_flags
 @click.pass_context
 def health(ctx: click.Context, /, *, live: bool, **options: Any) -> int:
-    """Check the node with these settings: exit code 0 if it can work, else 1 and the reason.
+    """Check the node with these settings: exit code 0 if it is ready, else 1 and the reason.
 
     Use it for health checks on the machine or in the container of the node, with the node's own flags or
     variables. It needs no token.
@@ -179,14 +179,14 @@ def health(ctx: click.Context, /, *, live: bool, **options: Any) -> int:
 
 @raftqd.command("force-new-cluster")
 @click.argument("new_dir", metavar="NEW_DIR")
-@click.option("--yes", "-y", is_flag=True, help="do not ask")
+@click.option("--yes", "-y", is_flag=True, help="do not ask for confirmation")
 @settings_flags
 @click.pass_context
 def force_new_cluster(ctx: click.Context, /, *, new_dir: str, yes: bool, **options: Any) -> None:
-    """Make a single-node cluster from a node whose cluster has lost its majority for good.
+    """Make a single-node cluster from a node whose cluster has permanently lost its quorum.
 
     Stop the node first. Its tasks are copied from its --data-dir to NEW_DIR. Then start it on NEW_DIR.
-    The old directory stays as it is.
+    The old directory is left unchanged.
     """
     from raftq_cluster.commands.force_new_cluster import force  # noqa: PLC0415 - only for this command
 
@@ -204,7 +204,7 @@ def force_new_cluster(ctx: click.Context, /, *, new_dir: str, yes: bool, **optio
 @click.option(
     "--export", metavar="FILE", type=Path, help="only write an export file for raftq import"
 )
-@click.option("--yes", "-y", is_flag=True, help="do not ask")
+@click.option("--yes", "-y", is_flag=True, help="do not ask for confirmation")
 @settings_flags
 @click.pass_context
 def recover(
@@ -251,7 +251,7 @@ def dev(ctx: click.Context, /, **options: Any) -> int:
     from raftq_cluster.commands.dev.session import run_dev  # noqa: PLC0415
 
     if any(value is not None for value in ctx.obj.values()):
-        raise click.UsageError("dev takes its own flags only, and after the word dev")
+        raise click.UsageError("dev takes its own flags only, after the subcommand")
     exit_code: int = run_dev(DevOptions(**options))
     return exit_code
 
@@ -286,7 +286,7 @@ def _add_pg_command(name: str, help_text: str) -> None:
 _add_pg_command("init", "Create the schema and its tables, unless they exist.")
 _add_pg_command(
     "upgrade",
-    "Upgrade the schema to this version of raftq. Make a backup first: you cannot go back.",
+    "Upgrade the schema to this version of raftq. Make a backup first: there is no downgrade.",
 )
 _add_pg_command(
     "status", "Show versions, the size of log and snapshot, the nodes and the oldest transaction."

@@ -1,4 +1,4 @@
-"""Run one node as a process: set up logging, the interpreter and signals, and tell others when the node is ready.
+"""Run one node as a process: set up logging, the interpreter and signals, and announce readiness.
 
 The process prints one line on stdout when the node is ready, and logs to stderr. The first SIGTERM or SIGINT lets
 requests finish, the second one ends the process at once.
@@ -33,7 +33,7 @@ _GC_THRESHOLDS: Final = (10_000, 3, 100_000)
 # A tenth of Python's default, so that the thread that syncs the log gets the GIL quickly from a busy event loop.
 _SWITCH_INTERVAL_S: Final = 0.000_5
 _TERMINAL_HINTS: Final = """
-This node serves until Ctrl-C. Its web page is {scheme}://{http}/ui/
+This node serves until Ctrl-C. Its dashboard is at {scheme}://{http}/ui/
 
   raftq put emails 1    inserts a task, from another terminal
   raftqd dev            starts a node with a worker and some tasks instead, to look around
@@ -59,7 +59,7 @@ def run_node(loaded: Loaded, report_error: Callable[[str, int], int]) -> int:
     except ImportError:
         raise  # ``cli`` tells the operator what to install
     except Exception:  # noqa: BLE001 - the traceback goes to the log
-        _log.exception("node broke")
+        _log.exception("node crashed")
         return report_error("the node has an internal error; its log has the details", EXIT_ERROR)
 
 
@@ -76,7 +76,7 @@ def fit_to_machine(loaded: Loaded) -> Settings:
     max_bytes = memory_bytes() // MEMORY_FACTOR
     is_default = loaded.origins["max_stored_bytes"] == "default"
     if is_default and max_bytes < settings.max_stored_bytes:
-        _log.info("tasks may take a quarter of the memory", max_stored_bytes=max_bytes)
+        _log.info("task storage is limited to a quarter of the memory", max_stored_bytes=max_bytes)
         settings = msgspec.structs.replace(settings, max_stored_bytes=max_bytes)
     return settings
 

@@ -1,10 +1,10 @@
 """The interface through which servers use the service.
 
 :class:`~raftq_cluster.service.service.Service` implements it with all permissions,
-:class:`~raftq_cluster.service.access.authorization.AuthorizedService` with those of one token. So a server cannot forget to
-check permissions.
+:class:`~raftq_cluster.service.access.authorization.AuthorizedService` with those of one token. So a server cannot
+forget to check permissions.
 
-Two actions come in two forms. ``submit`` and ``claim`` pass their outcomes to a callback, the *sink*, which may be
+Two actions come in two forms. ``submit`` and ``claim`` pass their outcomes to a callback (``sink``), which may be
 called before they return. The text server uses them, because they need no coroutine for each request. ``run`` and
 ``wait_claim`` do the same for callers that can await.
 """
@@ -78,7 +78,7 @@ class ServiceApi(Protocol):
         ...
 
     async def wait_for_slot(self) -> None:
-        """Wait for this client's turn to do work that blocks the event loop for some milliseconds."""
+        """Wait for a time slot in which this client may do work that blocks the event loop for some milliseconds."""
         ...
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:

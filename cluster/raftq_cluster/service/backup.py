@@ -1,6 +1,6 @@
-"""Export the state as a file in the format of ``raftq.wire.export_file``, and import such a file, piece by piece.
+"""Export the state as a file in the format of ``raftq.wire.export_file``, and import such a file, both as streams.
 
-A file has a header, *parts* with records of the state (see ``snapshot.RECORDS``), and a footer. Only one or two parts are
+A file has a header, parts with records of the state (see ``snapshot.RECORDS``), and a footer. Only one or two parts are
 in memory at a time, however large the state is. An imported file is not trusted, so each record is validated.
 """
 
@@ -91,7 +91,7 @@ class IncomingFile:
 
     Args:
         chunks: the bytes, as they arrive.
-        check_room: raises a ``Refusal`` if the node is full.
+        check_capacity: raises a ``Refusal`` if the node is full.
         is_paused: whether all queues are to be paused afterwards.
         replaces: whether the existing data is to be deleted first.
     """
@@ -99,13 +99,13 @@ class IncomingFile:
     def __init__(
         self,
         chunks: AsyncIterator[bytes],
-        check_room: Callable[[], None],
+        check_capacity: Callable[[], None],
         *,
         is_paused: bool,
         replaces: bool,
     ) -> None:
         self._chunks = chunks
-        self._check_room = check_room
+        self._check_capacity = check_capacity
         self._reader = Reader()
         self._frames: list[Frame] = []
         self.is_paused = is_paused
@@ -143,10 +143,10 @@ class IncomingFile:
             Refusal: ``bad_request``: the file is damaged or truncated; ``invalid``: a record is
                 invalid; ``store_full``.
         """
-        # Read on after the footer, so that the reader refuses any bytes that follow it.
+        # Continue reading after the footer, so that the reader refuses any bytes that follow it.
         while (frame := await self._read_frame()) is not None:
             if isinstance(frame, Part):
-                self._check_room()
+                self._check_capacity()
                 yield _decode_part(frame)
         self._check_complete()
 

@@ -27,8 +27,8 @@ class Limits:
     max_readers: Annotated[int, "requests and streams that wait for events at one node"] = 1_000
     max_exports: Annotated[int, "exports that one node sends at the same time"] = 3
     max_receiving_bytes: Annotated[
-        int, "all requests that a node is receiving, or has not answered yet"
+        int, "all requests that a node is receiving, or has not responded to yet"
     ] = 256 * 2**20
-    max_sending_bytes: Annotated[int, "all answers that their clients have not read yet"] = (
+    max_sending_bytes: Annotated[int, "all responses that their clients have not read yet"] = (
         256 * 2**20
     )

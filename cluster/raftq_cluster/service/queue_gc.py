@@ -1,8 +1,8 @@
 """Delete the contents of expired queues and namespaces (those with ``gc=`` in their names) in the background.
 
-Every ``PAUSE_S`` the leader makes a *sweep*, which deletes one *piece* after the other. For each piece, it asks the
-state machine for up to ``PIECE`` expired tasks and docs, and logs the operations that delete them. Pieces are small, so
-that other operations are not delayed. :mod:`raftq_cluster.core.handlers.queue_gc` decides what has expired.
+Every ``INTERVAL_S`` the leader runs a sweep, which deletes in batches. For each batch, it asks the
+state machine for up to ``BATCH_SIZE`` expired tasks and docs, and logs the operations that delete them. Batches are
+small, so that other operations are not delayed. :mod:`raftq_cluster.core.handlers.queue_gc` decides what has expired.
 
 If there are very many such names, each query examines only some of them, and the next query continues with others. So
 it can take several sweeps until everything is deleted. Source: EntroQ's collector.
@@ -21,8 +21,8 @@ from raftq_cluster.core.queries import Collectable, Collectables
 
 _log: Final = logging.getLogger(__name__)
 
-PAUSE_S: Final = 5.0
-PIECE: Final = 200  # tasks and docs deleted by one log entry; takes about 0.3 ms on each node
+INTERVAL_S: Final = 5.0
+BATCH_SIZE: Final = 200  # tasks and docs deleted by one log entry; takes about 0.3 ms on each node
 
 
 class Collector:
@@ -53,18 +53,18 @@ class Collector:
 
     async def _run(self) -> None:
         while True:
-            await self._sleep(PAUSE_S)
+            await self._sleep(INTERVAL_S)
             await self.sweep()
 
     async def sweep(self) -> None:
-        """If this node is the leader, delete pieces until one deletes nothing. The next sweep finds what is left."""
+        """If this node is the leader, delete batchs until one deletes nothing. The next sweep finds what is left."""
         if not self._is_leader():
             return
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         try:
             while self._is_leader():
-                deleted = await self._collect_piece()
+                deleted = await self._collect_batch()
                 if not deleted:
                     break
                 await asyncio.sleep(0)  # the memory backend never yields to the event loop
@@ -79,10 +79,10 @@ class Collector:
         status = self._backend.status()
         return status.ready and status.leader == status.node
 
-    async def _collect_piece(self) -> int:
-        """Delete up to ``PIECE`` expired tasks and docs, and return how many were deleted."""
+    async def _collect_batch(self) -> int:
+        """Delete up to ``BATCH_SIZE`` expired tasks and docs, and return how many were deleted."""
         self._query_number += 1
-        query = Collectable(PIECE, self._query_number)
+        query = Collectable(BATCH_SIZE, self._query_number)
         expired: Collectables = (await self._backend.read(query)).value
         self._note_malformed(expired.malformed)
         for_tasks = [op.Collect(op.COLLECT, queue, count) for queue, count in expired.queues]

@@ -1,7 +1,7 @@
-"""Limits that the clients of a node share, so that no client can take everything.
+"""Per-tenant quotas on the resources of a node, so that no client can exhaust them.
 
-The *tenant* of a connection, a waiting claim and so on is the name of its client's token. A node without tokens cannot
-tell its clients apart: there the tenant is "", and only the limit itself counts. ``docs/security.md`` lists what is shared.
+The tenant of a connection, a waiting claim and so on is the name of its client's token. A node without tokens cannot
+tell its clients apart: there the tenant is "", and only the limit itself counts. ``docs/security.md`` lists the quotas.
 """
 
 import asyncio
@@ -14,17 +14,17 @@ from raftq_cluster.service.refusals import refusal_of
 from raftq_cluster.service.slow_requests import FairScheduler
 
 NO_TOKEN: Final = ""  # the tenant of everything on a node without tokens
-MOST: Final = (7, 8)  # 7/8: a tenant's share of what normal clients may use heavily
-HALF: Final = (1, 2)  # 1/2: a tenant's share of what normal clients rarely hold much of
+MOST: Final = (7, 8)  # 7/8: for resources that normal clients may use heavily
+HALF: Final = (1, 2)  # 1/2: for resources that normal clients use little of
 MAX_UNAUTHENTICATED_BYTES: Final = 16 * 2**20  # total size of requests from clients without a token
 # Slow queries that one tenant can run at the same time. Each can block the event loop for some milliseconds.
 MAX_SLOW_READS: Final = 4
 
 
 class Quota:
-    """A limit on what the clients of a node hold at the same time.
+    """A limit on a resource that the tenants of a node share.
 
-    One tenant can have the fraction ``fraction`` of what the others leave. So something is left for the next tenant.
+    A tenant can use ``fraction`` of the capacity that the others leave. So capacity remains for the next tenant.
     The exception is a tenant that holds nothing: it can take whatever is free, so that its first request always has a
     chance.
 
@@ -56,12 +56,12 @@ class Quota:
         return left_by_others * numerator // denominator
 
     def has_capacity(self, tenant: str) -> bool:
-        """Return whether a tenant may go on: it holds less than its share, or nothing (even if no room is left)."""
+        """Return whether a tenant is below its limit, or holds nothing (even if no capacity is left)."""
         held = self._by_tenant.get(tenant) if self.used else None  # skips a needless lookup
         return not held or held < self.limit_for(tenant)
 
     def acquire(self, tenant: str, amount: int = 1) -> Refused | None:
-        """Add to what a tenant holds and return None. If that would exceed its share, return a refusal instead."""
+        """Add to what a tenant holds and return None. If that would exceed its limit, return a refusal instead."""
         if self._by_tenant.get(tenant, 0) + amount > self.limit_for(tenant):
             return self.refusal(tenant)
         self.count(tenant, amount)
@@ -81,20 +81,20 @@ class Quota:
         self.count(tenant, -amount)
 
     def refusal(self, tenant: str) -> Refused:
-        """Return the ``too_busy`` refusal for a tenant that has reached its share."""
-        share = self.limit_for(tenant)
+        """Return the ``too_busy`` refusal for a tenant that has reached its limit."""
+        limit = self.limit_for(tenant)
         detail = f"{self._what}: the limit {self.name} is {self.total}"
         if tenant and self._by_tenant.get(tenant):
             detail += (
-                f", and the token {tenant} can take {share} of it: let some end first, or give your programs "
+                f", and the token {tenant} can take {limit} of it: wait for some to finish, or give your services "
                 "tokens with different names"
             )
-            return Refused("too_busy", detail, limit_name=self.name, limit=share)
+            return Refused("too_busy", detail, limit_name=self.name, limit=limit)
         return Refused("too_busy", detail, limit_name=self.name, limit=self.total)
 
 
 class Reservation:
-    """The amount of a shared limit that one connection or request holds."""
+    """The part of a quota that one connection or request holds."""
 
     __slots__ = ("_limit", "amount", "tenant")
 
@@ -104,7 +104,7 @@ class Reservation:
         self.amount = 0
 
     def resize(self, amount: int) -> Refused | None:
-        """Change the amount held. If there is no room for an increase, keep the old amount and return a refusal."""
+        """Change the amount held. If an increase exceeds the quota, keep the old amount and return a refusal."""
         if amount > self.amount:
             refused = self._limit.acquire(self.tenant, amount - self.amount)
             if refused is not None:
@@ -118,7 +118,7 @@ class Reservation:
         """Increase the amount held by ``more``.
 
         Raises:
-            Refusal: ``too_busy``: there is no room.
+            Refusal: ``too_busy``: the quota is exceeded.
         """
         refused = self.resize(self.amount + more)
         if refused is not None:
@@ -143,7 +143,7 @@ class Reservation:
 
 
 class Quotas:
-    """The shared limits of one node. The limits on connections are not here, because each server has its own."""
+    """The quotas of one node. The limits on connections are not here, because each server has its own."""
 
     def __init__(self, limits: Limits) -> None:
         self.waiters = Quota("max_waiters", limits.max_waiters, "too many claims wait at this node")
@@ -167,7 +167,7 @@ class Quotas:
         self.unread = Quota(
             "max_sending_bytes",
             limits.max_sending_bytes,
-            "too many answers have not been read yet",
+            "too many responses have not been read yet",
             HALF,
         )
         self.exports = Quota("max_exports", limits.max_exports, "other exports are running")

@@ -15,7 +15,7 @@ _TYPE_PREFIX = "urn:raftq:problem:"
 RETRY_AFTER_MS = 1_000  # the delay that is suggested to clients for retryable refusals
 
 
-class Refusal(Exception):  # noqa: N818 - a refusal is an answer, not always an error
+class Refusal(Exception):  # noqa: N818 - a refusal is a response, not always an error
     """A request was refused, has failed, or has an unknown outcome. ``code`` is one of ``raftq.wire.codes``."""
 
     def __init__(

@@ -1,11 +1,11 @@
 """The class ``Service``, which every server calls.
 
-Its sections submit operations, let claims wait, answer queries, report the node's status, pass administrative requests to
-the backend, and keep a full node from growing. ``submit`` takes many operations at once and creates no future,
+Its sections submit operations, let claims wait, answer queries, report the node's status, pass administrative requests
+to the backend, and keep a full node from growing. ``submit`` takes many operations at once and creates no future,
 coroutine or timer for them. ``run``, ``wait_claim`` and ``read`` are for callers that can await.
 
-Permissions are checked before a request gets here, by ``AuthorizedService``. That class passes the name of its token as the
-argument ``tenant`` (see ``quotas``). It has its own ``wait_claim`` and ``wait_for_slot``, which lack that argument.
+Permissions are checked before a request gets here, by ``AuthorizedService``. That class passes the name of its token as
+the argument ``tenant`` (see ``quotas``). It has its own ``wait_claim`` and ``wait_for_slot``, which lack that argument.
 """
 
 import asyncio
@@ -106,7 +106,7 @@ class Service:
         self._backend.on_events(self._feed)
 
     def drain(self) -> None:
-        """Refuse new operations from now on, and answer all waiting requests. Idempotent."""
+        """Refuse new operations from now on, and end all waiting requests. Idempotent."""
         self._stopping = True
         self.end_waits()
         self._feed.close()
@@ -198,7 +198,7 @@ class Service:
 
     def end_waits(self) -> None:
         """End all waiting claims with an empty result."""
-        self._waiters.answer_all()
+        self._waiters.end_all()
 
     def check_due(self) -> None:
         """Advance the log time if a delayed task is due and a claim waits. For tests that have their own clock."""
@@ -212,13 +212,13 @@ class Service:
         """Answer a query. Each tenant can run only a few slow queries at a time; further ones wait.
 
         Raises:
-            Refusal: ``unavailable``: no leader confirmed that the answer is up to date.
+            Refusal: ``unavailable``: no leader confirmed that the result is up to date.
         """
         try:
-            if not _takes_long(query):
+            if not _is_slow(query):
                 return await self._backend.read(query, stale=stale)
             if not stale:
-                # Catch up with the leader first, so that the query does not wait for other nodes during its turn.
+                # Catch up with the leader first, so that the query does not wait for other nodes during its slot.
                 await self._backend.read(Time())
             async with self.quotas.slow_reads[tenant]:
                 await self.quotas.read_scheduler.wait_for_slot(tenant)
@@ -227,7 +227,7 @@ class Service:
             raise Refusal(error.code, error.detail) from error
 
     async def wait_for_slot(self) -> None:
-        """Wait for a turn to do work that blocks the event loop for some milliseconds."""
+        """Wait for a slot to do work that blocks the event loop for some milliseconds."""
         await self.quotas.read_scheduler.wait_for_slot(self.tenant)
 
     def next_change(
@@ -260,7 +260,7 @@ class Service:
         return EventView(self._feed, self._backend.now_ms, self._latest_index)
 
     async def _latest_index(self) -> int:
-        """Return the current log index. Without a leader, return a huge one, so that no cursor is refused as too new."""
+        """Return the current log index. Without a leader, return a huge one, so that no cursor is too new."""
         try:
             return (await self.read(Time())).index
         except Refusal:
@@ -393,7 +393,9 @@ class Service:
         # Imported late, because raftq.testing uses this module where msgpack may not be installed.
         from raftq_cluster.service.backup import IncomingFile  # noqa: PLC0415
 
-        incoming = IncomingFile(chunks, self._check_room, is_paused=is_paused, replaces=replaces)
+        incoming = IncomingFile(
+            chunks, self._check_capacity, is_paused=is_paused, replaces=replaces
+        )
         await incoming.open()
         await self._call_backend(self._backend.import_state(incoming))
         footer = incoming.footer()
@@ -408,7 +410,7 @@ class Service:
         await self._call_backend(self._backend.abandon_import())
         return AbandonReply()
 
-    def _check_room(self) -> None:
+    def _check_capacity(self) -> None:
         """Raise a ``Refusal`` if an import must not continue, because the node is full or stopping."""
         full = self._refusal_if_full()
         if full is not None:
@@ -430,7 +432,7 @@ class Service:
         return self._refusal_if_full() is not None
 
     def _refusal_if_full(self) -> Refused | None:
-        """Return the refusal for new tasks if a storage limit is reached; None if there is room."""
+        """Return the refusal for new tasks if a storage limit is reached; None if there is capacity."""
         load, limits = self._backend.load(), self.limits
         if load.value_bytes + load.tasks * TASK_BYTES >= limits.max_stored_bytes:
             return store_full("max_stored_bytes", limits.max_stored_bytes)
@@ -461,7 +463,7 @@ class Service:
             on_outcomes(self._backend.status().index, ())
 
 
-def _takes_long(query: ReadRequest) -> bool:
+def _is_slow(query: ReadRequest) -> bool:
     """Return whether a query can hold the event loop for more than a fraction of a millisecond."""
     if isinstance(query, Tasks):
         return not 0 < len(query.ids) <= MAX_QUICK_READ_IDS
@@ -479,7 +481,7 @@ def _forbid_growth(operation: Operation, limit: tuple[str, int]) -> Operation:
 
 
 def noop_cancel(**_: bool) -> None:
-    """Do nothing. This is the cancel function of a claim that was answered at once."""
+    """Do nothing. This is the cancel function of a claim that completed immediately."""
 
 
 def _upgrade_notes(log_format: int) -> tuple[str, ...]:

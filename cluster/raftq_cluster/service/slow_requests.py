@@ -1,8 +1,8 @@
-"""Start one slow request in each iteration (*turn*) of the event loop, so that short requests run in between.
+"""Start one slow request in each iteration of the event loop, so that short requests run in between.
 
-A request is *slow* if it blocks the loop for milliseconds, as a long list or a modification with many parts does.
+A request is slow if it blocks the loop for milliseconds, as a long list or a modification with many parts does.
 
-The *tenant* of a request is the name of its client's token, and tenants are served round-robin. A tenant with
+The tenant of a request is the name of its client's token, and tenants are served round-robin. A tenant with
 ``MAX_IN_PROGRESS`` requests in progress waits until one of them ends, because its entries in the log delay the later
 requests of all other clients. On a node without tokens, the only tenant is "", which has no such limit.
 """
@@ -26,7 +26,7 @@ class FairScheduler:
     def __init__(self) -> None:
         self._waiting: dict[str, deque[Callable[[], None]]] = {}
         self._in_progress: Counter[str] = Counter()
-        # Whether the current turn is used. ``_start_next`` is then scheduled.
+        # Whether the current slot is used. ``_start_next`` is then scheduled.
         self._is_taken = False
 
     def began(self, tenant: str) -> None:
@@ -37,26 +37,26 @@ class FairScheduler:
         """Record that a slow request of this tenant has ended."""
         self._in_progress[tenant] -= 1
         if self._waiting and not self._is_taken:
-            self._close_turn()
+            self._close_slot()
 
     def schedule(self, tenant: str, start: Callable[[], None]) -> None:
-        """Schedule ``start`` to be called in one of the next turns."""
+        """Schedule ``start`` to be called in one of the next slots."""
         self._waiting.setdefault(tenant, deque()).append(start)
         if not self._is_taken:
-            self._close_turn()
+            self._close_slot()
 
     async def wait_for_slot(self, tenant: str) -> None:
-        """Take the current turn if it is free and the tenant is below its limit; otherwise wait for a later turn."""
+        """Take the current slot if it is free and the tenant is below its limit; otherwise wait for a later one."""
         if self._is_taken or self._is_at_limit(tenant):
-            turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self.schedule(tenant, partial(_grant, turn))
-            await turn
+            slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self.schedule(tenant, partial(_grant, slot))
+            await slot
         else:
-            self._close_turn()
+            self._close_slot()
 
     @asynccontextmanager
     async def hold_slot(self, tenant: str) -> AsyncIterator[None]:
-        """Wait for a turn, and count the request as in progress until the context exits."""
+        """Wait for a slot, and count the request as in progress until the context exits."""
         await self.wait_for_slot(tenant)
         self.began(tenant)
         try:
@@ -67,13 +67,13 @@ class FairScheduler:
     def _is_at_limit(self, tenant: str) -> bool:
         return tenant != "" and self._in_progress[tenant] >= MAX_IN_PROGRESS
 
-    def _close_turn(self) -> None:
-        """Let no further request start in this iteration of the event loop, and schedule the next turn."""
+    def _close_slot(self) -> None:
+        """Let no further request start in this iteration of the event loop, and schedule the next slot."""
         self._is_taken = True
         asyncio.get_running_loop().call_soon(self._start_next)
 
     def _start_next(self) -> None:
-        """Give this turn to the first waiting tenant that is below its limit."""
+        """Give this slot to the first waiting tenant that is below its limit."""
         eligible_tenants = (name for name in self._waiting if not self._is_at_limit(name))
         tenant = next(eligible_tenants, None)
         if tenant is None:
@@ -86,10 +86,10 @@ class FairScheduler:
         try:
             start()
         finally:
-            # After ``start``, so that a coroutine that it wakes calls ``began`` before the next turn is given.
-            self._close_turn()
+            # After ``start``, so that a coroutine that it wakes calls ``began`` before the next slot is granted.
+            self._close_slot()
 
 
-def _grant(turn: asyncio.Future[None]) -> None:
-    if not turn.done():  # it is done if the caller was cancelled
-        turn.set_result(None)
+def _grant(slot: asyncio.Future[None]) -> None:
+    if not slot.done():  # it is done if the caller was cancelled
+        slot.set_result(None)

@@ -1,8 +1,8 @@
 """The table of verbs, which the routes of HTTP and the text protocol's ``call`` share.
 
-A *verb* is a kind of request, such as ``claim``. An operation verb has two functions: ``build`` turns the request
+A verb is a kind of request, such as ``claim``. An operation verb has two functions: ``build`` turns the request
 document into one operation, and ``render`` turns its outcome into a reply. Both are synchronous, so that a server can
-submit many requests in one batch. Every other verb, a read or a change of the members, is a *query verb*. It has a
+submit many requests in one batch. Every other verb, a read or a change of the members, is a query verb. It has a
 coroutine function, ``run``.
 
 The ``run`` functions are here, named after their verbs. ``requests`` has ``build``, and ``responses`` has ``render``.
@@ -231,7 +231,7 @@ async def _read_newer(
                 return answer
             await asyncio.wait({change}, timeout=left_s)
             # The result of ``change`` is True if an event woke it. A local read is then enough, because this node's
-            # state is newer than the last answer. Otherwise this node may have missed events, so ask the leader.
+            # state is newer than the last result. Otherwise this node may have missed events, so ask the leader.
             is_stale = wants_stale or (change.done() and change.result())
         finally:
             change.cancel()

@@ -1,6 +1,6 @@
 """Claims that wait at this node until a task arrives in one of their queues (long polling).
 
-Such a claim is a *waiter*. It is always in one of two states:
+A waiter is always in one of two states:
 
 * *In flight*: its claim is submitted, and the outcome is pending. A waiter that times out or is cancelled now stays
   until the outcome arrives, because the outcome may bring tasks.
@@ -15,7 +15,7 @@ An idle waiter gets a task in one of two ways:
 
 No task must stay ready while a waiter for its queue is idle. Three rules close the gaps:
 
-* A task arrives while a claim is in flight. If the claim finds nothing, it may have been too early, and is repeated.
+* A task arrives while a claim is in flight. If the claim finds nothing, it may have been too early, and is resubmitted.
 * A waiter for the queues A and B is woken by a task in A, but takes one from B. Then the next waiter of A is woken.
 * A delayed task, or one whose lease has expired, becomes ready only when a log entry advances the log time. So
   ``TickTimer`` submits an empty operation, a *tick*, at that time.
@@ -51,7 +51,7 @@ class _Waiter:
         "claim",
         "in_flight",
         "is_ending",
-        "last_try",
+        "last_attempt",
         "only_watches",
         "order",
         "sink",
@@ -65,23 +65,23 @@ class _Waiter:
         # Fixed by ``Waiters.add``.
         self.claim = claim
         self.wait = wait  # its record in ``Workers``
-        self.tenant = tenant  # the tenant in the shared limit on waiters
+        self.tenant = tenant  # whose quota of waiters it counts against
         self.order = order  # sequence number; the smallest is served first
         self.only_watches = False
         self.timer: asyncio.TimerHandle  # ends the wait
         # The latest attempt to claim.
         self.in_flight = False
-        self.last_try = 0  # the value of ``Waiters._clock`` at that attempt
+        self.last_attempt = 0  # the value of ``Waiters._clock`` at that attempt
         self.woken_by: list[str] = []  # the queues whose new tasks woke this waiter
         # The end.
         self.is_ending = False  # timed out or cancelled, so it must not become idle again
-        self.sink: Sink | None = sink  # None after the answer, or after cancellation
+        self.sink: Sink | None = sink  # None after the response, or after cancellation
 
 
 class TickTimer:
     """While claims wait, submits a tick when the next delayed task or lease is due.
 
-    ``waiting`` is the live table of ``Waiters``. This class only looks whether it is empty.
+    ``waiting`` is the live table of ``Waiters``. This class only checks whether it is empty.
     """
 
     def __init__(self, backend: Backend, waiting: dict[str, dict[int, _Waiter]]) -> None:
@@ -124,7 +124,7 @@ class TickTimer:
     def _after_tick(self, index: int, outcomes: object) -> None:
         del index, outcomes
         ticked_ms, self._ticked_ms = self._ticked_ms, None
-        # If the same task is still due, there is no leader or its clock is behind this node's. Retry after a pause.
+        # If the same task is still due, there is no leader or its clock is behind this node's. Retry after a backoff.
         self.schedule(RETRY_MS if self._backend.next_due_ms() == ticked_ms else 0)
 
 
@@ -167,13 +167,14 @@ class Waiters:
     ) -> Callable[..., None]:
         """Claim now, or as soon as a task arrives within ``wait_ms``.
 
-        The caller must have taken one unit of the shared limit for ``tenant``; it is given back when the wait ends.
-        ``sink`` gets the outcome. A claim whose idempotency key already has an answer gets that, and never waits.
+        The caller must have acquired one unit of the quota for ``tenant``; it is released when the wait ends.
+        ``sink`` gets the outcome. A claim whose idempotency key already has a stored outcome gets a replay, and never
+        waits.
 
         Returns a function that cancels the wait: ``sink`` is then never called, and the outcome goes to
         :meth:`give_back`. The worker then counts as ended, unless you pass ``is_gone=False``.
 
-        With ``only_watches``, only tasks that become ready from now on end the wait. Look for earlier ones yourself.
+        With ``only_watches``, only tasks that become ready from now on end the wait. Check for earlier ones yourself.
         """
         self._last_order += 1
         wait = self.workers.begin(claim.claimant, claim.queues, is_busy=not claim.limit)
@@ -219,11 +220,11 @@ class Waiters:
             self.give_back(claim, outcome)
         elif waiter.in_flight:
             # The waiter was woken meanwhile, and the claim in flight will answer it. With an idempotency key, that
-            # claim is a repetition and gets these same tasks. Without a key, nobody would ever receive them.
+            # claim is a retry and gets these same tasks. Without a key, nobody would ever receive them.
             if not claim.key:
                 self.give_back(claim, outcome)
         else:
-            waiter.last_try = self._clock  # the backend has just tried for it
+            waiter.last_attempt = self._clock  # the backend has just tried for it
             self._on_outcome(waiter, index, outcome)
 
     def end_waits_of(self, keys: Sequence[str]) -> None:
@@ -240,7 +241,7 @@ class Waiters:
                 if may_be_handed_tasks:
                     self._backend.submit([op.Withdraw(op.WITHDRAW, key)], discard_outcomes)
 
-    def answer_all(self) -> None:
+    def end_all(self) -> None:
         """End every wait as if it had timed out."""
         waiters: dict[int, _Waiter] = {}
         for waiting in self._by_queue.values():
@@ -286,7 +287,7 @@ class Waiters:
     def _submit_claims(self, waiters: list[_Waiter]) -> None:
         for waiter in waiters:
             waiter.in_flight = True
-            waiter.last_try = self._clock
+            waiter.last_attempt = self._clock
             # The backend must not claim for this waiter too while its own claim is in flight.
             self._backend.stop_waiting(waiter.order)
 
@@ -314,7 +315,7 @@ class Waiters:
         if not woken_by or found_nothing(outcome):  # if it found nothing, those tasks are gone
             return
         if isinstance(outcome, NotDone):
-            # Pause first, because without a leader the next claims would fail too, one after the other.
+            # Back off first, because without a leader the next claims would all fail too.
             loop = asyncio.get_running_loop()
             loop.call_later(RETRY_MS / 1000, self._wake, woken_by)
         else:
@@ -322,9 +323,9 @@ class Waiters:
             self._wake([name for name in woken_by if name not in taken])
 
     def _has_missed_arrival(self, waiter: _Waiter) -> bool:
-        """Return whether a task has arrived in one of the waiter's queues since its last try."""
+        """Return whether a task has arrived in one of the waiter's queues since its last attempt."""
         last = max(self._arrivals.get(name, 0) for name in waiter.claim.queues)
-        return last > waiter.last_try
+        return last > waiter.last_attempt
 
     def _end_wait(self, waiter: _Waiter) -> None:
         """Answer a waiter with no tasks. If its claim is in flight, the outcome of that claim answers it instead."""
@@ -373,8 +374,8 @@ class Waiters:
 def release_operations(claim: op.Claim, outcome: Outcome) -> list[op.Operation]:
     """Return the operations that release the tasks that a claim got, if any.
 
-    The tasks of a repeated claim stay claimed until their leases expire, because the client may have received them with
-    the other answer. For that reason ``Withdraw`` is preferred: it does nothing if the claim is repeated before it.
+    The tasks of a retried claim stay claimed until their leases expire, because the client may have received them with
+    the other response. For that reason ``Withdraw`` is preferred: it does nothing if the claim is retried before it.
     """
     if not _is_fresh_claim(outcome) or not outcome.tasks:
         return []
@@ -386,7 +387,7 @@ def release_operations(claim: op.Claim, outcome: Outcome) -> list[op.Operation]:
 
 
 def _is_fresh_claim(outcome: Outcome) -> TypeGuard[Claimed]:
-    """Return whether the outcome is that of a newly executed claim, not a refusal or a replayed answer."""
+    """Return whether the outcome is that of a newly executed claim, not a refusal or a replay."""
     return isinstance(outcome, Claimed) and not isinstance(outcome, ClaimReplayed)
 
 

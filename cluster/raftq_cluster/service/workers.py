@@ -1,13 +1,13 @@
 """Track the workers that poll this node: their names, their queues, and when they last asked for tasks.
 
-A *worker* is a client that makes waiting claims. Each such claim is a *wait*, which *closes* when it gets a task, times
+A worker is a client that makes waiting claims (long polls). A ``Wait`` closes when it gets a task, times
 out or is cancelled. A client cancels a wait with the verb ``forget``, or by losing its connection. The worker
-has *ended* only if its last open wait was cancelled, because after a task or a timeout it will probably claim again.
+has ended only if its last open wait was cancelled, because after a task or a timeout it will probably claim again.
 
 A raftq worker without a free slot still shows that it is alive: it waits with a claim for 0 tasks. Other busy clients
 make no claims, so only the tasks that they hold show that they are alive.
 
-Nodes exchange their lists of workers. Each node also repeats the ended workers of the other nodes, because a node
+Nodes exchange their lists of workers. Each node also relays the ended workers of the other nodes, because a node
 loses its own list when it restarts.
 
 A client's name gives its host, process id and release: "vm-1.4711.0123abcd" or, with a release,
@@ -58,7 +58,7 @@ class _Worker:
 
 
 class Workers:
-    """The workers of this node. ``now_ms`` returns the log time, and ``remote_workers`` the workers that other nodes report."""
+    """The workers of this node. ``now_ms`` returns the log time, and ``remote_workers`` those of other nodes."""
 
     def __init__(
         self, now_ms: Callable[[], int], remote_workers: Callable[[], Iterable[WorkerStatus]]
@@ -73,7 +73,8 @@ class Workers:
         """Record that a worker begins to wait. Set ``closed_ms`` of the result when the wait closes.
 
         The new wait replaces an earlier one for the same queues, even an open one, which may be left over from a dead
-        connection. A claim for 0 tasks and a real claim do not replace each other, so both must close to end the worker.
+        connection. A claim for 0 tasks and a real claim do not replace each other, so both must close to end the
+        worker.
         """
         worker = self._known.pop(name, None)
         if worker is None or worker.ended_ms:
@@ -114,7 +115,7 @@ class Workers:
         ended = [status for status in self._remote_workers() if status.ended_at > cutoff_ms]
         listed = []
         queue_names = 0
-        # Other nodes repeat each other's ended workers, and those of this node.
+        # Other nodes relay each other's ended workers, and those of this node.
         without_duplicates = dict.fromkeys([*self._local_statuses(), *ended])
         for status in without_duplicates:
             queue_names += len(status.queues)

@@ -17,7 +17,7 @@ spec:
         ca: {secret: {name: {{ .Values.clientSecret }}, key: ca.pem}}
         serverName: {{ $name }} # the certificates have no addresses of pods
       relabelings:
-        - {targetLabel: job, replacement: raftq} # for which the alerts look
+        - {targetLabel: job, replacement: raftq} # the alerts select this job
         - {sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
 {{- end }}
 {{- if .Values.metrics.rules }}

@@ -9,7 +9,7 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import AllSettings, Namespaces, Queues, Tasks
 from raftq_cluster.core.tables.settings import SettingsRow
-from raftq_cluster.service.queue_gc import PIECE, Collector
+from raftq_cluster.service.queue_gc import BATCH_SIZE, Collector
 
 pytestmark = pytest.mark.asyncio
 
@@ -70,7 +70,7 @@ async def test_sweep_collects_claimed_and_delayed_tasks_once_ready(
 @pytest.mark.parametrize("order", ["random", "fifo", "priority"])
 async def test_sweep_empties_large_queue_in_batches(subject: Subject, order: str) -> None:
     await subject.do(configure("*", order=order))
-    count = 2 * PIECE + 50
+    count = 2 * BATCH_SIZE + 50
     await insert(subject, DUE, *[f"t{number}" for number in range(count)])
     await insert(subject, "/u/gc=", "u")
     collecting = Collector(subject.backend)
@@ -167,7 +167,7 @@ async def test_sweep_collects_whole_doc_sets(subject: Subject) -> None:
 
 async def test_sweep_collects_large_doc_set_in_batches(subject: Subject) -> None:
     due = "/d/gc="
-    ids = [f"d{number}" for number in range(2 * PIECE + 3)]
+    ids = [f"d{number}" for number in range(2 * BATCH_SIZE + 3)]
     for start in range(0, len(ids), 100):
         docs = [doc(id_, "k", namespace=due) for id_ in ids[start : start + 100]]
         await subject.do(transact(doc_inserts=docs))
@@ -178,11 +178,11 @@ async def test_sweep_collects_large_doc_set_in_batches(subject: Subject) -> None
 
 
 async def test_sweep_collects_many_doc_sets(subject: Subject) -> None:
-    docs = [doc(f"d{number}", f"k{number}", namespace="/d/gc=") for number in range(PIECE + 5)]
+    docs = [doc(f"d{number}", f"k{number}", namespace="/d/gc=") for number in range(BATCH_SIZE + 5)]
     await subject.do(transact(doc_inserts=docs))
     await subject.do(transact(doc_inserts=[doc("bad", namespace="/d/gc=x")]))
     collecting = Collector(subject.backend)
     await collecting.sweep()
-    assert (collecting.docs, collecting.malformed) == (PIECE + 5, 1)
+    assert (collecting.docs, collecting.malformed) == (BATCH_SIZE + 5, 1)
     (left,) = await subject.ask(Namespaces((), (), 100))
     assert left.name == "/d/gc=x"

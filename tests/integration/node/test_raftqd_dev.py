@@ -134,10 +134,10 @@ def test_dev_cluster_survives_and_restarts_killed_node(tmp_path):
         assert list(dev.pids) == ["n1", "n2", "n3"]
         with raftq.Client(dev.url) as client:
             assert [member.id for member in client.cluster().members] == ["n1", "n2", "n3"]
-            ((pid, leader),) = re.findall(r"kill -9 (\d+) +# kills (n\d), which leads", dev.said)
+            ((pid, leader),) = re.findall(r"kill -9 (\d+) +# kills (n\d), the leader", dev.said)
             assert dev.pids[leader] == int(pid)
             os.kill(int(pid), signal.SIGKILL)
-            dev.until(f"{leader} was ended by SIGKILL\n  2 of 3 nodes are left, a majority")
+            dev.until(f"{leader} was killed by SIGKILL\n  2 of 3 nodes are left, a majority")
             client.put("emails", {"to": "grace@example.org"})
             client.wait_empty("emails", timeout=30)
             dev.process.send_signal(signal.SIGUSR1)
@@ -163,7 +163,7 @@ def test_dev_reports_lost_majority_and_exits_with_last_node(tmp_path):
         dev.until("1 of 3 left is not a majority")
         os.kill(dev.pids["n3"], signal.SIGKILL)
         assert dev.end() == 1
-    assert dev.said.count("was ended by SIGKILL") == 3
+    assert dev.said.count("was killed by SIGKILL") == 3
 
 
 @pytest.mark.slow
@@ -200,7 +200,7 @@ def test_dev_exits_immediately_on_second_ctrl_c(tmp_path):
         (worker,) = [pid for pid in children if b"raftq.cli" in command_of(pid)]
         os.kill(worker, signal.SIGSTOP)
         os.kill(worker, signal.SIGKILL)  # a process that ends does not end the rest
-        dev.until("the worker was ended by SIGKILL")
+        dev.until("the worker was killed by SIGKILL")
         dev.process.send_signal(signal.SIGUSR1)
         dev.until("the worker is back")
         dev.process.send_signal(signal.SIGINT)

@@ -113,7 +113,7 @@ def test_dockerfile_builds_and_node_behaves_as_pid_1(tmp_path):
         assert process.wait(PATIENCE_S) == 0
     asked = run([str(programs / health), *words], env, tmp_path)
     assert asked.returncode == 1
-    assert f"nothing answers at {ports['RAFTQ_HTTP']}" in asked.stderr
+    assert f"no response from {ports['RAFTQ_HTTP']}" in asked.stderr
 
 
 # --- the cluster ---------------------------------------------------------------------------------

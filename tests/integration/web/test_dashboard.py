@@ -138,10 +138,10 @@ def test_task_page_shows_wait_reason_first(shop: Shop) -> None:
     (blocked,) = shop.client.put_many([Insert("/shop/pack", 1, after=[first.id])])
     shop.client.configure("/shop/print", max_running=1)
     shop.client.configure("/shop/post", rate="1/h")
-    waiting = {blocked.id: f"blocked because it waits for the end of {first.id}."}
+    waiting = {blocked.id: f"blocked because it waits for the completion of {first.id}."}
     for queue, why in (
-        ("/shop/weigh", "1 task of /shop/weigh runs"),
-        ("/shop/print", "1 task of /shop/print runs, which is its limit."),
+        ("/shop/weigh", "1 task of /shop/weigh is running"),
+        ("/shop/print", "1 task of /shop/print is running, which is its limit."),
         ("/shop/post", "the limit of the queue /shop/post is 1/h"),
     ):
         shop.client.put(queue, 1)

@@ -1,4 +1,4 @@
-"""An OpenID Connect provider for tests: it signs everybody in, and says what a test tells it to say.
+"""An OpenID Connect provider for tests: it signs everybody in, with the claims that a test sets.
 
 provider = SignOn()
 signed = SignedTokens(provider.answer, ...)      # asks it without a network
@@ -28,7 +28,7 @@ LIFE_S: Final = 60
 
 
 class SignOn:
-    """A provider with one key at a time. ``now_s`` is its clock; ``claims`` is what its tokens say besides."""
+    """A provider with one key at a time. ``now_s`` is its clock; ``claims`` has the additional claims of its tokens."""
 
     def __init__(self, now_s: float = NOW_S) -> None:
         self.url = URL
@@ -38,9 +38,9 @@ class SignOn:
         self.claims: dict[str, Any] = {"email": "ada@example.org", "groups": ["mailers"]}
         self.refuses = ""
         self.secret = ""
-        """What its clients must give in exchange for a token, too."""
+        """The secret that its clients must send to the token endpoint."""
         self.renewals: set[str] = set()
-        """The refresh tokens that count. Each does so once."""
+        """The valid refresh tokens. Each can be used once."""
         self._asked: dict[str, dict[str, str]] = {}  # by the code that was given
         self.change_key("k1")
 
@@ -54,7 +54,7 @@ class SignOn:
         return jwt.encode(known, self.key, "ES256", {"kid": self.number})
 
     def authorize(self, query: str) -> str:
-        """Sign somebody in, and give the address to which they are sent."""
+        """Sign somebody in, and return the redirect URL."""
         asked = dict(parse_qsl(query))
         answer = {"error": "access_denied", "error_description": self.refuses}
         if not self.refuses:
@@ -141,7 +141,7 @@ def serving(provider: SignOn) -> Iterator[None]:
             self.wfile.write(body)
 
         def log_message(self, *_: object) -> None:
-            """Say nothing."""
+            """Suppress logging."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         provider.url = f"http://127.0.0.1:{server.server_port}"

@@ -40,7 +40,7 @@ def decide(question: dict[str, Any]) -> dict[str, Any]:
 
 @asynccontextmanager
 async def answering(answer: Any = decide, **response: Any) -> AsyncIterator[str]:
-    """Give the URL of an agent that answers with this decision, or with a response that has these arguments."""
+    """Return the URL of an agent that answers with this decision, or with a response that has these arguments."""
 
     async def respond(request: web.Request) -> web.Response:
         question = (await request.json())["input"]
@@ -56,7 +56,7 @@ async def answering(answer: Any = decide, **response: Any) -> AsyncIterator[str]
 
 @asynccontextmanager
 async def example_agent() -> AsyncIterator[str]:
-    """Give the URL of an agent with the example's data."""
+    """Return the URL of an agent with the example's data."""
     if url := os.environ.get("RAFTQ_TEST_OPA"):
         yield url
     else:

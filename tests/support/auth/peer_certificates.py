@@ -1,4 +1,4 @@
-"""A private authority and node certificates, made with the ``openssl`` command."""
+"""A private CA and node certificates, made with the ``openssl`` command."""
 
 import subprocess
 from pathlib import Path
@@ -25,7 +25,7 @@ class Authority:
         )  # fmt: skip
 
     def certify(self, node_id: str, *, names: bool = True) -> PeerTls:
-        """A certificate of a node; without ``names`` only its common name tells whose it is."""
+        """A certificate of a node; without ``names`` only its common name identifies it."""
         folder = self._folder
         (folder / "ext").write_text(
             f"subjectAltName=URI:raftq:node:{node_id}\n" if names else "basicConstraints=CA:FALSE\n"

@@ -2,8 +2,8 @@
 
 A verb that is new in a protocol's own table fails ``test_permissions_matrix.py`` until it has a rule here.
 
-In a request, ``Q`` stands for a queue, ``R`` for another one, ``T`` for a task in ``Q`` and ``H`` for one that the caller
-has claimed.
+In a request, ``Q`` stands for a queue, ``R`` for another one, ``T`` for a task in ``Q`` and ``H`` for one that the
+caller has claimed.
 """
 
 from typing import Any, Final, NamedTuple
@@ -14,28 +14,28 @@ ALL: Final = frozenset(PERMISSIONS)
 
 
 class Requirement(NamedTuple):
-    """A right that a request needs. ``permission`` can name several with ``|``, of which one is enough."""
+    """A permission that a request needs. ``permission`` can name several with ``|``, of which one is enough."""
 
     permission: str
     on: str = "Q"
     is_told: bool = True
-    """Whether the refusal names the right. Otherwise the answer is as if there were nothing, except for who may read."""
+    """Whether the refusal names the permission. Otherwise a token without ``read`` sees nothing."""
 
 
 class Rule(NamedTuple):
-    """A request, and what it needs, in the order in which the node looks at it. Without needs, every token may ask."""
+    """A request, and its requirements in the node's order of checks. Without any, every token is allowed."""
 
     request: Any
     requirements: tuple[Requirement, ...] = ()
 
 
 def sees(request: Any, permission: str = "read") -> Rule:
-    """Give the rule of a request that names no queue: it finds only what the token has the right for."""
+    """Return the rule of a request that names no queue: it finds only what the token has the permission for."""
     return Rule(request, (Requirement(permission, is_told=False),))
 
 
 def requires(request: Any, permission: str, on: str = "Q") -> Rule:
-    """Give the rule of a request that names a queue."""
+    """Return the rule of a request that names a queue."""
     return Rule(request, (Requirement(permission, on),))
 
 

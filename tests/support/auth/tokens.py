@@ -32,7 +32,7 @@ def write_tokens(path: Path, **permissions: Sequence[str]) -> None:
 
 
 def all_but(permission: str, pattern: str = "*") -> list[str]:
-    """Every right but one."""
+    """Every permission but one."""
     return [f"{','.join(name for name in PERMISSIONS if name != permission)}:{pattern}"]
 
 

@@ -1,4 +1,4 @@
-"""Every Backend that the conformance suite looks at, and what each can do beside the common part.
+"""Every Backend that the conformance suite tests, and the capabilities of each.
 
 A subject owns a backend, the clock that it reads, and its lives: a durable one can be
 started again over what it kept.
@@ -26,20 +26,20 @@ ANSWER_S: Final = 60.0  # on a machine that others keep busy
 
 
 class Node(Protocol):
-    """One life of a backend, and its clock."""
+    """One run of a backend, and its clock."""
 
     backend: Backend
 
     def pass_ms(self, ms: int) -> None:
-        """Let the clock go on, or back."""
+        """Move the clock forward or back."""
         ...
 
     async def restarted(self) -> "Node":
-        """Stop it, and start it over what it kept."""
+        """Restart it on its stored data."""
         ...
 
     async def after_power_cut(self) -> "Node":
-        """Lose all that was not durable, and start over what was."""
+        """Crash it, and restart it on its durable data."""
         ...
 
 
@@ -54,7 +54,7 @@ class Subject:
         return self.node.backend
 
     async def run(self, *operations: Operation) -> list[Outcome]:
-        """Have operations done, and wait for their outcomes."""
+        """Submit operations, and wait for their outcomes."""
         _, outcomes = await asyncio.wait_for(submitted(self.backend.submit, operations), ANSWER_S)
         return list(outcomes)
 

@@ -1,7 +1,7 @@
 """A memory backend whose clock stands still, and which holds submissions or their outcomes back.
 
     backend = HeldBackend()
-    backend.hold_outcomes = True         # what is submitted is applied at once, and told later
+    backend.hold_outcomes = True         # what is submitted is applied at once, and reported later
     backend.tell()                       # now
     backend.hold_claims = True           # claims are not even applied
     backend.apply()                      # now; or: backend.fail(outcome)
@@ -49,7 +49,7 @@ class HeldBackend:
         self.hold_claims = False
         self.hold_outcomes = False
         self.hands_over = False  # waiting claims follow the tasks for which they wait
-        self.failure: NotDone | None = None  # what every submission is answered
+        self.failure: NotDone | None = None  # the outcome of every submission
         self.read_failure: BackendError | None = None
         self.is_started = False
         self._memory = MemoryBackend(clock=lambda: self.clock_ms, seed=seed)
@@ -65,13 +65,13 @@ class HeldBackend:
             self._memory.submit(operations, self._held(sink))
 
     def fail(self, failure: NotDone) -> None:
-        """Answer what was held back with a failure."""
+        """Fail the held submissions."""
         waiting, self._waiting = self._waiting, []
         for operations, sink in waiting:
             sink(self._memory.status().index, [failure] * len(operations))
 
     def tell(self) -> None:
-        """Tell the outcomes that were held back, in order."""
+        """Deliver the outcomes that were held back, in order."""
         untold, self._untold = self._untold, []
         for told in untold:
             told()

@@ -1,4 +1,4 @@
-"""An HTTP server on a port of its own, and a peer that says exactly the bytes it is told.
+"""An HTTP server on a port of its own, and a peer that sends raw bytes.
 
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("GET", "/v1/time")
@@ -44,7 +44,7 @@ class Answer(NamedTuple):
     body: bytes
 
     def document(self) -> Any:
-        """Read the body in the format that the answer names."""
+        """Read the body in the format that the response names."""
         if self.headers["content-type"].endswith("msgpack"):
             return msgspec.msgpack.decode(self.body)
         return json.loads(self.body)
@@ -59,7 +59,7 @@ class Answer(NamedTuple):
 
 
 class Peer:
-    """One connection. Every read has a bound, so that a server that says nothing fails a test."""
+    """One connection. Every read has a timeout, so that a silent server fails a test."""
 
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
         self._address = (host, port)
@@ -73,11 +73,11 @@ class Peer:
         self.close()
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self._writer.transport.abort()
 
     async def send(self, raw: bytes) -> None:
-        """Say some bytes."""
+        """Send bytes."""
         self._writer.write(raw)
         await self._writer.drain()
 
@@ -89,12 +89,12 @@ class Peer:
         document: Any = None,
         body: bytes = b"",
     ) -> Answer:
-        """Send a request, a document in JSON unless the headers say MessagePack; give the answer."""
+        """Send a request, a document in JSON unless the headers say MessagePack; return the response."""
         await self.send(request(method, path, headers, document=document, body=body))
         return await self.answer(with_body=method != "HEAD")
 
     async def answer(self, *, with_body: bool = True) -> Answer:
-        """Give the next answer."""
+        """Return the next response."""
         async with asyncio.timeout(ANSWER_S):
             head = (await self._reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
             fields = (line.partition(": ") for line in head[1:] if line)
@@ -104,17 +104,17 @@ class Peer:
         return Answer(int(head[0].split()[1]), headers, body)
 
     async def chunk(self) -> bytes:
-        """Give the next piece of an answer without a length."""
+        """Return the next chunk of a chunked response."""
         async with asyncio.timeout(ANSWER_S):
             length = int((await self._reader.readuntil(b"\r\n")), 16)
             return (await self._reader.readexactly(length + 2))[:-2]
 
     def stop_reading(self) -> None:
-        """Take nothing more off the network."""
+        """Stop reading."""
         self._writer.transport.pause_reading()  # type: ignore[attr-defined] # it can read too
 
     async def first_byte(self) -> bytes:
-        """Give the first byte that the server says, none if it hangs up."""
+        """Return the first byte that the server sends; none if it closes the connection."""
         async with asyncio.timeout(ANSWER_S):
             try:
                 return await self._reader.read(1)
@@ -122,7 +122,7 @@ class Peer:
                 return b""
 
     async def end(self) -> bytes:
-        """Wait until the server closes the connection; give what it still said."""
+        """Wait until the server closes the connection; return the remaining bytes."""
         async with asyncio.timeout(ANSWER_S):
             try:
                 return await self._reader.read()
@@ -131,7 +131,7 @@ class Peer:
 
 
 def samples_of(metrics: bytes) -> list[str]:
-    """Give the lines of a scrape, without the label that all of them have."""
+    """Return the lines of a scrape, without the label that all of them have."""
     return re.sub(r'{cluster="[^"]*"}|cluster="[^"]*",', "", metrics.decode()).splitlines()
 
 
@@ -143,7 +143,7 @@ def request(
     document: Any = None,
     body: bytes = b"",
 ) -> bytes:
-    """Give the bytes of a request; a document brings its Content-Type if none is given."""
+    """Return the bytes of a request; a document brings its Content-Type if none is given."""
     fields = dict(headers)
     if document is not None:
         if fields.setdefault(*JSON) == JSON[1]:
@@ -171,7 +171,7 @@ async def serving(
     tokens: TokenStore | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[Node]:
-    """Start a node and stop it in the end."""
+    """Start a node, and stop it on exit."""
     context = None if tls is None else lambda: tls
     clock = ManualClock()
     async with running(clock, limits=limits, tokens=tokens) as node:

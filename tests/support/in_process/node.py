@@ -52,7 +52,7 @@ _current = [MEMORY]
 
 @contextmanager
 def stored_in(store: str) -> Iterator[None]:
-    """Have nodes keep their tasks there meanwhile."""
+    """Use this store until the context exits."""
     _current.append(store)
     try:
         yield
@@ -61,12 +61,12 @@ def stored_in(store: str) -> Iterator[None]:
 
 
 def current_store() -> str:
-    """Tell where nodes keep their tasks now."""
+    """Return the current store."""
     return _current[-1]
 
 
 class ManualClock:
-    """Milliseconds that pass when told."""
+    """A manual clock in milliseconds."""
 
     def __init__(self) -> None:
         self.now_ms = START_MS
@@ -141,7 +141,7 @@ class ServedNode(Generic[S]):
         self.service.check_due()
 
     def look_at_connections(self, *, later_s: float) -> None:
-        """Let the server end those whose time would be over then."""
+        """Let the server close the connections that would have timed out by then."""
         self.server._limits.sweep(asyncio.get_running_loop().time() + later_s)
 
 
@@ -154,7 +154,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 @asynccontextmanager
 async def _asked_service(service: Service, clock: Callable[[], int]) -> AsyncIterator[Service]:
-    """Give the service of the node that clients ask. It is another one if the tasks are elsewhere."""
+    """Return the service of the node that clients ask. It is another one if the tasks are elsewhere."""
     if _current[-1] == ELSEWHERE:
         async with asked_elsewhere(service, clock) as other:
             yield other
@@ -176,7 +176,7 @@ async def _opened_store(
     elif store == CLUSTER:
         cluster = RaftCluster(clock=clock)
         yield await cluster.form_around(NODE_ID, 3)
-        del cluster.backends[NODE_ID]  # whoever started it has stopped it
+        del cluster.backends[NODE_ID]  # its creator has stopped it
         await cluster.close()
     elif memory is not None:
         yield memory()
@@ -185,7 +185,7 @@ async def _opened_store(
 
 
 class _CheckingBackend(MemoryBackend):
-    """Fails if a node hands on what the leader of a cluster would refuse from it."""
+    """Fails if a node forwards what the leader of a cluster would refuse from it."""
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         check_segment(decode_segment(encode_segment(operations)))
@@ -193,7 +193,7 @@ class _CheckingBackend(MemoryBackend):
 
 
 class _HandsOf(FakeClocks):
-    """Clocks that show what another one does."""
+    """Clocks that follow another clock."""
 
     def __init__(self, clock: Callable[[], int]) -> None:
         super().__init__()

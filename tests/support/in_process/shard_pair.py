@@ -1,4 +1,4 @@
-"""Shards in one process, whose nodes pass requests on as bytes through sockets, as between machines.
+"""Shards in one process, whose nodes forward requests as bytes through sockets, as between machines.
 
     async with joined_shards(mail="mail, sms") as shards:
         await shards["main"].run(operations)  # on queues of any shard
@@ -75,7 +75,7 @@ class JoinedShards:
         return self.nodes[name].service
 
     def own(self, name: str) -> Service:
-        """Give a service that knows no other shards."""
+        """Return a service that knows no other shards."""
         return self.nodes[name].own
 
     def tell(self, name: str, was: str = "", **prefixes: str) -> None:
@@ -133,7 +133,7 @@ async def joined_shards(
 async def asked_elsewhere(
     service: Service, clock: Callable[[], int]
 ) -> AsyncIterator[ShardedService]:
-    """Give a node to which clients can say everything that they would say to ``service``, which then does it."""
+    """Return a node to which clients can send any request, which it forwards to ``service``."""
     own = Service(MemoryBackend(clock=clock, node_id="n1"), service.limits, service.new_id)
     await own.start()
     await own.can_commit()  # its log is another one, and not empty
@@ -156,7 +156,7 @@ async def _joined(
             await shards.until_joined()
             yield shards
         finally:
-            shards.away |= shards.nodes.keys()  # nobody connects again to who stops later
+            shards.away |= shards.nodes.keys()  # nobody reconnects to a node that stops later
             for node in shards.nodes.values():
                 await node.router.stop()
             for node in shards.nodes.values():
@@ -187,7 +187,7 @@ def client_of(service: Service) -> AsyncClient:
 
 
 async def do(service: Service, operation: Operation) -> Any:
-    """Have an operation done, and give its outcome."""
+    """Submit an operation, and return its outcome."""
     _, (outcome,) = await service.run([operation])
     return outcome
 
@@ -198,7 +198,7 @@ async def put(service: Service, *tasks: tuple[str, str]) -> Any:
 
 
 async def ids_in(service: Service, queue: str) -> list[str]:
-    """Give the ids of the tasks of a queue."""
+    """Return the ids of the tasks of a queue."""
     answer = await service.read(Tasks(queue, "", (), 100, omit_values=True))
     return [row.id for row in answer.value]
 

@@ -1,4 +1,4 @@
-"""One node with both servers and two tokens: one takes whatever it can get, the other one works as always.
+"""One node with both servers and two tokens: one is greedy, the other behaves normally.
 
 async with shared_node(tmp_path, limits) as node:
     while await node.text("greedy", "claim", queues=["/a"], wait_ms=60_000): ...
@@ -25,13 +25,13 @@ HONEST: Final = "honest"
 
 
 def text_call(verb: str, **fields: Any) -> bytes:
-    """Give the bytes of a ``call``."""
+    """Return the bytes of a ``call``."""
     body = json.dumps(fields).encode()
     return b"7 call %b %d %b\n" % (verb.encode(), len(body), body)
 
 
 def bearer(token: str) -> tuple[str, str]:
-    """Give the header of a token."""
+    """Return the header of a token."""
     return "Authorization", f"Bearer {secret_of(token)}"
 
 
@@ -45,7 +45,7 @@ class SharedNode:
         self._text = text
 
     async def text_peer(self, token: str) -> tuple[text_node.Peer, bytes]:
-        """Connect to the text port, and give what the node says to the token."""
+        """Connect to the text port, and return the node's response to the token."""
         peer = await self.opened.enter_async_context(text_node.Peer(*self._text.address))
         return peer, await peer.ask_line(f"1 auth {secret_of(token)}\n".encode())
 
@@ -54,7 +54,7 @@ class SharedNode:
         return await self.opened.enter_async_context(http_node.Peer(*self._http.address))
 
     async def work(self, token: str) -> list[Answer]:
-        """Do what an ordinary program does, over both protocols. Give the answers over HTTP."""
+        """Do what an ordinary program does, over both protocols. Return the HTTP responses."""
         http, (text, said) = await self.http_peer(), await self.text_peer(token)
         assert said == b"1 authed\n"
 
@@ -82,7 +82,7 @@ class SharedNode:
 
 @asynccontextmanager
 async def shared_node(folder: Path, limits: Limits) -> AsyncIterator[SharedNode]:
-    """Start a node and stop it in the end."""
+    """Start a node, and stop it on exit."""
     # Not "all", because a token with all permissions has no limit on its keys.
     permissions = ["read,insert,claim,change,delete:*"]
     tokens = Tokens(folder, **{GREEDY: permissions, HONEST: permissions})

@@ -1,4 +1,4 @@
-"""A text server on a port of its own, and a peer that says exactly the bytes it is told.
+"""A text server on a port of its own, and a peer that sends raw bytes.
 
     async with serving() as node, node.peer() as peer:
         assert await peer.ask(b"1 ping\\n", 7) == b"1 pong\\n"
@@ -34,7 +34,7 @@ from tests.support.in_process.node import (
 
 
 class HeldBackend(MemoryBackend):
-    """A memory backend that does nothing until it is told to, like one that waits for a disk."""
+    """A memory backend that holds operations until it is released, like one that waits for a disk."""
 
     def __init__(self, clock: ManualClock) -> None:
         super().__init__(clock=clock, seed=1)
@@ -47,21 +47,21 @@ class HeldBackend(MemoryBackend):
         return len(self._held)
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
-        """Keep operations back while holding."""
+        """Buffer operations while holding."""
         if self.is_holding:
             self._held.append((operations, sink))
         else:
             super().submit(operations, sink)
 
     def release(self) -> None:
-        """Do what was kept back, and hold no more."""
+        """Apply the buffered operations, and stop holding."""
         self.is_holding = False
         while self._held:
             super().submit(*self._held.popleft())
 
 
 class Peer:
-    """One connection. Every read has a bound, so that a server that says nothing fails a test."""
+    """One connection. Every read has a timeout, so that a silent server fails a test."""
 
     def __init__(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
         self._address = (host, port)
@@ -75,22 +75,22 @@ class Peer:
         self.writer.transport.abort()
 
     async def send(self, text: bytes) -> None:
-        """Say some bytes."""
+        """Send bytes."""
         self.writer.write(text)
         await self.writer.drain()
 
     async def ask(self, text: bytes, reply_bytes: int) -> bytes:
-        """Say some bytes and give as many of the replies."""
+        """Send bytes and return as many of the replies."""
         await self.send(text)
         return await self.read(reply_bytes)
 
     async def ask_line(self, text: bytes) -> bytes:
-        """Say some bytes and give the next line."""
+        """Send bytes and return the next line."""
         await self.send(text)
         return await self.line()
 
     async def read(self, reply_bytes: int) -> bytes:
-        """Give the next bytes; fewer if the server closes the connection."""
+        """Return the next bytes; fewer if the server closes the connection."""
         async with asyncio.timeout(ANSWER_S):
             try:
                 return await self.reader.readexactly(reply_bytes)
@@ -98,21 +98,21 @@ class Peer:
                 return error.partial
 
     async def some(self) -> bytes:
-        """Give what the server has said, as soon as there is anything."""
+        """Return the available bytes, as soon as there are any."""
         async with asyncio.timeout(ANSWER_S):
             return await self.reader.read(2**16)
 
     async def line(self) -> bytes:
-        """Give the next line."""
+        """Return the next line."""
         async with asyncio.timeout(ANSWER_S):
             return await self.reader.readline()
 
     async def lines(self, count: int) -> list[bytes]:
-        """Give the next lines."""
+        """Return the next lines."""
         return [await self.line() for _ in range(count)]
 
     async def end(self) -> bytes:
-        """Wait until the server closes the connection; give what it still said."""
+        """Wait until the server closes the connection; return the remaining bytes."""
         async with asyncio.timeout(ANSWER_S):
             try:
                 return await self.reader.read()
@@ -120,17 +120,17 @@ class Peer:
                 return b""
 
     def stop_reading(self) -> None:
-        """Take nothing more from the system, which then takes nothing more from the server."""
+        """Stop reading, which applies backpressure to the server."""
         self.writer.transport.pause_reading()  # type: ignore[attr-defined] # it can read too
 
     def die(self) -> None:
-        """Vanish as a killed process does: the server's system is told by a reset."""
+        """Reset the connection, as a killed process does."""
         connected = self.writer.get_extra_info("socket")
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.writer.transport.abort()
 
     async def hang_up_sending(self) -> None:
-        """Say that no more will be said."""
+        """Half-close the connection."""
         self.writer.write_eof()
 
 
@@ -150,7 +150,7 @@ async def serving(
     tokens: TokenStore | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[Node]:
-    """Start a node and stop it in the end."""
+    """Start a node, and stop it on exit."""
     context = None if tls is None else lambda: tls
     clock = ManualClock()
     async with running(

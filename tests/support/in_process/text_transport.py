@@ -1,4 +1,4 @@
-"""A transport without a network: a peer that reads as much as the test says."""
+"""A transport without a network: a peer that reads as much as the test allows."""
 
 import asyncio
 import errno

@@ -17,7 +17,7 @@ UNAVAILABLE: Final = NotDone("unavailable", "no leader")
 
 
 class Waiter:
-    """One waiting claim, and what it was told."""
+    """One waiting claim, and its outcome."""
 
     def __init__(
         self, node: "WaitingNode", *queues: str, wait_ms: int = LONG_MS, **fields: Any
@@ -61,7 +61,7 @@ class WaitingNode:
         self.service.submit(operations, lambda _index, _outcomes: None)
 
     def at_work(self) -> list[str]:
-        """Name the workers that have not ended."""
+        """Return the names of the workers that have not ended."""
         return [worker.name for _, worker in self.service.workers() if not worker.ended_at]
 
     def pass_ms(self, ms: int) -> None:

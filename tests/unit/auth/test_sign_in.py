@@ -1,4 +1,4 @@
-"""Signing in with a company's account: what the page sends to a node, and what can go wrong between node and provider."""
+"""Single sign-on: what the dashboard sends to a node, and failures between node and provider."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -35,7 +35,7 @@ async def ask(peer: Peer, **fields: str) -> Answer:
 
 
 def code_of(provider: SignOn, **changed: str) -> dict[str, str]:
-    """Go to the provider as the page does, and give what the page then sends."""
+    """Go to the provider as the dashboard does, and return what it then sends."""
     query = {
         "client_id": "raftq-web", "redirect_uri": PAGE, "state": "s", "nonce": CHALLENGE, "code_challenge": CHALLENGE,
     }  # fmt: skip
@@ -112,7 +112,7 @@ async def test_sign_in_survives_provider_outage(tmp_path: Path) -> None:
     async with serving(tokens=store) as node, node.peer() as peer:
         answer = await ask(peer, refresh_token="r0")
     assert (answer.code, answer.document()["retryable"]) == ("unavailable", True)
-    assert "login.example.org does not answer this node" in answer.document()["detail"]
+    assert "login.example.org is unreachable from this node" in answer.document()["detail"]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Tokens that a provider has signed: who they stand for, and what happens when keys change, time passes, or it is away."""
+"""Tokens that a provider has signed: their principals, key rotation, expiry and provider outages."""
 
 from pathlib import Path
 from typing import Any

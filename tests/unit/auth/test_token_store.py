@@ -1,4 +1,4 @@
-"""The tokens file: what it may say, and what happens when it changes."""
+"""The tokens file: validation and reloading."""
 
 import os
 from collections.abc import Iterator

@@ -29,13 +29,13 @@ def test_get_shows_multiline_traceback():
         queue="emails/err", origin="emails", attempt=3, claims=3, created=NOW_MS - 60_000,
         modified=NOW_MS - 10_000, value={"to": "ada"}, err="KeyError: 'x'\n\nTraceback:\n  File\x1b[2J",
     )  # fmt: skip
-    reason = Reason(code="failed", text="it has failed for good")
+    reason = Reason(code="failed", text="it has failed permanently")
     client = RecordingClient(tasks=[failed], reason=reason)
     lines = [line.rstrip() for line in invoke(client, "get", "t1", "-o", "table").out.splitlines()]
     assert lines[:5] == [
         "id        t1, version 1",
         "queue     emails/err",
-        "state     ready 10s: it has failed for good",
+        "state     ready 10s: it has failed permanently",
         "failed in emails",
         "attempts  3",
     ]

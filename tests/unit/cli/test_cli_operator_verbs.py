@@ -241,11 +241,9 @@ def test_check_is_critical_when_unreachable_or_leaderless():
 
 
 def test_check_reports_node_problems_when_queue_listing_fails():
-    hangs = Problem(
-        kind="node_warning", what="The disk of n1 does not finish writing", why="", do=""
-    )
+    hangs = Problem(kind="node_warning", what="The disk of n1 is stalled", why="", do="")
     ran = check(problems=[hangs], queues=ConnectionLost("no answer in time"))
-    told = "WARNING: The disk of n1 does not finish writing; no answer in time\n"
+    told = "WARNING: The disk of n1 is stalled; no answer in time\n"
     assert (ran.code, ran.out) == (1, told)
 
 

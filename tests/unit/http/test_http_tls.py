@@ -312,7 +312,7 @@ def test_tls_listener_retries_after_descriptor_exhaustion(
             return super().accept()
 
     async def scenario() -> None:
-        monkeypatch.setattr(tls_listener, "ACCEPT_AGAIN_S", 0.05)
+        monkeypatch.setattr(tls_listener, "ACCEPT_BACKOFF_S", 0.05)
         listening = Exhausted(socket.AF_INET, socket.SOCK_STREAM)
         listening.bind(("127.0.0.1", 0))
         listening.listen()

@@ -64,7 +64,7 @@ async def test_job_receives_results_of_job_arguments() -> None:
     cleaning = await clean_up.aenqueue(job)
     status = await job.astatus()
     assert status.state == "blocked"
-    assert status.reason == f"it waits for the end of {pictures[0].id}, and of 1 other"
+    assert status.reason == f"it waits for the completion of {pictures[0].id}, and of 1 other"
     await clock.advance(60_000)
     await until(lambda: len(published) == 2)
     assert published == [("Holiday", [Path("a.small.png"), Path("b.small.png")]), 2]
@@ -88,7 +88,7 @@ async def test_dependent_waits_until_failed_dependency_is_rerun() -> None:
     text = await thumbnail.options(key="cover").aenqueue(Path("cover.txt"))
     job = await publish.aenqueue([text])
     await clock.advance(0)
-    assert (await job.astatus()).reason.endswith(f"{text.id}, which has failed for good")
+    assert (await job.astatus()).reason.endswith(f"{text.id}, which has failed permanently")
     await thumbnail.options(key="cover").aenqueue(Path("cover.png"))
     await clock.advance(0)
     assert await job.aresult() == 1

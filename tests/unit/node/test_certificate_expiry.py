@@ -1,4 +1,4 @@
-"""A certificate that ends soon is told, in days, until it is replaced."""
+"""A certificate that expires soon is reported, in days, until it is replaced."""
 
 import datetime as dt
 from pathlib import Path

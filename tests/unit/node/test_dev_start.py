@@ -1,4 +1,4 @@
-"""``raftqd dev`` while it starts: it does not hang, and its errors say what helps."""
+"""``raftqd dev`` while it starts: it does not hang, and its errors are actionable."""
 
 import asyncio
 import socket
@@ -72,7 +72,7 @@ def test_reserve_ports_rejects_port_used_twice(tmp_path):
 
 
 def test_exit_message_reports_unnamed_signal_by_number():
-    assert messages.exit_message("n1", -35) == "n1 was ended by signal 35"
+    assert messages.exit_message("n1", -35) == "n1 was killed by signal 35"
 
 
 def test_dev_accepts_existing_data_of_ten_nodes(tmp_path):

@@ -1,4 +1,4 @@
-"""``raftqd force-new-cluster``: what it says, and when it refuses."""
+"""``raftqd force-new-cluster``: its output, and when it refuses."""
 
 import socket
 

@@ -1,4 +1,4 @@
-"""The event loop tells how late it is."""
+"""Measuring the event loop's delay."""
 
 import asyncio
 import re

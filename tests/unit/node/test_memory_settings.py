@@ -1,4 +1,4 @@
-"""The collector never looks through a large state while the node serves."""
+"""The garbage collector never traverses a large state while the node serves."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Memory is given back after a backlog is worked off, and not while it grows."""
+"""Memory is returned to the system after a backlog is drained, and not while it grows."""
 
 import asyncio
 

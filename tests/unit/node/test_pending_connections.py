@@ -1,4 +1,4 @@
-"""Of too many newcomers the oldest one of the busiest address goes."""
+"""With too many pending connections, the oldest of the busiest address is evicted."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""For each thing that clients of a node share: one client takes all it can, and another one works."""
+"""For each quota: a greedy tenant does not starve another one."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -37,7 +37,7 @@ Greedy = Callable[[SharedNode], Awaitable[None]]
 
 
 async def repeat(node: SharedNode, call: bytes, refused: bytes) -> None:
-    """Send a call on one connection, again and again, until it is refused for this limit."""
+    """Send a call on one connection, repeatedly, until it is refused for this limit."""
     peer, _ = await node.text_peer(GREEDY)
     await peer.send(call * 60)
     while refused not in (line := await peer.line()):
@@ -93,8 +93,8 @@ async def leave_answers_unread(node: SharedNode) -> None:
     for _ in range(5):
         await peer.ask_line(insert)
     unread = node.service.quotas.unread
-    # One after another, because answers that are made at the same time can take each other's room and all be refused.
-    # The margin has room for an answer, and for a write buffer that the node has not counted yet.
+    # Sequentially, because concurrent responses can use up each other's capacity and all be refused.
+    # The margin allows for a response, and for a write buffer that the node has not counted yet.
     while unread.used < unread.limit_for(GREEDY) - 5_500_000:
         peer, said = await node.text_peer(GREEDY)
         assert said == b"1 authed\n"
@@ -135,14 +135,14 @@ async def change_many_tasks(node: SharedNode) -> None:
 
 
 async def search_events(node: SharedNode) -> None:
-    """Ask for all events, again and again."""
+    """Ask for all events, repeatedly."""
     peers = [(await node.text_peer(GREEDY))[0] for _ in range(4)]
     for peer in peers:
         await peer.send(text_call("events", after="0") * 16)
 
 
 async def use_keys(node: SharedNode) -> None:
-    """Have answers remembered, with a request that changes nothing."""
+    """Store idempotency records, with a request that changes nothing."""
     peer, _ = await node.text_peer(GREEDY)
     deletes = [{"id": f"{number:060}", "version": 1} for number in range(100)]
     for number in range(60):

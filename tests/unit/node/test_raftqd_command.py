@@ -53,7 +53,7 @@ def test_raftqd_help_lists_every_setting(run):
         (("dev", "--nodes", "9"), "raftqd: --nodes: 9 is not from 1 to 7"),
         (("dev", "--nodes", "three"), "raftqd: Invalid value for '--nodes'"),
         (("dev", "--http", "7677"), "raftqd: --http: '7677' is not HOST:PORT"),
-        (("dev", "--text", "0.0.0.0:7979"), "raftqd: --text: dev is for this machine alone"),
+        (("dev", "--text", "0.0.0.0:7979"), "raftqd: --text: raftqd dev only listens locally"),
         (
             ("dev", "--nodes", "3", "--peer", "127.0.0.1:65530"),
             "raftqd: --peer: 127.0.0.1:65530 le",

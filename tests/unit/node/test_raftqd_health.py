@@ -1,4 +1,4 @@
-"""``raftqd health`` against something that answers as a node does."""
+"""``raftqd health`` against a stub server."""
 
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -25,7 +25,7 @@ class Probes(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_arguments):
-        """Say nothing."""
+        """Suppress logging."""
 
 
 @pytest.fixture
@@ -49,12 +49,12 @@ def test_probe_uses_loopback_for_wildcard_address(port):
 def test_probe_reports_why_node_is_not_ready(port):
     settings = Settings(http=Address("127.0.0.1", port))
     assert probe(settings, READY) == "the node is not ready: no leader is known"
-    assert probe(settings, "/odd") == "the answer was 500"
+    assert probe(settings, "/odd") == "the response status was 500"
 
 
 def test_probe_reports_unreachable_node(port):
     settings = Settings(http=Address("127.0.0.9", port))
-    assert probe(settings, READY).startswith(f"nothing answers at 127.0.0.9:{port}: ")
+    assert probe(settings, READY).startswith(f"no response from 127.0.0.9:{port}: ")
 
 
 def test_probe_rejects_port_0():

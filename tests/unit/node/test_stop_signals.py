@@ -1,4 +1,4 @@
-"""What the signals do that stop a node."""
+"""Handling of the signals that stop a node."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""What several of these tests begin with."""
+"""Shared fixtures."""
 
 from collections.abc import AsyncIterator
 
@@ -8,7 +8,7 @@ from tests.support.in_process.waiting_node import WaitingNode
 
 @pytest_asyncio.fixture
 async def node() -> AsyncIterator[WaitingNode]:
-    """A service that has started, with a clock by hand."""
+    """A service that has started, with a manual clock."""
     node = WaitingNode()
     await node.service.start()
     yield node

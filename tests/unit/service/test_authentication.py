@@ -1,4 +1,4 @@
-"""Doors: who comes in by which token, and what becomes of those whose token has changed."""
+"""Authenticating clients, and revoking their access when tokens change."""
 
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,7 @@ def claim(*queues: str) -> op.Claim:
 
 
 class Room:
-    """Doors with tokens, and what was told to who waits."""
+    """An authenticator with tokens, and the outcomes of its waiting claims."""
 
     def __init__(self, folder: Path, **permissions: list[str]) -> None:
         self.tokens = Tokens(folder, **permissions)

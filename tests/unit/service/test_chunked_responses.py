@@ -1,4 +1,4 @@
-"""A reply in pieces says the same as in one, and leaves others their turns."""
+"""A chunked reply equals the unchunked one, and yields to the event loop."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from raftq.wire.formats import Format, encode
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.long_replies import (
     BATCH_ROWS,
-    PIECE_BYTES,
+    CHUNK_BYTES,
     convert_rows,
     encoded,
 )
@@ -18,7 +18,7 @@ from raftq_cluster.service.quotas import Quotas, Reservation
 
 
 def reply(tasks: int, value: bytes = b"1") -> TasksReply:
-    """Give a listing, with a claimant that looks like the end of one."""
+    """Return a listing, with a claimant that looks like the end of one."""
     rows = [
         Task(
             id=f"t{number}", version=0, queue="q", at=0, claimant='"tasks":[]', claims=0, attempt=0,
@@ -41,7 +41,7 @@ async def test_encoded_chunks_concatenate_to_whole_response(tasks: int, fmt: For
 
 @pytest.mark.asyncio
 async def test_encoded_splits_on_large_values() -> None:
-    large = encode("x" * PIECE_BYTES, "json")
+    large = encode("x" * CHUNK_BYTES, "json")
     pieces = await encoded(reply(5, large), "json", Reservation(Quotas(Limits()).unread, ""))
     assert len(pieces) == 5
     assert b"".join(pieces) == encode(reply(5, large), "json")

@@ -1,4 +1,4 @@
-"""Readers of events get each one once and in order, in whatever pieces they are read."""
+"""Readers of events get each one once and in order, whatever the batch size."""
 
 import asyncio
 import sys
@@ -48,7 +48,7 @@ async def test_event_read_delivers_each_event_once_at_any_page_size(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(view, "SCAN_BYTES", 300)
-    monkeypatch.setattr(window, "MIN_PIECE", 7)
+    monkeypatch.setattr(window, "MIN_BATCH", 7)
     random, node = Random(1), Node()
     heard, counted, cursor = list[str](), 0, "0"
     for number in range(400):
@@ -191,7 +191,9 @@ async def test_event_read_is_not_throttled_during_shutdown(
     monkeypatch.setattr(reader_scheduler, "MAX_CPU_FRACTION", 1e-12)
     node = Node()
     node.entry("t")
-    assert (await node.view.read(EventsRequest(after="0"))).events  # and the share of years is used
+    assert (
+        await node.view.read(EventsRequest(after="0"))
+    ).events  # and the CPU budget of years is used
     node.feed.close()
     async with asyncio.timeout(60):
         assert (await node.view.read(EventsRequest(after="0", wait_ms=60_000))).cursor == "0-0"

@@ -1,4 +1,4 @@
-"""Long polls under everything at once: whoever waits when all is quiet has nothing to wait for."""
+"""Long polls under random interleavings: at quiescence, no waiter has a ready task."""
 
 from random import Random
 
@@ -54,7 +54,7 @@ class Crowd:
         self.node.insert(*ids, queue=queue, delay_ms=delay_ms)
 
     def rush(self) -> None:
-        """Let a task arrive in each queue while the claims that the first ones woke are under way."""
+        """Let a task arrive in each queue while the claims that the first ones woke are in flight."""
         self.snatch()
         self.node.backend.apply()
         self.node.backend.tell()

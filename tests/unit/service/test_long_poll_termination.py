@@ -1,4 +1,4 @@
-"""How a long poll ends: out of time, given up, refused, stopped, or cancelled, and what becomes of its tasks."""
+"""How a long poll ends: timed out, abandoned, refused, stopped, or cancelled, and what becomes of its tasks."""
 
 import asyncio
 
@@ -54,7 +54,7 @@ async def test_cancelled_long_poll_releases_tasks_to_next_waiter(node):
 
 
 async def test_retry_of_released_claim_claims_again(node):
-    """Its first answer would name tasks that its caller no longer holds."""
+    """Its first response would name tasks that its caller no longer holds."""
     node.backend.hold_outcomes = True
     gone = node.wait("/a", key="k")
     node.backend.tell()
@@ -136,7 +136,7 @@ async def test_long_poll_is_rejected_above_max_waiters():
     await node.service.stop()
 
 
-# --- those who can await --------------------------------------------------------------------------------
+# --- coroutine callers ----------------------------------------------------------------------------------
 
 
 async def test_wait_claim_returns_tasks(node):

@@ -1,4 +1,4 @@
-"""What needs attention is told, the worst first, and nothing on a good day."""
+"""Problems are reported, the most severe first; a healthy cluster has none."""
 
 import shlex
 from dataclasses import replace
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.asyncio
 
 @pytest.fixture(autouse=True)
 def _time_passes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each look writes to the log, and so lets the time of the test's clock pass."""
+    """Each check writes to the log, and so lets the time of the test's clock pass."""
     monkeypatch.setattr("raftq_cluster.service.service.TEST_WRITE_CACHE_S", -1)
 
 
@@ -106,7 +106,7 @@ async def test_problems_report_always_failing_queue_until_task_succeeds() -> Non
     (problem,) = (await find_problems(service))[1]
     assert (problem.kind, problem.queue, problem.since) == ("tasks_retrying", "a", START_MS)
     assert problem.what == "All tasks of a fail"
-    assert problem.why == "boom. They will be tried again; no task was done since then."
+    assert problem.why == "boom. They will be retried; no task was done since then."
     assert problem.before == "It began right after a worker had connected: w4."
     await attempt(queue="done")
     assert (await find_problems(service))[1] == []
@@ -138,7 +138,7 @@ async def test_problems_name_release_failing_a_third_within_a_minute() -> None:
         problem.before
         == "Since release 2.4.1: it began right after the first worker of this release had started."
     )
-    assert "go back to the release before 2.4.1" in problem.do
+    assert "roll back to the release before 2.4.1" in problem.do
     rows = (await service.read(Tasks("a", "", (), 100, omit_values=True))).value
     gone = [row for row in rows if row.err][:2]
     for row in gone:
@@ -168,7 +168,7 @@ async def test_problems_do_not_blame_old_release_for_new_worker() -> None:
     (problem,) = (await find_problems(service))[1]
     assert (problem.before, problem.do) == (
         "",
-        "correct the cause; then: raftq requeue a/err --error boom",
+        "fix the cause; then: raftq requeue a/err --error boom",
     )
     await service.stop()
 
@@ -276,7 +276,7 @@ async def test_problems_rank_stalled_writes_first(
     assert (problem.kind, problem.severity, problem.what) == (
         "cannot_commit",
         "critical",
-        "Nothing can be changed",
+        "The cluster cannot commit writes",
     )
     backend.hold_everything = False
     assert (await find_problems(service))[1] == []
@@ -358,7 +358,7 @@ async def test_problems_rank_missing_leader_and_lost_or_lagging_nodes_first(
     ("trouble", "what", "node"),
     [
         ({"is_full": True, "disk_ms": 0}, "The disk of n2 is nearly full", "n2"),
-        ({"disk_stalled": True}, "The disk of n2 does not finish writing", "n2"),
+        ({"disk_stalled": True}, "The disk of n2 is stalled", "n2"),
         ({"clock": "off", "clock_offset_ms": -3_600_000}, "The clock of n2 is 1h00m slow", "n2"),
         ({"clock": "split"}, "No majority of the nodes agrees on the time", "n1"),
         ({"is_full": True, "disk_ms": 0, "role": "lost"}, "n2 is lost", "n2"),  # it refuses nothing
@@ -389,7 +389,7 @@ async def test_problems_mention_stalled_disk_of_lost_node(
     status = replace(service.cluster(), members=(*service.cluster().members, lost))
     monkeypatch.setattr(service, "cluster", lambda: status)
     (problem,) = (await find_problems(service))[1]
-    assert problem.why == "Its last report was that its disk does not finish writing."
+    assert problem.why == "It last reported a stalled disk."
     await service.stop()
 
 
@@ -406,7 +406,7 @@ async def test_problems_blame_database_for_stalled_writes_on_postgresql(
     backend.hold_everything = bool(leader)
     (problem,) = (await find_problems(service))[1]
     assert "PostgreSQL does not" in problem.what + problem.why
-    assert "look at the database" in problem.do
+    assert "check the database" in problem.do
     backend.hold_everything = False
     await service.stop()
 
@@ -452,10 +452,14 @@ async def test_problems_report_growing_queue_within_a_minute_with_run_time() -> 
         await service.run([modify(inserts=[op.Insert("a", f"{step}-{n}") for n in range(20)])])
         backend.clock_ms += STEP_MS
     (problem,) = (await find_problems(service))[1]
-    assert (problem.kind, problem.what, problem.tasks) == ("queue_backlog", "a falls behind", 60)
+    assert (problem.kind, problem.what, problem.tasks) == (
+        "queue_backlog",
+        "The backlog of a is growing",
+        60,
+    )
     assert (
         problem.why
-        == "81 tasks arrive per minute, and workers start 1. 1 task of a runs, the first for 45s."
+        == "81 tasks arrive per minute, and workers start 1. 1 task of a is running, the first for 45s."
     )
     assert problem.do.endswith("; or see what the first is doing: raftq get first")
     await service.stop()
@@ -470,7 +474,7 @@ async def test_problems_suggest_higher_limit_for_throttled_late_queue() -> None:
     await service.run([claim("a", lease_ms=LATE_MS * 2)])
     backend.clock_ms += LATE_MS + 2_000
     _, (late,) = await find_problems(service)
-    assert "1 task of a runs, which is its limit" in late.why
+    assert "1 task of a is running, which is its limit" in late.why
     assert "workers" not in late.do
     await service.run([limit._replace(max_running=None, rate="1/h")])
     await service.run([claim("a", lease_ms=1)])

@@ -1,4 +1,4 @@
-"""What the clients of a node fraction: each has its part, and there is always something left for the others."""
+"""Quotas and fair scheduling: no tenant can exhaust a node's capacity."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from raftq.wire import events
 from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.core.queries import Queues, Time
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.protocol.long_replies import PIECE_BYTES, encoded
+from raftq_cluster.service.protocol.long_replies import CHUNK_BYTES, encoded
 from raftq_cluster.service.quotas import HALF, MAX_SLOW_READS, NO_TOKEN, Quota, Reservation
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.slow_requests import MAX_IN_PROGRESS, FairScheduler
@@ -21,7 +21,7 @@ def limit(total: int = 80, fraction: tuple[int, int] = (7, 8)) -> Quota:
 
 
 def take_all(places: Quota, tenant: str) -> int:
-    """Take one after the other until there are no more for this tenant."""
+    """Acquire units until the tenant's quota is exhausted."""
     count = 0
     while places.acquire(tenant) is None:
         count += 1
@@ -67,7 +67,7 @@ def test_quota_error_names_limit_quota_and_remedy() -> None:
     assert refused == Refused(
         "too_busy",
         "too many places: the limit max_places is 80, and the token reader can take 70 of it: "
-        "let some end first, or give your programs tokens with different names",
+        "wait for some to finish, or give your services tokens with different names",
         limit_name="max_places",
         limit=70,
     )
@@ -162,10 +162,10 @@ async def test_fair_scheduler_schedules_tenants_round_robin() -> None:
 
 @pytest.mark.asyncio
 async def test_encoded_reserves_response_bytes_up_front() -> None:
-    """If each of several took it piece by piece, all would begin, and none could end."""
-    unread = Quota("max_sending_bytes", 3 * PIECE_BYTES, "too much", HALF)
+    """If each of several reserved it chunk by chunk, all would begin, and none could end."""
+    unread = Quota("max_sending_bytes", 3 * CHUNK_BYTES, "too much", HALF)
     reply = events.HistoryReply(
-        events=[events.Event(cursor="1-1", at=1, kind="done", id="x" * PIECE_BYTES)] * 4, since=0
+        events=[events.Event(cursor="1-1", at=1, kind="done", id="x" * CHUNK_BYTES)] * 4, since=0
     )
     unread.acquire("greedy", 10)
     before = unread.used

@@ -1,4 +1,4 @@
-"""Since which release do tasks fail? The events tell it, also to a node that has no list of workers."""
+"""The events show since which release tasks fail, even on a node without a list of workers."""
 
 import pytest
 from tests.support.in_process.held_backend import HeldBackend

@@ -1,4 +1,4 @@
-"""The service's own limits: bytes held, stopping, and who is told what in which order."""
+"""The service's own limits: stored bytes, shutdown, and the order of outcomes."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""The collector's rounds: only where it leads, in small pieces, and never in anybody's way."""
+"""The collector's sweeps: only on the leader, in small batches, without blocking requests."""
 
 import asyncio
 import logging
@@ -12,7 +12,7 @@ from raftq_cluster.backends.api import BackendError, ReadResult, Status
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import NotDone
-from raftq_cluster.service.queue_gc import PAUSE_S, PIECE, Collector
+from raftq_cluster.service.queue_gc import BATCH_SIZE, INTERVAL_S, Collector
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
@@ -52,23 +52,23 @@ class Backend(MemoryBackend):
 
 async def test_collector_sweeps_in_batches_until_empty() -> None:
     backend = Backend()
-    backend.fill(2 * PIECE + 1)
+    backend.fill(2 * BATCH_SIZE + 1)
     collecting = Collector(backend)
     await collecting.sweep()
-    assert backend.pieces == [PIECE, PIECE, 1]
-    assert (collecting.tasks, collecting.docs, collecting.sweeps) == (2 * PIECE + 1, 0, 1)
+    assert backend.pieces == [BATCH_SIZE, BATCH_SIZE, 1]
+    assert (collecting.tasks, collecting.docs, collecting.sweeps) == (2 * BATCH_SIZE + 1, 0, 1)
 
 
 async def test_collector_yields_between_batches() -> None:
     backend = Backend()
-    backend.fill(5 * PIECE)
+    backend.fill(5 * BATCH_SIZE)
     collecting = Collector(backend)
     sweep = asyncio.create_task(collecting.sweep())
     seen = []
     while not sweep.done():
         await asyncio.sleep(0)
         seen.append(collecting.tasks)
-    assert set(seen) >= {PIECE, 2 * PIECE, 3 * PIECE, 4 * PIECE, 5 * PIECE}
+    assert set(seen) >= {BATCH_SIZE, 2 * BATCH_SIZE, 3 * BATCH_SIZE, 4 * BATCH_SIZE, 5 * BATCH_SIZE}
 
 
 async def test_collector_is_idle_on_follower() -> None:
@@ -126,7 +126,7 @@ async def test_collector_sweeps_periodically() -> None:
     collecting = Collector(backend, sleep)
     collecting.start()
     await asyncio.wait_for(again.wait(), 30)
-    assert (collecting.tasks, slept) == (3, [PAUSE_S, PAUSE_S])
+    assert (collecting.tasks, slept) == (3, [INTERVAL_S, INTERVAL_S])
     await collecting.stop()
     await collecting.stop()
 

@@ -52,7 +52,7 @@ class Caller:
         return caught.value.problem()
 
     def value(self, data: bytes) -> Any:
-        """Say bytes as this format does."""
+        """Encode bytes in this format."""
         return data if self.fmt == "msgpack" else msgspec.to_builtins(data)
 
 

@@ -1,4 +1,4 @@
-"""Long polls: woken by arrivals, in the order of coming, by no more than arrived, and never missed."""
+"""Long polls: woken by arrivals, in FIFO order, at most one per task, and without lost wakeups."""
 
 import asyncio
 from dataclasses import replace
@@ -240,7 +240,7 @@ async def test_long_poll_does_not_reclaim_without_arrival(node):
 
 @pytest.mark.parametrize("seed", range(8))
 async def test_wakeup_passes_on_when_waiter_claims_from_other_queue(seed):
-    """Woken for one queue, it may take from the other: somebody else must come for the first."""
+    """Woken for one queue, it may take from the other: another waiter must be woken for the first."""
     node = WaitingNode(seed=seed)
     await node.service.start()
     both, one = node.wait("/a", "/b"), node.wait("/a")
@@ -305,7 +305,7 @@ async def test_long_poll_retry_returns_tasks_still_held(node):
 
 @pytest.mark.parametrize("is_gone", [True, False])
 async def test_wakeup_passes_on_when_waiters_key_was_used(node, is_gone):
-    """Another copy of its request was done: it takes nothing of what woke it."""
+    """A retry of its request was executed: it takes nothing of what woke it."""
     before, first, second = node.wait("/a"), node.wait("/a", key="k"), node.wait("/a")
     node.backend.hold_claims = True
     node.insert("x")
@@ -388,7 +388,7 @@ async def test_long_poll_wakes_for_delayed_task_by_event_loop_timer(node):
 
 
 async def test_tick_failure_is_retried_with_delay(node):
-    """Without a leader nothing arrives; asking again in a loop would take all the time there is."""
+    """Without a leader nothing arrives; retrying without a backoff would be a busy loop."""
     node.insert("x", delay_ms=1_000)
     waiter = node.wait("/a")
     node.backend.failure = UNAVAILABLE
@@ -470,7 +470,7 @@ async def test_handoff_releases_task_if_client_left_and_keeps_it_for_retry(handi
     handing.backend.wait(number, claim("/a", claimant="w1", key="k"))
     handing.backend.hands_over, handing.backend.hold_claims = True, False
     handing.insert("x")
-    # The claim that is under way has the same key, and so gets the same task.
+    # The claim that is in flight has the same key, and so gets the same task.
     assert await handing.held_by("w1") == (["x"] if is_trying else [])
     handing.backend.apply()
     assert waiter.ids == (["x"] if is_trying else None)

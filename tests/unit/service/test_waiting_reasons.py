@@ -1,4 +1,4 @@
-"""The node says why no worker works on a task, and what to do."""
+"""The node explains why a task is not running, and what to do."""
 
 from typing import Any, Self
 
@@ -53,8 +53,8 @@ async def test_reason_names_limiting_setting_with_values() -> None:
         (waiting, _) = {"t", "u", "v", "w"} - held
         for settings, code, text in (
             ({"paused": True}, "paused", "the queue a is paused"),
-            ({"max_running": 2}, "max_running", "2 tasks of a run, which is its limit"),
-            ({"max_running_per_group": 2}, "max_running_per_group", "2 tasks of the group ada run, which is its limit"),
+            ({"max_running": 2}, "max_running", "2 tasks of a are running, which is its limit"),
+            ({"max_running_per_group": 2}, "max_running_per_group", "2 tasks of the group ada are running, which is its limit"),
         ):  # fmt: skip
             await shop.service.run([configure("a")._replace(**settings)])
             reason = await shop.reason(waiting)
@@ -84,11 +84,11 @@ async def test_reason_distinguishes_delayed_from_failed_task() -> None:
     async with Shop("t") as shop:
         for err, code, text in (
             ("", "delayed", "it is due in 1m30s"),
-            ("boom", "retry", "it has failed, and runs again in 1m30s"),
+            ("boom", "retry", "it has failed, and is retried in 1m30s"),
             (
                 f"it {OTHER_CODE_SUFFIX}",
                 "other_code",
-                f"it {OTHER_CODE_SUFFIX}; the next try is in 1m30s",
+                f"it {OTHER_CODE_SUFFIX}; the next attempt is in 1m30s",
             ),
         ):
             await shop.change("t", arrival=op.DELAY, ms=90_000, err=err)
@@ -97,7 +97,7 @@ async def test_reason_distinguishes_delayed_from_failed_task() -> None:
             assert reason.until == shop.backend.clock_ms + 90_000
         await shop.change("t", arrival=op.DELAY, ms=0, queue="a/err", err="boom")
         reason = await shop.reason("t")
-        assert (reason.code, reason.do) == ("failed", "correct the cause; then: raftq requeue t")
+        assert (reason.code, reason.do) == ("failed", "fix the cause; then: raftq requeue t")
 
 
 async def test_reason_describes_workers_for_ready_task() -> None:
@@ -110,7 +110,7 @@ async def test_reason_describes_workers_for_ready_task() -> None:
         (waiting,) = {"t", "u"} - {held.id}
         assert (await shop.reason(held.id)).code == "running"
         reason = await shop.reason(waiting)
-        assert (reason.code, reason.text) == ("busy", "1 task of a runs, the first for 11s")
+        assert (reason.code, reason.text) == ("busy", "1 task of a is running, the first for 11s")
 
 
 async def test_reason_names_last_worker_that_ended_while_busy() -> None:
@@ -139,10 +139,10 @@ async def test_reason_does_not_count_ended_worker_as_busy() -> None:
 async def test_reason_names_failed_dependency() -> None:
     async with Shop("t", "u") as shop:
         await shop.service.run([transact(inserts=[op.Insert("b", "end")], links=[(0, ("t", "u"))])])
-        assert (await shop.reason("end")).text == "it waits for the end of t, and of 1 other"
+        assert (await shop.reason("end")).text == "it waits for the completion of t, and of 1 other"
         await shop.change("u", arrival=op.DELAY, ms=9_000, err="boom")
         assert (await shop.reason("end")).text.startswith(
-            "it waits for the end of u, which has failed, and runs again, and"
+            "it waits for the completion of u, which has failed, and is retried, and"
         )
         await shop.change("u", arrival=op.DELAY, ms=0, err="boom", queue="a/err")
         reason = await shop.reason("end")

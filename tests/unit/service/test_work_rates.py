@@ -11,7 +11,7 @@ from raftq_cluster.service.events.trends import (
     GROWING_STEPS,
     MIN_RECOVERED,
     RECENT_STEPS,
-    Pace,
+    Throughput,
     failing_queues,
     growing_queues,
 )
@@ -79,7 +79,7 @@ def test_growing_queues_reports_sustained_excess_of_inserts() -> None:
     for step in range(GROWING_STEPS):
         assert growing_queues(work, NOW_MS + step * STEP_MS) == {}
         count(work, step, inserted=30, claimed=10)
-    assert growing_queues(work, NOW_MS + GROWING_STEPS * STEP_MS) == {"/q": Pace(120, 40)}
+    assert growing_queues(work, NOW_MS + GROWING_STEPS * STEP_MS) == {"/q": Throughput(120, 40)}
     count(work, GROWING_STEPS, inserted=10, claimed=10)
     assert growing_queues(work, NOW_MS + (GROWING_STEPS + 1) * STEP_MS) == {}
 

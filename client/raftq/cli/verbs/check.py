@@ -250,9 +250,8 @@ def _finding(problem: "Problem", now_ms: int) -> Finding:
     # ``before`` says what happened just before the problem began, which is often its cause.
     reasons = [text.rstrip(".") for text in (problem.why, problem.before) if text]
     why = f" ({'. '.join(reasons)})" if reasons else ""
-    next_step = (
-        "" if problem.do == "raftq check" else problem.do
-    )  # the user has just run that command
+    # The user has just run that command.
+    next_step = "" if problem.do == "raftq check" else problem.do
     return Finding(_SEVERITIES[problem.severity], f"{problem.what}{age}{why}", next_step)
 
 

@@ -1,6 +1,6 @@
 """Lay out the nodes of ``raftqd dev``: check the options, and choose each node's ports, data directory and shard.
 
-``raftqd dev`` *reserves* each port while it runs: it binds a socket to the port, but does not listen. So it notices a
+``raftqd dev`` reserves each port while it runs: it binds a socket to the port, but does not listen. So it notices a
 taken port before it starts anything, and the kernel does not hand out a killed node's port as a free one. The node can
 still listen there, because both sockets set SO_REUSEADDR. So could any other server that asks for this very port.
 
@@ -76,7 +76,7 @@ def check_options(options: DevOptions) -> None:
     if not 1 <= options.shards <= len(SHARDS):
         raise _usage_error(f"--shards: {options.shards} is not from 1 to {len(SHARDS)}")
     if options.memory and options.data_dir:
-        raise _usage_error("--memory: nothing is kept, so --data-dir is not allowed")
+        raise _usage_error("--memory: nothing is persisted, so --data-dir is not allowed")
     if options.data_dir:
         _check_directory(Path(options.data_dir), options.processes)
 
@@ -160,7 +160,7 @@ def _parse_loopback(name: str, text: str) -> Address:
         raise _usage_error(f"--{name}: {text!r} is not HOST:PORT") from None
     if not address.is_loopback:
         raise _usage_error(
-            f"--{name}: dev is for this machine alone, and {address} is not on loopback"
+            f"--{name}: raftqd dev only listens locally, and {address} is not on loopback"
         )
     return address
 

@@ -40,7 +40,7 @@ Stop with Ctrl-C.
 
 def _single_node_addresses(node: NodeLayout) -> str:
     return (
-        f"  web page    http://{node.http}/ui/\n  http        http://{node.http}\n"
+        f"  dashboard   http://{node.http}/ui/\n  http        http://{node.http}\n"
         f"  text        raftq://{node.text}"
     )
 
@@ -52,13 +52,13 @@ def _table(layouts: Sequence[NodeLayout], pids: Sequence[int]) -> str:
         for node, pid in zip(layouts, pids, strict=True)
     ]
     table = "\n".join("  {:<4}  {:>7}  {:<24} {}".format(*row) for row in rows)
-    return f"{table}\n\n  web page    http://{layouts[0].http}/ui/, and on every other node"
+    return f"{table}\n\n  dashboard   http://{layouts[0].http}/ui/, and on every other node"
 
 
 def _shards(layouts: Sequence[NodeLayout]) -> str:
     ids = {shard: [node.node_id for node in layouts if node.shard == shard] for shard in SHARDS}
     main, mail = [f"{shard} ({', '.join(ids[shard])})" for shard in SHARDS]
-    return f"\n  shards      {mail} keeps the queue {QUEUE}, and {main} all others. Ask any node for any queue"
+    return f"\n  shards      {mail} owns the queue {QUEUE}, and {main} all others. Any node serves any queue"
 
 
 def _data(options: DevOptions, layouts: Sequence[NodeLayout]) -> str:
@@ -73,7 +73,7 @@ def _durability(options: DevOptions, layouts: Sequence[NodeLayout]) -> str:
     if options.memory:
         return "none: tasks are gone when it stops"
     majority = "" if len(layouts) == 1 else " on a majority"
-    return f"fdatasync{majority} before every answer"
+    return f"fdatasync{majority} before every acknowledgement"
 
 
 def _single_node_steps(layouts: Sequence[NodeLayout]) -> str:
@@ -95,7 +95,7 @@ def _cluster_steps(
             f"export RAFTQ_URL={cluster_url(layouts)}",
             *_steps(),
             "raftq cluster",
-            f"{kill:<16}  # kills {leader}, which leads now: {consequence}",
+            f"{kill:<16}  # kills {leader}, the leader: {consequence}",
             "raftq cluster",
             f"{restart:<16}  # restarts what has exited",
         )
@@ -115,12 +115,12 @@ def exit_message(name: str, exit_code: int) -> str:
     if exit_code < 0:
         # Most real-time signals have no name.
         names = {known.value: known.name for known in signal.Signals}
-        return f"{name} was ended by {names.get(-exit_code, f'signal {-exit_code}')}"
+        return f"{name} was killed by {names.get(-exit_code, f'signal {-exit_code}')}"
     return f"{name} ended with exit code {exit_code}"
 
 
 def survivors_message(alive: int, options: DevOptions) -> str:
-    """Return the message after :func:`exit_message`: whether the cluster still works, and how to restart the process."""
+    """Return the line after :func:`exit_message`: whether the cluster still works, and how to restart the process."""
     nodes = options.processes
     restart = f"kill -USR1 {os.getpid()} restarts what has exited"
     if options.shards > 1:

@@ -66,7 +66,7 @@ def _data_folder(options: DevOptions) -> Iterator[Path]:
         try:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise StartError(f"--data-dir: {folder} cannot be made: {error.strerror}") from error
+            raise StartError(f"--data-dir: {folder} cannot be created: {error.strerror}") from error
         yield folder
         return
     with tempfile.TemporaryDirectory(
@@ -242,7 +242,7 @@ def _find_leader(node: Address) -> str:
                 return str(leader)
             time.sleep(0.1)
     except (OSError, HTTPException) as error:
-        raise StartError(f"the node at {node} does not answer: {error}") from error
+        raise StartError(f"the node at {node} does not respond: {error}") from error
     finally:
         connection.close()
     raise StartError(f"the node at {node} knows no leader after {START_TIMEOUT_S:.0f} s")
@@ -255,4 +255,4 @@ async def _put_samples(url: str) -> None:
     )
     await child.communicate("\n".join(_SAMPLES).encode())
     if child.returncode:
-        raise StartError("the sample tasks could not be put", exit_code=EXIT_ERROR)
+        raise StartError("the sample tasks could not be inserted", exit_code=EXIT_ERROR)

@@ -85,9 +85,8 @@ class Application:
         methods: dict[str, list[str]] = {}  # by path, for the header ``Allow``
         for route in ROUTES:
             path = route.path.replace("{id}", "{id:[^/]+}")  # an id can contain braces too
-            has_unlimited_body = isinstance(route, OperatorRoute) and bool(
-                route.body_type
-            )  # an import
+            # Only an import has an unlimited body.
+            has_unlimited_body = isinstance(route, OperatorRoute) and bool(route.body_type)
             handler = _handler(self._context, route)
             for method in _methods(route):
                 methods.setdefault(path, []).append(method)

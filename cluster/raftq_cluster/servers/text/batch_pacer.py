@@ -23,7 +23,7 @@ class BatchPacer:
     """How many requests one connection may start.
 
     Args:
-        turns: the round-robin queue for the slow requests of all clients.
+        scheduler: the round-robin queue for the slow requests of all clients.
     """
 
     def __init__(self, scheduler: FairScheduler) -> None:

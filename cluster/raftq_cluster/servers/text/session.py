@@ -63,9 +63,8 @@ class Session:
         self._send = send
         self._assign_tenant = assign_tenant
         # What ``abandon`` must end. Submitted operations are not listed, because they cannot be cancelled.
-        self._unread: set[Reservation] = (
-            set()
-        )  # the memory of query replies that are not written yet
+        # The memory of query replies that are not written yet.
+        self._unread: set[Reservation] = set()
         self._waits: set[_WaitingClaim] = set()
         self._queued_queries: deque[Query] = deque()
         self._running_queries: set[asyncio.Task[list[bytes]]] = set()

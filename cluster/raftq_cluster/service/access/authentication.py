@@ -46,8 +46,8 @@ class Authenticator:
         service: the service with all permissions.
         tokens: the tokens file; None: every client has all permissions.
         any_host: accept any ``Host`` header if there are no tokens; see ``servers/http/authentication``.
-        restricted: makes the service for a token, from the arguments of :class:`AuthorizedService`. A node with a policy
-            agent passes a function that makes a ``PolicyService``.
+        restricted: makes the service for a token, from the arguments of :class:`AuthorizedService`. A node with a
+            policy agent passes a function that makes a ``PolicyService``.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class Authenticator:
         """Return the service with the permissions of a token. If clients need no token, any secret is accepted.
 
         Raises:
-            Refusal: ``unauthenticated``; ``unavailable`` if the token's issuer has not answered yet.
+            Refusal: ``unauthenticated``; ``unavailable`` if the token's issuer has not responded yet.
         """
         if self._tokens is None:
             return Admission(self.service, "", 0)
@@ -112,14 +112,15 @@ class Authenticator:
         return Admission(service, digest, self.generation)
 
     def providers(self) -> list[sign_in.Provider]:
-        """Return the providers with whose accounts people can sign in on the web page."""
+        """Return the providers with whose accounts people can sign in on the dashboard."""
         return [] if self._tokens is None else sign_in.providers(self._tokens.signed)
 
     async def sign_in(self, request: sign_in.SignInRequest) -> sign_in.SignedIn:
-        """Get a token from the identity provider for a person who signs in on the web page.
+        """Get a token from the identity provider for a person who signs in on the dashboard.
 
         Raises:
-            Refusal: ``unauthenticated``; ``unavailable`` if the provider does not answer; ``not_found`` without tokens.
+            Refusal: ``unauthenticated``; ``unavailable`` if the provider does not respond; ``not_found`` without
+            tokens.
         """
         if self._tokens is None:
             raise Refusal("not_found", "clients of this node need no token")
@@ -137,7 +138,7 @@ class Authenticator:
             raise Refusal(UNAUTHENTICATED, str(error)) from None
 
     def _recheck(self) -> None:
-        """After a change of the tokens, end the waiting claims of those that have lost the right to claim."""
+        """After a change of the tokens, end the waiting claims of those that have lost the claim permission."""
         self._admissions.clear()
         self._waits.recheck(self._refusal_for_claim)
 
@@ -146,7 +147,8 @@ class Authenticator:
         principal = self._tokens.find(digest)
         if principal is None:
             return Refused(UNAUTHENTICATED, _REMOVED_DETAIL)
-        # With a policy agent, the right may come from the agent, so ``PolicyService`` rechecks its own waiting claims.
+        # With a policy agent, the permission may come from the agent, so ``PolicyService`` rechecks its own waiting
+        # claims.
         has_agent = self._restricted is not AuthorizedService
         return None if has_agent else claim_refusal(principal, claim)
 

@@ -1,7 +1,7 @@
 """Restrict the service to the permissions of one token: refuse what it must not do, hide what it must not read.
 
-*Grants* are a token's permissions, as pairs of a queue pattern and a bit mask. ``access.permissions`` checks operations against
-them. Queries are checked here, and their answers are filtered. Source: ``docs/security.md``.
+Grants are a token's permissions, as pairs of a queue pattern and a bit mask. ``access.permissions`` checks operations
+against them. Queries are checked here, and their results are filtered. Source: ``docs/security.md``.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ class _Wait(NamedTuple):
 
 
 class AuthorizedWaits:
-    """Tracks the waiting claims of all tokens, so that their permissions can be checked again when the tokens change."""
+    """Tracks the waiting claims of all tokens, to recheck their permissions when the tokens change."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -54,19 +54,19 @@ class AuthorizedWaits:
     def begin(
         self, tenant: str, digest: str, claim: Claim, wait_ms: int, sink: Sink
     ) -> Callable[[], None]:
-        """Start :meth:`Service.claim` for the token named ``tenant``, whose hash is ``digest``. Return how to cancel."""
+        """Start :meth:`Service.claim` for ``tenant``, whose token has ``digest``. Return the cancel function."""
         self._last_number += 1
         number = self._last_number
-        is_answered = False  # ``Service.claim`` can call the sink before it returns
+        is_resolved = False  # ``Service.claim`` can call the sink before it returns
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
-            nonlocal is_answered
-            is_answered = True
+            nonlocal is_resolved
+            is_resolved = True
             self._waits.pop(number, None)
             sink(index, outcomes)
 
         cancel = self._service.claim(claim, wait_ms, on_outcomes, tenant)
-        if not is_answered:
+        if not is_resolved:
             self._waits[number] = _Wait(digest, claim, sink, cancel)
 
         def cancel_and_forget() -> None:
@@ -76,7 +76,7 @@ class AuthorizedWaits:
         return cancel_and_forget
 
     def recheck(self, refusal_for: Callable[[str, Claim], Refused | None]) -> None:
-        """Call ``refusal_for(digest, claim)`` for each waiting claim. If it returns a refusal, end the wait with that."""
+        """Call ``refusal_for(digest, claim)`` for each waiting claim, and end the wait if it returns a refusal."""
         index = self._service.status().index
         for number, (digest, claim, sink, cancel) in list(self._waits.items()):
             refused = refusal_for(digest, claim)
@@ -196,7 +196,7 @@ class AuthorizedService:
             Refusal: ``forbidden``, or what :meth:`Service.read` raises.
         """
         match query:
-            # The answers to these queries are filtered.
+            # The results of these queries are filtered.
             case queries.Tasks():
                 return await self._read_tasks(query, stale=stale)
             case TaskPage():
@@ -211,7 +211,7 @@ class AuthorizedService:
             case queries.Failures() | queries.OneFailure() | queries.StuckQueues():
                 if not covers(self._grants, permissions.READ, EVERYWHERE):
                     query = query._replace(grants=self._grants)
-            # All others are answered completely, or refused.
+            # All others return a complete result, or are refused.
             case _:
                 self._require_for(query)
         return await self._read(query, stale=stale)
@@ -223,7 +223,7 @@ class AuthorizedService:
             case queries.GroupUse():
                 self._require(permissions.READ, query.queue)
             case queries.Time():
-                pass  # needs no right
+                pass  # needs no permission
             case _:
                 self._require(permissions.ADMIN, EVERYWHERE)
 
@@ -282,7 +282,7 @@ class AuthorizedService:
         return await self._read(query._replace(grants=self._grants), stale=stale)
 
     def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:
-        """Return a future as :meth:`Service.next_change` does. It needs no right, because it carries no task data."""
+        """Like :meth:`Service.next_change`. It needs no permission, because it carries no task data."""
         return self._service.next_change(id_, self.tenant, any_change=any_change)
 
     def events(self) -> EventView:

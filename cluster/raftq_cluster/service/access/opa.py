@@ -1,20 +1,19 @@
 """Let a policy agent decide about what the tokens file does not allow.
 
-For each request, the node finds which permissions it needs on which queues and namespaces, and which of them the token lacks.
+For each request, the node finds which permissions it needs on which queues and namespaces, and which of them the token
+lacks.
 
 1. If none is missing, the agent is not asked.
 2. Otherwise the agent is asked about all missing permissions together. If it allows them, they are granted.
-3. If it refuses, it is asked about each right alone, and those that it allows are granted. An operation is then still
-   refused, but its error names a right that is really missing. A listing, or a read of tasks by id, is filtered
-   instead of refused: it returns the queues or tasks that these grants cover. If the agent allows these permissions
-   alone but not together, none is granted.
+3. If it refuses, it is asked about each permission alone, and those that it allows are granted. An operation is then
+   still refused, but its error names a permission that is really missing. A listing, or a read of tasks by id, is
+   filtered instead of refused: it returns the queues or tasks that these grants cover. If the agent allows these
+   permissions alone but not together, none is granted.
 
-An ``AuthorizedService`` then does the request, with the token's permissions plus the granted ones. It and the state machine
-check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
+An ``AuthorizedService`` then executes the request, with the token's permissions plus the granted ones. It and the state
+machine check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
 
 The agent is not asked about ``admin``, nor about requests that name no queue and no task, such as one for all events.
-
-In this module, a ``Requirement`` is one right on one queue pattern or namespace.
 """
 
 import asyncio
@@ -39,8 +38,9 @@ from raftq_cluster.service.service import Service
 from raftq_cluster.service.waiters import NO_TASKS
 
 WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval
-# If more permissions than this are missing, step 3 is skipped and none is granted, because each costs a query to the agent.
-# A listing is then refused. A read by id uses only the token's own permissions, because a refusal would reveal hidden tasks.
+# If more permissions than this are missing, step 3 is skipped and none is granted, because each costs a query to the
+# agent. A listing is then refused. A read by id uses only the token's own permissions, because a refusal would reveal
+# hidden tasks.
 MAX_SEPARATE_CHECKS: Final = 10
 _LISTING_TOO_WIDE: Final = (
     f"the policy does not allow all of this list: ask for at most {MAX_SEPARATE_CHECKS} names"
@@ -77,7 +77,7 @@ class PolicyService(AuthorizedService):
         self._last_reader = AuthorizedService(service, principal)
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
-        """Submit operations from an asyncio task, because the agent's answer must be awaited."""
+        """Submit operations from an asyncio task, because the agent's decision must be awaited."""
         self._start_task(self._submit(operations, sink))
 
     def claim(self, claim: Claim, wait_ms: int, sink: Sink) -> Callable[[], None]:
@@ -100,7 +100,7 @@ class PolicyService(AuthorizedService):
         return await service.run(operations)
 
     async def wait_claim(self, claim: Claim, wait_ms: int) -> tuple[int, Outcome]:
-        """Wait in parts of ``WAIT_MS``, so that the wait ends when the agent no longer allows the claim."""
+        """Wait in intervals of ``WAIT_MS``, so that the wait ends when the agent no longer allows the claim."""
         while True:
             part_ms = min(wait_ms, WAIT_MS)
             service = await self._service_for(claim)
@@ -123,7 +123,7 @@ class PolicyService(AuthorizedService):
         """
         return self._last_reader.workers()
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(coroutine)
@@ -148,7 +148,7 @@ class PolicyService(AuthorizedService):
         claimant, as in ``[Forget, operation]`` from ``dialects/entroq/retries``.
 
         Raises:
-            Refusal: ``unavailable``: the agent or the leader does not answer; ``forbidden``: a listing is too wide.
+            Refusal: ``unavailable``: the agent or the leader does not respond; ``forbidden``: a listing is too wide.
         """
         requirements: set[Requirement] = set()
         for request in map(_unwrap, requests):
@@ -240,7 +240,7 @@ def _caller_of(request: Any) -> str:
 
 
 def _tasks_in(request: Any) -> Sequence[str]:
-    """Return the ids of the tasks on whose queues a request needs a right."""
+    """Return the ids of the tasks on whose queues a request needs a permission."""
     match request:
         case op.Modify() | op.Transact():
             parts: Sequence[Any] = (*request.changes, *request.deletes, *request.depends)

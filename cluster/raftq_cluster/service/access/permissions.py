@@ -1,9 +1,9 @@
-"""Authorize an operation: refuse it if a token lacks a right, or else rewrite it for the log in that token's name. Pure.
+"""Authorize an operation: refuse it, or rewrite it for the log in the name of its token. Pure.
 
 The queues and namespaces that an operation names are checked here. But only the state machine knows the queue of an
 existing task. So changes, deletes, depends and renewals are wrapped in ``op.Restricted``, which carries the token's
-permissions into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags behind
-therefore cannot be used to evade the check.
+permissions into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags
+behind therefore cannot be used to evade the check.
 
 An operation's ``key`` is its idempotency key, and its ``mark`` is a fingerprint of the request. In the log, ``key`` has
 the form "KEY NAME", which is how the state machine learns the name of the token (see
@@ -24,7 +24,7 @@ from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers
 
 _MARK_BYTES: Final = 8  # the same length as in ``requests``
-# The right that each action needs. Ack deletes the task; touch and nack only change its lease.
+# The permission that each action needs. Ack deletes the task; touch and nack only change its lease.
 PERMISSION_TO_SETTLE: Final = {
     dialect.ACK: permissions.DELETE,
     dialect.TOUCH: permissions.CLAIM,
@@ -41,7 +41,7 @@ class Caller(NamedTuple):
 
 
 def key_suffix_of(principal: Principal) -> str:
-    """Return the suffix of a token's keys. A token with all permissions is marked as exempt from the quotas of tokens."""
+    """Return the suffix of a token's keys. A token with all permissions is marked as exempt from quotas."""
     prefix = op.UNLIMITED if _has_everywhere(principal.grants, permissions.ALL) else ""
     return f" {prefix}{principal.name}"
 
@@ -72,7 +72,7 @@ def _authorize_claim(caller: Caller, claim: op.Claim) -> Operation | Refused:
 
 
 def _authorize_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
-    """Check the inserts. Leave the other parts to the state machine, unless the token has their permissions everywhere."""
+    """Check the inserts. The state machine checks the rest, unless the token has those permissions everywhere."""
     refused = _insert_refusal(caller.grants, modify.inserts)
     if refused is not None:
         return refused
@@ -92,8 +92,8 @@ def _authorize_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
 def _authorize_transact(caller: Caller, transact: op.Transact) -> Operation | Refused:
     """Check the inserts and the docs. Leave the parts that name existing tasks to the state machine.
 
-    Unlike a ``Modify``, a transaction with such parts is wrapped even if the token has their permissions everywhere. That
-    shortcut only saves work, and most modifications are not transactions.
+    Unlike a ``Modify``, a transaction with such parts is wrapped even if the token has their permissions everywhere.
+    That shortcut only saves work, and most modifications are not transactions.
     """
     refused = _insert_refusal(caller.grants, transact.inserts)
     if refused is not None:
@@ -125,7 +125,7 @@ def _authorize_claim_docs(caller: Caller, claim: op.ClaimDocs) -> Operation | Re
             return forbidden(permissions.CLAIM, doc_set.namespace)
     task_id, _version, _queue = claim.task
     checked: Any
-    # A claim that names a task needs the right to read that task, whose queue only the state machine knows.
+    # A claim that names a task needs read permission on that task, whose queue only the state machine knows.
     if task_id and not _has_everywhere(caller.grants, permissions.READ):
         checked = _restricted(caller, claim)
     else:
@@ -158,7 +158,7 @@ def _authorize_configure(caller: Caller, configure: op.Configure) -> Operation |
 
 
 def _authorize_change_settings(caller: Caller, change: op.ChangeSettings) -> Operation | Refused:
-    """Check the settings inside. Only the outer key and mark count, because the state machine ignores the inner ones."""
+    """Check the inner settings. The state machine uses only the outer key and fingerprint."""
     settings = _authorize_configure(caller, change.settings)
     if isinstance(settings, Refused):
         return settings
@@ -167,7 +167,7 @@ def _authorize_change_settings(caller: Caller, change: op.ChangeSettings) -> Ope
 
 
 def _authorize_forget(caller: Caller, forget: op.Forget) -> Operation | Refused:
-    """Limit the operation to the token's own keys, for which it needs no right."""
+    """Limit the operation to the token's own keys, for which it needs no permission."""
     return op.Forget(op.FORGET, tuple([key + caller.key_suffix for key in forget.keys]))
 
 
@@ -209,6 +209,6 @@ def _with_token_key(caller: Caller, operation: Any) -> Operation:
 
 
 def _token_key_and_mark(caller: Caller, operation: Any) -> tuple[str, bytes]:
-    """Bind the key and the mark to the token, so that another token cannot get the stored answer by using that key."""
+    """Bind the key and the mark to the token, so that another token cannot use that key to get a replay."""
     mark = blake2b(operation.mark, digest_size=_MARK_BYTES, key=caller.name.encode()).digest()
     return operation.key + caller.key_suffix, mark

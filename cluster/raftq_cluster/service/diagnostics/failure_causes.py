@@ -4,7 +4,7 @@ A *trait* is something that tasks can share: a field of their value, their group
 ran them. A trait is reported if the failed tasks have it significantly more often than other tasks of their queue. If
 there are no other tasks, or the caller may not read them, it is enough that half of the failed tasks have the trait.
 
-Only a sample of tasks and events is examined, so the answer takes as long for a million tasks as for a hundred.
+Only a sample of tasks and events is examined, so this takes as long for a million tasks as for a hundred.
 """
 
 import json

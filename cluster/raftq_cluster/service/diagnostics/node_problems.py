@@ -1,6 +1,6 @@
-"""Report the problems of nodes: no leader, lost or lagging nodes, bad disks and clocks, and writes that hang.
+"""Report the problems of nodes: no leader, lost or lagging nodes, bad disks and clocks, and stalled writes.
 
-Each problem is a ``Problem`` in the list that ``diagnostics.problems`` makes for operators.
+``diagnostics.problems`` includes them in its list.
 
 All nodes report the same problems, because each has the status reports of all members that run, directly or relayed by
 a third one. Only a node that reaches no member with a leader cannot tell its own isolation from an outage.
@@ -18,7 +18,8 @@ from raftq_cluster.service.api import ServiceApi
 
 MAX_SLOW_SYNC_MS: Final = 5_000  # with slower disks, writes can time out
 BEHIND_ENTRIES: Final = 10_000  # a node that lags by more log entries is reported
-# A node without a leader believes a peer that has one only if the peer's report is this recent. Reports come each second.
+# A node without a leader believes a peer that has one only if the peer's report is this recent. Reports come each
+# second.
 RECENT_REPORT_MS: Final = 1_500
 STARTING_MS: Final = (
     5_000  # for this long after a node's start, peers may still report it as unreachable
@@ -36,7 +37,7 @@ def node_problems(status: Status, now_ms: int) -> Iterator[Problem]:
 
 
 def _cluster_view(status: Status) -> Status:
-    """Return the status with the leader that any node follows, and with only those members lost that no node reaches."""
+    """Return the status with the leader that any node follows, and with members lost only if no node reaches them."""
     leaders = (
         member.leader
         for member in status.members
@@ -50,7 +51,7 @@ def _cluster_view(status: Status) -> Status:
 
 
 def _link_problems(view: Status, *, has_leader: bool) -> Iterator[Problem]:
-    """Report the running nodes that cannot reach each other. ``has_leader``: whether this node itself knows a leader."""
+    """Report the running nodes that cannot reach each other. ``has_leader``: whether this node knows a leader."""
     running = [member for member in view.members if member.role != "lost"]
     settled = {member.id for member in running if (member.up_ms or 0) > STARTING_MS}
     broken = {
@@ -69,7 +70,7 @@ def _link_problems(view: Status, *, has_leader: bool) -> Iterator[Problem]:
         yield Problem(
             kind="node_lost",
             what=f"{id_} is cut off from the leader {view.leader}",
-            why=f"It runs, but serves no client. {_fault_tolerance_text(serving)}".strip(),
+            why=f"It is running, but serves no clients. {_fault_tolerance_text(serving)}".strip(),
             do=f"check the network between {id_} and {view.leader}, and the logs of both",
             node=id_,
         )
@@ -105,9 +106,9 @@ def _leader_problems(status: Status) -> Iterator[Problem]:
         yield Problem(
             kind="no_leader",
             severity="critical",
-            what=f"PostgreSQL does not answer {status.node}",
-            why="Until it does, nothing can be changed at this node.",
-            do=f"look at the database, and at the log of {status.node}",
+            what=f"PostgreSQL does not respond to {status.node}",
+            why="Until it does, writes at this node fail.",
+            do=f"check the database and the log of {status.node}",
             node=status.node,
         )
     elif not status.leader:
@@ -125,11 +126,9 @@ def _leader_problems(status: Status) -> Iterator[Problem]:
 def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
     for member in status.members:
         if member.role == "lost":
-            why = (
-                f"Its process has exited, its disk hangs, or it cannot be reached at {member.peer}."
-            )
+            why = f"Its process has exited, its disk is stalled, or it cannot be reached at {member.peer}."
             if member.disk_stalled:
-                why = "Its last report was that its disk does not finish writing."
+                why = "It last reported a stalled disk."
             yield Problem(
                 kind="node_lost",
                 what=f"{member.id} is lost",
@@ -141,8 +140,8 @@ def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
         elif member.lag > BEHIND_ENTRIES:
             yield Problem(
                 kind="node_lagging",
-                what=f"{member.id} falls behind",
-                why=f"It still has {member.lag} changes to apply.",
+                what=f"{member.id} is lagging",
+                why=f"It has {member.lag} log entries left to apply.",
                 do=f"check whether the disk, the network or the CPU of {member.id} is slow",
                 node=member.id,
             )
@@ -150,8 +149,12 @@ def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
 
 def _disk_and_clock_problems(status: Status, now_ms: int) -> Iterator[Problem]:
     reachable = [member for member in status.members if member.role != "lost"]
-    has_room = any(member.is_voter and not member.is_full for member in reachable)
-    meanwhile = "other nodes lead and take the new tasks" if has_room else "new tasks are refused"
+    has_capacity = any(member.is_voter and not member.is_full for member in reachable)
+    meanwhile = (
+        "other nodes take over leadership and accept the new tasks"
+        if has_capacity
+        else "new tasks are refused"
+    )
     for member in reachable:
         id_, offset_ms = member.id, member.clock_offset_ms
         since = 0 if member.disk_ms is None else now_ms - member.disk_ms
@@ -159,7 +162,7 @@ def _disk_and_clock_problems(status: Status, now_ms: int) -> Iterator[Problem]:
             yield Problem(
                 kind="node_warning",
                 what=f"The disk of {id_} is nearly full",
-                why=f"Until it has room again, {meanwhile}.",
+                why=f"Until space is freed, {meanwhile}.",
                 do=f"free some space on the machine of {id_} (df shows its disks)",
                 since=since,
                 node=id_,
@@ -167,7 +170,7 @@ def _disk_and_clock_problems(status: Status, now_ms: int) -> Iterator[Problem]:
         if member.disk_stalled:
             yield Problem(
                 kind="node_warning",
-                what=f"The disk of {id_} does not finish writing",
+                what=f"The disk of {id_} is stalled",
                 why=_fault_tolerance_text(status.members),
                 do=f"look for disk errors on the machine of {id_} (dmesg), or restart it",
                 since=since,
@@ -178,7 +181,7 @@ def _disk_and_clock_problems(status: Status, now_ms: int) -> Iterator[Problem]:
             yield Problem(
                 kind="node_warning",
                 what=f"The clock of {id_} is {format_duration(abs(offset_ms))} {direction}",
-                why=f"{id_} does not lead while others can.",
+                why=f"{id_} does not become the leader while another node can.",
                 do=f"set the clock on the machine of {id_}",
                 node=id_,
             )
@@ -194,9 +197,9 @@ def _disk_and_clock_problems(status: Status, now_ms: int) -> Iterator[Problem]:
 
 def _advice_for_lost_node(member: MemberStatus, status: Status) -> str:
     if not status.leader:
-        return ""  # the need about the missing leader covers this
+        return ""  # the problem about the missing leader covers this
     replace = command_line("raftq cluster replace", member.id, "HOST:PORT")
-    return f"see the log of {member.id} and start it again, or put another node in its place: {replace}"
+    return f"see the log of {member.id} and start it again, or replace it: {replace}"
 
 
 def _fault_tolerance_text(members: Sequence[MemberStatus]) -> str:
@@ -205,9 +208,9 @@ def _fault_tolerance_text(members: Sequence[MemberStatus]) -> str:
     lost = sum(member.role == "lost" or member.disk_stalled for member in voters)
     spare = (len(voters) - 1) // 2 - lost
     if spare < 0:
-        return ""  # the need about the missing leader covers this
+        return ""  # the problem about the missing leader covers this
     return (
-        f"Work goes on even if {spare} more of the nodes should fail."
+        f"The cluster tolerates {spare} more node failure{'s' * (spare > 1)}."
         if spare
         else "If one more node fails, work stops."
     )
@@ -233,9 +236,9 @@ def _slow_writes(status: Status) -> Problem:
 
 async def commit_problems(service: ServiceApi, status: Status) -> list[Problem]:
     """Make a test write, and report it if the cluster has a leader but cannot commit."""
-    hanging = {member.id for member in status.members if member.disk_stalled}
-    if status.node in hanging and status.leader != status.node:
-        return []  # with its own disk hanging, this follower cannot see a write complete
+    stalled = {member.id for member in status.members if member.disk_stalled}
+    if status.node in stalled and status.leader != status.node:
+        return []  # with a stalled disk, this follower cannot see a write complete
     is_committed = not status.leader or await service.can_commit()
     if status.slow_sync_ms and (is_committed or _has_working_majority(status)):
         return [_slow_writes(status)]
@@ -243,15 +246,15 @@ async def commit_problems(service: ServiceApi, status: Status) -> list[Problem]:
         return []
     leader = status.leader
     if status.backend == "postgres":
-        why = "PostgreSQL does not finish a commit. Its disk may hang, or it waits for a standby."
-        do = "look at the database"
-    elif leader in hanging:
-        why = f"{leader} leads, and its disk hangs."
-        do = ""  # the separate need for the disk says what to do
+        why = "PostgreSQL does not finish a commit. Its disk may be stalled, or it waits for a standby."
+        do = "check the database"
+    elif leader in stalled:
+        why = f"The disk of the leader {leader} is stalled."
+        do = ""  # the separate problem for the disk says what to do
     else:
-        why = f"{leader} leads, but cannot commit a change. Other nodes may be down, or its disk may hang."
-        do = f"look at the nodes (raftq cluster), and at the disk of {leader}"
-    what = "Nothing can be changed"
+        why = f"The leader {leader} cannot commit. Other nodes may be down, or its disk may be stalled."
+        do = f"check the nodes (raftq cluster) and the disk of {leader}"
+    what = "The cluster cannot commit writes"
     return [
         Problem(kind="cannot_commit", severity="critical", what=what, why=why, do=do, node=leader)
     ]

@@ -1,6 +1,6 @@
-"""Find what needs an operator's attention now: lost nodes, warnings, new errors, late or paused queues.
+"""Find the current problems: lost nodes, warnings, new errors, late or paused queues.
 
-Each problem is a ``Problem``: what is wrong, why, and what to do about it. The web page, ``raftq check`` and the alerts
+A ``Problem`` says what is wrong, why, and what to do about it. The dashboard, ``raftq check`` and the alerts
 all show this list. All reads use this node's own state, so the list is also available when there is no leader. The
 node also writes an empty entry, to test whether the log still commits.
 
@@ -28,7 +28,7 @@ from raftq_cluster.service.diagnostics.waiting_reasons import (
     seen_at,
     unserved_queues,
 )
-from raftq_cluster.service.events.trends import Pace
+from raftq_cluster.service.events.trends import Throughput
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workers import place_of
 
@@ -96,7 +96,7 @@ def _unserved_queue_problems(unserved: Mapping[QueueStats, WorkerStatus]) -> Ite
             kind="no_worker",
             severity="critical",
             what=f"No worker takes tasks from {largest.name}{others}",
-            why=f"The last one has ended: {place_of(worker.name)}.",
+            why=f"The last worker has exited: {place_of(worker.name)}.",
             do=restart_advice(worker.name),
             since=seen_at(worker),
             tasks=sum(queue.ready for queue in queues),
@@ -109,21 +109,27 @@ async def _late_queue_problems(
 ) -> list[Problem]:
     """Report the queues whose tasks wait too long, or soon will because more are inserted than claimed."""
     growing = service.events().statistics().growing()
-    late: list[tuple[int, QueueStats, Pace | None]] = []  # with a pace if the queue falls behind
+    late: list[
+        tuple[int, QueueStats, Throughput | None]
+    ] = []  # with a throughput if the queue falls behind
     for queue in queues:
         since = queue.oldest_ready_at or 0
-        pace = growing.get(queue.name)
-        # ``pace.claimed`` is per minute, so this compares the time to claim all ready tasks with BACKLOG_MS.
-        is_behind = pace is not None and queue.ready * 60_000 > pace.claimed * BACKLOG_MS
+        throughput = growing.get(queue.name)
+        # ``throughput.claimed`` is per minute, so this compares the time to claim all ready tasks with BACKLOG_MS.
+        is_behind = (
+            throughput is not None and queue.ready * 60_000 > throughput.claimed * BACKLOG_MS
+        )
         if is_behind or since < now_ms - LATE_MS:
-            late.append((since, queue, pace if is_behind else None))
+            late.append((since, queue, throughput if is_behind else None))
     problems = []
-    for since, queue, pace in sorted(late)[:MAX_PROBLEMS_PER_KIND]:
+    for since, queue, throughput in sorted(late)[:MAX_PROBLEMS_PER_KIND]:
         why, do = await _why_late(service, queue, now_ms)
         problem = Problem(
             kind="queue_backlog",
-            what=f"{queue.name} falls behind" if pace else f"{queue.name} is late",
-            why=f"{_pace_text(pace)}{why}",
+            what=f"The backlog of {queue.name} is growing"
+            if throughput
+            else f"Tasks of {queue.name} wait too long",
+            why=f"{_throughput_text(throughput)}{why}",
             do=do,
             since=since,
             tasks=queue.ready,
@@ -133,10 +139,12 @@ async def _late_queue_problems(
     return problems
 
 
-def _pace_text(pace: Pace | None) -> str:
-    if pace is None:
+def _throughput_text(throughput: Throughput | None) -> str:
+    if throughput is None:
         return ""
-    return f"{pace.inserted} tasks arrive per minute, and workers start {pace.claimed}. "
+    return (
+        f"{throughput.inserted} tasks arrive per minute, and workers start {throughput.claimed}. "
+    )
 
 
 async def _why_late(service: ServiceApi, queue: QueueStats, now_ms: int) -> tuple[str, str]:

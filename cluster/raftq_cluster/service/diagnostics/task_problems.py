@@ -1,12 +1,13 @@
-"""Report the errors with which tasks fail, as ``Problem`` items for the list that ``diagnostics.problems`` makes for operators.
+"""Report the errors with which tasks fail, for ``diagnostics.problems``.
 
 There are two kinds of report:
 
-* ``failed``: tasks have failed *for good*. They have no attempt left, and are in a dead-letter queue.
-* ``retried``: many attempts in a queue fail, and the tasks will be tried again. This warns long before the first kind.
+* ``tasks_failed``: tasks have no attempt left, and are in a dead-letter queue.
+* ``tasks_retrying``: many attempts in a queue fail, and the tasks will be retried. This warns long before the first
+  kind.
 
-Errors often begin with a deployment. So a report names a *suspect* if there is one: a worker with new code that started
-shortly before the first failure. If the worker's name includes a *release*, the version of its code, the report says
+Errors often begin with a deployment. So a report names a suspect if there is one: a worker with new code that started
+shortly before the first failure. If the worker's name includes a release, the report says
 for example: "Since release 2.4.1: it began 40 s after the first worker of this release had started."
 """
 
@@ -46,20 +47,18 @@ class _Suspect(NamedTuple):
 async def task_problems(
     service: ServiceApi, status: Status, now_ms: int, only: Collection[str]
 ) -> list[Problem]:
-    """Report errors of tasks that have failed for good, then those of tasks that will be retried; each error once.
+    """Report errors of dead-lettered tasks, then those of tasks that will be retried; each error once.
 
     If ``only`` names queues, report only tasks that failed in them or are in them now.
     """
-    # Each ``Failure`` of the answers counts the tasks that are in one queue with one error.
+    # Each ``Failure`` of the results counts the tasks that are in one queue with one error.
     query = Failures(prefixes=(), limit=MAX_FAILURES)
-    failed_for_good = (await service.read(query, stale=True)).value
+    dead_lettered = (await service.read(query, stale=True)).value
     retried = (await service.read(query._replace(retried=True), stale=True)).value
     statistics = service.events().statistics()
     failing = statistics.failing()
     if only:  # before the reports are limited, so that other queues cannot crowd these out
-        failed_for_good = [
-            row for row in failed_for_good if row.origin in only or row.queue in only
-        ]
+        dead_lettered = [row for row in dead_lettered if row.origin in only or row.queue in only]
         failing = [queue for queue in failing if queue.name in only]
     # Suspects have two sources. The list of workers includes those without a release, but a restart clears it. The
     # statistics know only releases, but a node recovers them from its log.
@@ -68,7 +67,7 @@ async def task_problems(
         _Suspect(period.worker, [queue], period.since, period.until + RELEASE_LINGERS_MS)
         for queue, period in statistics.new_releases()
     ]
-    problems = list(_failed_problems(failed_for_good, failing, suspects, now_ms))
+    problems = list(_failed_problems(dead_lettered, failing, suspects, now_ms))
     reported = {(problem.queue, problem.error) for problem in problems}
     retried_problems = _retried_problems(failing, retried, suspects)
     return problems + [
@@ -126,13 +125,13 @@ def _what_happened_before(suspect: _Suspect | None, began_at: int) -> str:
 def _remedy(suspect: _Suspect | None, queue: str, error: str) -> str:
     """Return the advice. ``raftq requeue`` runs failed tasks again, and also jobs that wait for a retry."""
     release = release_of(suspect.worker) if suspect else ""
-    rollback = f", or go back to the release before {release}" if release else ""
+    rollback = f", or roll back to the release before {release}" if release else ""
     options = f"--error {quoted(error)}" if error else "--all"
-    return f"correct the cause{rollback}; then: {command_line('raftq requeue', queue, options=options)}"
+    return f"fix the cause{rollback}; then: {command_line('raftq requeue', queue, options=options)}"
 
 
 def _failed_problems(
-    failed_for_good: list[Failure],
+    dead_lettered: list[Failure],
     failing: Sequence[FailingQueue],
     suspects: Sequence[_Suspect],
     now_ms: int,
@@ -148,12 +147,12 @@ def _failed_problems(
         since = failing_since.get(failure.origin)
         return is_new or (since is not None and failure.last >= since)
 
-    current = [failure for failure in failed_for_good if is_current(failure)]
+    current = [failure for failure in dead_lettered if is_current(failure)]
     for failure in current[:MAX_PROBLEMS_PER_KIND]:
         suspect = _newest_suspect(suspects, failure.origin, failure.first)
         yield Problem(
             kind="tasks_failed",
-            what=f"Tasks of {failure.origin} have failed for good",
+            what=f"Tasks of {failure.origin} have failed permanently",
             why=failure.error or "Their error has no message.",
             before=_what_happened_before(suspect, failure.first),
             do=_remedy(suspect, failure.queue, failure.error),
@@ -181,7 +180,7 @@ def _retried_problem(
 ) -> Problem:
     error = retried[0].error  # the most frequent one
     tasks_to_retry = sum(failure.tasks for failure in retried)
-    subject = _share_text(tasks_to_retry + queue.given_up, queue.done)
+    subject = _fraction_text(tasks_to_retry + queue.dead_lettered, queue.done)
     others = f"{queue.done} other tasks were done" if queue.done else "no task was done"
     # With the earlier ``since``, a worker that started just before the first failure could seem to have come after it.
     began_at = queue.since_at_latest
@@ -189,7 +188,7 @@ def _retried_problem(
     return Problem(
         kind="tasks_retrying",
         what=f"{subject} of {queue.name} fail",
-        why=f"{error or 'Their error has no message'}. They will be tried again; {others} since then.",
+        why=f"{error or 'Their error has no message'}. They will be retried; {others} since then.",
         before=_what_happened_before(suspect, began_at),
         do=_remedy(suspect, queue.name, error),
         since=queue.since,
@@ -199,7 +198,7 @@ def _retried_problem(
     )
 
 
-def _share_text(failed: int, done: int) -> str:
+def _fraction_text(failed: int, done: int) -> str:
     if not done:
         return "All tasks"
     percent = max(1, 100 * failed // (failed + done))

@@ -1,7 +1,7 @@
-"""Explain why a task is not running. The clients and the web page show these texts unchanged.
+"""Explain why a task is not running. The clients and the dashboard show these texts unchanged.
 
-A reason's ``text`` is the second half of a line such as "ready for 10 s: it has failed for good". Its ``do`` is the advice
-for an operator. All reads use this node's own state, without asking the leader.
+A reason's ``text`` is the second half of a line such as "ready for 10 s: it has failed permanently". Its ``do`` is the
+advice for an operator. All reads use this node's own state, without asking the leader.
 
 A queue is *unserved* if all of this is true:
 
@@ -42,9 +42,9 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
         return Reason(code="ended", text="it has ended, and is kept for a while", until=task.at)
     if task.at > now_ms:
         return _not_due_reason(task, format_duration(task.at - now_ms))
-    if _has_failed_for_good(task):
-        do = f"correct the cause; then: {command_line('raftq requeue', task.id)}"
-        return Reason(code="failed", text="it has failed for good", do=do)
+    if _is_dead_lettered(task):
+        do = f"fix the cause; then: {command_line('raftq requeue', task.id)}"
+        return Reason(code="failed", text="it has failed permanently", do=do)
     query = Queues(prefixes=(), names=(task.queue,), limit=1)
     queues = (await service.read(query, stale=True)).value
     if not queues:  # the task has left the queue since it was read
@@ -66,37 +66,37 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow, now_ms: int) ->
     for row in awaited:
         if QUESTION in row.queue:
             return _question_reason(task, row, now_ms)
-    failed = [row.id for row in awaited if _has_failed_for_good(row)]
+    failed = [row.id for row in awaited if _is_dead_lettered(row)]
     retried = [row.id for row in awaited if _has_error(row)]
     shown_id = (failed or retried or ids)[0]
     state, do = "", ""
     if failed:
-        state, do = ", which has failed for good", command_line("raftq requeue", shown_id)
+        state, do = ", which has failed permanently", command_line("raftq requeue", shown_id)
     elif retried:
-        state = ", which has failed, and runs again"
+        state = ", which has failed, and is retried"
     more = len(ids) - 1
     others = f", and of {more} {'other' if more == 1 else 'others'}" if more else ""
-    text = f"it waits for the end of {shown_id}{state}{others}"
+    text = f"it waits for the completion of {shown_id}{state}{others}"
     return Reason(code="after", text=text, do=do, task=shown_id)
 
 
 def _question_reason(task: TaskRow, question: TaskRow, now_ms: int) -> Reason:
     """Return the reason for a job in ``job.wait_for``. Its question is in the queue "QUEUE/ask=NAME;gc=1"."""
     name = question.queue.partition(QUESTION)[2].partition(";")[0]
-    text = f'it waits for the answer "{name}", for {format_duration(question.at - now_ms)} more'
+    text = f'it waits for the signal "{name}", for {format_duration(question.at - now_ms)} more'
     do = command_line("raftq send", task.id, name, "true")
     return Reason(code="answer", text=text, do=do, until=question.at, task=question.id)
 
 
 def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
     if _has_holder(task):
-        return Reason(code="running", text=f"a worker has it: {task.claimant}")
+        return Reason(code="running", text=f"it is claimed by {task.claimant}")
     if _has_error(task):
         return Reason(
-            code="retry", text=f"it has failed, and runs again in {due_in}", until=task.at
+            code="retry", text=f"it has failed, and is retried in {due_in}", until=task.at
         )
     if _needs_other_code(task):
-        text = f"it {OTHER_CODE_SUFFIX}; the next try is in {due_in}"
+        text = f"it {OTHER_CODE_SUFFIX}; the next attempt is in {due_in}"
         return Reason(code="other_code", text=text, until=task.at)
     return Reason(code="delayed", text=f"it is due in {due_in}", until=task.at)
 
@@ -111,7 +111,7 @@ def _has_ended(task: TaskRow, now_ms: int) -> bool:
     return gc_after_ms(task.queue) == 0 and not (_has_holder(task) and task.at > now_ms)
 
 
-def _has_failed_for_good(task: TaskRow) -> bool:
+def _is_dead_lettered(task: TaskRow) -> bool:
     """Return whether a task has an ``origin``, which it gets when it moves to another queue with an error."""
     return task.origin != ""
 
@@ -132,11 +132,11 @@ def blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
         do = command_line("raftq queues resume", name)
         return Reason(code="paused", text=f"the queue {name} is paused", do=do)
     if queue.max_running is not None and queue.claimed >= queue.max_running:
-        do = f"if more may run at once: {command_line('raftq queues set', name, options='--max-running NUMBER')}"
+        do = f"to raise the limit: {command_line('raftq queues set', name, options='--max-running NUMBER')}"
         text = f"{_running_text(queue.claimed, name)}, which is its limit"
         return Reason(code="max_running", text=text, do=do)
     if queue.next_claim_at is not None and queue.next_claim_at > now_ms:
-        do = f"if more may begin: {command_line('raftq queues set', name, options='--rate NUMBER/s')}"
+        do = f"to raise the limit: {command_line('raftq queues set', name, options='--rate NUMBER/s')}"
         next_in = format_duration(queue.next_claim_at - now_ms)
         text = f"the limit of the queue {name} is {queue.rate}, and its next task can begin in {next_in}"
         return Reason(code="rate", text=text, do=do, until=queue.next_claim_at)
@@ -198,7 +198,7 @@ def restart_advice(worker: str) -> str:
 
 
 def _running_text(count: int, name: str) -> str:
-    return f"1 task of {name} runs" if count == 1 else f"{count} tasks of {name} run"
+    return f"1 task of {name} is running" if count == 1 else f"{count} tasks of {name} are running"
 
 
 async def unserved_queues(

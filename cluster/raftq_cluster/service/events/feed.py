@@ -22,8 +22,8 @@ _id_of = itemgetter(2)  # ``Event.id`` of a plain tuple
 class Watches:
     """Callers that wait until a task changes: ``GET /v1/tasks/ID?newer_than=VERSION&wait_ms=…``.
 
-    An event of the backend wakes them. They also read the task again after a pause, because this node may have missed an
-    event. The more callers wait, the longer the pause.
+    An event of the backend wakes them. They also poll the task, because this node may have missed an
+    event. The more callers wait, the longer the polling interval.
     """
 
     def __init__(self) -> None:
@@ -37,15 +37,15 @@ class Watches:
     def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:
         """Return a future that completes when a task should be read again. Cancel it when you stop waiting.
 
-        Its result is True if an event woke it. If ``any_change`` is false, events of the kind ``CHANGED``, such as a new
-        value, are ignored. Claims, retries, moves and deletions still wake the caller.
+        Its result is True if an event woke it. If ``any_change`` is false, events of the kind ``CHANGED``, such as a
+        new value, are ignored. Claims, retries, moves and deletions still wake the caller.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bool] = loop.create_future()
         self._waiting.setdefault(id_, {})[future] = any_change
         self._count += 1
-        pause_s = max(RECHECK_S, self._count / MAX_RECHECKS_PER_S)
-        timer = loop.call_later(pause_s, _finish, future, False)
+        interval_s = max(RECHECK_S, self._count / MAX_RECHECKS_PER_S)
+        timer = loop.call_later(interval_s, _finish, future, False)
 
         def unregister(_: object) -> None:
             timer.cancel()
@@ -84,7 +84,7 @@ class EventFeed:
     """The :class:`~raftq_cluster.backends.api.EventListener` of a node. Use it from one event loop only.
 
     It passes the events to ``window``, which stores them, and to ``rates``, which counts them. Then it wakes two kinds
-    of callers: ``watches`` of single tasks, and *readers*, which follow all events. A reader's search of the window
+    of callers: ``watches`` of single tasks, and readers, which follow all events. A reader's search of the window
     blocks the event loop, so ``scheduler`` admits one at a time.
     """
 
@@ -126,7 +126,7 @@ class EventFeed:
     def next_events(self, tenant: str) -> asyncio.Future[None]:
         """Return a future that completes when there may be new events. Cancel it when you stop waiting.
 
-        Until then it counts towards the share of ``tenant`` in the limit on readers.
+        Until then it counts towards the quota of ``tenant`` in the limit on readers.
 
         Raises:
             Refusal: ``too_busy``.

@@ -2,8 +2,9 @@
 
 The counts come from events, so a restarted node recovers them as it replays its log. They are kept in three forms:
 
-- by second, for clients that follow the event stream. ``view`` sends each ``Second`` as an event of the kind ``counts``.
-- by *step* of 15 s, for the last hour. ``trends`` finds failing and growing queues in these *series*.
+- by second, for clients that follow the event stream. ``view`` sends each ``Second`` as an event of the kind
+  ``counts``.
+- by step of 15 s, for the last hour. ``trends`` finds failing and growing queues in these series.
 - in total since the node started, for the metrics.
 
 The same events also fill ``durations`` and the periods of ``releases``.
@@ -54,7 +55,7 @@ class _FinishedSecond(NamedTuple):
 
 
 class Series:
-    """The rows of the last ``STEPS`` steps, one after the other in a ring buffer.
+    """The rows of the last ``STEPS`` steps, in a ring buffer.
 
     A step has the same position in every series, so series can be added up element by element.
     """
@@ -215,7 +216,8 @@ class WorkRates:
     ) -> list[list[int]]:
         """Return the counts of the last hour: one list for each kind of event, oldest step first.
 
-        If ``queue`` is "", return the sum over the queues that ``is_visible`` accepts, or over all queues if it is None.
+        If ``queue`` is "", return the sum over the queues that ``is_visible`` accepts, or over all queues if it is
+        None.
         """
         last = now_ms // STEP_MS
         histories = self.histories

@@ -1,4 +1,4 @@
-"""Let clients search the stored events one after the other, and limit the CPU time that these readers use together."""
+"""Serialize the searches of event readers, and limit their total CPU time."""
 
 import asyncio
 from collections import defaultdict
@@ -8,13 +8,13 @@ from typing import Final
 
 # Fraction of a CPU core for all readers; if they need more, they fall behind.
 MAX_CPU_FRACTION: Final = 0.1
-BURST_S: Final = 1.0  # burst allowance: the CPU share of this many seconds can be used at once
+BURST_S: Final = 1.0  # burst allowance: the CPU budget of this many seconds can be used at once
 
 
 class ReaderScheduler:
-    """Gives one reader at a time its turn. Between two turns, other requests are served.
+    """Gives a time slice to one reader at a time. Between two slices, other requests are served.
 
-    A reader passes up to four locks. Each lock lets one reader of a group go on, so that a large group does not delay
+    A reader passes up to four locks. Each lock admits one reader of a group, so that a large group does not delay
     the other readers:
 
     1. of the readers of one tenant (token) that are far behind,
@@ -30,7 +30,7 @@ class ReaderScheduler:
         self._behind = asyncio.Lock()
         self._by_tenant: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._searching = asyncio.Lock()
-        # The CPU share is used up until this time of the event loop. A turn of 1 ms moves it on by 10 ms. While it is
+        # The CPU budget is used up until this time of the event loop. A slice of 1 ms advances it by 10 ms. While it is
         # more than BURST_S in the future, readers pause.
         self._used_until = 0.0
         self._is_closed = False
@@ -41,7 +41,7 @@ class ReaderScheduler:
 
     @asynccontextmanager
     async def wait_for_slot(self, tenant: str, *, is_behind: bool) -> AsyncIterator[None]:
-        """Wait for a turn, which lasts until the context exits. Do not await in it: all its time counts as CPU time."""
+        """Wait for a time slice, which ends with the context. Do not await in it: all of it counts as CPU time."""
         async with (
             self._behind_by_tenant[tenant] if is_behind else nullcontext(),
             self._behind if is_behind else nullcontext(),
@@ -55,5 +55,5 @@ class ReaderScheduler:
             try:
                 yield
             finally:
-                turn_s = loop.time() - began_at
-                self._used_until = max(self._used_until, began_at) + turn_s / MAX_CPU_FRACTION
+                slice_s = loop.time() - began_at
+                self._used_until = max(self._used_until, began_at) + slice_s / MAX_CPU_FRACTION

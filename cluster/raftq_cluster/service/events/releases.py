@@ -1,4 +1,4 @@
-"""Detect from a queue's events when a new *release*, a version of the workers' code, took over from another.
+"""Detect from a queue's events when a new release of the workers' code took over from another.
 
 This lets a node report since which release tasks fail, even after a restart has cleared its list of workers. Events
 contain the worker's name, which includes its release, and a node recreates the events when it replays its log.

@@ -8,7 +8,12 @@ from raftq_cluster.core.permissions import READ, Grants, allows
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.rates import STEP_MS, WorkRates
 from raftq_cluster.service.events.releases import Period
-from raftq_cluster.service.events.trends import FailingQueue, Pace, failing_queues, growing_queues
+from raftq_cluster.service.events.trends import (
+    FailingQueue,
+    Throughput,
+    failing_queues,
+    growing_queues,
+)
 from raftq_cluster.service.refusals import refusal_of
 
 
@@ -49,11 +54,13 @@ class StatisticsView:
         queues = failing_queues(self._rates_at(now_ms), now_ms)
         return [queue for queue in queues if self._may_read(queue.name)]
 
-    def growing(self) -> dict[str, Pace]:
-        """Return the queues that have been growing for at least 45 s, each with its pace."""
+    def growing(self) -> dict[str, Throughput]:
+        """Return the queues that have been growing for at least 45 s, each with its throughput."""
         now_ms = self._now_ms()
-        paces = growing_queues(self._rates_at(now_ms), now_ms)
-        return {name: pace for name, pace in paces.items() if self._may_read(name)}
+        throughputs = growing_queues(self._rates_at(now_ms), now_ms)
+        return {
+            name: throughput for name, throughput in throughputs.items() if self._may_read(name)
+        }
 
     def new_releases(self) -> list[tuple[str, Period]]:
         """Return ``(queue, period)`` for each release of the workers' code that replaced another on a queue."""

@@ -1,7 +1,7 @@
-"""Find the queues that are failing or growing, from the counts that ``rates`` keeps for each *step* of 15 seconds.
+"""Find the queues that are failing or growing, from the counts that ``rates`` keeps for each step of 15 seconds.
 
-An attempt at a task ends with one of three events: ``DONE``, ``RETRIED`` (it failed, and the task is tried again) or
-``FAILED`` (it failed, and the task is given up). A queue is *failing* by either of two rules:
+An attempt at a task ends with one of three events: ``DONE``, ``RETRIED`` (it failed, and the task is retried) or
+``FAILED`` (it failed, and the task is dead-lettered). A queue is *failing* by either of two rules:
 
 * It fails *always*: several attempts were ``RETRIED``, and none has been ``DONE`` since. This rule needs only a few
   tasks. It holds until a task is done, however long that takes.
@@ -37,10 +37,12 @@ class FailingQueue(NamedTuple):
     since: int
     since_at_latest: int
     done: int  # tasks that were done since then
-    given_up: int  # tasks that were given up since then; not counted if the queue fails always
+    dead_lettered: (
+        int  # tasks that were dead-lettered since then; not counted if the queue fails always
+    )
 
 
-class Pace(NamedTuple):
+class Throughput(NamedTuple):
     """How many tasks are inserted into a queue, and claimed from it, in a minute."""
 
     inserted: int
@@ -61,7 +63,7 @@ def _failing_always(name: str, history: QueueHistory) -> FailingQueue | None:
     if history.retried_in_a_row < MIN_FAILED_IN_A_ROW:
         return None
     since = history.failing_since
-    return FailingQueue(name, since, since_at_latest=since + 999, done=0, given_up=0)
+    return FailingQueue(name, since, since_at_latest=since + 999, done=0, dead_lettered=0)
 
 
 def _failing_often(name: str, series: Series, step: int) -> FailingQueue | None:
@@ -77,7 +79,7 @@ def _failing_often(name: str, series: Series, step: int) -> FailingQueue | None:
         since=first_step * STEP_MS,
         since_at_latest=(first_step + 1) * STEP_MS - 1,
         done=_count_in(series, DONE, steps),
-        given_up=_count_in(series, FAILED, steps),
+        dead_lettered=_count_in(series, FAILED, steps),
     )
 
 
@@ -118,14 +120,14 @@ def _count_in(series: Series, kind: int, steps: range) -> int:
     return sum(series.count_at(kind, step) for step in steps)
 
 
-def growing_queues(rates: WorkRates, now_ms: int) -> dict[str, Pace]:
-    """Return the pace of each queue that has grown in each of the last complete steps, and does not shrink now."""
+def growing_queues(rates: WorkRates, now_ms: int) -> dict[str, Throughput]:
+    """Return the throughput of each queue that grew in each of the last complete steps and is not shrinking."""
     step = now_ms // STEP_MS
-    paces = {name: _growth(history.series, step) for name, history in rates.histories.items()}
-    return {name: pace for name, pace in paces.items() if pace}
+    throughputs = {name: _growth(history.series, step) for name, history in rates.histories.items()}
+    return {name: throughput for name, throughput in throughputs.items() if throughput}
 
 
-def _growth(series: Series, step: int) -> Pace | None:
+def _growth(series: Series, step: int) -> Throughput | None:
     series.advance_to(step)
     steps = range(step - GROWING_STEPS, step)
     inserted = [series.count_at(INSERTED, past_step) for past_step in steps]
@@ -135,4 +137,4 @@ def _growth(series: Series, step: int) -> Pace | None:
     if is_shrinking or not has_grown:
         return None
     to_per_minute = 60_000 / (GROWING_STEPS * STEP_MS)
-    return Pace(round(sum(inserted) * to_per_minute), round(sum(claimed) * to_per_minute))
+    return Throughput(round(sum(inserted) * to_per_minute), round(sum(claimed) * to_per_minute))

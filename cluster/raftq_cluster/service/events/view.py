@@ -1,7 +1,7 @@
-"""Read events as one client may see them: only of queues for which it has the right ``read``.
+"""Read events as one client may see them: only of queues on which it has ``read`` permission.
 
-The *window* holds the recent events, and a *cursor* is a position in it (see ``window``). Readers search the window in
-short *turns*, one reader at a time, because a search blocks the event loop.
+Readers search the window of recent events (see ``window``) in short time slices, one reader at a time, because a search
+blocks the event loop.
 
 Events of the kind ``counts`` are not in the window. They are made from ``rates``, one for each second, and get a cursor
 that no other event has. If a second ends with the third event of log entry 7, its counts get the cursor (7, 4). That
@@ -31,20 +31,20 @@ KINDS: Final[tuple[Kind, ...]] = get_args(Kind)  # indexed by the core's event n
 COUNTS: Final = KINDS.index("counts")
 _ALL_BUT_COUNTS: Final = frozenset(range(len(KINDS))) - {COUNTS}
 COUNTS_POLL_S: Final = 1.0  # how often a waiting reader polls for the counts of a finished second
-SCAN_BYTES: Final = 32 * 1024  # bytes of events decoded in one turn; takes 1 to 2 ms
+SCAN_BYTES: Final = 32 * 1024  # bytes of events decoded in one time slice; takes 1 to 2 ms
 BEHIND_ENTRIES: Final = 100  # a reader with more unread entries is far behind; see ReaderScheduler
-MAX_SCAN_EVENTS: Final = 1_000  # events returned by one turn of a search
-MAX_SCANS: Final = 50  # turns after which a search by time gives up
+MAX_SCAN_EVENTS: Final = 1_000  # events returned by one time slice of a search
+MAX_SCANS: Final = 50  # time slices after which a search by time gives up
 _SETTINGS: Final = frozenset({ev.CONFIGURED, ev.PAUSED, ev.RESUMED})
 
 _EventsWithCursors: TypeAlias = list[tuple[Cursor, Event]]
 
 
 class _Scan(NamedTuple):
-    """The result of one turn of a search."""
+    """The result of one time slice of a search."""
 
     found: _EventsWithCursors
-    cursor: Cursor  # where the next turn begins
+    cursor: Cursor  # where the next slice begins
     is_end: bool  # whether the search has reached the end of the window
 
 
@@ -207,7 +207,7 @@ class EventView:
     async def _between(
         self, begin_ms: int, end_ms: int | None, event_filter: EventFilter, limit: int
     ) -> list[Event]:
-        """Return up to ``limit`` events between two log times (None: until now), in at most ``MAX_SCANS`` turns."""
+        """Return up to ``limit`` events between two log times (None: until now), in at most ``MAX_SCANS`` slices."""
         window = self._feed.window
         found: list[Event] = []
         cursor = window.begin_at(begin_ms)
@@ -218,17 +218,17 @@ class EventView:
             # The request is interactive, so it does not queue with the readers that are far behind.
             async with self._feed.scheduler.wait_for_slot(self._tenant, is_behind=False):
                 begin = max(cursor, window.since)
-                room = limit - len(found)
-                events, cursor, _ = self._scan(begin, event_filter, room)
+                remaining = limit - len(found)
+                events, cursor, _ = self._scan(begin, event_filter, remaining)
             found += [event for position, event in events if position <= end]
         return found
 
     def claimed_at(self, id_: str) -> int:
-        """Return when a task was claimed; 0 if unknown. The caller must check the right to read the task."""
+        """Return when a task was claimed; 0 if unknown. The caller must check read permission on the task."""
         return self._feed.rates.tally.claimed_at.get(id_, 0)
 
     def _scan(self, begin: Cursor, event_filter: EventFilter, limit: int) -> _Scan:
-        """Search the window for one turn, and add the ``counts`` events if they are wanted."""
+        """Search the window for one time slice, and add the ``counts`` events if they are wanted."""
         window = self._feed.window
         if begin < window.since:
             known_from = cursor_text(window.since)
@@ -250,7 +250,7 @@ class EventView:
                 return _Scan(found, decoded_to, is_end=False)
             matching = self._matching_events(entry, begin, event_filter)
             found += islice(matching, limit - len(found))
-            if next(matching, None) is not None:  # it does not fit, so the next turn must find it
+            if next(matching, None) is not None:  # it does not fit, so the next slice must find it
                 last_cursor, _event = found[-1]
                 return _Scan(found, last_cursor, is_end=False)
             decoded_to = (entry.log_index, entry.event_count)

@@ -1,6 +1,6 @@
 """Keep the most recent events in memory, encoded as bytes, up to a size limit.
 
-A *cursor* is a position between two events: ``(log index, number of that entry's events before the position)``. All
+A cursor is a position between two events: ``(log index, number of that entry's events before the position)``. All
 nodes number events in the same way, so a reader can continue at another node.
 """
 
@@ -17,11 +17,11 @@ from raftq_cluster.core.events import Event, Raw
 WINDOW_BYTES: Final = 16 * 2**20
 # Estimated memory overhead of each entry, in addition to its encoded events.
 ENTRY_BYTES: Final = 200
-# One call of ``after`` scans a *piece* of the window, which takes about a millisecond. A piece is 1/PIECES of the
-# entries, but at least MIN_PIECE and at most MAX_PIECE. So if the window holds few large entries, a piece has few too.
-MIN_PIECE: Final = 100
-MAX_PIECE: Final = 1_000
-PIECES: Final = 32
+# One call of ``after`` scans a batch of the window, which takes about a millisecond. A batch is 1/BATCHES of the
+# entries, but at least MIN_BATCH and at most MAX_BATCH. So if the window holds few large entries, a batch has few too.
+MIN_BATCH: Final = 100
+MAX_BATCH: Final = 1_000
+BATCHES: Final = 32
 # A full window drops 1/DROPPED_PART of its bytes at once, because each deletion has to move all remaining entries.
 DROPPED_PART: Final = 16
 _AFTER_ALL_EVENTS: Final = 999_999_999  # a cursor's number that no event of an entry reaches
@@ -98,11 +98,11 @@ class EventWindow:
         before the cursor. So the caller must check each event.
         """
         begin = self._position_after(cursor)
-        count = min(max(MIN_PIECE, len(self._entries) // PIECES), MAX_PIECE)
-        piece = self._entries[begin : begin + count]
+        count = min(max(MIN_BATCH, len(self._entries) // BATCHES), MAX_BATCH)
+        batch = self._entries[begin : begin + count]
         # entry[3] is ``Entry.kinds``, and entry[4] is ``Entry.data``.
-        matching = [entry for entry in piece if entry[3] & kinds and text in entry[4]]
-        scanned_to = _cursor_of(piece[-1]) if piece else cursor
+        matching = [entry for entry in batch if entry[3] & kinds and text in entry[4]]
+        scanned_to = _cursor_of(batch[-1]) if batch else cursor
         return map(Entry._make, matching), scanned_to
 
     def begin_at(self, at: int) -> Cursor:

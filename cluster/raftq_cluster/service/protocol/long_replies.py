@@ -1,4 +1,4 @@
-"""Build and encode long replies in pieces, so that they do not block the event loop for other requests.
+"""Build and encode long replies in chunks, so that they do not block the event loop for other requests.
 
 One iteration of the event loop handles a thousand rows, or a few hundred kilobytes. That takes a few milliseconds.
 """
@@ -18,7 +18,7 @@ Row = TypeVar("Row")
 Converted = TypeVar("Converted")
 
 BATCH_ROWS: Final = 1_000
-PIECE_BYTES: Final = 256 * 1024
+CHUNK_BYTES: Final = 256 * 1024
 # A cap on the estimated size of a reply, because one large first item can make the estimate a thousand times too high.
 _MAX_ESTIMATE_BYTES: Final = Limits().max_listing_bytes
 # What follows the name of a field whose value is an empty list.
@@ -37,41 +37,42 @@ async def convert_rows(rows: Sequence[Row], convert: Callable[[Row], Converted])
 
 
 async def encoded(reply: Reply, fmt: Format, unread: Reservation) -> list[bytes]:
-    """Encode a reply as a list of pieces, usually just one.
+    """Encode a reply as a list of chunks, usually just one.
 
     ``unread`` counts the bytes that the client has yet to read. Its amount must be 0, and is set to the reply's size.
 
     Raises:
-        Refusal: ``too_busy``: the reply's estimated size exceeds the client's share of ``max_sending_bytes``.
+        Refusal: ``too_busy``: the reply's estimated size exceeds the client's quota of ``max_sending_bytes``.
     """
     name = _long_list_field(reply)
     if not name:
-        pieces = [encode(reply, fmt)]
-        unread.grow(len(pieces[0]))
-        return pieces
+        chunks = [encode(reply, fmt)]
+        unread.grow(len(chunks[0]))
+        return chunks
     item_count = len(getattr(reply, name))
-    pieces = []
+    chunks = []
     size = 0
-    for piece, encoded_count in _encode_pieces(reply, name, fmt):
-        if pieces:
+    for chunk, encoded_count in _encode_chunks(reply, name, fmt):
+        if chunks:
             await asyncio.sleep(0)
-        size += len(piece)
-        # Reserve the estimated total size early. Otherwise many long replies could begin, and none have room to finish.
+        size += len(chunk)
+        # Reserve the estimated total size early. Otherwise many long replies could begin, and none have the capacity to
+        # finish.
         expected = max(size, min(size * item_count // encoded_count, _MAX_ESTIMATE_BYTES))
         if expected > unread.amount:
             unread.grow(expected - unread.amount)
-        pieces.append(piece)
+        chunks.append(chunk)
     unread.set(size)
-    return pieces
+    return chunks
 
 
-def drain_chunks(pieces: list[bytes], unread: Reservation) -> Iterator[bytes]:
-    """Yield the pieces in order, removing each from the list and from ``unread``, so that its memory can be freed."""
-    pieces.reverse()
-    while pieces:
-        piece = pieces.pop()
-        unread.set(unread.amount - len(piece))
-        yield piece
+def drain_chunks(chunks: list[bytes], unread: Reservation) -> Iterator[bytes]:
+    """Yield the chunks in order, removing each from the list and from ``unread``, so that its memory can be freed."""
+    chunks.reverse()
+    while chunks:
+        chunk = chunks.pop()
+        unread.set(unread.amount - len(chunk))
+        yield chunk
 
 
 def _long_list_field(reply: Reply) -> str:
@@ -83,21 +84,21 @@ def _long_list_field(reply: Reply) -> str:
     return ""
 
 
-def _encode_pieces(reply: Reply, name: str, fmt: Format) -> Iterator[tuple[bytes, int]]:
-    """Yield each encoded piece with the number of list items encoded so far."""
+def _encode_chunks(reply: Reply, name: str, fmt: Format) -> Iterator[tuple[bytes, int]]:
+    """Yield each encoded chunk with the number of list items encoded so far."""
     items = getattr(reply, name)
     opening, closing = _around_items(reply, name, fmt)
     separator = _SEPARATOR[fmt]
-    portion = [opening + encode(items[0], fmt)]
-    size = len(portion[0])
+    fragments = [opening + encode(items[0], fmt)]
+    size = len(fragments[0])
     for number, item in enumerate(items[1:], 1):
-        if size > PIECE_BYTES or not number % BATCH_ROWS:
-            yield b"".join(portion), number
-            portion, size = [], 0
+        if size > CHUNK_BYTES or not number % BATCH_ROWS:
+            yield b"".join(fragments), number
+            fragments, size = [], 0
         text = encode(item, fmt)
-        portion.append(separator + text)
+        fragments.append(separator + text)
         size += len(text)
-    yield b"".join([*portion, closing]), len(items)
+    yield b"".join([*fragments, closing]), len(items)
 
 
 def _around_items(reply: Reply, name: str, fmt: Format) -> tuple[bytes, bytes]:

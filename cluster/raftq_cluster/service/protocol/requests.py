@@ -1,13 +1,14 @@
 """Turn request documents into operations, and make every check that does not need the state.
 
 The table in ``verbs`` calls each verb's function in the same way, ``claim_of(service, document, fmt)``, although most
-need only the document. ``fmt`` says whether its values are JSON or MessagePack. A *set* is all docs with the same namespace
-and key; they are claimed together.
+need only the document. ``fmt`` says whether its values are JSON or MessagePack. A doc set is all docs with the same
+namespace and key; they are claimed together.
 
 A request with an idempotency key gets a *mark*: a fingerprint of its contents. The state machine compares marks to tell
-a repeated request from a different request that reuses the key. A client can repeat a request at any node, and each must
-compute the same mark. So the mark leaves out the ids that a node generates for new tasks and docs, and the field ``by``,
-which only names the sender for events. Two requests with one key that differ only in these count as the same request.
+a repeated request from a different request that reuses the key. A client can repeat a request at any node, and each
+must compute the same mark. So the mark leaves out the ids that a node generates for new tasks and docs, and the field
+``by``, which only names the sender for events. Two requests with one key that differ only in these count as the same
+request.
 """
 
 import re
@@ -83,7 +84,7 @@ def modify_of(
 ) -> op.Modify | op.Transact:
     """Build a ``Modify``, or a ``Transact`` if the request has docs, links or resets. Raises as :func:`claim_of`.
 
-    A marked operation is built in three steps. First comes a *draft*, without generated ids and without ``by``. Then
+    A marked operation is built in three steps. First comes a draft, without generated ids and without ``by``. Then
     the draft is marked, and last the ids and ``by`` are added.
     """
     limits, key = service.limits, document.idempotency_key
@@ -248,7 +249,7 @@ def forget_of(_service: Builder, document: wire.ForgetRequest, _fmt: Format) -> 
 
 
 def _check_parts(document: wire.ModifyRequest, other_parts: int, limits: Limits) -> None:
-    """Check the number of *parts* of a modification: its inserts, changes, deletes and so on."""
+    """Check the number of parts of a modification: its inserts, changes, deletes and so on."""
     parts = len(document.inserts) + len(document.changes)
     parts += len(document.deletes) + len(document.depends) + other_parts
     if not parts:
@@ -541,7 +542,7 @@ def value_of(
 
 
 def check_err(err: str, limits: Limits, path: str = "") -> None:
-    """Refuse an error text that is too long. ``path`` locates its task in the request. Raises as :func:`check_value`."""
+    """Refuse an oversized error text. ``path`` locates its task in the request. Raises as :func:`check_value`."""
     # A character has at most 4 bytes, so a short text need not be encoded.
     if len(err) * 4 > limits.max_err_bytes and len(err.encode()) > limits.max_err_bytes:
         what, field = "the error text is too long", f"{path}.err".removeprefix(".")
