@@ -164,7 +164,7 @@ def test_task_page_lists_dependency_states_with_failed_first(
     (total,) = shop.client.put_many([Insert("/shop/total", 1, after=after)])
     shop.client.claim("/shop/bill", lease="10m")
     page = shop.open(f"task.html?id={total.id}")
-    why = f"{failed.id}, which has failed for good, and of 7 others. Next step: raftq requeue {failed.id}"
+    why = f"{failed.id}, which has failed permanently, and of 7 others. Next step: raftq requeue {failed.id}"
     expect(page.locator(".summary")).to_contain_text(why)
     expect(page.locator(".dependencies li")).to_contain_text(
         [failed.id, "running in /shop/bill", *["waiting in /shop/bill"] * 3, "and 3 more"]
@@ -186,7 +186,7 @@ def test_task_page_links_to_dependents(shop: Shop) -> None:
     expect(shown).to_contain_text(f"raftq tasks --after {failed.id}")
     page.goto(f"{shop.node.http_url}/ui/queue.html?name=/shop/send")
     expect(page.locator(".summary")).to_contain_text(
-        f"it waits for the end of {failed.id}, which has failed"
+        f"it waits for the completion of {failed.id}, which has failed"
     )
     page.locator(".summary").get_by_role("link").click()
     shown.get_by_role("link").first.click()

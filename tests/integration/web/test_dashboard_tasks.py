@@ -106,7 +106,7 @@ def test_queue_page_explains_why_tasks_wait(shop: Shop) -> None:
     expect(page.locator(".summary")).to_contain_text("no worker takes tasks from /shop/nobody")
     page.goto(f"{shop.node.http_url}/ui/queue.html?name=/shop/mail")
     expect(page.locator(".summary")).to_contain_text(
-        "1 task of /shop/mail runs, which is its limit."
+        "1 task of /shop/mail is running, which is its limit."
     )
     page.context.close()
     assert shop.errors == []

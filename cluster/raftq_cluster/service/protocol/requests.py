@@ -4,11 +4,10 @@ The table in ``verbs`` calls each verb's function in the same way, ``claim_of(se
 need only the document. ``fmt`` says whether its values are JSON or MessagePack. A doc set is all docs with the same
 namespace and key; they are claimed together.
 
-A request with an idempotency key gets a *mark*: a fingerprint of its contents. The state machine compares marks to tell
-a repeated request from a different request that reuses the key. A client can repeat a request at any node, and each
-must compute the same mark. So the mark leaves out the ids that a node generates for new tasks and docs, and the field
-``by``, which only names the sender for events. Two requests with one key that differ only in these count as the same
-request.
+A request with an idempotency key gets a fingerprint of its contents. The state machine compares marks to tell a retry
+from a different request that reuses the key. A client can retry a request at any node, and each must compute the same
+mark. So the mark leaves out the ids that a node generates for new tasks and docs, and the field ``by``, which only
+names the sender for events. Two requests with one key that differ only in these count as the same request.
 """
 
 import re
@@ -84,8 +83,8 @@ def modify_of(
 ) -> op.Modify | op.Transact:
     """Build a ``Modify``, or a ``Transact`` if the request has docs, links or resets. Raises as :func:`claim_of`.
 
-    A marked operation is built in three steps. First comes a draft, without generated ids and without ``by``. Then
-    the draft is marked, and last the ids and ``by`` are added.
+    An operation with a key is built in three steps. First comes a draft, without generated ids and without ``by``. Then
+    its fingerprint is computed, and last the ids and ``by`` are added.
     """
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
@@ -102,8 +101,8 @@ def modify_of(
         return _transact_of(service, document, fmt, claimant_with_by)
     if not key:
         # Without a key there is no mark. It is faster to skip the draft, and to add the ids and ``by`` at once.
-        return _unmarked_modify_of(document, limits, fmt, claimant_with_by, service.new_id)
-    draft = _unmarked_modify_of(document, limits, fmt, document.claimant, new_id=None)
+        return _base_modify_of(document, limits, fmt, claimant_with_by, service.new_id)
+    draft = _base_modify_of(document, limits, fmt, document.claimant, new_id=None)
     mark = mark_of(key, draft)
     inserts = _inserts_with_ids(service, draft.inserts)
     return op.Modify(
@@ -116,7 +115,7 @@ def _transact_of(
 ) -> op.Transact:
     """Build a ``Transact`` in the three steps of :func:`modify_of`: draft, mark, ids."""
     limits, key = service.limits, document.idempotency_key
-    modify = _unmarked_modify_of(document, limits, fmt, document.claimant, new_id=None)
+    modify = _base_modify_of(document, limits, fmt, document.claimant, new_id=None)
     links = _links_of(document.inserts) + _links_of_changes(document)
     draft = op.Transact(
         kind=op.TRANSACT,
@@ -136,7 +135,7 @@ def _transact_of(
     return with_ids(service, draft._replace(mark=mark, claimant=claimant_with_by))
 
 
-def _unmarked_modify_of(
+def _base_modify_of(
     document: wire.ModifyRequest,
     limits: Limits,
     fmt: Format,
