@@ -31,7 +31,7 @@ def order(number: int) -> object:
 def test_wait_for_resumes_with_sent_value(jobs):
     job = order.enqueue(7)
     jobs.advance("1d")
-    assert job.status().reason == 'it waits for the answer "approval", for 6d0h more'
+    assert job.status().reason == 'it waits for the signal "approval", for 6d0h more'
     assert job.send("approval", {"by": "ada"})
     assert not job.send("approval", "no")
     jobs.advance()

@@ -71,7 +71,7 @@ def test_quota_error_names_limit_quota_and_remedy() -> None:
         limit_name="max_places",
         limit=70,
     )
-    full = limit(total=0).take("reader")
+    full = limit(total=0).acquire("reader")
     assert full is not None
     assert (full.detail, full.limit) == ("too many places: the limit max_places is 0", 0)
 
