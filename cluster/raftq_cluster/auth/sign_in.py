@@ -137,9 +137,7 @@ async def sign_in(signed: SignedTokens, request: SignInRequest) -> SignedIn:
 async def _verify_token(signed: SignedTokens, issuer: Issuer, token: str) -> VerifiedToken:
     try:
         verified = signed.check(token)
-    except (
-        ProviderUnavailableError
-    ):  # the token's key is unknown, so the provider may have rotated its keys
+    except ProviderUnavailableError:  # unknown key: the provider may have rotated its keys
         await issuer.read_keys()
         verified = signed.check(token)
     if verified is None or verified.url != issuer.entry.url:

@@ -137,9 +137,7 @@ class Session:
 
     def _switch_admission(self, admission: Admission | None) -> Refused | None:
         """Switch to the permissions of ``admission``. If its token has too many connections, grant none and return a refusal."""
-        if (
-            self._authenticator.is_open
-        ):  # the node has no tokens, so every client has all permissions
+        if self._authenticator.is_open:  # no tokens file: full access
             return None
         refused = self._assign_tenant(None if admission is None else admission.service.tenant)
         if admission is None or refused is not None:

@@ -4,10 +4,10 @@ The table in ``verbs`` calls each verb's function in the same way, ``claim_of(se
 need only the document. ``fmt`` says whether its values are JSON or MessagePack. A doc set is all docs with the same
 namespace and key; they are claimed together.
 
-A request with an idempotency key gets a fingerprint of its contents. The state machine compares marks to tell a retry
-from a different request that reuses the key. A client can retry a request at any node, and each must compute the same
-mark. So the mark leaves out the ids that a node generates for new tasks and docs, and the field ``by``, which only
-names the sender for events. Two requests with one key that differ only in these count as the same request.
+A request with an idempotency key gets a fingerprint of its contents. The state machine compares fingerprints to tell a
+retry from a different request that reuses the key. A client can retry a request at any node, and each must compute the
+same fingerprint. So it leaves out the ids that a node generates for new tasks and docs, and the field ``by``, which
+only names the sender for events. Two requests with one key that differ only in these count as the same request.
 """
 
 import re
