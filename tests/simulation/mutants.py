@@ -36,7 +36,7 @@ from raftq_cluster.backends.raft.snapshots import compaction, receiver, recovery
 from raftq_cluster.backends.raft.storage import errors
 from raftq_cluster.backends.raft.storage.journal import Journal
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
-from raftq_cluster.core.handlers import dead_lettering, job_links, repeated_requests
+from raftq_cluster.core.handlers import dead_lettering, idempotency, job_links
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.job_links import JobLinks
@@ -181,11 +181,11 @@ def forget_keys_in_snapshots(patch: Any) -> None:
 
 
 def pass_over_keys(patch: Any) -> None:
-    patch(repeated_requests, "run_once", lambda state, run, operation: run(state, operation))
+    patch(idempotency, "run_once", lambda state, run, operation: run(state, operation))
 
 
 def share_keys_between_tokens(patch: Any) -> None:
-    patch(repeated_requests, "record_key", lambda full_key: full_key.partition(" ")[0])
+    patch(idempotency, "record_key", lambda full_key: full_key.partition(" ")[0])
 
 
 def members_of_now_in_snapshots(patch: Any) -> None:
@@ -333,7 +333,7 @@ def keep_tasks_for_clients_that_are_gone(patch: Any) -> None:
 
 
 def release_tasks_that_were_claimed_again(patch: Any) -> None:
-    patch(IdempotencyTable, "note_repeated", lambda self, key: None)
+    patch(IdempotencyTable, "mark_replayed", lambda self, key: None)
 
 
 def tell_a_new_leader_of_no_waiting_claims(patch: Any) -> None:

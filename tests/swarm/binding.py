@@ -52,9 +52,9 @@ class Binder:
             return self._import(operation)
         self._now_ms = now_ms
         bound = self._bind(operation)
-        if hasattr(bound, "mark") and bound.key:
+        if hasattr(bound, "fingerprint") and bound.key:
             fingerprint = blake2b(repr(bound).encode(), digest_size=FINGERPRINT_BYTES).digest()
-            bound = self._sent[bound.key] = bound._replace(mark=fingerprint)
+            bound = self._sent[bound.key] = bound._replace(fingerprint=fingerprint)
         return bound
 
     def _bind(self, value: Any) -> Any:

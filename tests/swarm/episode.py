@@ -126,7 +126,7 @@ class Episode:
             ):  # it does not know which file the primary has imported last
                 self._restore(steps.Restore())
         unlogged = (
-            Machine.answer_without_entry(self._replica, segments[0], now_ms)
+            Machine.outcomes_without_entry(self._replica, segments[0], now_ms)
             if self._replica and segments
             else None
         )

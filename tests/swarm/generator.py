@@ -13,7 +13,7 @@ from typing import Any, Final, get_args, get_type_hints
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
-from raftq_cluster.core.field_types import Order, RareFields
+from raftq_cluster.core.field_types import OptionalFields, Order
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.tables.settings import SettingsRow
 from tests.swarm import steps
@@ -32,20 +32,20 @@ _SPECIAL_QUEUES: Final = (
     "/a/err", "/a/done/gc=0", "/a/ask=x", "/a/ask=x;gc=0", f"/b/gc={START_MS // 1_000 + 30}",
 )  # fmt: skip
 _OPTIONAL_FIELDS: Final = (
-    "key", "token", "group", "priority", "attempt", "err", "value", "kind", "arrival", "serial", "is_new_id", "rare",
+    "key", "token", "group", "priority", "attempt", "err", "value", "kind", "arrival", "serial", "is_new_id", "optional",
     "queue", "links", "docs", "resets", "queues", "conflicts", "proxy", "batches", "forgery",
 )  # fmt: skip
 _FEATURES: Final = (
     *[kind.__name__ for kind in (*OPERATIONS, Retry, *_FAULTS)], *SETTINGS, *_SPECIAL_QUEUES, *_OPTIONAL_FIELDS,
     # Those with tables and deferred work of their own are drawn more often.
-    *("Import", "Retry", "links", "rare", "rate", "rate_per_group", "/a/ask=x") * 2,
+    *("Import", "Retry", "links", "optional", "rate", "rate_per_group", "/a/ask=x") * 2,
 )  # fmt: skip
 # What a feature needs to have an effect.
 _PREREQUISITES: Final = {
     "Settle": "serial", "SkipSerials": "serial", "Retry": "key", "Forget": "key", "Withdraw": "key", "token": "key",
     "ClaimDocs": "docs", "CollectDocs": "docs /a/done/gc=0", "Collect": "/a/done/gc=0", "forgery": "Import", "docs": "value arrival",
     "rate_per_group": "group batches", "max_running_per_group": "group", "priority": "order", "kind": "value",
-    "paused": "rare", "/a/err": "queue err", "/a/done/gc=0": "queue", "/a/ask=x": "links",
+    "paused": "optional", "/a/err": "queue err", "/a/done/gc=0": "queue", "/a/ask=x": "links",
     "/a/ask=x;gc=0": "links queue", "Import": "key Forget", "Restricted": "queue",
 }  # fmt: skip
 _RATES: Final = ("1/h", "1/h", "30/m", "2/s", "300/s")
@@ -266,7 +266,7 @@ def _one_of(*values: Any) -> Callable[[Generator, Any], Any]:
 # "field" or "Class.field" -> a function of the generator and the earlier fields, which draws the value.
 _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "key": lambda g, _: g._key(),
-    "mark": _one_of(b""),
+    "fingerprint": _one_of(b""),
     "claimant": lambda g, _: g._claimant(),
     "queue": lambda g, _: g._pick(g._queues),
     "id": lambda g, _: g._task_id(),
@@ -281,7 +281,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "serial": _one_of(True),
     "is_new_id": _one_of(True),
     "group": lambda g, _: g._pick(g._groups),
-    "rare": lambda g, _: g._draw(RareFields),
+    "optional": lambda g, _: g._draw(OptionalFields),
     "expires_ms": lambda g, _: g._pick(g._durations_ms),
     "keep_ms": lambda g, _: g._pick((0, *g._durations_ms)),
     "lease_ms": lambda g, _: g._pick(g._durations_ms),

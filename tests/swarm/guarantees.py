@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, ClassVar, Final
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import RareFields
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.outcomes import (
     Claimed,
@@ -39,9 +39,15 @@ def is_finished(row: TaskRow) -> bool:
 
 def deadline_ms(row: TaskRow) -> int | None:
     """Return when a task expires, or None if it cannot: it was claimed, is finished, or is dead-lettered."""
-    if not row.rare or row.claims or is_finished(row) or row.origin or row.queue.endswith("/err"):
+    if (
+        not row.optional
+        or row.claims
+        or is_finished(row)
+        or row.origin
+        or row.queue.endswith("/err")
+    ):
         return None
-    return row.at + RareFields(*row.rare).expires_ms
+    return row.at + OptionalFields(*row.optional).expires_ms
 
 
 def _is_overdue(row: TaskRow, now_ms: int) -> bool:
@@ -92,7 +98,7 @@ class GuaranteeChecker:
         self._responses: dict[
             str, tuple[bytes, int, Any]
         ] = {}  # key -> fingerprint, time, first outcome
-        self._spent: dict[
+        self._buckets: dict[
             tuple[str, str], tuple[str, int]
         ] = {}  # queue and group -> rate and used tokens
         self._awaited: dict[Task, dict[str, Task]] = {}  # as objects, because ids are reused
@@ -267,8 +273,8 @@ class GuaranteeChecker:
         elif inner[0] in (op.MODIFY, op.TRANSACT):
             self._check_modify(op.Modify(*inner[:8]), outcome, before, after)
         elif inner[0] in (op.CONFIGURE, op.CHANGE_SETTINGS):
-            self._spent = {
-                key: old for key, old in self._spent.items() if old[0] == self._rate(*key)
+            self._buckets = {
+                key: old for key, old in self._buckets.items() if old[0] == self._rate(*key)
             }
         if before != after:
             self._check_limits(before, after)
@@ -345,9 +351,12 @@ class GuaranteeChecker:
         now_ms = self._machine.now_ms
         for group in {"", row.group}:
             if (text := self._rate(row.queue, group)) is not None:
-                rate, (_, spent_us) = parse_rate(text), self._spent.get((row.queue, group), ("", 0))
-                require(rate.tokens(spent_us, now_ms) > 0, "a claim exceeds a rate", row, text)
-                self._spent[row.queue, group] = (text, rate.spend(spent_us, now_ms))
+                rate, (_, empty_at_us) = (
+                    parse_rate(text),
+                    self._buckets.get((row.queue, group), ("", 0)),
+                )
+                require(rate.tokens(empty_at_us, now_ms) > 0, "a claim exceeds a rate", row, text)
+                self._buckets[row.queue, group] = (text, rate.consume(empty_at_us, now_ms))
 
     def _check_limits(self, before: Rows, after: Rows) -> None:
         """Check that no operation raises a number of held tasks above its limit."""

@@ -90,7 +90,7 @@ def _check_queue(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
         {serial: task for serial, task in queue.serials.items() if task.work.claims},
         claimed,
     )
-    if not machine.outdated:
+    if not machine.pending_patterns:
         _equal("settings", queue.effective, machine.settings.resolve(queue.name))
 
 
@@ -103,7 +103,7 @@ def _check_groups(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
     for group, ready in Counter(task.traits.group for task in tasks if task.pos >= 0).items():
         if not group:
             claimable += ready
-        elif f"{queue.name} {group}" not in machine.rate_limits.resting:
+        elif f"{queue.name} {group}" not in machine.rate_limits.throttled:
             claimable += max(0, min(ready, (queue.max_running_per_group or maxsize) - held[group]))
     _equal("claimable tasks of groups", queue.groups.claimable_total, claimable)
 
@@ -111,12 +111,12 @@ def _check_groups(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
 def _check_links(machine: Machine, tasks: list[Task]) -> None:
     links = machine.links
     indexed = {
-        (id_, dependent) for id_, dependents in links.followers.items() for dependent in dependents
+        (id_, dependent) for id_, dependents in links.dependents.items() for dependent in dependents
     }
     _equal("links", indexed, {(id_, task.id) for task in tasks for id_ in task.traits.after or ()})
     blocked = [task.id for task in tasks if task.at >= BLOCKED_FROM_MS]
     _equal("blocked tasks", blocked, [task.id for task in tasks if task.traits.after])
-    per_entry = (links.lost_follower, machine.events, machine.claims_to_wake, machine.touched)
+    per_entry = (links.lost_dependent, machine.events, machine.claims_to_wake, machine.touched)
     require(not any(per_entry), "work is left over that no snapshot stores", *per_entry)
 
 

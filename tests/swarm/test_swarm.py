@@ -10,7 +10,7 @@ import pytest
 
 from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers import leases, repeated_requests, unblocking
+from raftq_cluster.core.handlers import idempotency, leases, unblocking
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.snapshots.snapshot import RECORDS
 from raftq_cluster.core.state import State
@@ -71,7 +71,7 @@ def test_swarm_sample_passes_and_exercises_every_declaration() -> None:
                 fields.update(used_fields(accepted))
     declared = {name for operation in OPERATIONS for name in declared_fields(operation)}
     assert {
-        "RareFields.keep_ms",
+        "OptionalFields.keep_ms",
         "Import.step=replace",
         *[f"Configure.{name}" for name in SETTINGS],
     } <= declared
@@ -84,8 +84,8 @@ def test_swarm_sample_passes_and_exercises_every_declaration() -> None:
 MUTANTS: dict[str, tuple[Any, str, str, str]] = {
     "a new queue without a rate leaves its old tokens behind": (
         RateLimits.resume_queue,
-        "    self._spent.remove(",
-        "    if queue.rate is not None: self._spent.remove(",
+        "    self._buckets.remove(",
+        "    if queue.rate is not None: self._buckets.remove(",
         "recount differs: empty queues",
     ),
     "the fast path of a claim ignores throttled groups": (
@@ -101,7 +101,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str]] = {
         "a restored machine has",
     ),
     "abandoned signals are left for the next entry": (
-        unblocking.delete_abandoned_questions,
+        unblocking.delete_abandoned_signals,
         "while ids:",
         "for _ in list(ids):",
         "work is left over",
@@ -113,13 +113,13 @@ MUTANTS: dict[str, tuple[Any, str, str, str]] = {
         "an expired task is delivered",
     ),
     "max_running is off by one": (
-        Queue.room,
+        Queue.free_slots,
         "- self.held",
         "- self.held + 1",
         "too many tasks are held",
     ),
     "a claim uses no rate token": (
-        Queue.spend_token,
+        Queue.consume_token,
         "self.rate is not None",
         "False",
         "a claim exceeds a rate",
@@ -131,7 +131,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str]] = {
         "a lease expires early",
     ),
     "a retry runs again": (
-        repeated_requests.run_once,
+        idempotency.run_once,
         "> state.now_ms",
         "< 0",
         "a retry is executed",

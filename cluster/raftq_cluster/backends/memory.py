@@ -46,7 +46,7 @@ class MemoryBackend(LogBackend):
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         """Apply operations at once."""
         index, now_ms = self._machine.index, self._clock()
-        outcomes = self._machine.answer_without_entry(operations, now_ms)
+        outcomes = self._machine.outcomes_without_entry(operations, now_ms)
         if outcomes is None:
             # Claims that wait for the inserted tasks go into the same entry.
             claims, claims_sink = self._take_waiting_claims(operations)

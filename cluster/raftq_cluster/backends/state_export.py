@@ -34,9 +34,9 @@ def export_records(machine: Machine) -> Generator[Sequence[Record], None, None]:
     """
     refuse_while_importing(machine)
     # The state machine spreads these two kinds of work over several log entries. An export has no records for the rest.
-    is_unblocking_followers = bool(machine.links.ended)  # of tasks that have ended
-    is_applying_settings = bool(machine.outdated)  # to the queues that still have old ones
-    if is_unblocking_followers or is_applying_settings:
+    is_unblocking_dependents = bool(machine.links.ended)  # of tasks that have ended
+    is_applying_settings = bool(machine.pending_patterns)  # to the queues that still have old ones
+    if is_unblocking_dependents or is_applying_settings:
         raise BackendError("unavailable", "a bulk change of tasks or queues is in progress")
     expected = _Counts(len(machine.tasks), machine.docs.doc_count(), len(machine.keys))
     counts = Counter[int]()  # by the kind of the record

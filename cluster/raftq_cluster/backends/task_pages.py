@@ -121,7 +121,7 @@ async def _run_in_steps(steps: Generator[None, None, Any]) -> Any:
 async def _build_listing(machine: Machine, name: str, awaited_id: str) -> _CachedListing:
     """Collect the tasks that wait for ``awaited_id``, or else those of the queue ``name``, in insertion order."""
     if awaited_id:
-        followers = list(machine.links.followers.get(awaited_id, {}).values())
+        followers = list(machine.links.dependents.get(awaited_id, {}).values())
         return _CachedListing(machine, machine.index, [_sorted_run(followers)])
     index, queue = machine.index, machine.queues.get(name)
     if queue is None:

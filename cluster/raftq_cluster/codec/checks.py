@@ -14,7 +14,7 @@ The data consists of plain tuples, so ``type_of`` translates each declared type 
     one whose first field is its kind          an array with that number as its *tag*, which selects it in a union
     ``TaskRow``                                an array that may lack its last field; see ``TaskRow.stored``
     a union of named tuples without tags       any tuple; ``_check_stored_outcome`` checks those of ``Refused.failed``
-    ``Rare``                                   an array that may end after any field of ``RareFields``
+    ``OptionalTuple``                                   an array that may end after any field of ``OptionalFields``
     ``Annotated[int, Bounds(…)]`` and so on    the type with that constraint; see ``core.field_types``
 """
 
@@ -38,7 +38,7 @@ import msgspec
 from raftq.wire.queue_settings import RATE_PATTERN
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import RATE_MARKER, Bounds, Rare, RareFields
+from raftq_cluster.core.field_types import RATE_MARKER, Bounds, OptionalFields, OptionalTuple
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import EXPORTED
@@ -58,8 +58,10 @@ class _Layout(NamedTuple):
 @cache
 def type_of(declared: Any) -> Any:
     """Turn the declared type of a field into the one that msgspec checks."""
-    if declared == Rare:
-        return _array_type("RareFields", required=(), optional=_layout_of(RareFields).fields)
+    if declared == OptionalTuple:
+        return _array_type(
+            "OptionalFields", required=(), optional=_layout_of(OptionalFields).fields
+        )
     if _is_named_tuple(declared):
         return _named_tuple_type(declared)
     build = _TYPE_BUILDERS.get(get_origin(declared))
@@ -117,7 +119,7 @@ def _constrained_type(arguments: Sequence[Any]) -> Any:
     """Return the msgspec type for the arguments of ``Annotated``: a range, a rate, or a set of allowed values."""
     type_, constraint = arguments
     if isinstance(constraint, Bounds):
-        return Annotated[type_, msgspec.Meta(ge=constraint.least, le=constraint.most)]
+        return Annotated[type_, msgspec.Meta(ge=constraint.minimum, le=constraint.maximum)]
     if constraint == RATE_MARKER:
         return Annotated[type_, msgspec.Meta(pattern=RATE_PATTERN)]
     return Literal[constraint]  # a tuple of the allowed values

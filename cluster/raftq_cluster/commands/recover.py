@@ -177,7 +177,7 @@ class _Offline(MemoryBackend):
         super().__init__()
         # A running node refuses to export until this deferred work is done, but here it may be the work that raises. An
         # import derives both again, from the settings and from the dependencies of the tasks.
-        machine.outdated.clear()
+        machine.pending_patterns.clear()
         machine.links.ended.clear()
         self._replace_state(machine)
         self._status = replace(super().status(), backend=backend, cluster_id=cluster_id)

@@ -31,12 +31,12 @@ class Settle(NamedTuple):
     """Complete (ack), renew (touch) or release (nack) a task by its queue and integer id, whoever holds it.
 
     ``ms`` is the delay of a nack. A touch takes the lease from the queue's settings. The task must have been claimed
-    before. It can still be completed after its lease has expired. For ``key`` and ``mark``, see ``operations``.
+    before. It can still be completed after its lease has expired. For ``key`` and ``fingerprint``, see ``operations``.
     """
 
     kind: Annotated[int, SETTLE]
     key: str
-    mark: bytes
+    fingerprint: bytes
     action: str
     queue: str
     serial: Number

@@ -1,7 +1,7 @@
 """Annotated types for fields with limited values. ``codec.checks`` uses them to validate data from nodes and files.
 
 ``Annotated[int, Bounds(…)]`` is an integer in a range. ``Annotated[str, (…)]`` is one of the listed strings. Other code
-treats them as plain ``int`` and ``str``. ``RareFields`` is here because both operations and outcomes contain it.
+treats them as plain ``int`` and ``str``. ``OptionalFields`` is here because both operations and outcomes contain it.
 """
 
 from collections.abc import Sequence
@@ -9,10 +9,10 @@ from typing import Annotated, Final, NamedTuple, TypeAlias
 
 
 class Bounds(NamedTuple):
-    """The inclusive range of a number. ``most`` is None if there is no upper bound."""
+    """The inclusive range of a number. ``maximum`` is None if there is no upper bound."""
 
-    least: int
-    most: int | None
+    minimum: int
+    maximum: int | None
 
 
 # Much larger than any real time, version or count, but small enough that sums of such numbers fit into 64 bits.
@@ -29,7 +29,7 @@ Order: TypeAlias = Annotated[str, ("random", "fifo", "priority")]
 Rate: TypeAlias = Annotated[str, RATE_MARKER]
 
 
-class RareFields(NamedTuple):
+class OptionalFields(NamedTuple):
     """Fields that few tasks have, with their defaults. To add one, declare it here and in ``raftq.wire.documents``.
 
     They form one tuple at the end of an insert and of a task, so that tasks without them need no extra space. Log
@@ -41,6 +41,6 @@ class RareFields(NamedTuple):
     keep_ms: Count = 0  # how long an expired task is kept among the finished ones
 
 
-RARE_FIELDS: Final[Sequence[str]] = RareFields._fields
-Rare: TypeAlias = RareFields | tuple[()]
-"""The rare fields of a task, or (). Decoded from a log or a snapshot, they are a plain tuple that may be shorter."""
+OPTIONAL_FIELDS: Final[Sequence[str]] = OptionalFields._fields
+OptionalTuple: TypeAlias = OptionalFields | tuple[()]
+"""The optional fields of a task, or (). Decoded from a log or a snapshot, they are a plain tuple that may be shorter."""

@@ -3,7 +3,7 @@
 A log entry consists of *segments*, which are lists of operations. ``Machine.apply`` does three things with an entry:
 
 1. It advances the log time, and does what has become due, such as ending leases (``State.begin``).
-2. It calls the handler of each operation. One with an idempotency key goes through ``repeated_requests``.
+2. It calls the handler of each operation. One with an idempotency key goes through ``idempotency``.
 3. It continues the *deferred work*. Some changes are too large for one entry, such as new settings for 100,000
    queues. The state remembers what is left, and each entry does a part.
 
@@ -27,13 +27,13 @@ from raftq_cluster.core.handlers import (
     doc_claims,
     expiry,
     group_rates,
+    idempotency,
     leases,
     modification,
     numbered_tasks,
     queue_gc,
     queue_settings,
     reads,
-    repeated_requests,
     state_import,
     transaction,
     unblocking,
@@ -152,7 +152,7 @@ class Machine(State):
         now_ms: int,
         seed: int,
         segments: Sequence[Sequence[Operation]],
-        answered_elsewhere: Container[int] = (),
+        remote_segments: Container[int] = (),
     ) -> ApplyResult:
         """Apply one entry without updating the applied hash. Call ``extend_applied_hash`` before the next entry.
 
@@ -161,7 +161,7 @@ class Machine(State):
             now_ms: the leader's timestamp. If it is before the current log time, the log time stays as it is.
             seed: the seed for the entry's random numbers, 0 to 2**64 - 1.
             segments: the operations, which are applied in order.
-            answered_elsewhere: the positions of segments that other nodes answer. Their outcomes may lack the task
+            remote_segments: the positions of segments that other nodes answer. Their outcomes may lack the task
                 rows, because copying those takes a quarter of the time (``scripts/bench``, three-1024).
 
         Raises:
@@ -169,17 +169,17 @@ class Machine(State):
         """
         self._begin_entry(index, now_ms, seed, segments)
         outcomes = [
-            self._run_segment(segments[position], position not in answered_elsewhere)
+            self._run_segment(segments[position], position not in remote_segments)
             for position in range(len(segments))
         ]
-        # ``outdated`` and ``lost_follower`` ignore this flag, because an import refuses the operations that fill them.
+        # ``pending_patterns`` and ``lost_dependent`` ignore this flag, because an import refuses the operations that fill them.
         is_importing = self.import_progress is not None
-        if self.outdated:  # new settings have not reached all their queues
-            queue_settings.update_outdated(self)
+        if self.pending_patterns:  # new settings have not reached all their queues
+            queue_settings.update_pending(self)
         if self.rate_limits.rate_changed and not is_importing:  # groups have a new rate
-            self._announce(group_rates.apply_changed_rates(self, self.max_groups))
-        if self.links.lost_follower:  # a task no longer waits for another; never deferred
-            unblocking.delete_abandoned_questions(self)
+            self._notify_waiters(group_rates.apply_changed_rates(self, self.max_groups))
+        if self.links.lost_dependent:  # a task no longer waits for another; never deferred
+            unblocking.delete_abandoned_signals(self)
         if self.links.ended and not is_importing:  # tasks are blocked by others that have ended
             unblocking.remove_ended_links(self, self.max_ended_links)
 
@@ -199,8 +199,8 @@ class Machine(State):
         self.begin(index, now_ms, seed)
         if self.import_progress is not None:
             return
-        if self.rate_limits.resting:  # groups that wait for their next rate token
-            self._announce(group_rates.wake_due(self, self.max_groups))
+        if self.rate_limits.throttled:  # groups that wait for their next rate token
+            self._notify_waiters(group_rates.wake_due(self, self.max_groups))
         if self.settings.has_max_expired_leases:
             dead_lettering.dead_letter_expired(self)
         if self.expiring.is_due(self.now_ms):
@@ -214,11 +214,11 @@ class Machine(State):
         """Add a log entry that is not for the state machine to the applied hash."""
         self.applied_hash = extend_hash_without_effects(self.applied_hash, index, checksum)
 
-    def _announce(self, names: Iterable[str]) -> None:
+    def _notify_waiters(self, names: Iterable[str]) -> None:
         """Report the claimable tasks of these queues to waiting claims."""
         for name in names:
             if name in self.queues:
-                self.announce(self.queues[name])
+                self.notify_waiters(self.queues[name])
 
     def _recount_limited_queues(self, ready: dict[str, int]) -> None:
         """Correct ``ready`` for queues with limits, where a task that ends can make another task claimable."""
@@ -244,7 +244,7 @@ class Machine(State):
         self.needs_rows = needs_rows
         outcomes = [
             handlers[operation[0]](self, operation)
-            if operation[0] in _FREQUENT and not operation[1] and not self.outdated
+            if operation[0] in _FREQUENT and not operation[1] and not self.pending_patterns
             else self._run_operation(operation)
             for operation in segment
         ]
@@ -256,7 +256,7 @@ class Machine(State):
 
         Only the fast path omits task rows. Here the outcome may be stored for a key, and must be equal on all nodes.
         """
-        if self.outdated:
+        if self.pending_patterns:
             queue_settings.update_named(self, operation)
         kind = operation[0]
         handler = self.handlers.get(kind)
@@ -266,7 +266,7 @@ class Machine(State):
         if kind in _KEYLESS or not operation[1]:
             outcome = handler(self, operation)
         else:
-            outcome = repeated_requests.run_once(self, handler, operation)
+            outcome = idempotency.run_once(self, handler, operation)
         self.needs_rows = segment_needs_rows
         return outcome
 
@@ -278,7 +278,7 @@ class Machine(State):
 
     # --- whether an entry is needed --------------------------------------------------------------
 
-    def answer_without_entry(
+    def outcomes_without_entry(
         self, operations: Sequence[Operation], now_ms: int
     ) -> list[Outcome] | None:
         """Return the outcomes of operations that change nothing, or None if any of them must be logged.
@@ -306,7 +306,7 @@ class Machine(State):
             if not leases.holds_none(self, inner):
                 return None
         # A repeated request must get its stored answer, whatever is in the queues now. So any record, even an expired
-        # one, sends the operation through the log, where ``repeated_requests`` decides.
+        # one, sends the operation through the log, where ``idempotency`` decides.
         if operation[1] and self.keys.get(record_key(operation[1])) is not None:
             return None
         # The handler can run outside ``apply`` here, because a renewal that renews no task changes nothing.
@@ -325,10 +325,10 @@ class Machine(State):
     def has_work_due(self, now_ms: int) -> bool:
         """Return whether an entry at ``now_ms`` may change what a claim or a query finds, even without operations."""
         return (
-            bool(self.links.ended or self.outdated or self.rate_limits.rate_changed)  # deferred
+            bool(self.links.ended or self.pending_patterns or self.rate_limits.rate_changed)
             or self.timers.is_due(now_ms)  # a task arrives, or a lease ends
             or self.expiring.is_due(now_ms)  # a task was not claimed in time
-            or self.rate_limits.resting.is_due(now_ms)  # a group's rate allows the next claim
+            or self.rate_limits.throttled.is_due(now_ms)  # a group's rate allows the next claim
         )
 
     def is_behind(self) -> bool:
@@ -346,13 +346,13 @@ class Machine(State):
     def next_due_ms(self) -> int | None:
         """Return when a node with waiting claims must log an entry to wake them, or None.
 
-        That is when a task arrives, a lease ends, or the rate of a queue (``waiting``) or a group (``resting``) allows
+        That is when a task arrives, a lease ends, or the rate of a queue (``waiting``) or a group (``throttled``) allows
         the next claim. ``expiring`` is left to the next entry or query, because an expired task cannot be claimed.
         """
         if self.import_progress is not None:
             return None
         limits = self.rate_limits
-        times = (self.timers.next_due_ms(), limits.waiting.next_ms(), limits.resting.next_ms())
+        times = (self.timers.next_due_ms(), limits.waiting.next_ms(), limits.throttled.next_ms())
         return min([ms for ms in times if ms is not None], default=None)
 
     # --- reads -----------------------------------------------------------------------------------
@@ -368,7 +368,7 @@ class Machine(State):
 
     def query_in_steps(self, query: Query, now_ms: int) -> Generator[None, None, Any]:
         """Like ``query``, but as a generator that returns the answer. Entries can be applied between its steps."""
-        return reads.answer_in_steps(self, query, now_ms)
+        return reads.run_query(self, query, now_ms)
 
     def still_claimable(self, ready: dict[str, int]) -> dict[str, int]:
         """Return how many of the tasks in ``ready`` are still claimable after the entry's own claims, by queue."""

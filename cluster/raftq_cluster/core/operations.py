@@ -9,7 +9,7 @@ These classes are the only definition of the fields. :mod:`raftq_cluster.codec.c
 their annotations. In an operation, ``kind`` is annotated with its number. Beside a ``value``, ``kind`` says how the
 value is encoded: ``JSON`` or ``BYTES``.
 
-Most operations continue with ``key`` and ``mark``. This ``key`` is the caller's idempotency key, or "". ``mark`` is a
+Most operations continue with ``key`` and ``fingerprint``. This ``key`` is the caller's idempotency key, or "". ``fingerprint`` is a
 fingerprint of the request: a key that is reused with another fingerprint is refused. For a caller with a token, ``key`` has
 the form "KEY TOKEN", where TOKEN is the name of the caller's access token. If the token has all permissions, its name is
 prefixed with ``UNLIMITED``, which exempts it from the per-token quotas (*shares*) of idempotency keys and locks.
@@ -28,9 +28,9 @@ from raftq_cluster.core.field_types import (
     Bounds,
     Count,
     Number,
+    OptionalTuple,
     Order,
     Positive,
-    Rare,
     Rate,
     ValueKind,
 )
@@ -76,8 +76,8 @@ class Insert(NamedTuple):
     """A new task. ``id`` is never empty, because the service generates an id if the caller gives none.
 
     ``is_new_id`` says that the service generated the id, so no task has ever had it. Claims take turns among the groups
-    of a queue; ``group`` is "" for a task without a group. For ``serial``, see ``dialect_operations``. ``rare`` has
-    the fields that few tasks use; see ``field_types.RareFields``.
+    of a queue; ``group`` is "" for a task without a group. For ``serial``, see ``dialect_operations``. ``optional`` has
+    the fields that few tasks use; see ``field_types.OptionalFields``.
     """
 
     queue: str
@@ -92,7 +92,7 @@ class Insert(NamedTuple):
     serial: bool = False
     is_new_id: bool = False
     group: str = ""
-    rare: Rare = ()
+    optional: OptionalTuple = ()
 
 
 class Change(NamedTuple):
@@ -128,7 +128,7 @@ class Claim(NamedTuple):
 
     kind: Annotated[int, CLAIM]
     key: str
-    mark: bytes
+    fingerprint: bytes
     claimant: str
     queues: tuple[str, ...]
     lease_ms: Number
@@ -145,7 +145,7 @@ class Modify(NamedTuple):
 
     kind: Annotated[int, MODIFY]
     key: str
-    mark: bytes
+    fingerprint: bytes
     claimant: str
     inserts: Sequence[Insert]
     changes: Sequence[Change]
@@ -158,7 +158,7 @@ class Renew(NamedTuple):
 
     kind: Annotated[int, RENEW]
     key: str
-    mark: bytes
+    fingerprint: bytes
     claimant: str
     targets: Sequence[Target]
     lease_ms: Number
@@ -172,7 +172,7 @@ class Configure(NamedTuple):
 
     kind: Annotated[int, CONFIGURE]
     key: str
-    mark: bytes
+    fingerprint: bytes
     pattern: str
     order: Order | None
     paused: bool | None
@@ -195,12 +195,12 @@ _SETTING_NAMES: Final = Configure._fields[Configure._fields.index("order") : SET
 class ChangeSettings(NamedTuple):
     """Change some settings of a pattern, and keep the current values of the others.
 
-    ``fields`` names the fields of ``settings`` to apply. The ``key`` and ``mark`` inside ``settings`` are ignored.
+    ``fields`` names the fields of ``settings`` to apply. The ``key`` and ``fingerprint`` inside ``settings`` are ignored.
     """
 
     kind: Annotated[int, CHANGE_SETTINGS]
     key: str
-    mark: bytes
+    fingerprint: bytes
     fields: Sequence[Annotated[str, _SETTING_NAMES]]  # each is one of these names
     settings: Configure
 
@@ -296,7 +296,7 @@ class Transact(NamedTuple):
 
     kind: Annotated[int, TRANSACT]
     key: str
-    mark: bytes
+    fingerprint: bytes
     claimant: str
     inserts: Sequence[Insert]
     changes: Sequence[Change]
@@ -326,7 +326,7 @@ class ClaimDocs(NamedTuple):
 
     kind: Annotated[int, CLAIM_DOCS]
     key: str
-    mark: bytes
+    fingerprint: bytes
     claimant: str
     sets: Sequence[SetClaim]
     lease_ms: Number
@@ -391,13 +391,13 @@ class SkipSerials(NamedTuple):
 class Restricted(NamedTuple):
     """A wrapper that runs an operation with the permissions of a token that does not have all permissions everywhere.
 
-    ``key`` and ``mark`` replace those of ``operation``, which are ignored. ``grants`` are ``(pattern, permissions)``, see
+    ``key`` and ``fingerprint`` replace those of ``operation``, which are ignored. ``grants`` are ``(pattern, permissions)``, see
     :mod:`raftq_cluster.core.permissions`.
     """
 
     kind: Annotated[int, RESTRICTED]
     key: str
-    mark: bytes
+    fingerprint: bytes
     grants: Sequence[tuple[str, Number]]
     operation: Modify | Renew | Transact | ClaimDocs
 
@@ -405,13 +405,13 @@ class Restricted(NamedTuple):
 class WhenFull(NamedTuple):
     """A wrapper for a modification on a full node. The modification is applied only if the stored data does not grow.
 
-    ``key`` and ``mark`` replace those of ``operation``, as in :class:`Restricted`. ``limit`` is the name and the value
+    ``key`` and ``fingerprint`` replace those of ``operation``, as in :class:`Restricted`. ``limit`` is the name and the value
     of the limit that was reached, for the refusal.
     """
 
     kind: Annotated[int, WHEN_FULL]
     key: str
-    mark: bytes
+    fingerprint: bytes
     limit: tuple[str, Number]
     operation: Modify | Transact | Restricted
 
@@ -438,7 +438,7 @@ def unwrap(operation: Any) -> Any:
     return operation
 
 
-def token_with_share(key: str) -> str:
+def token_with_quota(key: str) -> str:
     """Return the token name from a "KEY TOKEN" string, or "" if there is none or the token has no quota."""
     token = key.partition(" ")[2]
     return "" if token.startswith(UNLIMITED) else token

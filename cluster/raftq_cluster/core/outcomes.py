@@ -7,8 +7,8 @@ refusal is an outcome too, not an exception.
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftq_cluster.core.field_types import Count, Moment, Number, Rare, ValueKind
-from raftq_cluster.core.patterns import ERRORS, FINISHED
+from raftq_cluster.core.field_types import Count, Moment, Number, OptionalTuple, ValueKind
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 
 # The values of ``FailedPart.part`` and ``FailedDoc.part``. A *set* is the docs of a namespace with the same key.
 INSERT: Final = "insert"
@@ -44,7 +44,7 @@ class TaskRow(NamedTuple):
     follows an expired lease increments it. Renewals and changes by other clients do not reset it.
 
     ``after`` has the ids of the tasks that this task waits for, separated by spaces. Until they have ended, the task's
-    arrival time is in the year 9900. ``rare`` has the fields that few tasks use; see ``field_types.RareFields``.
+    arrival time is in the year 9900. ``optional`` has the fields that few tasks use; see ``field_types.OptionalFields``.
     """
 
     id: str
@@ -65,14 +65,14 @@ class TaskRow(NamedTuple):
     expired_leases: Count = 0
     after: str = ""
     group: str = ""
-    rare: Rare = ()
+    optional: OptionalTuple = ()
 
     def stored(self) -> tuple[Any, ...]:
-        """Return the fields as a snapshot stores them: without ``rare`` if it is empty."""
-        return self if self.rare else self[:RARE]
+        """Return the fields as a snapshot stores them: without ``optional`` if it is empty."""
+        return self if self.optional else self[:OPTIONAL_POSITION]
 
 
-RARE: Final = TaskRow._fields.index("rare")
+OPTIONAL_POSITION: Final = TaskRow._fields.index("optional")
 
 
 class DocRow(NamedTuple):
@@ -308,10 +308,10 @@ class QueueTotals(NamedTuple):
         queues, ready, paused, claimed, delayed, failed, finished, oldest = self
         for name, tasks, ready_here, claimed_here, oldest_here, is_paused in counts:
             queues += 1
-            if name.endswith(ERRORS):
+            if name.endswith(DEAD_LETTER_SUFFIX):
                 failed += tasks
                 continue
-            if name.endswith(FINISHED):
+            if name.endswith(FINISHED_SUFFIX):
                 finished += tasks
                 continue
             claimed += claimed_here

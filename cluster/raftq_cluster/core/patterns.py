@@ -5,12 +5,10 @@ A pattern is a queue's name, or a prefix followed by ``*``. Settings and permiss
 
 from typing import Final
 
-ERRORS: Final = (
-    "/err"  # suffix of dead-letter queues, whose tasks have failed and wait for a person
-)
+DEAD_LETTER_SUFFIX: Final = "/err"
 # Suffix of queues that keep finished jobs for a while; the same as in ``raftq.jobs.job_state``.
-FINISHED: Final = "/done/gc=0"
-QUESTION: Final = "/ask="  # marks a queue of questions: tasks that wait for an answer
+FINISHED_SUFFIX: Final = "/done/gc=0"
+SIGNAL_MARKER: Final = "/ask="  # in the name of a queue of signals, which jobs wait for
 _MAX_QUEUE_BYTES: Final = 256  # the maximum length of a queue's name in UTF-8
 
 

@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from raftq_cluster.core.patterns import QUESTION, matches
+from raftq_cluster.core.patterns import SIGNAL_MARKER, matches
 
 READ: Final = 1
 INSERT: Final = 2
@@ -32,13 +32,13 @@ Grant: TypeAlias = tuple[str, int]
 Grants: TypeAlias = Sequence[Grant]
 
 
-def right_to_insert(queue: str) -> int:
-    """Return the right that is needed to insert a task into a queue.
+def permission_to_insert(queue: str) -> int:
+    """Return the permission that is needed to insert a task into a queue.
 
     A queue of questions needs ``CHANGE``, because a task there can count as the answer that a job waits for. Otherwise
     a client that may only enqueue an order could also approve it.
     """
-    return CHANGE if QUESTION in queue else INSERT
+    return CHANGE if SIGNAL_MARKER in queue else INSERT
 
 
 def _json_key_pattern(name: bytes) -> re.Pattern[bytes]:
@@ -67,19 +67,19 @@ def has_steps(value: bytes) -> bool:
     return True
 
 
-def allows(grants: Grants, right: int, queue: str) -> bool:
-    """Return whether any grant gives the right on a queue."""
+def allows(grants: Grants, permission: int, queue: str) -> bool:
+    """Return whether any grant gives the permission on a queue."""
     # A plain loop, because this runs for every operation with a token (scripts/bench.d/text_client.py, RAFTQ_TOKEN).
-    for pattern, permissions in grants:  # noqa: SIM110 - any() of a generator costs three times as much
-        if permissions & right and matches(pattern, queue):
+    for pattern, permissions in grants:
+        if permissions & permission and matches(pattern, queue):
             return True
     return False
 
 
-def covers(grants: Grants, right: int, pattern: str) -> bool:
-    """Return whether a single grant gives the right on every queue that a pattern matches."""
+def covers(grants: Grants, permission: int, pattern: str) -> bool:
+    """Return whether a single grant gives the permission on every queue that a pattern matches."""
     return any(
-        permissions & right and includes(granted, pattern) for granted, permissions in grants
+        permissions & permission and includes(granted, pattern) for granted, permissions in grants
     )
 
 
@@ -91,10 +91,10 @@ def includes(outer: str, inner: str) -> bool:
     return outer == inner
 
 
-def overlaps(grants: Grants, right: int, pattern: str) -> bool:
-    """Return whether any grant gives the right on at least one queue that a pattern can match."""
+def overlaps(grants: Grants, permission: int, pattern: str) -> bool:
+    """Return whether any grant gives the permission on at least one queue that a pattern can match."""
     return any(
-        permissions & right and _overlap(granted, pattern) for granted, permissions in grants
+        permissions & permission and _overlap(granted, pattern) for granted, permissions in grants
     )
 
 

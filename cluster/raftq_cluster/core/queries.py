@@ -143,12 +143,12 @@ class OneFailure(NamedTuple):
 class Collectable(NamedTuple):
     """Where up to ``limit`` tasks and docs can be deleted now because of ``gc=`` in a name; see ``tables/gc_names``.
 
-    ``turn`` counts the caller's queries. If there are very many names, it selects the part that this query examines.
+    ``query_number`` counts the caller's queries. If there are very many names, it selects the part that this query examines.
     Answer: :class:`Collectables`.
     """
 
     limit: int
-    turn: int
+    query_number: int
 
 
 class Collectables(NamedTuple):

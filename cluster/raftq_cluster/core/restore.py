@@ -40,7 +40,7 @@ class SnapshotRestore:
             snapshot.IMPORT: self._load_import,
             snapshot.GRACE: self._load_grace,
             snapshot.QUEUE_THROTTLED: self._load_throttled_queue,
-            snapshot.GROUP_THROTTLED: lambda record: limits.resting.put(*record[1:]),
+            snapshot.GROUP_THROTTLED: lambda record: limits.throttled.put(*record[1:]),
             snapshot.RATE_CHANGED: lambda record: limits.rate_changed.setdefault(record[1]),
             snapshot.ENDED: lambda record: self.machine.links.end(record[1]),
             snapshot.END: self._finish,

@@ -58,7 +58,7 @@ class State:
     __slots__ = (
         "applied_hash", "claims_to_wake", "copies", "docs", "epoch", "events", "expiring", "failures", "first_versions",
         "freeing", "gc_index", "grace", "import_progress", "imported", "index", "keys", "links", "needs_rows", "now_ms",
-        "numbered_queues", "outdated", "prng", "queues", "rate_limits", "retried_failures", "rules", "seq",
+        "numbered_queues", "pending_patterns", "prng", "queues", "rate_limits", "retried_failures", "rules", "seq",
         "settings", "sorts_left", "tasks", "timers", "touched", "value_bytes", "wants_digest",
     )  # fmt: skip
 
@@ -86,7 +86,7 @@ class State:
         self.rate_limits = RateLimits()  # the rate tokens of empty queues and of groups
         self.settings = SettingsTable()
         # Pattern whose new settings have not reached all queues -> the queue to go on with; see ``queue_settings``.
-        self.outdated: dict[str, str] = {}
+        self.pending_patterns: dict[str, str] = {}
 
         # Tables that are independent of tasks, and that keep themselves consistent.
         self.keys, self.docs = IdempotencyTable(), DocStore()
@@ -132,7 +132,7 @@ class State:
             self._make_due_tasks_ready()
             if self.has_limits():  # queues that have waited for a rate token are claimable again
                 for name in self.rate_limits.advance(self.settings, self.now_ms):
-                    self.announce(self.queues[name])
+                    self.notify_waiters(self.queues[name])
             self._delete_expired()
 
     def _make_due_tasks_ready(self) -> None:
@@ -174,7 +174,7 @@ class State:
         ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
         ``make_task`` and ``place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
         """
-        name, id_, arrival, ms, value, kind, attempt, priority, err, needs_serial, is_new_id, group, rare = insert  # fmt: skip
+        name, id_, arrival, ms, value, kind, attempt, priority, err, needs_serial, is_new_id, group, optional = insert  # fmt: skip
         now_ms = self.now_ms
         queue = self.queues.get(name)
         if queue is None:
@@ -194,8 +194,8 @@ class State:
         task.serial = queue.take_serial() if needs_serial else 0
         queue.size += 1
         self.value_bytes += len(value)
-        if attempt or priority or err or group or rare:
-            task.traits = traits_with(kind, attempt, priority, group, err, rare)
+        if attempt or priority or err or group or optional:
+            task.traits = traits_with(kind, attempt, priority, group, err, optional)
             if group:
                 self.rate_limits.prepare_group(queue, group)
             if err:
@@ -333,7 +333,7 @@ class State:
         """Remove a task that is neither ready nor waiting from all tables."""
         if task.traits.after:
             self.drop_links(task)
-        if self.links.followers:
+        if self.links.dependents:
             self.links.end(task.id)
         task.pos = DELETED
         self.first_versions.end(task.id, task.version)
@@ -350,7 +350,7 @@ class State:
             work.claims = work.expired_leases = 0
 
     def add_links(self, task: Task) -> None:
-        """Register a task as a follower of the tasks that it waits for."""
+        """Register a task as a dependent of the tasks that it waits for."""
         self.links.add(task)
         self.value_bytes += LINK_BYTES * len(task.traits.after or ())
 
@@ -359,7 +359,7 @@ class State:
         after, task.traits.after = task.traits.after or (), None
         for id_ in after:
             self.links.remove(id_, task)
-            self.links.lost_follower.append(id_)  # for ``delete_abandoned_questions``
+            self.links.lost_dependent.append(id_)  # for ``delete_abandoned_signals``
         self.value_bytes -= LINK_BYTES * len(after)
 
     def count_contents(self, task: Task) -> None:
@@ -432,7 +432,7 @@ class State:
     def _delete_queue(self, queue: Queue) -> None:
         """Delete an empty queue, but remember its next serial and its used rate tokens."""
         del self.queues[queue.name]
-        if self.settings.has_limits or self.outdated:  # ``has_limits`` inlined
+        if self.settings.has_limits or self.pending_patterns:  # ``has_limits`` inlined
             self.rate_limits.remember_queue(queue)
         if queue.next_serial > 1:
             self.numbered_queues.keep(queue.name, queue.next_serial, queue.made_by_taskq)
@@ -451,14 +451,14 @@ class State:
             self.claims_to_wake[queue.name] = count
         self.rate_limits.update_waiting(queue, self.now_ms)
 
-    def announce(self, queue: Queue) -> None:
+    def notify_waiters(self, queue: Queue) -> None:
         """Wake as many waiting claims as a queue has claimable tasks."""
         if count := queue.claimable_count(self.now_ms):
             self.claims_to_wake[queue.name] = count
 
     def has_limits(self) -> bool:
         """Return whether a queue may have limits. A queue with old settings may have some that the new ones lack."""
-        return self.settings.has_limits or bool(self.outdated)
+        return self.settings.has_limits or bool(self.pending_patterns)
 
     # --- snapshots and memory --------------------------------------------------------------------
 

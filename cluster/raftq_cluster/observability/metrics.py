@@ -29,7 +29,7 @@ from raftq.wire.diagnosis import Problem, ProblemKind
 from raftq.wire.events import OTHERS, Counts
 from raftq_cluster.backends.api import Load, MemberStatus, Status
 from raftq_cluster.core.outcomes import QueueStats
-from raftq_cluster.core.patterns import ERRORS
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
 from raftq_cluster.observability.time_histogram import exposition
 
 MAX_QUEUES_SHOWN: Final = 100  # queues with their own series; bounds the size of a scrape
@@ -356,7 +356,11 @@ def _queue_metrics(reading: Reading) -> Iterator[GaugeMetricFamily]:
     rows_by_label = defaultdict[str, list[QueueStats]](list)
     # The largest queues get their own label. The others share two labels: one for dead-letter queues, one for the rest.
     for rank, queue in enumerate(sorted(reading.queues, key=lambda stats: -stats.tasks)):
-        others = OTHER_QUEUES + ERRORS if queue.name.endswith(ERRORS) else OTHER_QUEUES
+        others = (
+            OTHER_QUEUES + DEAD_LETTER_SUFFIX
+            if queue.name.endswith(DEAD_LETTER_SUFFIX)
+            else OTHER_QUEUES
+        )
         rows_by_label[queue.name if rank < MAX_QUEUES_SHOWN else others].append(queue)
     for name, rows in rows_by_label.items():
         for state in ("ready", "claimed", "delayed"):

@@ -209,7 +209,7 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         _, queue, next_serial, *_ = record
         _check_name(queue, "a queue's name", names.MAX_QUEUE_BYTES)
         _check_counters(next_serial)
-    elif kind == snapshot.SPENT:
+    elif kind == snapshot.TOKEN_BUCKET:
         _, name, *_ = record
         queue, _, group = name.partition(" ")  # "QUEUE" or "QUEUE GROUP"; see ``rate_tokens``
         _check_name(queue, "a queue's name", names.MAX_QUEUE_BYTES)

@@ -476,8 +476,8 @@ def _forbid_growth(operation: Operation, limit: tuple[str, int]) -> Operation:
         operation
     ):
         return operation
-    bare = operation._replace(key="", mark=b"")  # the wrapper carries the idempotency fields
-    return op.WhenFull(op.WHEN_FULL, operation.key, operation.mark, limit, bare)
+    bare = operation._replace(key="", fingerprint=b"")  # the wrapper carries the idempotency fields
+    return op.WhenFull(op.WHEN_FULL, operation.key, operation.fingerprint, limit, bare)
 
 
 def noop_cancel(**_: bool) -> None:

@@ -49,7 +49,7 @@ def known_shards(locator: Locator, operations: Iterable[Any]) -> list[str]:
 
 
 def _known_modify_shard(locator: Locator, modify: op.Modify) -> str:
-    _kind, _key, _mark, _claimant, inserts, changes, deletes, depends = modify
+    _kind, _key, _fingerprint, _claimant, inserts, changes, deletes, depends = modify
     queue_shard, task_shard = locator.file.sole_owner, locator.shard_to_change
     if len(inserts) + len(deletes) == 1 and not (changes or depends):  # the usual case
         return queue_shard(inserts[0].queue) if inserts else task_shard(deletes[0].id)

@@ -160,10 +160,10 @@ async def test_claim_retry_gets_first_response_from_empty_queue(
     subject: Subject,
 ) -> None:
     await subject.do(insert("x"))
-    first = await subject.do(claim("/a", key="k", mark=b"m"))
+    first = await subject.do(claim("/a", key="k", fingerprint=b"m"))
     assert [row.id for row in first.tasks] == ["x"]
-    assert await subject.do(claim("/a", key="k", mark=b"m")) == first
-    (first_again, empty) = await subject.run(claim("/a", key="k", mark=b"m"), claim("/a"))
+    assert await subject.do(claim("/a", key="k", fingerprint=b"m")) == first
+    (first_again, empty) = await subject.run(claim("/a", key="k", fingerprint=b"m"), claim("/a"))
     assert (first_again, empty) == (first, Claimed(()))
 
 
@@ -171,11 +171,11 @@ async def test_claim_retry_is_marked_as_replay(
     subject: Subject,
 ) -> None:
     await subject.do(insert("x"))
-    first = await subject.do(claim("/a", key="k", mark=b"m"))
-    again = await subject.do(claim("/a", key="k", mark=b"m"))
+    first = await subject.do(claim("/a", key="k", fingerprint=b"m"))
+    again = await subject.do(claim("/a", key="k", fingerprint=b"m"))
     await subject.do(modify(deletes=[op.Target("x", 1)]))
-    gone = await subject.do(claim("/a", key="k", mark=b"m"))
-    never = await subject.do(claim("/a", key="other", mark=b"m"))
+    gone = await subject.do(claim("/a", key="k", fingerprint=b"m"))
+    never = await subject.do(claim("/a", key="other", fingerprint=b"m"))
     repeats = [isinstance(outcome, ClaimReplayed) for outcome in (first, again, gone, never)]
     assert repeats == [False, True, True, False]
     assert (again, gone) == (first, Claimed(()))
@@ -186,7 +186,7 @@ async def test_key_reuse_is_rejected_on_empty_queue(
 ) -> None:
     await subject.do(insert("x", key="k"))
     await subject.do(claim("/a"))
-    refused = await subject.do(claim("/a", key="k", mark=b"other"))
+    refused = await subject.do(claim("/a", key="k", fingerprint=b"other"))
     assert refused.code == "idempotency_key_reused"
 
 

@@ -95,7 +95,7 @@ async def test_claim_docs_holds_sets_for_lease_of_task(subject: Subject) -> None
 
 
 async def test_transact_retry_is_applied_once(subject: Subject) -> None:
-    operation = transact(key="k", mark=b"m", doc_inserts=[doc("d")])
+    operation = transact(key="k", fingerprint=b"m", doc_inserts=[doc("d")])
     first = await subject.do(operation)
     assert await subject.do(operation) == first
     assert isinstance(first, Transacted)

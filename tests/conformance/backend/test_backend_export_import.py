@@ -111,7 +111,10 @@ async def move(source: str, target: str, random: Random, steps: int) -> None:
         # Both continue identically, except for random choices.
         ids = ("n1", "n2")
         inserts = [op.Insert("/a", id_, serial=True) for id_ in ids]
-        for operation in (modify(inserts=inserts), claim("q", serial=True, key="k1", mark=b"9")):
+        for operation in (
+            modify(inserts=inserts),
+            claim("q", serial=True, key="k1", fingerprint=b"9"),
+        ):
             found, expected = await other.do(operation), await one.do(operation)
             if isinstance(found, Modified):
                 assert found == expected
@@ -142,14 +145,14 @@ async def test_import_keeps_order_integer_ids_leases_and_cached_outcomes(
         await one.do(modify(inserts=[op.Insert("/taskq", "q1", serial=True)]))
         await one.do(modify(inserts=[op.Insert("/taskq", "q2", serial=True)]))
         await one.do(modify(deletes=[op.Target("q2", 0)]))
-        held = await one.do(claim("/fifo", lease_ms=60_000, key="claim", mark=b"m"))
-        keyed = modify(inserts=[op.Insert("/fifo", "keyed")], key="insert", mark=b"m")
+        held = await one.do(claim("/fifo", lease_ms=60_000, key="claim", fingerprint=b"m"))
+        keyed = modify(inserts=[op.Insert("/fifo", "keyed")], key="insert", fingerprint=b"m")
         first = await one.do(keyed)
         state = await exported(one)
         await other.backend.import_state(state)
         assert (await exported(other)).said == state.said
         assert await other.do(keyed) == first
-        assert await other.do(claim("/fifo", key="claim", mark=b"m")) == held
+        assert await other.do(claim("/fifo", key="claim", fingerprint=b"m")) == held
         (row,) = await other.ask(queries.Tasks("", "", ("f0",), 1, omit_values=False))
         assert row == held.tasks[0]
         taken = await other.do(claim("/fifo", limit=1_000, lease_ms=90_000))
@@ -197,7 +200,7 @@ async def test_import_replace_discards_existing_state(subject: Subject) -> None:
     await act(subject, Random(1), 40)
     state, saved = await exported(subject), await view(subject)
     await subject.do(modify(inserts=[op.Insert("/new", "held"), op.Insert("/new", "ready")]))
-    await subject.do(claim("/new", key="k", mark=b"m"))
+    await subject.do(claim("/new", key="k", fingerprint=b"m"))
     await subject.do(configure("/new", paused=True))
     state.replaces = True
     await subject.backend.import_state(state)
@@ -379,7 +382,7 @@ async def test_incomplete_export_raises_instead_of_finishing(
     subject: Subject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     later = op.Insert("/a", "later", arrival=op.DELAY, ms=60_000)
-    await subject.do(modify(inserts=[op.Insert("/a", "now"), later], key="k", mark=b"m"))
+    await subject.do(modify(inserts=[op.Insert("/a", "now"), later], key="k", fingerprint=b"m"))
     await subject.do(transact(doc_inserts=[doc("d1", "k1")]))
     forgotten = {WAITING: "1, docs=1", DOC: "docs=0", KEY: "keys=0"}
     for kind, says in forgotten.items():

@@ -103,7 +103,7 @@ async def test_append_that_cannot_be_looked_up_is_outcome_unknown(
     database: Database, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with node_over(behind(database, proxy)) as subject:
-        keyed = insert("the-task")._replace(key="k", mark=b"m")
+        keyed = insert("the-task")._replace(key="k", fingerprint=b"m")
         proxy.cut_after(b"the-task", permanently=True)
         sent = asyncio.ensure_future(subject.do(keyed))
         await until(lambda: proxy.cuts and not subject.backend.status().ready)

@@ -50,7 +50,7 @@ async def test_nodes_share_ids_and_idempotency_keys(database: Database) -> None:
             same_id = insert(f"x{number}"), insert(f"x{number}")
             outcomes = await asyncio.gather(one.do(same_id[0]), two.do(same_id[1]))
             assert {type(outcome) for outcome in outcomes} == {Modified, Refused}
-            keyed = insert(f"y{number}")._replace(key=f"k{number}", mark=b"m")
+            keyed = insert(f"y{number}")._replace(key=f"k{number}", fingerprint=b"m")
             first, second = await asyncio.gather(one.do(keyed), two.do(keyed))
             assert first == second
             assert isinstance(first, Modified)

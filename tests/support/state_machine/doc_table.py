@@ -15,7 +15,7 @@ def transact(
     *,
     claimant: str = "w1",
     key: str = "",
-    mark: bytes = b"",
+    fingerprint: bytes = b"",
     inserts: Sequence[op.Insert] = (),
     changes: Sequence[op.Change] = (),
     deletes: Sequence[op.Target] = (),
@@ -28,7 +28,7 @@ def transact(
     """A transaction; what begins with ``doc_`` is a part about docs: ``doc_inserts``, ``doc_leases``, …"""
     parts = op.DocParts(**{name.removeprefix("doc_"): tuple(items) for name, items in docs.items()})
     return op.Transact(
-        op.TRANSACT, key, mark, claimant, tuple(inserts), tuple(changes), tuple(deletes),
+        op.TRANSACT, key, fingerprint, claimant, tuple(inserts), tuple(changes), tuple(deletes),
         tuple(depends), tuple(queues), tuple(resets), parts, tuple(links),
     )  # fmt: skip
 
@@ -39,9 +39,9 @@ def claim_docs(
     lease_ms: int = 30_000,
     task: tuple[str, int, str] = ("", 0, ""),
     key: str = "",
-    mark: bytes = b"",
+    fingerprint: bytes = b"",
 ) -> op.ClaimDocs:
-    return op.ClaimDocs(op.CLAIM_DOCS, key, mark, claimant, sets, lease_ms, task)
+    return op.ClaimDocs(op.CLAIM_DOCS, key, fingerprint, claimant, sets, lease_ms, task)
 
 
 def held(key: str, *, omit_docs: bool = False, namespace: str = NS) -> op.SetClaim:

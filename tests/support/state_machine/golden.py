@@ -64,7 +64,7 @@ def entry_vectors() -> list[EntryVector]:
         "enq": modify(inserts=[op.Insert("q", "id2", value=bytes(range(256)), kind=op.BYTES, serial=True)]),
         "change nothing": modify(changes=[op.Change("id1", 0)]),
         "change everything": modify(changes=[op.Change("id1", 2**31 - 1, "/b", op.LEASE, 1, b"", op.BYTES,
-                                                       0, 0, "")], key=KEY[0], mark=KEY[1]),
+                                                       0, 0, "")], key=KEY[0], fingerprint=KEY[1]),
         "delete and depend": modify(deletes=[op.Target("id1", 3)], depends=[op.Target("id2", 0)]),
         "renew": renew(op.Target("id1", 1), op.Target("id2", 2), lease_ms=604_800_000),
         "ack": dialect.Settle(dialect.SETTLE, "", b"", dialect.ACK, "q", 2**63 - 1, 0),
@@ -72,7 +72,7 @@ def entry_vectors() -> list[EntryVector]:
         "configure": configure("/a*", order="priority", paused=True, lease_ms=1_000),
         "remove settings": configure("*"),
         "transact": transact(
-            key=KEY[0], mark=KEY[1], inserts=[op.Insert("/a", "id1")], changes=[op.Change("id2", 1)],
+            key=KEY[0], fingerprint=KEY[1], inserts=[op.Insert("/a", "id1")], changes=[op.Change("id2", 1)],
             deletes=[op.Target("id3", 2)], depends=[op.Target("id4", 3)], queues=[("id2", "/é")],
             resets=["id2"], doc_inserts=[doc("d1", "k", "s", arrival=op.LEASE, ms=5, value=b"\xff", kind=op.BYTES)],
             doc_changes=[op.DocChange("/ns", "d2", 7, dialect.HOLD_UNTIL, 2**53, b"1")],
@@ -81,7 +81,7 @@ def entry_vectors() -> list[EntryVector]:
             doc_leases=[op.SetLease("/ns", "", 3)],
         ),
         "transact nothing": transact(claimant=""),
-        "claim docs": claim_docs(held("k"), held("", omit_docs=True), key=KEY[0], mark=KEY[1]),
+        "claim docs": claim_docs(held("k"), held("", omit_docs=True), key=KEY[0], fingerprint=KEY[1]),
         "claim docs for a task": claim_docs(held("k"), lease_ms=0, task=("id1", 3, "/é")),
         "guarded transaction": op.Restricted(op.RESTRICTED, *KEY, (("/a*", 9),), transact()),
         "modification of a full store": op.WhenFull(
@@ -146,7 +146,7 @@ def snapshot_records() -> list[tuple[Any, ...]]:
     table.insert("/a", "late", arrival=op.DELAY, ms=9_000, value=b"null")
     table.enq("q", b"1")
     table.deq("q")
-    table.do(claim("/a", key=KEY[0], mark=KEY[1]))
+    table.do(claim("/a", key=KEY[0], fingerprint=KEY[1]))
     table.do(modify(deletes=[op.Target("none", 0)], key="refused"))
     table.do(configure("/c", lease_ms=1, key="done"))
     table.put_doc("d1", "k", "s", value=b"\xff", kind=op.BYTES)

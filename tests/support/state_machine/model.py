@@ -72,8 +72,8 @@ class Model:
             assert answer == Done()
             return
         if operation.key in self.keys:
-            mark, _, first = self.keys[operation.key]
-            if mark == operation.mark:
+            fingerprint, _, first = self.keys[operation.key]
+            if fingerprint == operation.fingerprint:
                 assert answer == self.still(first, operation)
             else:
                 assert isinstance(answer, Refused)
@@ -86,7 +86,7 @@ class Model:
         is_empty = isinstance(answer, Renewed) and not answer.renewed
         if operation.key and answer != Claimed(()) and not is_empty:
             self.keys[operation.key] = (
-                operation.mark,
+                operation.fingerprint,
                 self.now_ms + KEY_WINDOW_MS,
                 repeated(answer),
             )

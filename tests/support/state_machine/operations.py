@@ -20,7 +20,7 @@ CLAIMANTS: Final = ("", "w1", "w2")
 KEYS: Final = ("k1", "k2", "k3")
 KEYS_OF_TOKENS: Final = ("k1 shop", "k1 guest", "k1 *ops", "k2 shop", "k3")
 NO_KEYS: Final = ("",) * 12  # most operations carry none, or little but repeats would happen
-MARKS: Final = (b"1", b"1", b"2")
+FINGERPRINTS: Final = (b"1", b"1", b"2")
 VALUES: Final = (b"", b"1", b'{"n":12}', b"\x00\xff\n")
 MS: Final = (0, 1, 900, 1_024, 5_000, 61_000)  # within a bucket, at its edge, beyond it
 STEPS_MS: Final = (0, 0, 1, 400, 1_023, 1_024, 4_000, 60_000, -3_000, 301_000)
@@ -50,9 +50,9 @@ class Maker:
         return self.pick(self._makers)()
 
     def _head(self, kind: int) -> tuple[int, str, bytes]:
-        key, mark = self.pick((*NO_KEYS, *self.keys)), self.pick(MARKS)
+        key, fingerprint = self.pick((*NO_KEYS, *self.keys)), self.pick(FINGERPRINTS)
         token = key.partition(" ")[2].encode()
-        return kind, key, (mark + token).ljust(8, b".")[:8] if token else mark
+        return kind, key, (fingerprint + token).ljust(8, b".")[:8] if token else fingerprint
 
     def _some(self, items: Sequence[T], most: int) -> list[T]:
         return [self.pick(items) for _ in range(self.pick(range(1, most + 1)))]

@@ -143,17 +143,17 @@ class TaskTable:
 
 def claim(
     *queues: str, claimant: str = "w1", lease_ms: int = LEASE_MS, limit: int = 1, serial: bool = False,
-    key: str = "", mark: bytes = b"",
+    key: str = "", fingerprint: bytes = b"",
 ) -> op.Claim:  # fmt: skip
-    return op.Claim(op.CLAIM, key, mark, claimant, queues, lease_ms, limit, serial)
+    return op.Claim(op.CLAIM, key, fingerprint, claimant, queues, lease_ms, limit, serial)
 
 
 def modify(
     *, inserts: Sequence[op.Insert] = (), changes: Sequence[op.Change] = (),
     deletes: Sequence[op.Target] = (), depends: Sequence[op.Target] = (), claimant: str = "w1",
-    key: str = "", mark: bytes = b"",
+    key: str = "", fingerprint: bytes = b"",
 ) -> op.Modify:  # fmt: skip
-    return op.Modify(op.MODIFY, key, mark, claimant, inserts, changes, deletes, depends)
+    return op.Modify(op.MODIFY, key, fingerprint, claimant, inserts, changes, deletes, depends)
 
 
 def renew(
@@ -161,9 +161,9 @@ def renew(
     claimant: str = "w1",
     lease_ms: int = LEASE_MS,
     key: str = "",
-    mark: bytes = b"",
+    fingerprint: bytes = b"",
 ) -> op.Renew:
-    return op.Renew(op.RENEW, key, mark, claimant, targets, lease_ms)
+    return op.Renew(op.RENEW, key, fingerprint, claimant, targets, lease_ms)
 
 
 def settle(action: str, queue: str, serial: int, ms: int = 0) -> dialect.Settle:
@@ -172,9 +172,9 @@ def settle(action: str, queue: str, serial: int, ms: int = 0) -> dialect.Settle:
 
 def configure(
     pattern: str, *, order: str | None = None, paused: bool | None = None, lease_ms: int | None = None,
-    key: str = "", mark: bytes = b"",
+    key: str = "", fingerprint: bytes = b"",
 ) -> op.Configure:  # fmt: skip
-    return op.Configure(op.CONFIGURE, key, mark, pattern, order, paused, lease_ms)
+    return op.Configure(op.CONFIGURE, key, fingerprint, pattern, order, paused, lease_ms)
 
 
 def change_settings(pattern: str, *fields: str, **settings: Any) -> op.ChangeSettings:

@@ -21,7 +21,7 @@ from raftq_cluster.core.snapshots.snapshot import (
     QUEUE,
     READY,
     SETTING,
-    SPENT,
+    TOKEN_BUCKET,
     VERSION,
     WAITING,
 )
@@ -39,7 +39,7 @@ def key(number: int, outcome: Any, size_bytes: int = 1) -> tuple[Any, ...]:
 
 GOOD = [
     (SETTING, *SettingsRow("/q*", "fifo", None, 1, None, 1_000, 5, "9/s", 1, 9, 3, "1/h")),
-    (SPENT, "/q", 2**60, 1),
+    (TOKEN_BUCKET, "/q", 2**60, 1),
     (QUEUE, "/q", 1, False),
     (READY, 1, ROW),
     (WAITING, 2, ROW),
@@ -91,7 +91,7 @@ def test_check_export_rejects_wrong_field_count_or_type(record: Any) -> None:
         (QUEUE, "/q", 0, False),
         (*GOOD[0][:2], "odd", *GOOD[0][3:]),
         (*GOOD[0][:-2], "9/s\n", 1),
-        (SPENT, "/q", -1, 1),
+        (TOKEN_BUCKET, "/q", -1, 1),
         key(5, (), -1),
         key(5, (), 2**31),
         key(99, ()),

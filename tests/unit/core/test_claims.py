@@ -283,18 +283,18 @@ def test_claim_stops_at_8_mib_of_values() -> None:
 def test_answer_without_entry_serves_no_op_operations() -> None:
     table = TaskTable()
     table.insert("/a", "x")
-    held = table.do(claim("/a", key="k", mark=b"mark")).tasks[0]
+    held = table.do(claim("/a", key="k", fingerprint=b"fingerprint")).tasks[0]
     foreign, own = renew(target(held), claimant="w2"), renew(target(held))
-    answered = table.machine.answer_without_entry([claim("/a"), foreign], table.now_ms)
+    answered = table.machine.outcomes_without_entry([claim("/a"), foreign], table.now_ms)
     assert answered == [Claimed(()), table.do(foreign)]
-    for changes in (own, modify(), claim("/a", key="k", mark=b"mark")):
-        assert table.machine.answer_without_entry([claim("/b"), changes], table.now_ms) is None
+    for changes in (own, modify(), claim("/a", key="k", fingerprint=b"fingerprint")):
+        assert table.machine.outcomes_without_entry([claim("/b"), changes], table.now_ms) is None
 
 
 def test_answer_without_entry_serves_empty_claim_with_new_key() -> None:
     table = TaskTable()
-    keyed = claim("/a", key="k", mark=b"mark")
-    assert table.machine.answer_without_entry([keyed], table.now_ms) == [Claimed(())]
+    keyed = claim("/a", key="k", fingerprint=b"fingerprint")
+    assert table.machine.outcomes_without_entry([keyed], table.now_ms) == [Claimed(())]
 
 
 def test_task_claims_returns_claim_count() -> None:

@@ -74,7 +74,7 @@ def test_deferred_work_after_import_is_deterministic_across_restore(seed: int) -
         for one in (table, copy):
             one.now_ms = source.now_ms
             assert isinstance(one.do(step), Imported)
-    assert table.machine.outdated
+    assert table.machine.pending_patterns
     _compare(random, table, copy, steps=20)
 
 

@@ -126,14 +126,17 @@ def test_docs_query_is_incremental_and_point_in_time(
 def test_transact_retry_returns_first_outcome() -> None:
     table = DocTable()
     operation = transact(
-        key="k", mark=b"m", inserts=[op.Insert("/q", "t")], doc_inserts=[doc("d", value=b"1")]
+        key="k",
+        fingerprint=b"m",
+        inserts=[op.Insert("/q", "t")],
+        doc_inserts=[doc("d", value=b"1")],
     )
     first = table.do(operation)
     again = table.do(operation)
     assert again == first._replace(
         docs_inserted=tuple(row._replace(value=b"") for row in first.docs_inserted)
     )
-    assert table.refusal(operation._replace(mark=b"n")).code == "idempotency_key_reused"
+    assert table.refusal(operation._replace(fingerprint=b"n")).code == "idempotency_key_reused"
     assert table.machine.usage()[3] > 700
 
 

@@ -15,13 +15,13 @@ from tests.support.state_machine.task_table import (
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import DELETED, MOVED
-from raftq_cluster.core.field_types import RareFields
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import expiry, queue_settings
 from raftq_cluster.core.outcomes import Claimed
 from raftq_cluster.core.restore import restore
 
-SOON = RareFields(expires_ms=1_000)
-KEPT = RareFields(expires_ms=1_000, keep_ms=60_000)
+SOON = OptionalFields(expires_ms=1_000)
+KEPT = OptionalFields(expires_ms=1_000, keep_ms=60_000)
 REASON = "no worker has begun it in time"
 
 
@@ -35,11 +35,11 @@ def ids(table: TaskTable, queue: str) -> list[str]:
 
 
 def test_expiry_deletes_task_not_claimed_in_time(table: TaskTable) -> None:
-    table.insert("/a", "code", rare=SOON)
+    table.insert("/a", "code", optional=SOON)
     table.insert("/a", "other")
-    table.insert("/a", "without an end", rare=RareFields(keep_ms=5))
+    table.insert("/a", "without an end", optional=OptionalFields(keep_ms=5))
     table.pass_ms(999)
-    assert table.task("code").rare == SOON
+    assert table.task("code").optional == SOON
     table.pass_ms(1)
     assert ids(table, "/a") == ["other", "without an end"]
     (event,) = table.events
@@ -47,7 +47,7 @@ def test_expiry_deletes_task_not_claimed_in_time(table: TaskTable) -> None:
 
 
 def test_expiry_can_retain_task_in_done_queue(table: TaskTable) -> None:
-    table.insert("/a", "code", rare=KEPT)
+    table.insert("/a", "code", optional=KEPT)
     table.pass_ms(1_000)
     (event,) = table.events
     assert (event.kind, event.by, event.error) == (MOVED, "", REASON)
@@ -59,8 +59,8 @@ def test_expiry_can_retain_task_in_done_queue(table: TaskTable) -> None:
 
 def test_expiry_timer_starts_when_task_is_ready(table: TaskTable) -> None:
     table.insert("/a", "parent")
-    table.insert("/a", "delayed", arrival=op.DELAY, ms=5_000, rare=SOON)
-    follower = op.Insert("/a", "follower", rare=SOON)
+    table.insert("/a", "delayed", arrival=op.DELAY, ms=5_000, optional=SOON)
+    follower = op.Insert("/a", "follower", optional=SOON)
     table.do(transact(inserts=[follower], links=[(0, ("parent",))]))
     table.pass_ms(5_999)
     assert ids(table, "/a") == ["delayed", "follower", "parent"]
@@ -73,8 +73,8 @@ def test_expiry_timer_starts_when_task_is_ready(table: TaskTable) -> None:
 
 
 def test_expiry_unblocks_dependents(table: TaskTable) -> None:
-    for id_, rare in (("gone", SOON), ("kept", KEPT)):
-        table.insert("/a", id_, rare=rare)
+    for id_, optional in (("gone", SOON), ("kept", KEPT)):
+        table.insert("/a", id_, optional=optional)
         table.do(transact(inserts=[op.Insert("/b", f"after {id_}")], links=[(0, (id_,))]))
     table.pass_ms(1_000)
     assert table.stats("/b").ready == 2
@@ -84,7 +84,7 @@ def test_expiry_skips_claimed_task_unless_claims_are_reset(
     table: TaskTable,
 ) -> None:
     for id_ in ("lost", "unclaimed"):
-        table.insert("/a", id_, rare=SOON)
+        table.insert("/a", id_, optional=SOON)
     rows = {row.id: row for row in table.claim("/a", limit=2, lease_ms=500)}
     unclaim = change(rows["unclaimed"], arrival=op.DELAY)
     table.do(transact(changes=[unclaim], resets=["unclaimed"], claimant="w1"))
@@ -93,11 +93,11 @@ def test_expiry_skips_claimed_task_unless_claims_are_reset(
 
 
 def test_expiry_follows_task_to_new_queue(table: TaskTable) -> None:
-    row = table.insert("/a", "code", rare=SOON)
+    row = table.insert("/a", "code", optional=SOON)
     table.do(modify(changes=[change(row, queue="/b")]))
     table.pass_ms(1_000)
     assert ids(table, "/b") == []
-    row = table.insert("/a", "code", rare=SOON)
+    row = table.insert("/a", "code", optional=SOON)
     table.do(modify(deletes=[target(row)]))
     table.pass_ms(1_000)
     assert table.events == []
@@ -108,7 +108,7 @@ def test_expiry_is_batched_and_deterministic_across_restore(
 ) -> None:
     monkeypatch.setattr(expiry, "MAX_EXPIRED_TASKS", 2)
     for number in range(5):
-        table.insert("/a", f"code {number}", rare=KEPT if number % 2 else SOON)
+        table.insert("/a", f"code {number}", optional=KEPT if number % 2 else SOON)
     copy = TaskTable()
     chunks: list[Any] = list(table.machine.snapshot())
     copy.machine = restore(chunks)
@@ -125,7 +125,9 @@ def test_expiry_is_batched_and_deterministic_across_restore(
 
 def test_claim_never_delivers_a_task_that_is_overdue_but_not_deleted_yet() -> None:
     table = TaskTable()
-    table.do(modify(inserts=[op.Insert("/a", str(number), rare=SOON) for number in range(1_300)]))
+    table.do(
+        modify(inserts=[op.Insert("/a", str(number), optional=SOON) for number in range(1_300)])
+    )
     table.insert("/a", "fresh")
     table.now_ms += 1_000
     assert table.claim("/a", limit=1_000) == ()
@@ -136,8 +138,10 @@ def test_claim_never_delivers_a_task_that_is_overdue_but_not_deleted_yet() -> No
 
 
 def test_expiry_of_a_large_backlog_does_not_hold_back_another_queue(table: TaskTable) -> None:
-    table.do(modify(inserts=[op.Insert("/a", str(number), rare=SOON) for number in range(1_300)]))
-    table.insert("/b", "overdue", rare=RareFields(expires_ms=1_001))
+    table.do(
+        modify(inserts=[op.Insert("/a", str(number), optional=SOON) for number in range(1_300)])
+    )
+    table.insert("/b", "overdue", optional=OptionalFields(expires_ms=1_001))
     table.insert("/b", "fresh")
     table.now_ms += 2_000
     assert table.claim_one("/b").id == "fresh"
@@ -146,14 +150,14 @@ def test_expiry_of_a_large_backlog_does_not_hold_back_another_queue(table: TaskT
 def test_expiry_keeps_up_with_entries_that_insert_more_than_its_limit(table: TaskTable) -> None:
     for entry in range(3):
         table.now_ms += 1_000
-        inserts = [op.Insert("/a", f"{entry} {number}", rare=SOON) for number in range(700)]
+        inserts = [op.Insert("/a", f"{entry} {number}", optional=SOON) for number in range(700)]
         _, claimed = table.entry(modify(inserts=inserts), claim("/a"))
         assert claimed != Claimed(())
 
 
 @pytest.mark.parametrize("pattern", ["/a", "*"])
 def test_expiry_spares_a_paused_queue_until_it_resumes(table: TaskTable, pattern: str) -> None:
-    table.insert("/a", "code", rare=SOON)
+    table.insert("/a", "code", optional=SOON)
     table.configure(pattern, paused=True)
     table.pass_ms(5_000)
     assert ids(table, "/a") == ["code"]
@@ -165,7 +169,7 @@ def test_expiry_spares_a_paused_queue_until_it_resumes(table: TaskTable, pattern
 
 @pytest.mark.parametrize("move", [{"queue": "/a/err"}, {"queue": "/dead", "err": "boom"}])
 def test_expiry_spares_a_dead_lettered_task(table: TaskTable, move: dict[str, Any]) -> None:
-    table.change(table.insert("/a", "code", rare=SOON), **move)
+    table.change(table.insert("/a", "code", optional=SOON), **move)
     table.pass_ms(5_000)
     assert ids(table, move["queue"]) == ["code"]
 
@@ -175,7 +179,7 @@ def test_expiry_spares_a_queue_that_a_pause_has_not_reached_yet(
 ) -> None:
     monkeypatch.setattr(queue_settings, "MAX_UPDATED", 1)
     for queue in ("/a", "/b"):
-        table.insert(queue, queue, rare=SOON)
+        table.insert(queue, queue, optional=SOON)
     table.configure("*", paused=True)
     table.pass_ms(5_000)
     assert ids(table, "/b") == ["/b"]

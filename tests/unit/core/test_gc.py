@@ -40,8 +40,8 @@ def docs_collected(table: DocTable, key: str, ids: str = "abcde", namespace: str
     return outcome.ended
 
 
-def collectable(table: DocTable, limit: int = 100, turn: int = 0) -> Collectables:
-    found = table.ask(Collectable(limit, turn))
+def collectable(table: DocTable, limit: int = 100, query_number: int = 0) -> Collectables:
+    found = table.ask(Collectable(limit, query_number))
     assert isinstance(found, Collectables)
     return found
 
@@ -173,10 +173,12 @@ def test_collectables_scans_many_names_round_robin() -> None:
     )
     table.insert(names[-1], "ready")
     table.put_doc("d", namespace=DOCS)
-    assert collectable(table, turn=0).queues == ()
-    assert collectable(table, turn=1).queues == ((names[-1], 1),)
+    assert collectable(table, query_number=0).queues == ()
+    assert collectable(table, query_number=1).queues == ((names[-1], 1),)
     assert (
-        collectable(table, turn=0).sets == collectable(table, turn=1).sets == ((DOCS, "k", ("d",)),)
+        collectable(table, query_number=0).sets
+        == collectable(table, query_number=1).sets
+        == ((DOCS, "k", ("d",)),)
     )
 
 

@@ -25,7 +25,7 @@ from raftq_cluster.core.outcomes import Claimed, Done, Modified, Refused, Transa
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables import idempotency
 
-INSERT = modify(inserts=[op.Insert("/a", "x")], key="k", mark=b"m")
+INSERT = modify(inserts=[op.Insert("/a", "x")], key="k", fingerprint=b"m")
 
 
 def refusal_code(outcome: Any) -> str:
@@ -50,7 +50,7 @@ def test_modify_retry_within_one_entry_gets_same_outcome() -> None:
 def test_modify_retry_matches_by_key_and_fingerprint_not_generated_ids() -> None:
     table = TaskTable()
     first = table.do(INSERT)
-    other_id = modify(inserts=[op.Insert("/a", "y")], key="k", mark=b"m")
+    other_id = modify(inserts=[op.Insert("/a", "y")], key="k", fingerprint=b"m")
     assert table.do(other_id) == first
     assert table.tasks(ids=["y"]) == []
 
@@ -58,7 +58,9 @@ def test_modify_retry_matches_by_key_and_fingerprint_not_generated_ids() -> None
 def test_idempotency_key_reuse_for_other_request_is_rejected() -> None:
     table = TaskTable()
     table.do(INSERT)
-    assert refusal_code(table.do(claim("/a", key="k", mark=b"n"))) == "idempotency_key_reused"
+    assert (
+        refusal_code(table.do(claim("/a", key="k", fingerprint=b"n"))) == "idempotency_key_reused"
+    )
     assert table.task("x").version == 0
 
 
@@ -235,7 +237,7 @@ def test_full_key_table_rejects_restricted_insert(monkeypatch: pytest.MonkeyPatc
     table = TaskTable()
     table.do(configure("/b", paused=True, key="k1"))
     monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
-    inner = INSERT._replace(key="", mark=b"")
+    inner = INSERT._replace(key="", fingerprint=b"")
     guarded = op.Restricted(op.RESTRICTED, "k2", b"", (("/a", permissions.INSERT),), inner)
     assert refusal_code(table.do(guarded)) == "store_full"
 
@@ -304,12 +306,12 @@ def test_claim_retry_reports_remaining_lease_and_omits_expired_tasks() -> None:
     """A worker counts the lease from the answer on. If it counted the whole lease, another worker would have the task, too."""
     table = TaskTable()
     table.insert("/a", "x")
-    table.do(claim("/a", key="k", mark=b"m", lease_ms=30_000))
+    table.do(claim("/a", key="k", fingerprint=b"m", lease_ms=30_000))
     table.pass_ms(20_000)
-    (row,) = table.do(claim("/a", key="k", mark=b"m", lease_ms=30_000)).tasks
+    (row,) = table.do(claim("/a", key="k", fingerprint=b"m", lease_ms=30_000)).tasks
     assert row.at - row.modified == 10_000
     table.pass_ms(10_000)
-    assert table.do(claim("/a", key="k", mark=b"m", lease_ms=30_000)).tasks == ()
+    assert table.do(claim("/a", key="k", fingerprint=b"m", lease_ms=30_000)).tasks == ()
 
 
 def test_cached_outcome_omits_task_values() -> None:
@@ -378,10 +380,10 @@ def test_imported_keys_from_future_clock_do_not_block_expiry() -> None:
     ahead_ms = 10**10
     source = fresh(START_MS + ahead_ms)
     for number in range(3):
-        source.do(modify(deletes=[op.Target("none", 0)], key=f"old{number}", mark=b"m"))
+        source.do(modify(deletes=[op.Target("none", 0)], key=f"old{number}", fingerprint=b"m"))
     target = moved(cut(source.machine))
     for number in range(3):
-        target.do(modify(deletes=[op.Target("none", 0)], key=f"new{number}", mark=b"m"))
+        target.do(modify(deletes=[op.Target("none", 0)], key=f"new{number}", fingerprint=b"m"))
         target.pass_ms(1_000)
     assert len(target.machine.keys) == 6
     target.pass_ms(idempotency.WINDOW_MS)

@@ -13,13 +13,15 @@ from raftq_cluster.core.outcomes import Imported, Refused
 def test_import_ignores_keys_of_rejected_requests() -> None:
     state, finished = (
         cut(full().machine),
-        modify(deletes=[op.Target("x", 1)], key="k", mark=b"8 bytes."),
+        modify(deletes=[op.Target("x", 1)], key="k", fingerprint=b"8 bytes."),
     )
     target = fresh()
     assert isinstance(target.do(finished), Refused)  # sent by a worker of the lost cluster
     assert target.do(moves.begin(state)) == Imported(0)
     target = fresh()
-    row = target.do(modify(inserts=[op.Insert("/a", "x")], key="k", mark=b"8 bytes.")).inserted[0]
+    row = target.do(
+        modify(inserts=[op.Insert("/a", "x")], key="k", fingerprint=b"8 bytes.")
+    ).inserted[0]
     target.delete(row)
     assert "1 idempotency keys" in refused(target.do(moves.begin(state)))
 

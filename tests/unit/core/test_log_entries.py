@@ -39,7 +39,7 @@ def test_apply_caches_outcome_of_request_served_elsewhere() -> None:
     answering, other = Machine(), Machine()
     segments = [[modify(inserts=[op.Insert("/b", "u")]), insert]]
     ((_, first),) = answering.apply_without_hash(1, START_MS, 0, segments).outcomes
-    other.apply_without_hash(1, START_MS, 0, segments, answered_elsewhere={0})
+    other.apply_without_hash(1, START_MS, 0, segments, remote_segments={0})
     assert other.apply_without_hash(2, START_MS, 0, [[insert]]).outcomes == [[first]]
 
 

@@ -17,11 +17,11 @@ from raftq_cluster.core.outcomes import DocsClaimed, Done, Modified, Refused
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables import idempotency
 
-MARK, OTHER = b"shop's 1", b"others 1"  # fingerprints have eight bytes
+FINGERPRINT, OTHER = b"shop's 1", b"others 1"  # fingerprints have eight bytes
 
 
-def insert(id_: str, key: str, mark: bytes = MARK) -> op.Modify:
-    return modify(inserts=[op.Insert("/a", id_)], key=key, mark=mark)
+def insert(id_: str, key: str, fingerprint: bytes = FINGERPRINT) -> op.Modify:
+    return modify(inserts=[op.Insert("/a", id_)], key=key, fingerprint=fingerprint)
 
 
 def restored(table: TaskTable) -> None:
@@ -71,7 +71,9 @@ def test_key_quota_stops_one_token_filling_key_table(monkeypatch: pytest.MonkeyP
     assert (
         refused.detail == "the limit max_stored_key_bytes is 6000, and the share of one token 3000"
     )
-    done = configure("/a", paused=True, mark=MARK)  # it inserts nothing: there is room for a while
+    done = configure(
+        "/a", paused=True, fingerprint=FINGERPRINT
+    )  # it inserts nothing: there is room for a while
     assert table.do(done._replace(key="c guest")) == Done()
     restored(table)
     assert table.do(insert("y", "k guest")) == refused

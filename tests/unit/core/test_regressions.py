@@ -15,14 +15,14 @@ from tests.support.state_machine.task_table import (
 )
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import RareFields
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.outcomes import Imported, Refused
 from raftq_cluster.core.queries import Failures
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.tables import idempotency
 
-KEY: Any = {"key": "k", "mark": b"12345678"}
+KEY: Any = {"key": "k", "fingerprint": b"12345678"}
 
 
 def restored(table: TaskTable) -> TaskTable:
@@ -116,7 +116,7 @@ def test_refused_import_part_leaves_nothing_behind() -> None:
 
 
 @pytest.mark.parametrize(
-    "late", [(snapshot.SETTING, "/q", "fifo"), (snapshot.SPENT, "/q", 1, 2**50)]
+    "late", [(snapshot.SETTING, "/q", "fifo"), (snapshot.TOKEN_BUCKET, "/q", 1, 2**50)]
 )
 def test_import_refuses_settings_and_rate_tokens_after_their_queue(late: Any) -> None:
     source, table = TaskTable(), TaskTable()
@@ -150,9 +150,9 @@ def test_delete_removes_a_chain_of_abandoned_signals_in_one_entry() -> None:
 
 def test_retry_of_modify_and_renew_gets_errors_and_expiry_of_the_first_response() -> None:
     table = TaskTable()
-    table.insert("/q", "old", err="earlier", rare=RareFields(expires_ms=5_000))
+    table.insert("/q", "old", err="earlier", optional=OptionalFields(expires_ms=5_000))
     held = table.claim_one("/q")
-    new = op.Insert("/q", "new", err="given", rare=RareFields(expires_ms=1_000))
+    new = op.Insert("/q", "new", err="given", optional=OptionalFields(expires_ms=1_000))
     request = modify(inserts=[new], changes=[change(held, priority=1)], **KEY)
     first = table.do(request)
     table.delete(table.task("new"))

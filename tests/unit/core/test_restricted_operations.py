@@ -22,9 +22,9 @@ PARTS = {
 
 
 def guarded(
-    grants: permissions.Grants, operation: Any, key: str = "", mark: bytes = b""
+    grants: permissions.Grants, operation: Any, key: str = "", fingerprint: bytes = b""
 ) -> op.Restricted:
-    return op.Restricted(op.RESTRICTED, key, mark, grants, operation)
+    return op.Restricted(op.RESTRICTED, key, fingerprint, grants, operation)
 
 
 def renew(*targets: op.Target) -> op.Renew:

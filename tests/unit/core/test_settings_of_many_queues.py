@@ -10,7 +10,7 @@ from tests.support.state_machine.task_table import TaskTable, claim, configure, 
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
-from raftq_cluster.core.field_types import RareFields
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import queue_settings
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.snapshot import QUEUE
@@ -206,11 +206,11 @@ def test_queue_dropped_before_rate_removal_awaits_no_token(table: TaskTable) -> 
     while table.machine.is_behind():
         table.pass_ms(0)
     table.delete(table.claim_one("/a8"))
-    table.insert("/a8", "without a token", rare=RareFields(expires_ms=10))
+    table.insert("/a8", "without a token", optional=OptionalFields(expires_ms=10))
     table.configure("/a*")
     table.pass_ms(10)
     assert "/a8" not in table.machine.queues
-    while table.machine.outdated:
+    while table.machine.pending_patterns:
         table.pass_ms(0)
     table.do(configure("/b")._replace(rate="1/s"))
     table.pass_ms(1_000)  # the time of the token

@@ -34,7 +34,7 @@ def filled() -> TaskTable:
         table.insert("/b", f"b{number}", priority=number)
     table.insert("/a", "late", arrival=op.DELAY, ms=9_000)
     table.enq("q", b"1")
-    table.do(claim("/a", limit=2, key="k1", mark=b"m"))
+    table.do(claim("/a", limit=2, key="k1", fingerprint=b"m"))
     table.do(modify(deletes=[op.Target("none", 0)], key="k2"))
     return table
 

@@ -47,13 +47,13 @@ def full() -> DocTable:
     table.enq("/drained")
     table.settle("ack", "/drained", table.deq("/drained").serial)
     table.claim_one("/a", claimant="w2", lease_ms=90_000)
-    table.do(modify(inserts=[op.Insert("/a", "keyed")], key="k1", mark=b"m"))
-    table.do(claim("/a", key="k2", mark=b"m"))
-    table.do(modify(deletes=[op.Target("nothing", 0)], key="k3", mark=b"m"))
+    table.do(modify(inserts=[op.Insert("/a", "keyed")], key="k1", fingerprint=b"m"))
+    table.do(claim("/a", key="k2", fingerprint=b"m"))
+    table.do(modify(deletes=[op.Target("nothing", 0)], key="k3", fingerprint=b"m"))
     table.put_doc("d1", "config", value=b"1")
     table.put_doc("d2", "config", "second", value=b"2")
     table.hold("empty", lease_ms=90_000)
-    table.do(transact(doc_inserts=[doc("d3")], key="k4", mark=b"m"))
+    table.do(transact(doc_inserts=[doc("d3")], key="k4", fingerprint=b"m"))
     return table
 
 
@@ -126,20 +126,20 @@ def test_import_keeps_cached_outcomes() -> None:
     source = full()
     target = moved(cut(source.machine))
     repeats = [
-        modify(inserts=[op.Insert("/a", "keyed")], key="k1", mark=b"m"),
-        claim("/a", key="k2", mark=b"m"),
-        modify(deletes=[op.Target("nothing", 0)], key="k3", mark=b"m"),
-        transact(doc_inserts=[doc("d3")], key="k4", mark=b"m"),
+        modify(inserts=[op.Insert("/a", "keyed")], key="k1", fingerprint=b"m"),
+        claim("/a", key="k2", fingerprint=b"m"),
+        modify(deletes=[op.Target("nothing", 0)], key="k3", fingerprint=b"m"),
+        transact(doc_inserts=[doc("d3")], key="k4", fingerprint=b"m"),
     ]
     for repeat in repeats:
         assert target.do(repeat) == source.do(repeat)
-    again = target.do(modify(inserts=[op.Insert("/b", "other")], key="k1", mark=b"other"))
+    again = target.do(modify(inserts=[op.Insert("/b", "other")], key="k1", fingerprint=b"other"))
     assert again.code == "idempotency_key_reused"
 
 
 def test_import_frees_key_that_expired_in_transit() -> None:
     target = moved(cut(full().machine), START_MS + 400_000)
-    done = target.do(modify(inserts=[op.Insert("/a", "new")], key="k1", mark=b"other"))
+    done = target.do(modify(inserts=[op.Insert("/a", "new")], key="k1", fingerprint=b"other"))
     assert done.inserted[0].id == "new"
 
 
@@ -160,9 +160,9 @@ def test_expired_key_is_reusable_before_eviction() -> None:
     source.entry(*[modify(key=f"k{number}") for number in range(2 * MAX_EXPIRED)])
     target = moved(cut(source.machine), START_MS + 400_000)
     last = f"k{2 * MAX_EXPIRED - 1}"
-    done = target.do(modify(inserts=[op.Insert("/a", "new")], key=last, mark=b"other"))
+    done = target.do(modify(inserts=[op.Insert("/a", "new")], key=last, fingerprint=b"other"))
     assert done.inserted[0].id == "new"
-    assert target.do(modify(inserts=[], key=last, mark=b"other")) == done
+    assert target.do(modify(inserts=[], key=last, fingerprint=b"other")) == done
     target.pass_ms(0)
     assert len(target.machine.keys) == 1
 

@@ -130,7 +130,7 @@ def test_recover_exports_a_state_whose_deferred_settings_raise(run, tmp_path, mo
     queues = [put(f"t{number}", f"/q/{number}") for number in range(3_000)]
     write_log(tmp_path, queues, [configure("/q/*", paused=True)], [put("late")])
     with monkeypatch.context() as patch:
-        raise_before_operations(patch, lambda machine, _: bool(machine.outdated))
+        raise_before_operations(patch, lambda machine, _: bool(machine.pending_patterns))
         assert "NOT APPLIED: entry 3 and all later" in run("3", "--export", "file").stdout
     machine = imported(tmp_path / "file")
     assert len(machine.tasks) == len(queues)

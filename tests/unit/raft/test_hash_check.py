@@ -26,7 +26,7 @@ async def three():
 
 
 def keyed(id_, key):
-    return put(id_)._replace(key=key, mark=b"mark")
+    return put(id_)._replace(key=key, fingerprint=b"mark")
 
 
 # Each of these ends with the entry that shows the bug.

@@ -36,7 +36,7 @@ def large() -> Cut:
     for start in range(0, TASKS, 500):
         inserts = [op.Insert("/a", f"t{number}") for number in range(start, start + 500)]
         table.entry(modify(inserts=inserts))
-    table.entry(modify(inserts=[op.Insert("/a", "keyed")], key="k", mark=b"m"))
+    table.entry(modify(inserts=[op.Insert("/a", "keyed")], key="k", fingerprint=b"m"))
     return cut(table.machine)
 
 
@@ -74,7 +74,8 @@ async def test_import_through_follower_reaches_all_nodes(cluster: RaftCluster) -
     assert {await exported(cluster, id_) for id_ in cluster.backends} == {state.said}
     assert len(await cluster.digests()) == 1
     (again,) = await cluster.do(
-        await cluster.some_leader(), modify(inserts=[op.Insert("/a", "keyed")], key="k", mark=b"m")
+        await cluster.some_leader(),
+        modify(inserts=[op.Insert("/a", "keyed")], key="k", fingerprint=b"m"),
     )
     assert again.inserted[0].id == "keyed"  # type: ignore[union-attr] # its kind says so
 

@@ -14,7 +14,7 @@ from tests.unit.core.test_limits_randomized import Walk
 
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import RareFields
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.service.backup import IncomingFile, export_file
 
 pytestmark = pytest.mark.asyncio
@@ -39,8 +39,8 @@ def _operations(random: Random, table: TaskTable) -> Iterator[Any]:
         if made[0] == op.TRANSACT and random.random() < 0.3:
             made = made._replace(claimant=f"{made.claimant} ada")
         yield made
-        expiry = RareFields(expires_ms=5, keep_ms=random.choice((0, 60_000)))
-        yield modify(inserts=[op.Insert(random.choice(QUEUES), f"e{step}", rare=expiry)])
+        expiry = OptionalFields(expires_ms=5, keep_ms=random.choice((0, 60_000)))
+        yield modify(inserts=[op.Insert(random.choice(QUEUES), f"e{step}", optional=expiry)])
 
 
 async def _export_and_import(table: TaskTable) -> None:

@@ -75,7 +75,7 @@ def test_fingerprint_ignores_generated_task_and_doc_ids() -> None:
         "doc_inserts": [{"namespace": "/ns", "key": "k"}, {"namespace": "/ns", "key": "k", "id": "d"}],
     }  # fmt: skip
     one, other = modify(Builder("a"), **document), modify(Builder("b"), **document)
-    assert one.mark == other.mark != b""
+    assert one.fingerprint == other.fingerprint != b""
     assert [row.id for row in one.inserts] == ["a1", "t"]
     assert [row.id for row in one.docs.inserts] == ["a2", "d"]
 
@@ -84,7 +84,7 @@ def test_claim_docs_of_builds_operation() -> None:
     sets = [{"namespace": "/ns", "key": "a"}, {"namespace": "/ns", "key": "b", "omit_docs": True}]
     built = claim(sets=sets, idempotency_key="k")
     assert built.sets == [op.SetClaim("/ns", "a"), op.SetClaim("/ns", "b", True)]
-    assert (built.lease_ms, built.task, len(built.mark)) == (30_000, ("", 0, ""), 8)
+    assert (built.lease_ms, built.task, len(built.fingerprint)) == (30_000, ("", 0, ""), 8)
     task = claim(sets=sets, task={"id": "t", "version": 2}).task
     assert task == ("t", 2, "")
 

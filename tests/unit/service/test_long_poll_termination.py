@@ -99,7 +99,7 @@ async def test_long_poll_cancel_is_no_op_when_repeated_or_late(node):
 
 async def test_long_poll_ends_with_claim_rejection(node):
     node.submit(modify(inserts=[op.Insert("/b", "y")], key="k"))
-    waiter = node.wait("/a", key="k", mark=b"other")
+    waiter = node.wait("/a", key="k", fingerprint=b"other")
     (refused,) = waiter.told
     assert isinstance(refused, Refused)
     assert refused.code == "idempotency_key_reused"

@@ -160,7 +160,7 @@ def test_fingerprint_ignores_acting_user(
     cancel["idempotency_key"] = "k"
     plain, named = modify(cancel), modify({**cancel, "by": "ada"})
     assert (plain.claimant, named.claimant) == ("w1", "w1 ada")
-    assert plain.mark == named.mark
+    assert plain.fingerprint == named.fingerprint
 
 
 def test_configure_of_builds_only_given_settings() -> None:
@@ -322,9 +322,9 @@ KEYED = {"idempotency_key": "k", "claimant": "w1", "inserts": [{"queue": "/a", "
 
 def test_fingerprint_ignores_generated_ids() -> None:
     one, other = modify(KEYED, builder=Builder("one")), modify(KEYED, builder=Builder("other"))
-    assert one.mark == other.mark
+    assert one.fingerprint == other.fingerprint
     assert one.inserts != other.inserts
-    assert (one.key, len(one.mark)) == ("k", 8)
+    assert (one.key, len(one.fingerprint)) == ("k", 8)
 
 
 @pytest.mark.parametrize(
@@ -341,41 +341,43 @@ def test_fingerprint_ignores_generated_ids() -> None:
     ],
 )
 def test_fingerprint_differs_between_requests(other: dict[str, Any]) -> None:
-    assert modify({**KEYED, **other}).mark != modify(KEYED).mark
+    assert modify({**KEYED, **other}).fingerprint != modify(KEYED).fingerprint
 
 
 def test_fingerprint_distinguishes_part_kinds() -> None:
     targets = [{"id": "x", "version": 0}]
     deletes = modify({"idempotency_key": "k", "deletes": targets})
     depends = modify({"idempotency_key": "k", "depends": targets})
-    assert deletes.mark != depends.mark
+    assert deletes.fingerprint != depends.fingerprint
 
 
 def test_fingerprint_is_empty_without_key() -> None:
-    assert modify({"deletes": [{"id": "x", "version": 0}]}).mark == b""
-    assert claim().mark == b""
+    assert modify({"deletes": [{"id": "x", "version": 0}]}).fingerprint == b""
+    assert claim().fingerprint == b""
 
 
 def test_fingerprint_differs_between_verbs() -> None:
     document = wire.RenewRequest(tasks=[wire.Target(id="x", version=0)], idempotency_key="k")
     settings = ConfigureRequest(pattern="*", idempotency_key="k")
     marks = {
-        claim(idempotency_key="k").mark,
-        claim(idempotency_key="k", lease_ms=5).mark,
-        requests.renew_of(Builder(), document, "json").mark,
-        requests.configure_of(Builder(), settings, "json").mark,
-        modify(KEYED).mark,
+        claim(idempotency_key="k").fingerprint,
+        claim(idempotency_key="k", lease_ms=5).fingerprint,
+        requests.renew_of(Builder(), document, "json").fingerprint,
+        requests.configure_of(Builder(), settings, "json").fingerprint,
+        modify(KEYED).fingerprint,
     }
     assert len(marks) == 5
-    assert claim(idempotency_key="k").mark == claim(idempotency_key="k").mark
+    assert claim(idempotency_key="k").fingerprint == claim(idempotency_key="k").fingerprint
 
 
 def test_fingerprint_ignores_claim_wait_time() -> None:
     """A retry waits for what is left of the time."""
-    assert claim(idempotency_key="k", wait_ms=5).mark == claim(idempotency_key="k").mark
+    assert (
+        claim(idempotency_key="k", wait_ms=5).fingerprint == claim(idempotency_key="k").fingerprint
+    )
 
 
 def test_modify_of_includes_the_expiry_in_the_fingerprint() -> None:
     inserts = [{"queue": "/a", "id": "x", "expires_ms": ms} for ms in (1_000, 2_000)]
     first, second = (modify({"idempotency_key": "k", "inserts": [one]}) for one in inserts)
-    assert first.mark != second.mark
+    assert first.fingerprint != second.fingerprint

@@ -265,7 +265,7 @@ async def test_wakeup_passes_on_when_claim_fails(node):
 
 
 async def test_wakeup_passes_on_when_claim_is_rejected(node):
-    first, second = node.wait("/a", key="k", mark=b"one"), node.wait("/a")
+    first, second = node.wait("/a", key="k", fingerprint=b"one"), node.wait("/a")
     node.backend.hold_claims = True
     node.insert("x")
     node.submit(modify(depends=[op.Target("x", 0)], key="k"))

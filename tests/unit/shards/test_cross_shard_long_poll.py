@@ -112,7 +112,7 @@ async def test_claim_with_unknown_outcome_is_not_reported_as_not_done(first, sec
     async with joined_shards(mail="mail", sms="sms") as shards:
         for name, code in ((first, "outcome_unknown"), (second, "unavailable")):
             shards.own(name).submit = lambda _, sink, code=code: sink(0, [NotDone(code, "")])
-        asked = claim("/mail", "/sms", key="k", mark=b"1")
+        asked = claim("/mail", "/sms", key="k", fingerprint=b"1")
         if wait_ms:
             assert (await shards["main"].wait_claim(asked, wait_ms))[1].code == "outcome_unknown"
         else:
@@ -123,7 +123,7 @@ async def test_claim_with_unknown_outcome_is_not_reported_as_not_done(first, sec
 async def test_claim_with_unknown_outcome_is_not_reported_as_empty(wait_ms):
     async with joined_shards(mail="mail") as shards:
         shards.own("mail").submit = lambda _, sink: sink(0, [NotDone("outcome_unknown", "")])
-        asked, node = claim("/mail", "/shop", key="k", mark=b"1"), shards["main"]
+        asked, node = claim("/mail", "/shop", key="k", fingerprint=b"1"), shards["main"]
         outcome = (await node.wait_claim(asked, wait_ms))[1] if wait_ms else await do(node, asked)
         assert outcome == NotDone("outcome_unknown", "")
 
@@ -133,7 +133,7 @@ async def test_claim_is_empty_once_retry_shows_it_was_not_applied(monkeypatch):
     async with joined_shards(mail="mail") as shards:
         outcomes = [NotDone("outcome_unknown", ""), Claimed(())]
         shards.own("mail").submit = lambda _, sink: sink(0, [outcomes.pop(0)])
-        asked = claim("/mail", "/shop", key="k", mark=b"1")
+        asked = claim("/mail", "/shop", key="k", fingerprint=b"1")
         waiting = asyncio.create_task(shards["main"].wait_claim(asked, LONG_MS))
         await until(lambda: not outcomes)
         shards.own("main").end_waits()
@@ -143,7 +143,7 @@ async def test_claim_is_empty_once_retry_shows_it_was_not_applied(monkeypatch):
 async def test_claim_retry_does_not_wait_if_its_task_is_gone():
     async with joined_shards(mail="mail") as shards:
         await put(shards["main"], ("/mail", "x"))
-        key = {"key": "k", "mark": b"1"}
+        key = {"key": "k", "fingerprint": b"1"}
         task = await claimed(shards["main"], "/shop", "/mail", **key)
         await do(shards["main"], modify(deletes=[target(task)]))
         again = claim("/shop", "/mail", **key)
@@ -165,7 +165,7 @@ async def test_worker_served_by_one_shard_is_not_ended_in_others():
 @pytest.mark.parametrize("how", ["withdraws", "hangs up"])
 async def test_worker_exit_is_recorded_in_every_shard_it_waits_in(how, names, limit):
     async with joined_shards(mail="mail", sms="sms") as shards:
-        waiting = await waiting_in(shards, names, limit=limit, key="k", mark=b"1")
+        waiting = await waiting_in(shards, names, limit=limit, key="k", fingerprint=b"1")
         assert not any(has_ended(shards, name) for name in names)
         if how == "withdraws":
             await do(shards["main"], op.Forget(op.FORGET, ("k",)))

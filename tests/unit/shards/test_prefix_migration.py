@@ -31,7 +31,7 @@ from raftq_cluster.shards.prefix_moves import copy_settings
 pytestmark = pytest.mark.asyncio
 
 NEW = {"mail": "mail, sms", "was": "sms = 'main'"}  # main had sms before
-INSERT = modify(inserts=[op.Insert("/sms", "x", is_new_id=True)], key="k", mark=b"1")
+INSERT = modify(inserts=[op.Insert("/sms", "x", is_new_id=True)], key="k", fingerprint=b"1")
 
 
 def move(shards, *nodes):

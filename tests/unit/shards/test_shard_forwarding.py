@@ -115,7 +115,7 @@ async def test_retry_gets_first_response_at_any_node():
     async with joined_shards(mail="mail", sms="sms") as shards:
         await put(shards["main"], ("/mail", "x"))
         task = await claimed(shards["main"], "/mail")
-        end = modify(deletes=[target(task)], key="k", mark=b"1")
+        end = modify(deletes=[target(task)], key="k", fingerprint=b"1")
         assert isinstance(await do(shards["main"], end), Modified)
         assert isinstance(await do(shards["sms"], end), Modified)
         assert (await do(shards["sms"], end._replace(key=""))).failed[0].reason == "missing"
@@ -286,7 +286,9 @@ async def test_ambiguous_id_resolves_to_task_last_seen_by_node(first, last):
 async def test_delete_in_own_shard_is_idempotent_during_other_shard_outage():
     async with joined_shards(mail="mail") as shards:
         await put(shards["mail"], ("/mail", "x"))
-        end = modify(deletes=[target(await claimed(shards["mail"], "/mail"))], key="k", mark=b"1")
+        end = modify(
+            deletes=[target(await claimed(shards["mail"], "/mail"))], key="k", fingerprint=b"1"
+        )
         shards.lose("main")
         await until(shards.nodes["mail"].router.warnings)
         for _ in range(2):

@@ -329,7 +329,7 @@ class PostgresBackend(LogBackend):
 
     def _answer_without_entry(self, batch: Batch) -> None:
         """Report the outcomes of a batch if it changes nothing. Otherwise keep it for the next round trip."""
-        answers = batch.answer_without_entry(self._machine, self._clock())
+        answers = batch.outcomes_without_entry(self._machine, self._clock())
         if answers:
             self._batch = None
             for proposal, outcomes in zip(batch.proposals, answers, strict=True):
@@ -370,7 +370,7 @@ class PostgresBackend(LogBackend):
 
     def _needs_entry(self, batch: Batch) -> bool:
         """Return whether a batch must be appended. A claim that finds no task, for example, need not be."""
-        return batch.answer_without_entry(self._machine, self._clock()) is None
+        return batch.outcomes_without_entry(self._machine, self._clock()) is None
 
     async def _apply_rows(self, rows: Sequence[Row]) -> None:
         was_inbox_held, yielded_s = self._holds_inbox(), time.perf_counter()

@@ -55,7 +55,7 @@ class Batch:
         # moves it to the index of a reloaded snapshot that cannot contain the batch.
         self.sent_after: int | None = None
 
-    def answer_without_entry(self, machine: Machine, now_ms: int) -> list[list[Outcome]] | None:
+    def outcomes_without_entry(self, machine: Machine, now_ms: int) -> list[list[Outcome]] | None:
         """Return the outcomes of all proposals if none of them changes the state.
 
         Return None if the batch must be logged, may already be in the log, or has already failed.
@@ -64,7 +64,7 @@ class Batch:
             return None
         answers = []
         for proposal in self.proposals:
-            outcomes = machine.answer_without_entry(proposal.operations, now_ms)
+            outcomes = machine.outcomes_without_entry(proposal.operations, now_ms)
             if outcomes is None:
                 return None
             answers.append(outcomes)

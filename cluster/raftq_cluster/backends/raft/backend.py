@@ -194,7 +194,7 @@ class RaftBackend:
         # The kind of the first operation rules out most calls cheaply. The machine checks all operations.
         if operations[0][0] not in _MAY_CHANGE_NOTHING or not node.engine.is_config_committed:
             return None
-        return node.applier.machine.answer_without_entry(operations, node.engine.now_ms())
+        return node.applier.machine.outcomes_without_entry(operations, node.engine.now_ms())
 
     async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
         node = self._node

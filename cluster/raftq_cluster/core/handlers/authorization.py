@@ -1,7 +1,7 @@
 """Check the caller's permissions for operations that name tasks by id.
 
 Permissions are given for queues (``docs/security.md``). The state machine checks them, because only it knows in which queue
-a task is when the operation is applied. A missing right has one of two results:
+a task is when the operation is applied. A missing permission has one of two results:
 
 - If the caller may not even read the task's queue, the task is *hidden*. The operation treats it as missing, so that
   the caller does not learn that it exists.
@@ -10,7 +10,7 @@ a task is when the operation is applied. A missing right has one of two results:
 A transaction can also make a task A wait for a task B, which is called a *link* (``job_links``). If a hidden B counted
 as missing, A would start too early. So A does wait, and only the answer omits the link. The caller can still infer
 that B exists, because A does not start. That matters for ids that can be guessed, such as ``/shop/send_mail:welcome-7``
-(``named_ids``). So a link to such an id needs the right ``read`` or ``insert`` on the queue in the id. Either right
+(``named_ids``). So a link to such an id needs the permission ``read`` or ``insert`` on the queue in the id. Either permission
 would reveal the task anyway.
 
 Operations arrive as plain tuples, so their fields are read by position.
@@ -22,20 +22,27 @@ from typing import Any, NamedTuple
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.outcomes import Refused
-from raftq_cluster.core.patterns import ERRORS
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
 from raftq_cluster.core.permissions import CHANGE as MAY_CHANGE
 from raftq_cluster.core.permissions import CLAIM as MAY_CLAIM
 from raftq_cluster.core.permissions import DELETE as MAY_DELETE
 from raftq_cluster.core.permissions import INSERT as MAY_INSERT
-from raftq_cluster.core.permissions import NAMES, READ, Grants, allows, has_steps, right_to_insert
+from raftq_cluster.core.permissions import (
+    NAMES,
+    READ,
+    Grants,
+    allows,
+    has_steps,
+    permission_to_insert,
+)
 from raftq_cluster.core.state import State
 
 
-class RequiredRight(NamedTuple):
-    """A right on a queue that one insert, change, delete, depend or link needs."""
+class RequiredPermission(NamedTuple):
+    """A permission on a queue that one insert, change, delete, depend or link needs."""
 
     task_id: str
-    right: int
+    permission: int
     queue: str
     is_source: bool  # True if the task is in ``queue`` now; False if ``queue`` is its destination
 
@@ -46,7 +53,7 @@ def check_modification(
     """Return the ids of the tasks that are hidden from the caller, or a refusal of the whole modification.
 
     ``forbidden`` would reveal a hidden task, so the destination of such a task's move is not checked. This works
-    because ``required_permissions`` yields the right on the source queue first.
+    because ``required_permissions`` yields the permission on the source queue first.
     """
     hidden: set[str] = set()
     refused = _refuse_guessable_ids(grants, _awaited_ids(modify))
@@ -57,13 +64,13 @@ def check_modification(
         return "" if task is None else task.queue.name
 
     required = required_permissions(modify, queue_of, lambda id_: tasks[id_].value)
-    for task_id, right, queue, is_source in required:
-        if allows(grants, right, queue):
+    for task_id, permission, queue, is_source in required:
+        if allows(grants, permission, queue):
             continue
         if is_source and not allows(grants, READ, queue):
             hidden.add(task_id)
         elif refused is None and task_id not in hidden:
-            refused = forbidden(right, queue)
+            refused = forbidden(permission, queue)
     return refused or hidden
 
 
@@ -80,9 +87,9 @@ def check_renewal(state: State, grants: Grants, renew: op.Renew) -> set[str] | R
     return hidden
 
 
-def forbidden(right: int, queue: str) -> Refused:
-    """Return the refusal for a missing right on a queue."""
-    return Refused("forbidden", f"this needs the right {NAMES[right]} on queue {queue}")
+def forbidden(permission: int, queue: str) -> Refused:
+    """Return the refusal for a missing permission on a queue."""
+    return Refused("forbidden", f"this needs the permission {NAMES[permission]} on queue {queue}")
 
 
 def can_see_lease_task(state: State, grants: Grants, claim: op.ClaimDocs) -> bool:
@@ -114,7 +121,7 @@ def required_permissions(
     modify: op.Modify | op.Transact,
     queue_of: Callable[[str], str],
     value_of: Callable[[str], bytes] = lambda _id: b"",
-) -> Iterator[RequiredRight]:
+) -> Iterator[RequiredPermission]:
     """Yield the permissions that a modification needs. Naming a missing task needs none, because the task has no queue.
 
     Args:
@@ -127,28 +134,30 @@ def required_permissions(
     # client that may only insert could forge a job's progress; see ``core.permissions``.
     for insert in inserts:
         queue, id_, _, _, value = insert[:5]
-        yield RequiredRight(id_, right_to_insert(queue), queue, is_source=False)
+        yield RequiredPermission(id_, permission_to_insert(queue), queue, is_source=False)
         if has_steps(value):
-            yield RequiredRight(id_, MAY_CHANGE, queue, is_source=False)
+            yield RequiredPermission(id_, MAY_CHANGE, queue, is_source=False)
     for change in changes:
         id_, _, destination, _, _, new_value = change[:6]
         queue = queue_of(id_)
         if not queue:
             continue
         if destination is None or destination == queue:
-            yield RequiredRight(id_, MAY_CHANGE, queue, is_source=True)
+            yield RequiredPermission(id_, MAY_CHANGE, queue, is_source=True)
         else:  # a move needs the permissions of a delete and of an insert
-            yield RequiredRight(id_, MAY_DELETE, queue, is_source=True)
-            yield RequiredRight(id_, right_to_insert(destination), destination, is_source=False)
+            yield RequiredPermission(id_, MAY_DELETE, queue, is_source=True)
+            yield RequiredPermission(
+                id_, permission_to_insert(destination), destination, is_source=False
+            )
             if _move_brings_steps(queue, destination, value_of(id_), new_value):
-                yield RequiredRight(id_, MAY_CHANGE, destination, is_source=False)
-    # Deletes, depends and links each need one right on the queue in which their task is.
+                yield RequiredPermission(id_, MAY_CHANGE, destination, is_source=False)
+    # Deletes, depends and links each need one permission on the queue in which their task is.
     others = [(deleted, MAY_DELETE) for deleted, _ in deletes]
     others += [(depended_on, READ) for depended_on, _ in depends]
     others += [(awaited, READ) for awaited in _awaited_ids(modify)]
-    for id_, right in others:
+    for id_, permission in others:
         if queue := queue_of(id_):
-            yield RequiredRight(id_, right, queue, is_source=True)
+            yield RequiredPermission(id_, permission, queue, is_source=True)
 
 
 def _move_brings_steps(queue: str, destination: str, value: bytes, new_value: bytes | None) -> bool:
@@ -158,5 +167,7 @@ def _move_brings_steps(queue: str, destination: str, value: bytes, new_value: by
     """
     if new_value is not None:
         return has_steps(new_value)
-    involves_dead_letter_queue = destination + ERRORS == queue or destination == queue + ERRORS
+    involves_dead_letter_queue = (
+        destination + DEAD_LETTER_SUFFIX == queue or destination == queue + DEAD_LETTER_SUFFIX
+    )
     return not involves_dead_letter_queue and has_steps(value)

@@ -7,7 +7,7 @@ release, resets the count.
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import EXPIRED, first_line
 from raftq_cluster.core.handlers import modification
-from raftq_cluster.core.patterns import ERRORS, companion_queue
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, companion_queue
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
@@ -25,11 +25,12 @@ def dead_letter_expired(state: State) -> None:
     """Move the tasks whose last allowed lease expired in this entry to their dead-letter queues."""
     # Positions 0 and 2 are Event.kind and Event.id.
     expired = [state.tasks[event[2]] for event in state.events if event[0] == EXPIRED]
-    if state.outdated:  # a changed ``max_expired_leases`` may not have reached every queue yet
+    # A changed ``max_expired_leases`` may not have reached every queue yet.
+    if state.pending_patterns:
         for task in expired:
             state.update_settings(task.queue)
     for task in filter(is_last_lease, expired):
-        dead_letter_queue = companion_queue(task.queue.name, ERRORS)
+        dead_letter_queue = companion_queue(task.queue.name, DEAD_LETTER_SUFFIX)
         change = op.Change(
             task.id, task.version, dead_letter_queue, op.DELAY, ms=0, err=_reason(task)
         )

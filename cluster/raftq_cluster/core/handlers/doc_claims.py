@@ -28,7 +28,7 @@ _TOO_LARGE: Final = Refused(
 
 def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False) -> Outcome:
     """Claim all of the sets, or none. ``is_hidden`` says that the caller may not see the task that gives the lease."""
-    _kind, idempotency_key, _mark, claimant, sets, lease_ms, lease_task = operation
+    _kind, idempotency_key, _fingerprint, claimant, sets, lease_ms, lease_task = operation
     task_id, task_version, queue = lease_task
     claimant = claimant or op.ANONYMOUS
     names = [(namespace, key) for namespace, key, _ in sets]
@@ -46,11 +46,11 @@ def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False
     if failed:
         return dependency_refusal(failed, len(names) + bool(task_id))
     # Locks of empty sets count toward the quota of the access token, whose name follows the idempotency key.
-    token = op.token_with_share(idempotency_key)
+    token = op.token_with_quota(idempotency_key)
     refused = state.docs.claim_refusal(existing, token)
     if refused is not None:
         return refused
-    if _answer_bytes(existing, omit_docs) > MAX_CLAIM_BYTES:
+    if _response_bytes(existing, omit_docs) > MAX_CLAIM_BYTES:
         return _TOO_LARGE
 
     if task_id:
@@ -58,7 +58,7 @@ def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False
     else:
         until_ms = state.now_ms + _clamp_lease_ms(state, names, lease_ms)
     claimed = [_hold(state, namespace, key, claimant, until_ms, token) for namespace, key in names]
-    return _answer(claimed, omit_docs)
+    return _outcome(claimed, omit_docs)
 
 
 def replay(state: State, outcome: DocsClaimed) -> DocsClaimed:
@@ -70,7 +70,7 @@ def replay(state: State, outcome: DocsClaimed) -> DocsClaimed:
         if doc_set is not None and doc_set.row() == row and row.at > state.now_ms:
             unchanged.append(doc_set)
             omit_docs.append((row.namespace, row.key) not in with_docs)
-    return _answer(unchanged, omit_docs)
+    return _outcome(unchanged, omit_docs)
 
 
 def _task_failures(
@@ -110,7 +110,7 @@ def _hold(
     return doc_set
 
 
-def _answer(claimed: Sequence[DocSet], omit_docs: Sequence[bool]) -> DocsClaimed:
+def _outcome(claimed: Sequence[DocSet], omit_docs: Sequence[bool]) -> DocsClaimed:
     rows: list[DocRow] = []
     for doc_set, omit in zip(claimed, omit_docs, strict=True):
         if not omit:
@@ -118,8 +118,8 @@ def _answer(claimed: Sequence[DocSet], omit_docs: Sequence[bool]) -> DocsClaimed
     return DocsClaimed(tuple([doc_set.row() for doc_set in claimed]), tuple(rows))
 
 
-def _answer_bytes(existing: Sequence[DocSet | None], omit_docs: Sequence[bool]) -> int:
+def _response_bytes(existing: Sequence[DocSet | None], omit_docs: Sequence[bool]) -> int:
     pairs = zip(existing, omit_docs, strict=True)
     return sum(
-        [doc_set.answer_bytes() for doc_set, omit in pairs if doc_set is not None and not omit]
+        [doc_set.response_bytes() for doc_set, omit in pairs if doc_set is not None and not omit]
     )

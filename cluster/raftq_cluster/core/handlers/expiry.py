@@ -10,15 +10,13 @@ from typing import Any, Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import Event
-from raftq_cluster.core.field_types import RareFields
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import modification
-from raftq_cluster.core.patterns import FINISHED, companion_queue
+from raftq_cluster.core.patterns import FINISHED_SUFFIX, companion_queue
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
-MAX_EXPIRED_TASKS: Final = (
-    600  # tasks that an entry without inserts expires (a few milliseconds of work)
-)
+MAX_EXPIRED_TASKS: Final = 600  # per entry without inserts (a few milliseconds of work)
 REASON: Final = "no worker has begun it in time"
 
 
@@ -32,19 +30,19 @@ def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
     limit = MAX_EXPIRED_TASKS + sum(inserts)
     queues = [state.queues[name] for name in state.expiring.due(state.now_ms, limit)]
     for queue in queues:
-        if state.outdated:  # a pause may not have reached the queue yet
+        if state.pending_patterns:  # a pause may not have reached the queue yet
             state.update_settings(queue)
         if queue.deadlines is not None and not queue.paused:
             for id_ in queue.deadlines.due(state.now_ms, limit // len(queues)):
                 _expire(state, state.tasks[id_])
-            state.announce(queue)
+            state.notify_waiters(queue)
 
 
 def _expire(state: State, task: Task) -> None:
     """Delete a task, or move it to ``QUEUE/done/gc=0`` with a delay of ``keep_ms``, where ``queue_gc`` deletes it."""
-    keep_ms = RareFields(*task.traits.rare).keep_ms
+    keep_ms = OptionalFields(*task.traits.optional).keep_ms
     if keep_ms:
-        finished_queue = companion_queue(task.queue.name, FINISHED)
+        finished_queue = companion_queue(task.queue.name, FINISHED_SUFFIX)
         change = op.Change(task.id, task.version, finished_queue, op.DELAY, keep_ms)
         modification.commit_change(state, change, claimant="")
     else:

@@ -1,13 +1,13 @@
 """Enforce the setting ``rate_per_group``, which limits the rate of claims for each group of a queue.
 
 Each group has a token bucket (``tables/rates``), which is stored in ``State.rate_limits``. A bucket is one timestamp,
-``spent_us``: the tokens that were generated up to that time are used. It is 0 if no used token is remembered.
+``empty_at_us``: the tokens that were generated up to that time are used. It is 0 if no used token is remembered.
 
 A group without a token *rests*: its tasks cannot be claimed until the next token is available. To *settle* a group is
-to decide whether it rests, from its ``spent_us``, the settings and the log time. A group's *key* is "QUEUE GROUP"; the
+to decide whether it rests, from its ``empty_at_us``, the settings and the log time. A group's *key* is "QUEUE GROUP"; the
 names contain no spaces.
 
-A group is settled when it uses a token (``spend``), when its rest is over (``wake_due``), and when its rate has
+A group is settled when it uses a token (``consume``), when its rest is over (``wake_due``), and when its rate has
 changed (``apply_changed_rates``). The last two can hit very many groups at once, so each log entry settles only some
 of them. The others are *late*: they rest, or do not rest, as before.
 """
@@ -26,47 +26,49 @@ def available_tokens(state: State, queue: Queue, group: str) -> int:
     rate = queue.rate_per_group
     if rate is None or not group:
         return maxsize
-    return rate.tokens(state.rate_limits.spent_us(group_key(queue.name, group)), state.now_ms)
+    return rate.tokens(state.rate_limits.empty_at_us(group_key(queue.name, group)), state.now_ms)
 
 
 def next_claim_at(state: State, queue: Queue, group: str) -> int:
     """Return the time from which a group's rate allows the next claim, or 0 if the group has used no token."""
-    spent_us = state.rate_limits.spent_us(group_key(queue.name, group))
-    return queue.rate_per_group.next_ms(spent_us) if queue.rate_per_group and spent_us else 0
+    empty_at_us = state.rate_limits.empty_at_us(group_key(queue.name, group))
+    return queue.rate_per_group.next_ms(empty_at_us) if queue.rate_per_group and empty_at_us else 0
 
 
-def spend(state: State, queue: Queue, group: str) -> None:
+def consume(state: State, queue: Queue, group: str) -> None:
     """Use one token of a group, and make the group rest if it has none left."""
     rate = queue.rate_per_group
     if rate is None or not group:
         return
     key = group_key(queue.name, group)
     # A claim only asks whether a group rests, so it can take from a late group whose new rate gives it no token.
-    # ``spent_us`` must not move into the future then, because an import caps it at the log time.
-    spent_us = min(rate.spend(state.rate_limits.spent_us(key), state.now_ms), state.now_ms * 1_000)
-    state.rate_limits.store_spent(key, spent_us, rate.full_ms(spent_us))
-    settle(state, key)
+    # ``empty_at_us`` must not move into the future then, because an import caps it at the log time.
+    empty_at_us = min(
+        rate.consume(state.rate_limits.empty_at_us(key), state.now_ms), state.now_ms * 1_000
+    )
+    state.rate_limits.store_bucket(key, empty_at_us, rate.full_ms(empty_at_us))
+    reevaluate(state, key)
 
 
-def settle(state: State, key: str) -> None:
+def reevaluate(state: State, key: str) -> None:
     """Make a group rest until its next token, or wake it if it has a token."""
     rate = rate_of(state.settings, key)
-    due_ms = 0 if rate is None else wake_ms(rate, state.rate_limits.spent_us(key))
+    due_ms = 0 if rate is None else wake_ms(rate, state.rate_limits.empty_at_us(key))
     state.rate_limits.rate_changed.pop(key, None)
-    _set_resting(state, key, due_ms if due_ms > state.now_ms else 0)
+    _set_throttled(state, key, due_ms if due_ms > state.now_ms else 0)
 
 
-def _set_resting(state: State, key: str, due_ms: int) -> None:
+def _set_throttled(state: State, key: str, due_ms: int) -> None:
     """Make a group rest until ``due_ms``, or wake it if ``due_ms`` is 0."""
     if due_ms:
-        state.rate_limits.resting.put(key, due_ms)
+        state.rate_limits.throttled.put(key, due_ms)
     else:
-        state.rate_limits.resting.remove(key)
+        state.rate_limits.throttled.remove(key)
     queue_name, _, group = key.partition(" ")
     queue = state.queues.get(queue_name)
     if queue is not None and queue.groups is not None:
         state.save_queue(queue)
-        queue.groups.set_resting(group, due_ms > 0)
+        queue.groups.set_throttled(group, due_ms > 0)
 
 
 def mark_rate_changed(state: State, pattern: str) -> None:
@@ -78,19 +80,19 @@ def mark_rate_changed(state: State, pattern: str) -> None:
 
 def apply_changed_rates(state: State, limit: int) -> Iterable[str]:
     """Settle up to ``limit`` groups whose rate has changed, and return the names of their queues."""
-    return _settle_some(state, list(islice(state.rate_limits.rate_changed, limit)))
+    return _reevaluate_all(state, list(islice(state.rate_limits.rate_changed, limit)))
 
 
 def wake_due(state: State, limit: int) -> Iterable[str]:
-    """Settle up to ``limit`` resting groups whose next token is due, and return the names of their queues."""
-    return _settle_some(state, list(state.rate_limits.resting.take_due(state.now_ms, limit)))
+    """Settle up to ``limit`` throttled groups whose next token is due, and return the names of their queues."""
+    return _reevaluate_all(state, list(state.rate_limits.throttled.take_due(state.now_ms, limit)))
 
 
-def _settle_some(state: State, keys: list[str]) -> Iterable[str]:
+def _reevaluate_all(state: State, keys: list[str]) -> Iterable[str]:
     """Settle groups, and return the names of their queues, each name once."""
     queue_names: dict[str, None] = {}  # not a set, whose order differs between nodes
     for key in keys:
-        settle(state, key)
+        reevaluate(state, key)
         queue_name, _, _ = key.partition(" ")
         queue_names[queue_name] = None
     return queue_names

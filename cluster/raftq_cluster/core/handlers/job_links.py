@@ -1,8 +1,8 @@
 """Make tasks wait for other tasks: check and add the ``links`` of a transaction.
 
-A *link* says that one task, the *follower*, waits for another task to *end*: to be deleted, or moved to a queue with
-``gc=0``. The follower's field ``after`` has the ids that it waits for. Until ``unblocking`` has removed all of them, the
-follower is *blocked* by an arrival time in the year 9900.
+A *link* says that one task, the *dependent*, waits for another task to *end*: to be deleted, or moved to a queue with
+``gc=0``. The dependent's field ``after`` has the ids that it waits for. Until ``unblocking`` has removed all of them, the
+dependent is *blocked* by an arrival time in the year 9900.
 
 Each item of ``links`` is ``(position, ids)``. Positions count the inserts first, then the changes. With one insert and
 one change, ``(1, ("a", "b"))`` makes the changed task wait for "a" and "b", instead of the tasks that it waited for
@@ -59,7 +59,7 @@ def refusal(state: State, modify: op.Modify, links: Links) -> Refused | None:
 
 def block_linked_tasks(modify: op.Modify, links: Links, now_ms: int) -> op.Modify:
     """Return the modification with the arrival time of each task that has links moved to the year 9900."""
-    kind, key, mark, claimant, old_inserts, old_changes, deletes, depends = modify
+    kind, key, fingerprint, claimant, old_inserts, old_changes, deletes, depends = modify
     inserts, changes = list(old_inserts), list(old_changes)
     for position, _ in links:
         if position < len(inserts):
@@ -72,7 +72,7 @@ def block_linked_tasks(modify: op.Modify, links: Links, now_ms: int) -> op.Modif
             # The change must drop the task's old links, as ``DELAY`` always does. ``AT`` would not, because
             # ``modification._changed_row`` reads ``AT`` with a time in the year 9900 as "stay blocked as before".
             changes[position - len(inserts)] = change._replace(arrival=op.DELAY, ms=at_ms - now_ms)
-    return op.Modify(kind, key, mark, claimant, inserts, changes, deletes, depends)
+    return op.Modify(kind, key, fingerprint, claimant, inserts, changes, deletes, depends)
 
 
 def _blocked_at_ms(arrival: int, ms: int, now_ms: int) -> int:
@@ -109,19 +109,19 @@ def _link_inserted(
 
 
 def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:
-    """Make a changed task wait for ``ids``, but not for itself or for its followers."""
-    task_and_followers = renumbering.with_followers(state, task)
-    after = " ".join(_live_ids(state, ids, {other.id for other in task_and_followers}))
+    """Make a changed task wait for ``ids``, but not for itself or for its dependents."""
+    task_and_dependents = renumbering.with_dependents(state, task)
+    after = " ".join(_live_ids(state, ids, {other.id for other in task_and_dependents}))
     if not after:
         unblock(state, task)
         return
-    # Follower 5 may still have a link to an ended "a", while a new "a" has the number 7. Renumbered to 9, the follower
+    # Dependent 5 may still have a link to an ended "a", while a new "a" has the number 7. Renumbered to 9, the dependent
     # would wait for the new "a". So such links must go first.
-    for other in task_and_followers:
+    for other in task_and_dependents:
         remove_ended_links_of(state, other)
     _set_after(state, task, after)
-    for other in task_and_followers:
-        if other.traits.after:  # a follower that has just lost its last link keeps its number
+    for other in task_and_dependents:
+        if other.traits.after:  # a dependent that has just lost its last link keeps its number
             renumbering.renumber(state, other)
 
 
@@ -152,8 +152,8 @@ def preview(
         row = rows[position]
         ignored = {other.id for other in inserted}
         if position >= insert_count:  # as in ``_link_changed``
-            task_and_followers = renumbering.with_followers(state, state.tasks[row.id])
-            ignored |= {task.id for task in task_and_followers}
+            task_and_dependents = renumbering.with_dependents(state, state.tasks[row.id])
+            ignored |= {task.id for task in task_and_dependents}
         # The inserted tasks are not in the state yet. Those before this task count as live.
         earlier_inserts = [other.id for other in inserted[:position]]
         live = {*_live_ids(state, ids, ignored), *earlier_inserts}

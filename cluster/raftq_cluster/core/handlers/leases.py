@@ -53,8 +53,8 @@ def claim(state: State, operation: op.Claim) -> Outcome:
         row = state.lease(queue, claimant, lease_ms, serial).row()
         taken.append(row)
         if queue.is_limited:
-            queue.spend_token(state.now_ms)
-            group_rates.spend(state, queue, row.group)
+            queue.consume_token(state.now_ms)
+            group_rates.consume(state, queue, row.group)
         bytes_left -= len(row.value) + len(row.err)
         if not queue.claimable_count(state.now_ms):
             queues.remove(queue)
@@ -135,8 +135,8 @@ def _reason_lost(state: State, id_: str, version: int, claimant: str) -> str:
     if task.is_held():
         return ""
     # The lease has expired, so a renewal needs room within ``max_running`` and ``max_running_per_group``.
-    room = min(task.queue.room(), task.queue.group_room(task.traits.group))
-    return "" if room > 0 else CLAIMED
+    free_slots = min(task.queue.free_slots(), task.queue.group_free_slots(task.traits.group))
+    return "" if free_slots > 0 else CLAIMED
 
 
 def extend(state: State, task: Task, claimant: str, lease_ms: int) -> TaskRow:

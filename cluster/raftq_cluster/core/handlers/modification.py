@@ -163,7 +163,7 @@ def commit(state: State, operation: op.Modify) -> Modified:
             rate_tokens = queue_limits.rate_tokens_needed(state, changes, caller)
         changed = tuple([_apply_change(state, change, claimant or ANONYMOUS) for change in changes])
         if rate_tokens:
-            queue_limits.spend_rate_tokens(state, rate_tokens)
+            queue_limits.consume_rate_tokens(state, rate_tokens)
     inserted = _NO_ROWS
     if inserts:
         by = claimant.rpartition(" ")[2]
@@ -208,7 +208,7 @@ def _new_row(state: State, insert: op.Insert) -> TaskRow:
         modified=now_ms,
         serial=0,
         group=new.group,
-        rare=new.rare,
+        optional=new.optional,
     )
 
 
@@ -291,7 +291,7 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
 
     # Enter the tables.
     state.count_contents(task)
-    if is_moved and state.links.followers and task.has_ended():
+    if is_moved and state.links.dependents and task.has_ended():
         # Its new queue has ``gc=0``, so the tasks that wait for it can go on.
         state.links.end(task.id)
     state.place(task)
@@ -369,7 +369,7 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
         expired_leases=0 if row.claimant == caller else row.expired_leases,
         after=row.after if arrival == op.KEEP else "",
         group=row.group,
-        rare=row.rare,
+        optional=row.optional,
     )
 
 

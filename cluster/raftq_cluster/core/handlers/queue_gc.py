@@ -53,19 +53,21 @@ def collect_docs(state: State, operation: op.CollectDocs) -> Collected:
 
 
 def collectable(state: State, query: Collectable, now_ms: int) -> Collectables:
-    """Return what can be deleted now. If there are very many names or sets, ``query.turn`` selects a part of them."""
+    """Return what can be deleted now. If there are very many names or sets, ``query.query_number`` selects a part of them."""
     now_ms = max(state.now_ms, now_ms)
-    queues = _collectable_queues(state, now_ms, query.turn, query.limit)
+    queues = _collectable_queues(state, now_ms, query.query_number, query.limit)
     remaining = query.limit - sum([count for _, count in queues])
-    sets = _collectable_sets(state, now_ms, query.turn, remaining)
+    sets = _collectable_sets(state, now_ms, query.query_number, remaining)
     malformed = state.gc_index.malformed + state.docs.gc_index.malformed
     return Collectables(tuple(queues), tuple(sets), malformed)
 
 
-def _collectable_queues(state: State, now_ms: int, turn: int, limit: int) -> list[tuple[str, int]]:
+def _collectable_queues(
+    state: State, now_ms: int, query_number: int, limit: int
+) -> list[tuple[str, int]]:
     """Return ``(queue, task count)`` pairs for up to ``limit`` tasks."""
     queues = []
-    names, _ = state.gc_index.due(now_ms, turn)
+    names, _ = state.gc_index.due(now_ms, query_number)
     for name in names:
         count = min(_deletable_count(state.queues[name]), limit)
         if count:
@@ -77,11 +79,11 @@ def _collectable_queues(state: State, now_ms: int, turn: int, limit: int) -> lis
 
 
 def _collectable_sets(
-    state: State, now_ms: int, turn: int, limit: int
+    state: State, now_ms: int, query_number: int, limit: int
 ) -> list[tuple[str, str, tuple[str, ...]]]:
     """Return ``(namespace, key, doc ids)`` triples for up to ``limit`` docs."""
     sets = []
-    names, passes = state.docs.gc_index.due(now_ms, turn)
+    names, passes = state.docs.gc_index.due(now_ms, query_number)
     namespaces = [state.docs.sets_of(name) for name in names]
     set_count = sum(map(len, namespaces))
     # One query looks at only a slice of the namespaces, and a slice of their sets. ``passes`` counts how often the

@@ -24,16 +24,16 @@ from raftq_cluster.core.tables.queue import Queue, Task
 class _Budget:
     """How many more tasks a queue or a group may hold, and how many rate tokens it has left."""
 
-    def __init__(self, room: int, tokens: int) -> None:
-        self._room = room
+    def __init__(self, free_slots: int, tokens: int) -> None:
+        self._free_slots = free_slots
         self._tokens = tokens
 
     def charge(self, needs_token: bool) -> bool:
         """Count one more held task, and return whether it fits. Once one does not fit, no later one does."""
-        self._room -= 1
+        self._free_slots -= 1
         if needs_token:
             self._tokens -= 1
-        return self._room >= 0 and self._tokens >= 0
+        return self._free_slots >= 0 and self._tokens >= 0
 
 
 def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[FailedPart]:
@@ -49,9 +49,9 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
         group = task.traits.group
         if (name, group) not in group_budgets:
             queue = _existing_or_new_queue(state, name)
-            queue_budgets.setdefault(name, _Budget(queue.room(), queue.tokens(state.now_ms)))
+            queue_budgets.setdefault(name, _Budget(queue.free_slots(), queue.tokens(state.now_ms)))
             group_tokens = group_rates.available_tokens(state, queue, group)
-            group_budgets[name, group] = _Budget(queue.group_room(group), group_tokens)
+            group_budgets[name, group] = _Budget(queue.group_free_slots(group), group_tokens)
         fits_queue = queue_budgets[name].charge(needs_token)
         fits_group = group_budgets[name, group].charge(needs_token)
         if not (fits_queue and fits_group):
@@ -85,12 +85,12 @@ def rate_tokens_needed(
     return [(name, task.traits.group) for _, task, name, needs_token in newly_held if needs_token]
 
 
-def spend_rate_tokens(state: State, needed: Iterable[tuple[str, str]]) -> None:
+def consume_rate_tokens(state: State, needed: Iterable[tuple[str, str]]) -> None:
     """Use the tokens of ``rate_tokens_needed``. Call this after the changes, because a move may create its queue."""
     for name, group in needed:
         queue = state.queues[name]
-        queue.spend_token(state.now_ms)
-        group_rates.spend(state, queue, group)
+        queue.consume_token(state.now_ms)
+        group_rates.consume(state, queue, group)
         # If that was the last token, waiting claims must hear of the next one.
         state.rate_limits.update_waiting(queue, state.now_ms)
 
@@ -100,7 +100,7 @@ def _existing_or_new_queue(state: State, name: str) -> Queue:
     queue = state.queues.get(name)
     if queue is None:
         queue = Queue(name, made_by_taskq=False, effective=state.settings.resolve(name))
-        queue.spent_us = state.rate_limits.spent_us(name)
+        queue.empty_at_us = state.rate_limits.empty_at_us(name)
     return queue
 
 

@@ -1,11 +1,11 @@
 """Change settings, and apply them to the queues that they match.
 
 Each queue caches its effective settings. If a changed pattern matches very many queues, each log entry updates only
-``MAX_UPDATED`` of these caches, in the order of the queues' names. Until all are updated, ``State.outdated`` maps the
+``MAX_UPDATED`` of these caches, in the order of the queues' names. Until all are updated, ``State.pending_patterns`` maps the
 pattern to the name at which the next entry continues. An operation that names a queue or one of its tasks updates that
 queue first, so clients never see the old settings.
 
-After an import, the same walk through the queues reports their tasks to waiting claims; see ``announce_all``.
+After an import, the same walk through the queues reports their tasks to waiting claims; see ``notify_all``.
 """
 
 from itertools import islice
@@ -22,8 +22,8 @@ from raftq_cluster.core.tables.settings import LEASES, MAX_PATTERNS, SettingsRow
 MAX_UPDATED: Final = 500  # queues that one entry updates at most (a few milliseconds of work)
 _SETTINGS_IN_STATS: Final = [name for name in SettingsRow._fields if name in QueueStats._fields]
 _FROM_THE_START: Final = ""  # sorts before the name of every queue
-# The key in ``State.outdated`` for the walk after an import. It is no pattern, and as a prefix matches all queues.
-_ANNOUNCE_ALL: Final = ""
+# The key in ``State.pending_patterns`` for the walk after an import. It is no pattern, and as a prefix matches all queues.
+_NOTIFY_ALL: Final = ""
 _DONE: Final = Done()
 _TOO_MANY: Final = store_full("max_settings", MAX_PATTERNS)
 
@@ -59,33 +59,33 @@ def change(state: State, operation: op.ChangeSettings) -> Outcome:
 
 
 def apply_to_queues(state: State, pattern: str) -> None:
-    """Apply a pattern's changed settings: at once for a single queue, and through ``update_outdated`` for a prefix."""
+    """Apply a pattern's changed settings: at once for a single queue, and through ``update_pending`` for a prefix."""
     if pattern.endswith("*"):
-        state.outdated[pattern] = _FROM_THE_START
+        state.pending_patterns[pattern] = _FROM_THE_START
     elif pattern in state.queues:
         state.update_settings(state.queues[pattern])
 
 
-def announce_all(state: State) -> None:
-    """Have ``update_outdated`` report the claimable tasks of all queues to waiting claims."""
-    state.outdated[_ANNOUNCE_ALL] = _FROM_THE_START
+def notify_all(state: State) -> None:
+    """Have ``update_pending`` report the claimable tasks of all queues to waiting claims."""
+    state.pending_patterns[_NOTIFY_ALL] = _FROM_THE_START
 
 
-def update_outdated(state: State) -> None:
+def update_pending(state: State) -> None:
     """Update the next ``MAX_UPDATED`` queues that may have old settings, and announce them after an import."""
     remaining = MAX_UPDATED
-    while state.outdated and remaining:
-        pattern, next_name = next(iter(state.outdated.items()))
+    while state.pending_patterns and remaining:
+        pattern, next_name = next(iter(state.pending_patterns.items()))
         prefix = pattern.removesuffix("*")
         names = list(islice(state.queues.beginning_with(prefix, next_name), remaining + 1))
         for name in names[:remaining]:
             state.update_settings(state.queues[name])
-            if pattern == _ANNOUNCE_ALL:
-                state.announce(state.queues[name])
+            if pattern == _NOTIFY_ALL:
+                state.notify_waiters(state.queues[name])
         if len(names) > remaining:
-            state.outdated[pattern] = names[remaining]
+            state.pending_patterns[pattern] = names[remaining]
             return
-        del state.outdated[pattern]
+        del state.pending_patterns[pattern]
         remaining -= len(names)
 
 
@@ -105,7 +105,7 @@ def update_named(state: State, part: Any) -> None:
 def current_stats(state: State, queue: Queue) -> QueueStats:
     """Return a queue's statistics with the current settings, even if the queue has not been updated yet."""
     stats = queue.stats()
-    if not state.outdated:
+    if not state.pending_patterns:
         return stats
     # An empty queue with the current settings shows how these appear in statistics.
     new = Queue(queue.name, queue.made_by_taskq, state.settings.resolve(queue.name)).stats()

@@ -26,7 +26,7 @@ from raftq_cluster.core.outcomes import (
     Refused,
     TaskRow,
 )
-from raftq_cluster.core.patterns import ERRORS
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
 from raftq_cluster.core.permissions import READ, allows
 from raftq_cluster.core.snapshots.digest import digest
 from raftq_cluster.core.state import State
@@ -46,10 +46,10 @@ LISTED_EXAMPLES: Final = 5  # example ids per error in the answer to ``Failures`
 EXAMPLES: Final = 50  # and in the answer to ``OneFailure``
 
 
-def answer_in_steps(state: State, query: queries.Query, now_ms: int) -> Generator[None, None, Any]:
+def run_query(state: State, query: queries.Query, now_ms: int) -> Generator[None, None, Any]:
     """Answer a query, yielding between batches. ``now_ms`` is the current time."""
-    answer = _HANDLERS[type(query)](state, query, now_ms)
-    return (yield from answer) if isinstance(answer, Generator) else answer
+    result = _HANDLERS[type(query)](state, query, now_ms)
+    return (yield from result) if isinstance(result, Generator) else result
 
 
 # --- queues --------------------------------------------------------------------------------------
@@ -89,7 +89,7 @@ def _stuck_queues(
             for queue in queues
             if (at := queue.oldest_ready_at()) is not None
             and (queue.paused or at < query.since_ms)
-            and not queue.name.endswith(ERRORS)
+            and not queue.name.endswith(DEAD_LETTER_SUFFIX)
             and (query.grants is None or allows(query.grants, READ, queue.name))
         ]
         oldest = nsmallest(query.limit, oldest + stuck)
@@ -120,7 +120,7 @@ def _group_use(state: State, query: queries.GroupUse, _: int) -> tuple[int, int]
     if queue is None:
         return 0, 0
     limit = queue.max_running_per_group
-    claimed = 0 if limit is None else limit - queue.group_room(query.group)
+    claimed = 0 if limit is None else limit - queue.group_free_slots(query.group)
     return claimed, group_rates.next_claim_at(state, queue, query.group)
 
 

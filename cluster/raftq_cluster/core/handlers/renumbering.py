@@ -1,11 +1,11 @@
-"""Give new insertion numbers to a changed task that begins to wait for others, and to its followers.
+"""Give new insertion numbers to a changed task that begins to wait for others, and to its dependents.
 
 A link stores only an id, and ids can be reused. ``unblocking`` tells by insertion numbers (``seq``) which task is meant:
-a follower with a lower number than the task "a" waits for an earlier "a", which has ended. So a follower must get a
+a dependent with a lower number than the task "a" waits for an earlier "a", which has ended. So a dependent must get a
 higher number than the tasks that it waits for.
 
 A newly inserted task has the highest number anyway. But if a change makes task 3 wait for task 8, then task 3 is
-*renumbered* to the next free number, say 9. Now its own followers have too low numbers, so they are renumbered too, and
+*renumbered* to the next free number, say 9. Now its own dependents have too low numbers, so they are renumbered too, and
 so are theirs.
 
 One log entry must not take long. So a transaction is refused if the *cost* of renumbering is above ``MAX_COST``. A task
@@ -24,19 +24,19 @@ MAX_COST: Final = 1_000
 
 
 def renumber(state: State, task: Task) -> None:
-    """Give a blocked task the next insertion number. The timers and the lists of followers stay sorted by number."""
+    """Give a blocked task the next insertion number. The timers and the lists of dependents stay sorted by number."""
     state.touched.append(task.seq)  # for the applied hash
     state.save(task)  # for snapshots in progress
     state.timers.remove(task)
     state.seq = task.seq = state.seq + 1
     state.timers.add(task)
     for id_ in task.traits.after or ():
-        followers = state.links.followers[id_]
-        followers[task.id] = followers.pop(task.id)  # move it to the end
+        dependents = state.links.dependents[id_]
+        dependents[task.id] = dependents.pop(task.id)  # move it to the end
 
 
-def with_followers(state: State, task: Task) -> list[Task]:
-    """Return a task and its direct and indirect followers, in the order in which to renumber them.
+def with_dependents(state: State, task: Task) -> list[Task]:
+    """Return a task and its direct and indirect dependents, in the order in which to renumber them.
 
     If they cost more than ``MAX_COST``, the search stops early and returns only some of them. That cannot happen in a
     transaction that has passed ``is_too_costly``.
@@ -46,14 +46,14 @@ def with_followers(state: State, task: Task) -> list[Task]:
     cost = 1  # only to end the search; ``is_too_costly`` also counts the links of ``task``
     while to_visit:
         awaited = to_visit.pop()
-        for follower in state.links.followers.get(awaited.id, {}).values():
+        for dependent in state.links.dependents.get(awaited.id, {}).values():
             if cost > MAX_COST:
                 return list(by_id.values())
-            # A follower with a lower number waits for an earlier task that had the same id.
-            if follower.seq > awaited.seq and follower.id not in by_id:
-                by_id[follower.id] = follower
-                to_visit.append(follower)
-                cost += _cost(follower)
+            # A dependent with a lower number waits for an earlier task that had the same id.
+            if dependent.seq > awaited.seq and dependent.id not in by_id:
+                by_id[dependent.id] = dependent
+                to_visit.append(dependent)
+                cost += _cost(dependent)
     return sorted(by_id.values(), key=attrgetter("seq"))
 
 
@@ -66,11 +66,11 @@ def is_too_costly(
     """Return whether a transaction renumbers too much.
 
     An *item* of ``links`` is a task's position among the inserts followed by the changes, and the ids that it awaits.
-    Each changed task counts together with the followers that it has now. But the transaction itself can add followers:
+    Each changed task counts together with the dependents that it has now. But the transaction itself can add dependents:
     if one item makes B wait for C, and a later item makes C wait for D, then B is renumbered with C. So if an earlier
     item waits for a task that is renumbered, the tasks of all earlier items count too, which is simple and safe.
 
-    The real work can exceed the cost: above, B's followers are renumbered twice but counted once. But each item of such
+    The real work can exceed the cost: above, B's dependents are renumbered twice but counted once. But each item of such
     a chain adds the cost of all earlier ones, so n items cost about n * n, and ``MAX_COST`` allows about 30 of them.
     """
     cost = 0
@@ -80,10 +80,12 @@ def is_too_costly(
         is_change = position >= insert_count
         task = state.tasks.get(changes[position - insert_count][0]) if is_change else None
         if task is not None:  # found by ``Change.id``; inserts and missing tasks are not renumbered
-            renumbered = with_followers(state, task)
+            renumbered = with_dependents(state, task)
             cost += sum(map(_cost, renumbered))
-            gets_followers = not awaited_by_earlier_items.isdisjoint([one.id for one in renumbered])
-            if gets_followers:
+            gets_dependents = not awaited_by_earlier_items.isdisjoint(
+                [one.id for one in renumbered]
+            )
+            if gets_dependents:
                 cost += cost_of_earlier_items
         awaited_by_earlier_items.update(ids)
         cost_of_earlier_items += 1 + len(ids)

@@ -165,7 +165,7 @@ def _end(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
     unblocking.find_ended(state)
     # The next entries find out which groups have used up their rate.
     group_rates.mark_rate_changed(state, "*")
-    queue_settings.announce_all(state)
+    queue_settings.notify_all(state)
     return Imported(number)
 
 
@@ -218,7 +218,7 @@ def discard(state: State) -> None:
     state.gc_index = GcIndex()
     state.numbered_queues = NumberedQueues()
     state.settings = SettingsTable()
-    state.outdated = {}
+    state.pending_patterns = {}
     state.links = JobLinks()
     state.keys = IdempotencyTable(state.copies)
     state.rate_limits = RateLimits()

@@ -55,7 +55,7 @@ def transact(
             _store_claimant(state, row)
     doc_modification.apply_plan(state.docs, planned)
     state.touched += doc_modification.change_hash(planned)  # for the applied hash
-    return _answer(inserted, changed, planned, hidden, state.now_ms)
+    return _outcome(inserted, changed, planned, hidden, state.now_ms)
 
 
 def preview(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> Outcome:
@@ -79,7 +79,7 @@ def preview(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> O
     changed = tuple(
         [row._replace(claims=0, expired_leases=0) if row.id in resets else row for row in changed]
     )
-    return _answer(inserted, changed, planned, hidden, state.now_ms)
+    return _outcome(inserted, changed, planned, hidden, state.now_ms)
 
 
 def _unpack(operation: op.Transact) -> tuple[op.Transact, op.Modify, str]:
@@ -119,7 +119,7 @@ def _store_claimant(state: State, row: TaskRow) -> None:
     state.tasks[row.id].work = work_of(row)
 
 
-def _answer(
+def _outcome(
     inserted: tuple[TaskRow, ...],
     changed: tuple[TaskRow, ...],
     planned: doc_modification.Plan,

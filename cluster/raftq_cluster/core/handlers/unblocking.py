@@ -1,63 +1,63 @@
 """Remove the links to tasks that have ended, and unblock the tasks that have no link left.
 
-A *link* says that one task, the *follower*, waits for another task to end; ``handlers/job_links`` adds links. A task has
+A *link* says that one task, the *dependent*, waits for another task to end; ``handlers/job_links`` adds links. A task has
 *ended* when it is deleted, or is in a queue with ``gc=0``, such as ``/shop/report/done/gc=0``. Every other task is
-*live*, also one in a dead-letter queue. A follower is *blocked* until its last link is removed: its arrival time is
+*live*, also one in a dead-letter queue. A dependent is *blocked* until its last link is removed: its arrival time is
 ``BLOCKED_FROM_MS``, in the year 9900, plus the delay that begins once it is unblocked.
 
 One log entry removes only a limited number of links, so a new task can get the id of an ended task that still has
-followers. A link stores only that id. Insertion numbers (``seq``) tell which task it means, because a follower always
-has a higher number than the task that it waits for. If the live task "a" has the number 7, then follower 9 waits for
-it, but follower 5 waits for an earlier "a", which has ended. The followers of an id are sorted by number, so those of
+dependents. A link stores only that id. Insertion numbers (``seq``) tell which task it means, because a dependent always
+has a higher number than the task that it waits for. If the live task "a" has the number 7, then dependent 9 waits for
+it, but dependent 5 waits for an earlier "a", which has ended. The dependents of an id are sorted by number, so those of
 an ended task come first.
 
-At the end of each entry, ``Machine`` calls ``delete_abandoned_questions`` and ``remove_ended_links``.
+At the end of each entry, ``Machine`` calls ``delete_abandoned_signals`` and ``remove_ended_links``.
 """
 
 from itertools import islice
 from sys import maxsize
 
 from raftq_cluster.core.events import RELEASED
-from raftq_cluster.core.patterns import QUESTION
+from raftq_cluster.core.patterns import SIGNAL_MARKER
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
 from raftq_cluster.core.tables.queue import Task
 
 
 def _ended_below(state: State, id_: str) -> int:
-    """Return the insertion number below which the followers of an id wait for a task that has ended.
+    """Return the insertion number below which the dependents of an id wait for a task that has ended.
 
-    That is 7 in the example above. If no live task has the id, it is ``maxsize``, which covers all followers.
+    That is 7 in the example above. If no live task has the id, it is ``maxsize``, which covers all dependents.
     """
     task = state.tasks.get(id_)
     return maxsize if task is None or task.has_ended() else task.seq
 
 
 def remove_ended_links(state: State, limit: int) -> None:
-    """Remove up to ``limit`` links to tasks that have ended, and unblock the followers that have no link left."""
+    """Remove up to ``limit`` links to tasks that have ended, and unblock the dependents that have no link left."""
     links = state.links
     while (id_ := links.first_ended()) is not None:
         limit -= _remove_ended_links_to(state, id_, limit)
         if limit <= 0:
             return
-        links.ended.discard(id_)  # any remaining followers wait for a newer task with this id
+        links.ended.discard(id_)  # any remaining dependents wait for a newer task with this id
 
 
 def _remove_ended_links_to(state: State, id_: str, limit: int) -> int:
     """Remove up to ``limit`` links to an ended task with this id, and return how many."""
     ended_below = _ended_below(state, id_)
-    candidates = islice(state.links.followers[id_].values(), limit)
-    followers = [task for task in candidates if task.seq < ended_below]
-    for task in followers:
+    candidates = islice(state.links.dependents[id_].values(), limit)
+    dependents = [task for task in candidates if task.seq < ended_below]
+    for task in dependents:
         _remove_link(state, id_, task)
-    return len(followers)
+    return len(dependents)
 
 
-def remove_ended_links_of(state: State, follower: Task) -> None:
-    """Remove one follower's links to tasks that have ended, without waiting for ``remove_ended_links``."""
-    for id_ in list(follower.traits.after or ()):
-        if follower.seq < _ended_below(state, id_):
-            _remove_link(state, id_, follower)
+def remove_ended_links_of(state: State, dependent: Task) -> None:
+    """Remove one dependent's links to tasks that have ended, without waiting for ``remove_ended_links``."""
+    for id_ in list(dependent.traits.after or ()):
+        if dependent.seq < _ended_below(state, id_):
+            _remove_link(state, id_, dependent)
 
 
 def _remove_link(state: State, id_: str, task: Task) -> None:
@@ -89,25 +89,25 @@ def unblocked_at_ms(blocked_at_ms: int, now_ms: int) -> int:
 
 
 def find_ended(state: State) -> None:
-    """Find the ended tasks that still have followers, after an import."""
+    """Find the ended tasks that still have dependents, after an import."""
     links = state.links
     links.sort()
-    for id_, followers in links.followers.items():
-        oldest = next(iter(followers.values()))
+    for id_, dependents in links.dependents.items():
+        oldest = next(iter(dependents.values()))
         if oldest.seq < _ended_below(state, id_):
             links.end(id_)
 
 
-def delete_abandoned_questions(state: State) -> None:
-    """Delete the questions that have lost their last follower, because the job was cancelled or no longer waits.
+def delete_abandoned_signals(state: State) -> None:
+    """Delete the questions that have lost their last dependent, because the job was cancelled or no longer waits.
 
     A *question* is a task in a queue with ``/ask=`` in its name, on which a job waits for an answer.
     """
-    ids = state.links.lost_follower
+    ids = state.links.lost_dependent
     while ids:  # deleting a signal can abandon the signals that it waits for
         id_ = ids.pop()
         task = state.tasks.get(id_)
-        if task is None or id_ in state.links.followers:
+        if task is None or id_ in state.links.dependents:
             continue
-        if QUESTION in task.queue.name and not task.has_ended():
+        if SIGNAL_MARKER in task.queue.name and not task.has_ended():
             state.delete(task, "")

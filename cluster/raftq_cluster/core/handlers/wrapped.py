@@ -56,8 +56,8 @@ def run_when_full(state: State, wrapper: op.WhenFull) -> Outcome:
         return _HANDLERS_WHEN_FULL[kind](state, operation)
     # If the modification would be refused for another reason too, answer with that one, as a store with room would.
     grants = operation[3] if kind == op.RESTRICTED else None  # Restricted.grants
-    answer = reads.dry_run(state, DryRun(modify, grants))
-    return answer if isinstance(answer, Refused) else store_full(limit_name, limit)
+    outcome = reads.dry_run(state, DryRun(modify, grants))
+    return outcome if isinstance(outcome, Refused) else store_full(limit_name, limit)
 
 
 _HANDLERS_WHEN_FULL: Final[dict[int, Callable[[State, Any], Outcome]]] = {

@@ -31,7 +31,7 @@ from raftq_cluster.core.snapshots.snapshot import (
     RATE_CHANGED,
     READY,
     SETTING,
-    SPENT,
+    TOKEN_BUCKET,
     WAITING,
     Record,
 )
@@ -58,8 +58,8 @@ _NOT_EXPORTED: Final = (
     END,
 )
 # Kinds that are exported, but can differ after an import. The importing store merges ``FIRST_VERSIONS`` with its own,
-# and the rate tokens in ``SPENT`` depend on its clock.
-_NOT_HASHED: Final = (FIRST_VERSIONS, SPENT)
+# and the rate tokens in ``TOKEN_BUCKET`` depend on its clock.
+_NOT_HASHED: Final = (FIRST_VERSIONS, TOKEN_BUCKET)
 # Kinds that are counted, with the names of their counts.
 _COUNTED: Final = {
     SETTING: "settings",

@@ -58,7 +58,7 @@ class RecordLoader:
             snapshot.DOC: self._load_doc,
             snapshot.KEY: self._load_key,
             snapshot.FIRST_VERSIONS: self._load_first_versions,
-            snapshot.SPENT: self._load_spent,
+            snapshot.TOKEN_BUCKET: self._load_token_bucket,
             snapshot.OLD_SETTINGS: self._load_old_settings,
             snapshot.CHANGED_PATTERN: self._load_changed_pattern,
         }
@@ -76,9 +76,8 @@ class RecordLoader:
                 raise MachineError(f"record {number} is malformed") from error
 
     def _load_setting(self, record: Record) -> None:
-        if (
-            self._state.queues
-        ):  # they would keep their settings, and get these only in a restored machine
+        # Existing queues would keep their old settings, and get these only after a restore.
+        if self._state.queues:
             raise MachineError("settings stand where they cannot")
         if not self._state.settings.put(SettingsRow(*record[1:])):
             raise MachineError("there are too many settings")
@@ -87,8 +86,8 @@ class RecordLoader:
         """Make a queue the current one. A queue that was loaded before can only be repeated with the same fields."""
         _, name, *fields = record
         earlier_fields = self._loaded_fields(name)
-        is_repetition = self._is_import and earlier_fields == tuple(fields)
-        if earlier_fields is not None and not is_repetition:
+        is_continuation = self._is_import and earlier_fields == tuple(fields)
+        if earlier_fields is not None and not is_continuation:
             raise MachineError(f"the queue {name!a} stands where it cannot")
         self._queue_name = name
         self._queue = self._state.queues.get(name)
@@ -105,9 +104,8 @@ class RecordLoader:
     def _load_ready(self, record: Record) -> None:
         task = self._create_task(record)
         task.queue.add_ready(task)
-        if (
-            self._is_import and task.queue.spent_us
-        ):  # waiting claims must hear of the next rate token
+        # Waiting claims must be woken at the next rate token.
+        if self._is_import and task.queue.empty_at_us:
             self._state.rate_limits.update_waiting(task.queue, self._state.now_ms)
 
     def _load_unsorted(self, record: Record) -> None:
@@ -184,14 +182,14 @@ class RecordLoader:
         self._state.first_versions.restore(task_versions)
         self._state.numbered_queues.first_serials.restore(serials)
 
-    def _load_spent(self, record: Record) -> None:
-        """Load the used rate tokens of a queue or group; see ``RateLimits.store_spent``."""
-        _, name, spent_us, full_ms = record
+    def _load_token_bucket(self, record: Record) -> None:
+        """Load the used rate tokens of a queue or group; see ``RateLimits.store_bucket``."""
+        _, name, empty_at_us, full_ms = record
         if name in self._state.queues:
             raise MachineError(f"the rate tokens of {name!a} stand where they cannot")
         if self._is_import:  # the clock of the exporting store may have been ahead
-            spent_us = min(spent_us, self._state.now_ms * 1_000)
-        self._state.rate_limits.store_spent(name, spent_us, full_ms)
+            empty_at_us = min(empty_at_us, self._state.now_ms * 1_000)
+        self._state.rate_limits.store_bucket(name, empty_at_us, full_ms)
 
     def _load_old_settings(self, record: Record) -> None:
         _, name, *old = record
@@ -200,7 +198,7 @@ class RecordLoader:
     def _load_changed_pattern(self, record: Record) -> None:
         """Have the next log entries go on applying a pattern's new settings; see ``handlers/queue_settings``."""
         _, pattern, next_name = record
-        self._state.outdated[pattern] = next_name
+        self._state.pending_patterns[pattern] = next_name
 
     def _load_key(self, record: Record) -> None:
         _, key, *fields = record

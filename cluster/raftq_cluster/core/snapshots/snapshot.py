@@ -43,7 +43,7 @@ DOC_SET: Final = 7  # the doc records that follow belong to this set
 DOC: Final = 8
 IMPORT: Final = 9  # only if an import is in progress or has finished
 FIRST_VERSIONS: Final = 10  # where versions and serials start if a name is used again
-SPENT: Final = 11  # the used rate tokens of a queue or group; see ``tables/rate_tokens``
+TOKEN_BUCKET: Final = 11  # the used rate tokens of a queue or group; see ``tables/rate_tokens``
 LOCKED_BY: Final = 16  # after a ``DOC_SET``: the name of the access token that last locked the set
 GRACE: Final = 17  # only while leases are extended because of an outage; see ``tables/lease_grace``
 
@@ -65,7 +65,7 @@ _Task: TypeAlias = tuple[Positive, TaskRow]  # insertion number and fields
 _BySlot: TypeAlias = tuple[tuple[Annotated[int, Bounds(0, SLOTS - 1)], Positive], ...]
 _SizeBytes: TypeAlias = Annotated[int, Bounds(0, 2**31 - 1)]  # their sum must fit into 64 bits
 _AppliedHash: TypeAlias = Annotated[int, Bounds(0, None)]
-_SpentUs: TypeAlias = Annotated[int, Bounds(0, 2**63 - 1)]
+_EmptyAtUs: TypeAlias = Annotated[int, Bounds(0, 2**63 - 1)]
 
 RECORDS: Final[Mapping[int, Any]] = {
     # ``VERSION``, log index, log time, last insertion number, applied hash
@@ -82,7 +82,7 @@ RECORDS: Final[Mapping[int, Any]] = {
     # the first version of new sets of docs, first versions by task id, first serials by queue name
     FIRST_VERSIONS: tuple[Count, _BySlot, _BySlot],
     # queue or group, time up to which its tokens are used, time at which it has all of them again
-    SPENT: tuple[str, _SpentUs, Moment],
+    TOKEN_BUCKET: tuple[str, _EmptyAtUs, Moment],
     LOCKED_BY: tuple[str],
     # end of the last outage, time until which leases are extended, whether a new outage was noted after the last entry
     GRACE: tuple[Count, Count, bool],
@@ -129,12 +129,14 @@ class Snapshot:
             ((GRACE, *grace) for grace in state.grace.records(state.now_ms)),
             _first_version_records(state),
             # Rate tokens and settings, which must be known when the queues are created.
-            # Used tokens are in ``rate_limits`` for groups and empty queues, and in ``Queue.spent_us`` for the rest.
-            ((SPENT, *spent) for spent in limits.items()),
-            self._spent_records(queues) if state.has_limits() else [],
-            ((GROUP_THROTTLED, key, ms) for key, (ms, _) in list(limits.resting.items())),
+            # Used tokens are in ``rate_limits`` for groups and empty queues, and in ``Queue.empty_at_us`` for the rest.
+            ((TOKEN_BUCKET, *bucket) for bucket in limits.items()),
+            self._token_bucket_records(queues) if state.has_limits() else [],
+            ((GROUP_THROTTLED, key, ms) for key, (ms, _) in list(limits.throttled.items())),
             ((RATE_CHANGED, key) for key in list(limits.rate_changed)),
-            self._changed_pattern_records(queues, dict(state.outdated)) if state.outdated else [],
+            self._changed_pattern_records(queues, dict(state.pending_patterns))
+            if state.pending_patterns
+            else [],
             ((SETTING, *row) for row in state.settings.rows()),
             # The contents. ``numbered_queues`` are the empty queues whose next serial is remembered.
             self._queue_records(queues),
@@ -160,15 +162,15 @@ class Snapshot:
         self._records = iter(())
         self._state.set_snapshot_copies(self._copies.removed_from(self._state.copies))
 
-    def _spent_records(self, queues: list[Queue]) -> Iterator[Record]:
-        """Yield a ``SPENT`` record for each queue that has used rate tokens."""
+    def _token_bucket_records(self, queues: list[Queue]) -> Iterator[Record]:
+        """Yield a ``TOKEN_BUCKET`` record for each queue that has used rate tokens."""
         for queue in queues:
             # If the queue was copied for this snapshot, the copy can have used tokens although the queue has none now.
             was_copied = queue.epoch >= self._copies.epoch
-            if queue.spent_us or was_copied:
-                spent = self._read_queue(queue).spent
-                if spent is not None:
-                    yield (SPENT, *spent)
+            if queue.empty_at_us or was_copied:
+                bucket = self._read_queue(queue).bucket
+                if bucket is not None:
+                    yield (TOKEN_BUCKET, *bucket)
 
     def _changed_pattern_records(
         self, queues: list[Queue], patterns: dict[str, str]

@@ -93,7 +93,7 @@ class DocSet:
     def count(self) -> int:
         return len(self.docs)
 
-    def answer_bytes(self) -> int:
+    def response_bytes(self) -> int:
         """Return the estimated size of an answer that contains all docs of the set."""
         return sum([ROW_BYTES + len(doc.value) for doc in self.docs.values()])
 
@@ -176,23 +176,23 @@ class DocStore:
         space = self._namespaces.get(namespace)
         return None if space is None else space.sets.get(key)
 
-    def has_room_for(self, empty_sets: int) -> bool:
+    def has_capacity_for(self, empty_sets: int) -> bool:
         """Return whether this many more empty sets stay within ``MAX_EMPTY_SETS``."""
         return self._empty + empty_sets <= MAX_EMPTY_SETS
 
     def claim_refusal(self, claimed: Sequence[DocSet | None], token: str) -> Refused | None:
         """Return a refusal if a claim would exceed a limit on empty sets. None in ``claimed`` is a new set."""
-        if not self.has_room_for(claimed.count(None)):
+        if not self.has_capacity_for(claimed.count(None)):
             return store_full("max_empty_sets", MAX_EMPTY_SETS)
-        share = MAX_EMPTY_SETS // 2
+        quota = MAX_EMPTY_SETS // 2
         # The token is charged for each new set, and for each empty set that is not charged to it yet.
         adds_empty_set = [
             doc_set is None or (not doc_set.count() and doc_set.token != token)
             for doc_set in claimed
         ]
-        if token and self._empty_by_token.get(token, 0) + sum(adds_empty_set) > share:
+        if token and self._empty_by_token.get(token, 0) + sum(adds_empty_set) > quota:
             return store_full(
-                "max_empty_sets", MAX_EMPTY_SETS, f", and the share of one token {share}"
+                "max_empty_sets", MAX_EMPTY_SETS, f", and the share of one token {quota}"
             )
         return None
 

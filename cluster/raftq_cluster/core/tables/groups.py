@@ -42,15 +42,15 @@ def _claimable_count(load: _Load, max_held: int) -> int:
 class Group(Generic[T]):
     """The tasks of one group. The unnamed group has the name ""."""
 
-    __slots__ = ("held", "is_in_line", "name", "ready", "recorded_load", "turn")
+    __slots__ = ("held", "is_scheduled", "name", "ready", "recorded_load", "seq")
 
     def __init__(self, name: str, ready: ReadyTasks[T]) -> None:
         self.name = name
         self.ready = ready
         self.held = 0  # stays 0 in the unnamed group; see ``GroupedReady.add_held``
-        self.is_in_line = False
+        self.is_scheduled = False
         # These two have a meaning only while the group is in a line.
-        self.turn = 0
+        self.seq = 0
         # The load with which the group is in its line and in the totals. It lags behind ``load()`` until
         # ``_reposition``, which needs the old load to take the group out again.
         self.recorded_load: _Load = (0, 0, False)
@@ -61,7 +61,7 @@ class Group(Generic[T]):
         return len(self.ready), self.held, has_limit
 
 
-_turn: Final = attrgetter("turn")
+_by_seq: Final = attrgetter("seq")
 
 
 class GroupedReady(Generic[T]):
@@ -75,12 +75,12 @@ class GroupedReady(Generic[T]):
     __slots__ = (
         "_group_count_by_load",
         "_groups",
-        "_last_turn",
-        "_lines",
+        "_last_seq",
         "_max_held",
         "_owner",
         "_ready_total",
-        "_resting",
+        "_run_queues",
+        "_throttled",
         "claimable_total",
     )
 
@@ -91,9 +91,9 @@ class GroupedReady(Generic[T]):
         self._ready_total = 0  # the ready tasks of all groups
 
         # Whose turn it is. A group is in a line if it has ready tasks and does not rest.
-        self._lines: dict[int, SortedList[Group[T]]] = {}  # by the groups' number of held tasks
-        self._last_turn = 0
-        self._resting: set[str] = set()  # groups that wait for a rate token
+        self._run_queues: dict[int, SortedList[Group[T]]] = {}  # by number of held tasks
+        self._last_seq = 0
+        self._throttled: set[str] = set()  # groups that wait for a rate token
 
         # Totals over the groups in the lines; see ``_update_totals``.
         self.claimable_total = 0  # the ready tasks that can be claimed now
@@ -109,9 +109,9 @@ class GroupedReady(Generic[T]):
 
     def groups(self) -> Iterator[Group[T]]:
         """Yield the groups that are in a line in the order of their turns, and then the other groups by name."""
-        yield from merge(*self._lines.values(), key=_turn)
+        yield from merge(*self._run_queues.values(), key=_by_seq)
         yield from sorted(
-            [group for group in self._groups.values() if not group.is_in_line],
+            [group for group in self._groups.values() if not group.is_scheduled],
             key=attrgetter("name"),
         )
 
@@ -166,17 +166,17 @@ class GroupedReady(Generic[T]):
         group.held += delta
         self._reposition(group)
 
-    def set_resting(self, name: str, rests: bool) -> None:
-        """Set whether a group rests. The tasks of a resting group cannot be claimed."""
-        if rests == (name in self._resting):
+    def set_throttled(self, name: str, is_throttled: bool) -> None:
+        """Set whether a group rests. The tasks of a throttled group cannot be claimed."""
+        if is_throttled == (name in self._throttled):
             return
-        if rests:
-            self._resting.add(name)
+        if is_throttled:
+            self._throttled.add(name)
         else:
-            self._resting.remove(name)
+            self._throttled.remove(name)
         self._reposition(self.group_for(name))
 
-    def room(self, name: str) -> int:
+    def free_slots(self, name: str) -> int:
         """Return how many more tasks of a group may be held."""
         group = self._groups.get(name)
         return self._max_held - (0 if group is None else group.held)
@@ -199,8 +199,10 @@ class GroupedReady(Generic[T]):
     def _next_group(self) -> Group[T]:
         """Return the group whose turn it is."""
         max_held = self._max_held
-        firsts = [line.first() for held, line in self._lines.items() if held < max_held]
-        return firsts[0] if len(firsts) == 1 else min(firsts, key=_turn)
+        firsts = [
+            run_queue.first() for held, run_queue in self._run_queues.items() if held < max_held
+        ]
+        return firsts[0] if len(firsts) == 1 else min(firsts, key=_by_seq)
 
     def _reposition(self, group: Group[T], *, is_taken: bool = False) -> None:
         """Move a group that has changed to the right line, and update the totals.
@@ -211,62 +213,62 @@ class GroupedReady(Generic[T]):
         _, held_before, _has_limit = before
         ready_after, held_after, _has_limit = after
 
-        if ready_after == 0 or group.name in self._resting:
-            self._set_aside(group)
-        elif self._goes_last(group, before, after, is_taken):
-            self._last_turn += 1
-            self._leave_line(group)
-            self._enter_line(group, self._last_turn)
+        if ready_after == 0 or group.name in self._throttled:
+            self._unschedule(group)
+        elif self._moves_to_back(group, before, after, is_taken):
+            self._last_seq += 1
+            self._dequeue(group)
+            self._enqueue(group, self._last_seq)
         elif held_after != held_before:  # another line, with the same turn
-            self._leave_line(group)
-            self._enter_line(group, group.turn)
+            self._dequeue(group)
+            self._enqueue(group, group.seq)
         else:  # the same place in the same line
             self._update_totals(before, -1)
             self._update_totals(after, 1)
             group.recorded_load = after
 
-    def _goes_last(self, group: Group[T], before: _Load, after: _Load, is_taken: bool) -> bool:
+    def _moves_to_back(self, group: Group[T], before: _Load, after: _Load, is_taken: bool) -> bool:
         """Return whether a group that belongs in a line gets a new turn, behind all other groups.
 
         It does if it has just had its turn, was in no line, or has dropped below its limit. While a group is at its
         limit, claims skip it and its turn grows old. With that turn, it would overtake the groups that are waiting.
         """
-        if is_taken or not group.is_in_line:
+        if is_taken or not group.is_scheduled:
             return True
         was_at_limit = _claimable_count(before, self._max_held) == 0
         return was_at_limit and _claimable_count(after, self._max_held) > 0
 
-    def _set_aside(self, group: Group[T]) -> None:
+    def _unschedule(self, group: Group[T]) -> None:
         """Take a group out of its line, and forget the group if it has no ready task and its ``held`` is 0."""
-        self._leave_line(group)
+        self._dequeue(group)
         if len(group.ready) == 0 and group.held == 0:
             del self._groups[group.name]
 
-    def _enter_line(self, group: Group[T], turn: int) -> None:
+    def _enqueue(self, group: Group[T], seq: int) -> None:
         """Put a group into the line for its current load."""
-        group.is_in_line = True
-        group.turn = turn
+        group.is_scheduled = True
+        group.seq = seq
         group.recorded_load = group.load()
-        line = self._lines.get(group.held)
-        if line is None:
-            line = self._lines[group.held] = SortedList(_turn)
-        line.add(group)
+        run_queue = self._run_queues.get(group.held)
+        if run_queue is None:
+            run_queue = self._run_queues[group.held] = SortedList(_by_seq)
+        run_queue.add(group)
         self._update_totals(group.recorded_load, 1)
 
-    def _leave_line(self, group: Group[T]) -> None:
+    def _dequeue(self, group: Group[T]) -> None:
         """Take a group out of its line, if it is in one."""
-        if not group.is_in_line:
+        if not group.is_scheduled:
             return
         _, held, _has_limit = group.recorded_load
-        line = self._lines[held]
-        if line.first() is group:
-            line.take_first()
+        run_queue = self._run_queues[held]
+        if run_queue.first() is group:
+            run_queue.take_first()
         else:
-            line.remove(group)
-        if not line:
-            del self._lines[held]
+            run_queue.remove(group)
+        if not run_queue:
+            del self._run_queues[held]
         self._update_totals(group.recorded_load, -1)
-        group.is_in_line = False
+        group.is_scheduled = False
 
     def _update_totals(self, load: _Load, sign: int) -> None:
         """Add a group with this load to the totals (``sign`` is 1), or subtract it (-1)."""

@@ -23,7 +23,7 @@ from raftq_cluster.core.operations import UNLIMITED, Operation, is_new_work
 from raftq_cluster.core.outcomes import Outcome, Refused, store_full
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
 from raftq_cluster.core.tables.stored_outcomes import (
-    REPEATED_CLAIM,
+    REPLAYED_CLAIM,
     Fields,
     pack_outcome,
     unpack_outcome,
@@ -107,17 +107,17 @@ class IdempotencyTable:
         if len(self) < MAX_KEYS and self.size_bytes < MAX_KEY_BYTES // 2:
             return None  # below all of the limits and shares that follow
         if is_new_work(operation):
-            max_keys, max_bytes, share = MAX_KEYS, MAX_KEY_BYTES, MAX_KEY_BYTES // 2
+            max_keys, max_bytes, quota = MAX_KEYS, MAX_KEY_BYTES, MAX_KEY_BYTES // 2
         else:
-            max_keys, max_bytes, share = 2 * MAX_KEYS, 2 * MAX_KEY_BYTES, 3 * MAX_KEY_BYTES // 4
+            max_keys, max_bytes, quota = 2 * MAX_KEYS, 2 * MAX_KEY_BYTES, 3 * MAX_KEY_BYTES // 4
         if len(self) >= max_keys:
             return store_full("max_stored_keys", max_keys)
         if self.size_bytes >= max_bytes:
             return store_full("max_stored_key_bytes", max_bytes)
         full_key: str = operation[1]  # type: ignore[assignment,misc] # only operations with a key get here
         _, _, token_name = full_key.partition(" ")
-        if self._bytes_by_token.get(token_name.encode(), 0) >= share:
-            advice = f", and the share of one token {share}"
+        if self._bytes_by_token.get(token_name.encode(), 0) >= quota:
+            advice = f", and the share of one token {quota}"
             return store_full("max_stored_key_bytes", MAX_KEY_BYTES, advice)
         return None
 
@@ -138,16 +138,16 @@ class IdempotencyTable:
         self._block_of[key] = block
         self.size_bytes += record.size_bytes
         stored = record.fingerprint_and_token
-        token_has_share = len(stored) > FINGERPRINT_BYTES and stored[FINGERPRINT_BYTES] != _STAR
-        if token_has_share:
+        token_has_quota = len(stored) > FINGERPRINT_BYTES and stored[FINGERPRINT_BYTES] != _STAR
+        if token_has_quota:
             token = stored[FINGERPRINT_BYTES:]
             self._bytes_by_token[token] = self._bytes_by_token.get(token, 0) + record.size_bytes
 
-    def note_repeated(self, key: str) -> None:
+    def mark_replayed(self, key: str) -> None:
         """Record that a claim's client has come back for its tasks, so that ``leases.withdraw`` leaves them held."""
         block = self._block_of[key]
         save_before_change(self.copies, block)
-        block.records[key] = block.records[key]._replace(outcome_kind=REPEATED_CLAIM)
+        block.records[key] = block.records[key]._replace(outcome_kind=REPLAYED_CLAIM)
 
     def forget(self, key: str) -> None:
         """Delete the record under a key, which must be in use."""
@@ -158,8 +158,8 @@ class IdempotencyTable:
         record = block.records.pop(key)
         self.size_bytes -= record.size_bytes
         stored = record.fingerprint_and_token
-        token_has_share = len(stored) > FINGERPRINT_BYTES and stored[FINGERPRINT_BYTES] != _STAR
-        if token_has_share:
+        token_has_quota = len(stored) > FINGERPRINT_BYTES and stored[FINGERPRINT_BYTES] != _STAR
+        if token_has_quota:
             token = stored[FINGERPRINT_BYTES:]
             self._bytes_by_token[token] -= record.size_bytes
             if not self._bytes_by_token[token]:

@@ -1,8 +1,8 @@
-"""An index from a task's id to its *followers*: the tasks that wait for it to end.
+"""An index from a task's id to its *dependents*: the tasks that wait for it to end.
 
-Each id in the field ``after`` of a follower is one *link*. The index is derived from these fields, so snapshots do not
+Each id in the field ``after`` of a dependent is one *link*. The index is derived from these fields, so snapshots do not
 contain it. ``State`` keeps it up to date when tasks come and go. ``handlers/unblocking`` has the rules: until its last
-link is removed, a follower is *blocked*, which means that it has an arrival time far in the future.
+link is removed, a dependent is *blocked*, which means that it has an arrival time far in the future.
 """
 
 from heapq import heappop, heappush
@@ -20,40 +20,42 @@ _by_seq = attrgetter("seq")
 
 
 class JobLinks:
-    """The followers of each task id, sorted by their insertion numbers (``seq``)."""
+    """The dependents of each task id, sorted by their insertion numbers (``seq``)."""
 
-    __slots__ = ("_ended_heap", "ended", "followers", "lost_follower")
+    __slots__ = ("_ended_heap", "dependents", "ended", "lost_dependent")
 
     def __init__(self) -> None:
-        self.followers: dict[str, dict[str, Task]] = {}  # awaited id -> follower's id -> follower
-        # Ids of ended tasks that still have followers. Each log entry unblocks a limited number of followers.
+        self.dependents: dict[
+            str, dict[str, Task]
+        ] = {}  # awaited id -> dependent's id -> dependent
+        # Ids of ended tasks that still have dependents. Each log entry unblocks a limited number of dependents.
         self.ended: set[str] = set()
         self._ended_heap: list[str] = []  # a heap of the ids in ``ended``; may contain stale ids
-        # Ids of tasks that lost a follower in this log entry because the follower was deleted or changed.
-        # ``State.drop_links`` fills the list, and ``delete_abandoned_questions`` empties it in the same entry.
-        self.lost_follower: list[str] = []
+        # Ids of tasks that lost a dependent in this log entry because the dependent was deleted or changed.
+        # ``State.drop_links`` fills the list, and ``delete_abandoned_signals`` empties it in the same entry.
+        self.lost_dependent: list[str] = []
 
     def add(self, task: Task) -> None:
-        """Register a task as a follower of each id in its ``after``."""
+        """Register a task as a dependent of each id in its ``after``."""
         for id_ in task.traits.after or ():
-            self.followers.setdefault(id_, {})[task.id] = task
+            self.dependents.setdefault(id_, {})[task.id] = task
 
     def remove(self, id_: str, task: Task) -> None:
-        """Remove the link from the follower ``task`` to the awaited ``id_``."""
-        followers = self.followers.get(id_, {})
-        followers.pop(task.id, None)
-        if not followers:
-            self.followers.pop(id_, None)
+        """Remove the link from the dependent ``task`` to the awaited ``id_``."""
+        dependents = self.dependents.get(id_, {})
+        dependents.pop(task.id, None)
+        if not dependents:
+            self.dependents.pop(id_, None)
             self.ended.discard(id_)
 
     def end(self, id_: str) -> None:
         """Note that a task has ended."""
-        if id_ in self.followers and id_ not in self.ended:
+        if id_ in self.dependents and id_ not in self.ended:
             self.ended.add(id_)
             heappush(self._ended_heap, id_)
 
     def first_ended(self) -> str | None:
-        """Return the smallest id of an ended task that still has followers, or None. All nodes choose alike."""
+        """Return the smallest id of an ended task that still has dependents, or None. All nodes choose alike."""
         while self._ended_heap:
             if self._ended_heap[0] in self.ended:
                 return self._ended_heap[0]
@@ -61,9 +63,9 @@ class JobLinks:
         return None
 
     def sort(self) -> None:
-        """Sort the followers by insertion number, after they were loaded from a snapshot or an import."""
-        for id_, followers in self.followers.items():
-            if len(followers) > 1:
-                self.followers[id_] = {
-                    task.id: task for task in sorted(followers.values(), key=_by_seq)
+        """Sort the dependents by insertion number, after they were loaded from a snapshot or an import."""
+        for id_, dependents in self.dependents.items():
+            if len(dependents) > 1:
+                self.dependents[id_] = {
+                    task.id: task for task in sorted(dependents.values(), key=_by_seq)
                 }

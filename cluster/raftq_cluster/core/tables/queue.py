@@ -15,9 +15,9 @@ from sys import maxsize
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.compiler_hints import mypyc_attr
-from raftq_cluster.core.field_types import RareFields
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
-from raftq_cluster.core.patterns import ERRORS
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.groups import GroupedReady
 from raftq_cluster.core.tables.prng import Prng
@@ -93,7 +93,7 @@ class Task(Item):
                 work.expired_leases,
                 " ".join(traits.after) if traits.after else "",
                 traits.group,
-                traits.rare,
+                traits.optional,
             ),
         )
 
@@ -137,7 +137,7 @@ class SavedQueue(NamedTuple):
     """The data of a queue that a snapshot stores."""
 
     header: tuple[str, int, bool]  # ``name``, ``next_serial`` and ``made_by_taskq``
-    spent: tuple[str, int, int] | None  # the arguments of ``RateLimits.store_spent``
+    bucket: tuple[str, int, int] | None  # the arguments of ``RateLimits.store_bucket``
     effective: SettingsRow
     ready: Iterable[Task | None]  # can be iterated once; None is a marker, see ``marked_view``
     waiting: Iterable[Task]  # can be iterated once
@@ -162,6 +162,7 @@ class Queue(Owner):
         "deadlines",
         "deletable_from_ms",
         "effective",
+        "empty_at_us",
         "epoch",
         "groups",
         "has_lease_bounds",
@@ -181,7 +182,6 @@ class Queue(Owner):
         "ready",
         "serials",
         "size",
-        "spent_us",
         "waiting",
     )
 
@@ -236,7 +236,7 @@ class Queue(Owner):
         # Serial -> task. A claim adds its task, because TaskQ's verbs accept only the serials of claimed tasks.
         self.serials: dict[int, Task] = {}
 
-        self.spent_us = 0  # the rate's tokens up to this time are used; see ``rates``
+        self.empty_at_us = 0  # the rate's tokens up to this time are used; see ``rates``
         self.apply_settings(effective)
 
     def use_groups(self) -> GroupedReady[Task]:
@@ -263,7 +263,7 @@ class Queue(Owner):
         else:
             self.is_sorted = False
             self.ready.add_unsorted(task)
-        if task.traits.rare:
+        if task.traits.optional:
             self._schedule_expiry(task)
         ages, age = self.ages, task.at >> BUCKET_SHIFT
         ages[age] = ages.get(age, 0) + 1
@@ -289,8 +289,8 @@ class Queue(Owner):
 
     def _schedule_expiry(self, task: Task) -> None:
         """Set the deadline of a ready task with ``expires_ms``, unless it was claimed, finished or dead-lettered."""
-        expires_ms = RareFields(*task.traits.rare).expires_ms
-        is_dead_lettered = task.traits.origin or self.name.endswith(ERRORS)
+        expires_ms = OptionalFields(*task.traits.optional).expires_ms
+        is_dead_lettered = task.traits.origin or self.name.endswith(DEAD_LETTER_SUFFIX)
         if expires_ms and not (task.work.claims or is_dead_lettered or task.has_ended()):
             if self.deadlines is None:
                 self.deadlines = Deadlines()
@@ -353,7 +353,7 @@ class Queue(Owner):
             self.groups.set_max_held(self.max_running_per_group or maxsize)
         self.rate = None if effective.rate is None else parse_rate(effective.rate)
         if self.rate is None:
-            self.spent_us = 0  # so a rate that is set later begins with all its tokens
+            self.empty_at_us = 0  # so a rate that is set later begins with all its tokens
         rate = effective.rate_per_group
         self.rate_per_group = None if rate is None else parse_rate(rate)
         self.lease_ms = effective.clamp_lease_ms(0)
@@ -367,24 +367,24 @@ class Queue(Owner):
         """Return whether ``count`` additional tasks stay within ``max_tasks``."""
         return self.max_tasks is None or self.size + count <= self.max_tasks
 
-    def room(self) -> int:
+    def free_slots(self) -> int:
         """Return how many more tasks ``max_running`` allows to be held; can be negative after it was lowered."""
         return maxsize if self.max_running is None else self.max_running - self.held
 
-    def group_room(self, group: str) -> int:
+    def group_free_slots(self, group: str) -> int:
         """Return how many more tasks of a group ``max_running_per_group`` allows to be held."""
         if self.max_running_per_group is None or not group:
             return maxsize
-        return self.max_running_per_group if self.groups is None else self.groups.room(group)
+        return self.max_running_per_group if self.groups is None else self.groups.free_slots(group)
 
     def tokens(self, now_ms: int) -> int:
         """Return how many claims the queue's rate allows now."""
-        return maxsize if self.rate is None else self.rate.tokens(self.spent_us, now_ms)
+        return maxsize if self.rate is None else self.rate.tokens(self.empty_at_us, now_ms)
 
-    def spend_token(self, now_ms: int) -> None:
+    def consume_token(self, now_ms: int) -> None:
         """Use one rate token, if the queue has a rate."""
         if self.rate is not None:
-            self.spent_us = self.rate.spend(self.spent_us, now_ms)
+            self.empty_at_us = self.rate.consume(self.empty_at_us, now_ms)
 
     def claimable_count(self, now_ms: int) -> int:
         """Return how many tasks can be claimed now. Every claim asks this method first.
@@ -394,7 +394,9 @@ class Queue(Owner):
         if self.paused or (self.deadlines is not None and self.deadlines.is_due(now_ms)):
             return 0
         free = len(self.ready) if self.groups is None else self.groups.claimable_total
-        return max(0, min(free, self.room(), self.tokens(now_ms))) if self.is_limited else free
+        return (
+            max(0, min(free, self.free_slots(), self.tokens(now_ms))) if self.is_limited else free
+        )
 
     def clear(self) -> None:
         """Drop all references to tasks, without changing the tasks. The queue is unusable afterwards."""
@@ -406,11 +408,11 @@ class Queue(Owner):
         """Return the queue's current data for a snapshot."""
         # The time at which the rate's token bucket is full again; 0 if no token was spent.
         full_ms = 0
-        if self.rate is not None and self.spent_us:
-            full_ms = self.rate.full_ms(self.spent_us)
+        if self.rate is not None and self.empty_at_us:
+            full_ms = self.rate.full_ms(self.empty_at_us)
         return SavedQueue(
             header=(self.name, self.next_serial, self.made_by_taskq),
-            spent=(self.name, self.spent_us, full_ms) if full_ms else None,
+            bucket=(self.name, self.empty_at_us, full_ms) if full_ms else None,
             effective=self.effective,
             ready=self.ready.marked_view(),
             waiting=self.waiting.view(),
@@ -440,7 +442,9 @@ class Queue(Owner):
             max_running=self.max_running,
             rate=self.effective.rate,
             max_running_per_group=self.max_running_per_group,
-            next_claim_at=self.rate.next_ms(self.spent_us) if self.rate and self.spent_us else None,
+            next_claim_at=self.rate.next_ms(self.empty_at_us)
+            if self.rate and self.empty_at_us
+            else None,
             max_tasks=self.max_tasks,
             max_expired_leases=self.effective.max_expired_leases,
             rate_per_group=self.effective.rate_per_group,

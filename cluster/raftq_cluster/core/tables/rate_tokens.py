@@ -1,13 +1,13 @@
 """Track which rate-limited queues and groups wait for their next token, and remember used tokens.
 
-A *token* allows one claim. The used tokens of a queue or group are one timestamp, ``spent_us``: all tokens that were
+A *token* allows one claim. The used tokens of a queue or group are one timestamp, ``empty_at_us``: all tokens that were
 generated up to that time are used (see ``rates``). A queue with tasks stores it itself. This table stores it for empty
 queues, and for the groups of queues with a ``rate_per_group``. The key of a group is "QUEUE GROUP", which cannot be
 mistaken for a queue because names contain no spaces.
 
 ``State`` wakes the queues that wait for a token. ``handlers/group_rates`` wakes the throttled groups, and reevaluates a
 group when its rate has changed. One log entry handles only a limited number of queues and groups, so their state does
-not follow from ``spent_us`` and the log time. Snapshots therefore store all four tables as they are.
+not follow from ``empty_at_us`` and the log time. Snapshots therefore store all four tables as they are.
 """
 
 from collections.abc import Iterator
@@ -35,9 +35,9 @@ def is_group_key(name: str) -> bool:
     return " " in name
 
 
-def wake_ms(rate: Rate, spent_us: int) -> int:
+def wake_ms(rate: Rate, empty_at_us: int) -> int:
     """Return the time of the next token, rounded up to ``WAKE_MS``, or 0 if no token has been used."""
-    return (rate.next_ms(spent_us) + WAKE_MS - 1) // WAKE_MS * WAKE_MS if spent_us else 0
+    return (rate.next_ms(empty_at_us) + WAKE_MS - 1) // WAKE_MS * WAKE_MS if empty_at_us else 0
 
 
 def rate_of(settings: SettingsTable, name: str) -> Rate | None:
@@ -51,17 +51,17 @@ def rate_of(settings: SettingsTable, name: str) -> Rate | None:
 class RateLimits:
     """The rate limit state that is not stored in the queues themselves."""
 
-    __slots__ = ("_spent", "rate_changed", "resting", "waiting")
+    __slots__ = ("_buckets", "rate_changed", "throttled", "waiting")
 
     def __init__(self) -> None:
-        # Empty queue or group -> the time at which all its tokens are available again. Its ``spent_us`` is the extra
+        # Empty queue or group -> the time at which all its tokens are available again. Its ``empty_at_us`` is the extra
         # number of ``Deadlines``, which the other two tables do not use.
-        self._spent = Deadlines()
+        self._buckets = Deadlines()
         # Queue with ready tasks but no token -> time of its next token. See ``update_waiting``.
         self.waiting = Deadlines()
 
         # ``handlers/group_rates`` fills and empties these two.
-        self.resting = Deadlines()  # group without a token -> time of its next token
+        self.throttled = Deadlines()  # group without a token -> time of its next token
         # An ordered set of the groups whose rate has changed, and for which it is not decided yet whether they rest.
         self.rate_changed: dict[str, None] = {}
 
@@ -72,7 +72,7 @@ class RateLimits:
         """
         due_ms = 0
         if queue.rate is not None and queue.ready and not queue.paused:
-            due_ms = wake_ms(queue.rate, queue.spent_us)
+            due_ms = wake_ms(queue.rate, queue.empty_at_us)
         if due_ms > now_ms:
             self.waiting.put(queue.name, due_ms)
         else:
@@ -80,53 +80,54 @@ class RateLimits:
 
     def advance(self, settings: SettingsTable, now_ms: int) -> Iterator[str]:
         """Let time pass, and yield some waiting queues whose token is available. Iterating removes them."""
-        spent = self._spent
+        buckets = self._buckets
         for _ in range(_MAX_STEPS):
             # Above ``MAX_KEPT``, forget buckets that have not refilled yet, which gives them all their tokens early.
-            is_overfull = len(spent) > MAX_KEPT
-            if not (is_overfull or spent.is_due(now_ms)):
+            is_overfull = len(buckets) > MAX_KEPT
+            if not (is_overfull or buckets.is_due(now_ms)):
                 break
-            name = spent.first()
-            rate, spent_us = rate_of(settings, name), spent.number_of(name)
-            if not is_overfull and rate is not None and rate.full_ms(spent_us) > now_ms:
-                spent.put(name, rate.full_ms(spent_us), spent_us)  # the rate was lowered meanwhile
+            name = buckets.first()
+            rate, empty_at_us = rate_of(settings, name), buckets.number_of(name)
+            if not is_overfull and rate is not None and rate.full_ms(empty_at_us) > now_ms:
+                # The rate was lowered meanwhile.
+                buckets.put(name, rate.full_ms(empty_at_us), empty_at_us)
                 continue
-            spent.remove(name)
-            if name in self.resting:  # it has all its tokens now
-                self.resting.put(name, now_ms)
+            buckets.remove(name)
+            if name in self.throttled:  # it has all its tokens now
+                self.throttled.put(name, now_ms)
         return self.waiting.take_due(now_ms, _MAX_STEPS)
 
     def remember_queue(self, queue: Queue) -> None:
         """Remember the used tokens of a queue that has become empty, so that its rate limit is not reset."""
         self.waiting.remove(queue.name)
-        if queue.rate is not None and queue.spent_us:
-            self.store_spent(queue.name, queue.spent_us, queue.rate.full_ms(queue.spent_us))
+        if queue.rate is not None and queue.empty_at_us:
+            self.store_bucket(queue.name, queue.empty_at_us, queue.rate.full_ms(queue.empty_at_us))
 
-    def store_spent(self, name: str, spent_us: int, full_ms: int) -> None:
-        """Store the ``spent_us`` of an empty queue or a group until ``full_ms``, when its tokens have refilled."""
-        self._spent.put(name, full_ms, spent_us)
+    def store_bucket(self, name: str, empty_at_us: int, full_ms: int) -> None:
+        """Store the ``empty_at_us`` of an empty queue or a group until ``full_ms``, when its tokens have refilled."""
+        self._buckets.put(name, full_ms, empty_at_us)
 
-    def spent_us(self, name: str) -> int:
-        """Return the stored ``spent_us`` of an empty queue or a group, or 0."""
-        return self._spent.number_of(name)
+    def empty_at_us(self, name: str) -> int:
+        """Return the stored ``empty_at_us`` of an empty queue or a group, or 0."""
+        return self._buckets.number_of(name)
 
     def groups(self) -> list[str]:
         """Return the keys of the groups that have used tokens."""
-        return [key for key, _ in self._spent.items() if is_group_key(key)]
+        return [key for key, _ in self._buckets.items() if is_group_key(key)]
 
     def prepare_group(self, queue: Queue, group: str) -> None:
-        """Prepare a queue for a task of a group: enable groups, and mark the group as resting if it has no token."""
+        """Prepare a queue for a task of a group: enable groups, and mark the group as throttled if it has no token."""
         groups = queue.use_groups()
-        if self.resting:  # a shortcut: usually no group rests at all
-            groups.set_resting(group, group_key(queue.name, group) in self.resting)
+        if self.throttled:  # a shortcut: usually no group rests at all
+            groups.set_throttled(group, group_key(queue.name, group) in self.throttled)
 
     def resume_queue(self, queue: Queue) -> None:
-        """Move the remembered ``spent_us`` into a queue that has just been created, or drop it if there is no rate."""
+        """Move the remembered ``empty_at_us`` into a queue that has just been created, or drop it if there is no rate."""
         if queue.rate is not None:
-            queue.spent_us = self._spent.number_of(queue.name)
-        self._spent.remove(queue.name)
+            queue.empty_at_us = self._buckets.number_of(queue.name)
+        self._buckets.remove(queue.name)
 
     def items(self) -> Iterator[tuple[str, int, int]]:
-        """Return a copy of all remembered tokens for a snapshot, as arguments for ``store_spent``."""
-        spent = list(self._spent.items())
-        return iter([(name, spent_us, full_ms) for name, (full_ms, spent_us) in spent])
+        """Return a copy of all remembered tokens for a snapshot, as arguments for ``store_bucket``."""
+        buckets = list(self._buckets.items())
+        return iter([(name, empty_at_us, full_ms) for name, (full_ms, empty_at_us) in buckets])

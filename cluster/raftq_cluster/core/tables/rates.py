@@ -1,7 +1,7 @@
 """A token bucket that limits how many tasks a queue with a ``rate`` hands out.
 
 Each claimed task uses one token, and tokens are generated at even intervals. The bucket's state is one timestamp,
-``spent_us``, in µs since the epoch: all tokens that were generated up to that time are used. So refilling takes no
+``empty_at_us``, in µs since the epoch: all tokens that were generated up to that time are used. So refilling takes no
 work, and a changed rate continues from the same timestamp.
 """
 
@@ -17,22 +17,22 @@ class Rate(NamedTuple):
     spacing_us: int
     capacity: int
 
-    def tokens(self, spent_us: int, now_ms: int) -> int:
+    def tokens(self, empty_at_us: int, now_ms: int) -> int:
         """Return how many tasks may be handed out now."""
-        return min((now_ms * 1_000 - spent_us) // self.spacing_us, self.capacity)
+        return min((now_ms * 1_000 - empty_at_us) // self.spacing_us, self.capacity)
 
-    def spend(self, spent_us: int, now_ms: int) -> int:
-        """Return the new ``spent_us`` after one more token is used."""
+    def consume(self, empty_at_us: int, now_ms: int) -> int:
+        """Return the new ``empty_at_us`` after one more token is used."""
         # The ``max`` discards the tokens that were generated while the bucket was full.
-        return max(spent_us, now_ms * 1_000 - self.capacity * self.spacing_us) + self.spacing_us
+        return max(empty_at_us, now_ms * 1_000 - self.capacity * self.spacing_us) + self.spacing_us
 
-    def next_ms(self, spent_us: int) -> int:
+    def next_ms(self, empty_at_us: int) -> int:
         """Return the time from which the next token is available."""
-        return (spent_us + self.spacing_us + 999) // 1_000  # rounded up
+        return (empty_at_us + self.spacing_us + 999) // 1_000  # rounded up
 
-    def full_ms(self, spent_us: int) -> int:
+    def full_ms(self, empty_at_us: int) -> int:
         """Return the time from which the bucket is full again."""
-        return (spent_us + self.capacity * self.spacing_us + 999) // 1_000
+        return (empty_at_us + self.capacity * self.spacing_us + 999) // 1_000
 
 
 def parse_rate(text: str) -> Rate:

@@ -40,9 +40,7 @@ class SettingsRow(NamedTuple):
     rate: Rate | None = None
     max_running_per_group: Positive | None = None
     max_tasks: Positive | None = None
-    max_expired_leases: Positive | None = (
-        None  # expired leases in a row; see ``handlers/dead_lettering``
-    )
+    max_expired_leases: Positive | None = None  # consecutive; see ``handlers/dead_lettering``
     rate_per_group: Rate | None = None
 
     @classmethod

@@ -9,7 +9,7 @@ column with equal items is stored as one item. That takes some 60 bytes for each
     several rows    (("a", "b"), 1, "/mail")    for ("a", 1, "/mail") and ("b", 1, "/mail")
 
 The first column always stays a tuple, which tells the last two forms apart. So no field can be a tuple, and those of
-``TaskRow.rare`` are appended to the row one by one. Values and error texts are not stored; see ``repeated_requests``.
+``TaskRow.optional`` are appended to the row one by one. Values and error texts are not stored; see ``idempotency``.
 """
 
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq_cluster.core import outcomes
-from raftq_cluster.core.field_types import RareFields
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.outcomes import Outcome, TaskRow
 
 _ROW_BYTES: Final = 350  # estimated memory of a single row without its strings
@@ -50,7 +50,7 @@ _LOST: Final = _Shape(outcomes.LostTask)
 CLAIMED: Final = 1
 MODIFIED: Final = 2
 REFUSED: Final = 6
-REPEATED_CLAIM: Final = 9
+REPLAYED_CLAIM: Final = 9
 # Kind -> the outcome's class and the shape of the rows in each of its fields. Never reassign a kind, because existing
 # snapshots and exports contain it.
 OUTCOMES: Final[dict[int, tuple[type, tuple[_Shape, ...]]]] = {
@@ -62,7 +62,7 @@ OUTCOMES: Final[dict[int, tuple[type, tuple[_Shape, ...]]]] = {
     REFUSED: (outcomes.Refused, ()),
     7: (outcomes.Transacted, (_TASKS, _TASKS, _DOCS, _DOCS, _SETS)),
     8: (outcomes.DocsClaimed, (_SETS, _DOCS)),
-    REPEATED_CLAIM: (outcomes.ClaimReplayed, (_TASKS,)),
+    REPLAYED_CLAIM: (outcomes.ClaimReplayed, (_TASKS,)),
 }
 _ONLY_DELETES: Final = (MODIFIED, ((), ()), 0)  # packed: no inserted or changed rows, and no size
 _KINDS: Final = {type_: (kind, shapes) for kind, (type_, shapes) in OUTCOMES.items()}
@@ -77,10 +77,10 @@ def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
             return _ONLY_DELETES
         if not changed and len(inserted) == 1:
             row = inserted[0]
-            return MODIFIED, (_stored_task(row, len(row.rare)), ()), _ROW_BYTES + len(row.after)
+            return MODIFIED, (_stored_task(row, len(row.optional)), ()), _ROW_BYTES + len(row.after)
     elif type(outcome) is outcomes.Claimed and len(outcome.tasks) == 1:
         row = outcome.tasks[0]
-        return CLAIMED, (_stored_task(row, len(row.rare)),), _ROW_BYTES  # it has no ``after``
+        return CLAIMED, (_stored_task(row, len(row.optional)),), _ROW_BYTES  # it has no ``after``
 
     kind, shapes = _KINDS[type(outcome)]
     if kind == REFUSED:
@@ -96,8 +96,8 @@ def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
             continue
         trimmed = rows
         if shape is _TASKS:
-            rare_count = max([len(row.rare) for row in rows])
-            trimmed = [_stored_task(row, rare_count) for row in rows]
+            optional_count = max([len(row.optional) for row in rows])
+            trimmed = [_stored_task(row, optional_count) for row in rows]
         packed, more_bytes = _pack(shape, trimmed)
         fields.append(packed)
         size_bytes += more_bytes
@@ -110,12 +110,14 @@ def _pack_refusal(refused: outcomes.Refused) -> tuple[int, Fields, int]:
     return REFUSED, (code, detail, parts, limit_name, limit), _FAILED_BYTES * len(parts)
 
 
-def _stored_task(row: TaskRow, rare_count: int) -> Fields:
-    """Return a task's row without its value and error, and with ``rare_count`` fields in place of ``rare``."""
+def _stored_task(row: TaskRow, optional_count: int) -> Fields:
+    """Return a task's row without its value and error, and with ``optional_count`` fields in place of ``optional``."""
     if row.err:
         row = row._replace(err="")
-    stored: Fields = row[:_TASK_VALUE] + _NO_VALUE + row[_TASK_VALUE + 1 : outcomes.RARE]
-    return (*stored, *RareFields(*row.rare)[:rare_count]) if rare_count else stored
+    stored: Fields = (
+        row[:_TASK_VALUE] + _NO_VALUE + row[_TASK_VALUE + 1 : outcomes.OPTIONAL_POSITION]
+    )
+    return (*stored, *OptionalFields(*row.optional)[:optional_count]) if optional_count else stored
 
 
 def unpack_outcome(kind: int, fields: Fields) -> Outcome:
@@ -177,8 +179,8 @@ def _unpack(shape: _Shape, packed: Fields) -> tuple[Any, ...]:
 
 def _unpack_row(shape: _Shape, stored: Fields) -> Any:
     if shape is _TASKS:
-        rare = stored[outcomes.RARE :]
-        stored = (*stored[: outcomes.RARE], rare if any(rare) else ())
+        optional = stored[outcomes.OPTIONAL_POSITION :]
+        stored = (*stored[: outcomes.OPTIONAL_POSITION], optional if any(optional) else ())
     return shape.type._make(stored)
 
 

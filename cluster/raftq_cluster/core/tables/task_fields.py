@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final
 
 from raftq_cluster.core.compiler_hints import mypyc_attr
-from raftq_cluster.core.field_types import Rare
+from raftq_cluster.core.field_types import OptionalTuple
 from raftq_cluster.core.operations import BYTES, JSON
 from raftq_cluster.core.outcomes import TaskRow
 
@@ -22,7 +22,7 @@ class Traits:
     Only the field ``after`` changes in place, because a task that waits for others shares its traits with none.
     """
 
-    __slots__ = ("after", "attempt", "err", "group", "kind", "origin", "priority", "rare")
+    __slots__ = ("after", "attempt", "err", "group", "kind", "optional", "origin", "priority")
 
     kind: int  # of the value: ``JSON`` or ``BYTES``
     attempt: int
@@ -31,7 +31,7 @@ class Traits:
     origin: str  # the queue in which the task failed, if an error has moved it
     after: dict[str, None] | None  # ids of the tasks that it waits for, in their order
     group: str
-    rare: Rare
+    optional: OptionalTuple
 
 
 @mypyc_attr(acyclic=True)
@@ -49,17 +49,19 @@ class Work:
 def traits_of(row: TaskRow) -> Traits:
     """Return the traits of the task that a row describes."""
     if not (row.origin or row.after):
-        return traits_with(row.kind, row.attempt, row.priority, row.group, row.err, row.rare)
-    traits = _new_traits(row.kind, row.attempt, row.priority, row.group, row.err, row.rare)
+        return traits_with(row.kind, row.attempt, row.priority, row.group, row.err, row.optional)
+    traits = _new_traits(row.kind, row.attempt, row.priority, row.group, row.err, row.optional)
     traits.origin = row.origin
     traits.after = dict.fromkeys(row.after.split()) if row.after else None
     return traits
 
 
-def traits_with(kind: int, attempt: int, priority: int, group: str, err: str, rare: Rare) -> Traits:
+def traits_with(
+    kind: int, attempt: int, priority: int, group: str, err: str, optional: OptionalTuple
+) -> Traits:
     """Return the traits, shared if possible, for a task without ``origin`` and ``after``."""
-    if err or rare:
-        return _new_traits(kind, attempt, priority, group, err, rare)
+    if err or optional:
+        return _new_traits(kind, attempt, priority, group, err, optional)
     if attempt or priority or group:
         return _shared_traits(kind, attempt, priority, group)
     return PLAIN[kind]
@@ -70,14 +72,16 @@ def _shared_traits(kind: int, attempt: int, priority: int, group: str) -> Traits
     return _new_traits(kind, attempt, priority, group, "", ())
 
 
-def _new_traits(kind: int, attempt: int, priority: int, group: str, err: str, rare: Rare) -> Traits:
+def _new_traits(
+    kind: int, attempt: int, priority: int, group: str, err: str, optional: OptionalTuple
+) -> Traits:
     traits = Traits()
     traits.kind = kind
     traits.attempt = attempt
     traits.priority = priority
     traits.group = group
     traits.err = err
-    traits.rare = rare
+    traits.optional = optional
     traits.origin = ""
     traits.after = None
     return traits

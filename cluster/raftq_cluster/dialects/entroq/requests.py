@@ -56,7 +56,7 @@ def claim_of(message: Message, idempotency_key: str) -> op.Claim:
     return op.Claim(
         op.CLAIM,
         idempotency_key,
-        mark=b"",
+        fingerprint=b"",
         claimant=claimant_of(message["claimant_id"]),
         queues=queues,
         lease_ms=lease_ms_of(message["duration_ms"]),
@@ -106,7 +106,7 @@ class ModifyBuilder:
         transact = op.Transact(
             op.TRANSACT,
             idempotency_key,
-            mark=b"",
+            fingerprint=b"",
             claimant=claimant,
             inserts=inserts,
             changes=changes,
@@ -323,7 +323,7 @@ def claim_docs_of(query: Message, protocol: int, idempotency_key: str) -> op.Cla
     return op.ClaimDocs(
         op.CLAIM_DOCS,
         idempotency_key,
-        mark=b"",
+        fingerprint=b"",
         claimant=claimant,
         sets=sets,
         lease_ms=lease_ms,

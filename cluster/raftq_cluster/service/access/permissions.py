@@ -56,7 +56,7 @@ def claim_refusal(principal: Principal | Caller, claim: op.Claim) -> Refused | N
 
 def _insert_refusal(grants: Grants, inserts: Sequence[op.Insert]) -> Refused | None:
     for insert in inserts:
-        permission = permissions.right_to_insert(insert.queue)
+        permission = permissions.permission_to_insert(insert.queue)
         if not allows(grants, permission, insert.queue):
             return forbidden(permission, insert.queue)
         # Workers trust the recorded steps of a job, so a client that may only insert must not forge them.
@@ -196,7 +196,7 @@ def _has_everywhere(grants: Grants, wanted: int) -> bool:
 
 def _restricted(caller: Caller, operation: Any) -> op.Restricted:
     """Wrap an operation with the token's permissions, so that the state machine checks them."""
-    bare = operation._replace(key="", mark=b"")  # the wrapper carries key and mark
+    bare = operation._replace(key="", fingerprint=b"")  # the wrapper carries key and mark
     key, mark = _token_key_and_mark(caller, operation) if operation.key else ("", b"")
     return op.Restricted(op.RESTRICTED, key, mark, tuple(caller.grants), bare)
 
@@ -204,11 +204,13 @@ def _restricted(caller: Caller, operation: Any) -> op.Restricted:
 def _with_token_key(caller: Caller, operation: Any) -> Operation:
     if operation.key:
         key, mark = _token_key_and_mark(caller, operation)
-        operation = operation._replace(key=key, mark=mark)
+        operation = operation._replace(key=key, fingerprint=mark)
     return operation  # type: ignore[no-any-return] # any kind that has a key
 
 
 def _token_key_and_mark(caller: Caller, operation: Any) -> tuple[str, bytes]:
     """Bind the key and the mark to the token, so that another token cannot use that key to get a replay."""
-    mark = blake2b(operation.mark, digest_size=_MARK_BYTES, key=caller.name.encode()).digest()
+    mark = blake2b(
+        operation.fingerprint, digest_size=_MARK_BYTES, key=caller.name.encode()
+    ).digest()
     return operation.key + caller.key_suffix, mark

@@ -20,7 +20,7 @@ from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq.wire.durations import format_duration
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
-from raftq_cluster.core.patterns import QUESTION
+from raftq_cluster.core.patterns import SIGNAL_MARKER
 from raftq_cluster.core.queries import GroupUse, Queues, Tasks
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.service.api import ServiceApi
@@ -64,7 +64,7 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow, now_ms: int) ->
     query = Tasks(queue="", claimant="", ids=sample, limit=len(sample), omit_values=True)
     awaited = (await service.read(query, stale=True)).value
     for row in awaited:
-        if QUESTION in row.queue:
+        if SIGNAL_MARKER in row.queue:
             return _question_reason(task, row, now_ms)
     failed = [row.id for row in awaited if _is_dead_lettered(row)]
     retried = [row.id for row in awaited if _has_error(row)]
@@ -82,7 +82,7 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow, now_ms: int) ->
 
 def _question_reason(task: TaskRow, question: TaskRow, now_ms: int) -> Reason:
     """Return the reason for a job in ``job.wait_for``. Its question is in the queue "QUEUE/ask=NAME;gc=1"."""
-    name = question.queue.partition(QUESTION)[2].partition(";")[0]
+    name = question.queue.partition(SIGNAL_MARKER)[2].partition(";")[0]
     text = f'it waits for the signal "{name}", for {format_duration(question.at - now_ms)} more'
     do = command_line("raftq send", task.id, name, "true")
     return Reason(code="answer", text=text, do=do, until=question.at, task=question.id)

@@ -42,7 +42,7 @@ def enq(service: Builder, queue: str, body: bytes) -> op.Modify:
         True,  # serial: the task gets an integer id
         True,  # is_new_id
         "",  # group
-        (),  # rare
+        (),  # optional
     )
     insert = _new(op.Insert, fields)
     # No idempotency key or mark, and no changes, deletes or depends.

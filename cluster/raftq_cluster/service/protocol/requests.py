@@ -22,7 +22,7 @@ from raftq.wire import documents as wire
 from raftq.wire.formats import Format, MalformedError, value_to_json
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN, RATES, ConfigureRequest
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import RARE_FIELDS, Rare, RareFields
+from raftq_cluster.core.field_types import OPTIONAL_FIELDS, OptionalFields, OptionalTuple
 from raftq_cluster.core.tables.settings import SettingsRow, contradiction_in
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import (
@@ -75,7 +75,7 @@ def claim_of(_service: Builder, document: wire.ClaimRequest, _fmt: Format) -> op
     )
     if not claim.key:
         return claim
-    return claim._replace(mark=mark_of(claim.key, claim))
+    return claim._replace(fingerprint=mark_of(claim.key, claim))
 
 
 def modify_of(
@@ -120,7 +120,7 @@ def _transact_of(
     draft = op.Transact(
         kind=op.TRANSACT,
         key=key,
-        mark=b"",
+        fingerprint=b"",
         claimant=document.claimant,
         inserts=modify.inserts,
         changes=modify.changes,
@@ -132,7 +132,7 @@ def _transact_of(
         links=links,
     )
     mark = mark_of(key, draft)
-    return with_ids(service, draft._replace(mark=mark, claimant=claimant_with_by))
+    return with_ids(service, draft._replace(fingerprint=mark, claimant=claimant_with_by))
 
 
 def _base_modify_of(
@@ -200,7 +200,7 @@ def claim_docs_of(_service: Builder, document: docs.ClaimDocsRequest, _fmt: Form
     key = document.idempotency_key
     sets = [op.SetClaim(item.namespace, item.key, item.omit_docs) for item in document.sets]
     claim = op.ClaimDocs(op.CLAIM_DOCS, key, b"", document.claimant, sets, document.lease_ms, task)
-    return claim._replace(mark=mark_of(key, claim))
+    return claim._replace(fingerprint=mark_of(key, claim))
 
 
 def renew_of(_service: Builder, document: wire.RenewRequest, _fmt: Format) -> op.Renew:
@@ -209,7 +209,7 @@ def renew_of(_service: Builder, document: wire.RenewRequest, _fmt: Format) -> op
     key = document.idempotency_key
     targets = _targets(document.tasks, "tasks")
     renew = op.Renew(op.RENEW, key, b"", document.claimant, targets, document.lease_ms)
-    return renew._replace(mark=mark_of(key, renew))
+    return renew._replace(fingerprint=mark_of(key, renew))
 
 
 def configure_of(
@@ -235,9 +235,9 @@ def configure_of(
             raise Refusal("invalid", INVALID_RATE_MESSAGE, field=field)
     configure = row.operation(document.claimant, key)
     if not fields:
-        return configure._replace(mark=mark_of(key, configure))
+        return configure._replace(fingerprint=mark_of(key, configure))
     change = op.ChangeSettings(op.CHANGE_SETTINGS, key, b"", tuple(fields), configure)
-    return change._replace(mark=mark_of(key, change))
+    return change._replace(fingerprint=mark_of(key, change))
 
 
 def forget_of(_service: Builder, document: wire.ForgetRequest, _fmt: Format) -> op.Forget:
@@ -282,15 +282,15 @@ def _insert_of(
         False,  # serial: the task gets no integer id
         bool(generated_id),  # is_new_id
         document.group,
-        _rare_of(document),
+        _optional_fields_of(document),
     )
     return _new(op.Insert, fields)
 
 
-def _rare_of(document: wire.Insert) -> Rare:
+def _optional_fields_of(document: wire.Insert) -> OptionalTuple:
     """Return the fields that few inserts set, or ``()`` if none of them is set."""
-    values = [getattr(document, name) or 0 for name in RARE_FIELDS]
-    return RareFields(*values) if any(values) else ()
+    values = [getattr(document, name) or 0 for name in OPTIONAL_FIELDS]
+    return OptionalFields(*values) if any(values) else ()
 
 
 def _links_of(inserts: Sequence[wire.Insert]) -> list[tuple[int, tuple[str, ...]]]:

@@ -13,7 +13,7 @@ from raftq.wire.queues import Queue
 from raftq.wire.verification import MemberDigest, VerifyReply
 from raftq_cluster.backends.api import Status, Verification
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import RARE_FIELDS
+from raftq_cluster.core.field_types import OPTIONAL_FIELDS
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import (
     Claimed,
@@ -63,9 +63,9 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
         error=mask_error(first_line(row.err)) if row.err else UNSET,
         group=row.group or UNSET,
     )
-    rare: Sequence[Any] = row.rare  # in the order of ``RARE_FIELDS``; can be shorter
-    for position, value in enumerate(rare):
-        setattr(task, RARE_FIELDS[position], value or UNSET)
+    optional: Sequence[Any] = row.optional  # in the order of ``OPTIONAL_FIELDS``; can be shorter
+    for position, value in enumerate(optional):
+        setattr(task, OPTIONAL_FIELDS[position], value or UNSET)
     if with_value:
         _embed_value(task, row.value, row.kind, fmt)
     return task

@@ -43,11 +43,11 @@ def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: 
     record = state.keys.get(key)
     if record is not None:
         if record.expires_at > state.now_ms:
-            return _answer_from_record(state, key, record, operation)
+            return _replay(state, key, record, operation)
         state.keys.forget(key)
-    no_room = state.keys.refusal(operation)
-    if no_room is not None:
-        return no_room
+    refused = state.keys.refusal(operation)
+    if refused is not None:
+        return refused
 
     outcome = handler(state, operation)
     # These outcomes changed nothing. They are not stored, so that a retry can find a task, or room in the store.
@@ -61,16 +61,14 @@ def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: 
     return outcome
 
 
-def _answer_from_record(
-    state: State, key: str, record: IdempotencyRecord, operation: Any
-) -> Outcome:
+def _replay(state: State, key: str, record: IdempotencyRecord, operation: Any) -> Outcome:
     """Return the stored outcome for a repeated request, and a refusal for any other request."""
     if record.fingerprint_and_token[:FINGERPRINT_BYTES] != operation[2]:
         return Refused("idempotency_key_reused", "the key was used for another request")
     # A node releases the tasks of a claim whose client has disconnected (``leases.withdraw``). This
     # client has come back and gets the tasks now, so they must not be released any more.
     if record.outcome_kind == CLAIMED:
-        state.keys.note_repeated(key)
+        state.keys.mark_replayed(key)
     outcome = record.outcome()
     if isinstance(outcome, DocsClaimed):
         return doc_claims.replay(state, outcome)
