@@ -59,7 +59,7 @@ services:
     mem_limit: 256m
     volumes:
       - ./deploy/make-secrets:/deploy/make-secrets:ro
-      - authority:/secrets/authority
+      - ca:/secrets/ca
       - secrets-n1:/secrets/n1
       - secrets-n2:/secrets/n2
       - secrets-n3:/secrets/n3
@@ -183,7 +183,7 @@ services:
     volumes: ["secrets-client:/secrets:ro"]
 
 volumes:
-  authority:
+  ca:
   secrets-n1:
   secrets-n2:
   secrets-n3:

@@ -155,10 +155,10 @@ def test_compose_volumes_are_declared_and_used_and_files_exist(compose):
 def test_compose_mounts_ca_and_node_keys_only_in_their_service(compose):
     for name, service in compose.services.items():
         mounted = {mount.partition(":")[0] for mount in service.get("volumes", ())}
-        secrets = {volume for volume in mounted if volume.startswith(("secrets-", "authority"))}
+        secrets = {volume for volume in mounted if volume.startswith(("secrets-", "ca"))}
         if name != "secrets":
             assert len(secrets) <= 1, name
-            assert "authority" not in secrets
+            assert "ca" not in secrets
 
 
 @pytest.mark.parametrize("name", NODES)

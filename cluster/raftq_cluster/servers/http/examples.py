@@ -264,7 +264,7 @@ EXAMPLES: Final[dict[str, Example]] = {
         {
             "problems": [
                 {
-                    "kind": "paused",
+                    "kind": "queue_paused",
                     "severity": "note",
                     "what": "/mail/out is paused",
                     "why": "Its tasks wait until it is resumed.",
