@@ -81,6 +81,8 @@ _CLUSTER: Final[Json] = {
             "is_full": False,
             "disk_stalled": False,
             "verified": 41,
+            "unreachable": [],
+            "warnings": [],
         }
     ],
 }
