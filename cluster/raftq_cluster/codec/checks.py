@@ -164,7 +164,7 @@ def check_segment(operations: Sequence[Any]) -> None:
         if operation[0] == op.IMPORT:
             # ``Machine`` tests only at the start of a segment whether an import is in progress.
             if len(operations) > 1:
-                raise CodecError("a step of an import is not alone")
+                raise CodecError("an import step must be alone in its segment")
             check_export(operation[4])  # Import.records
 
 
@@ -204,7 +204,7 @@ def _check_stored_outcome(number: int, fields: Any) -> None:
     try:
         outcome: Any = unpack_outcome(number, fields)
     except (KeyError, IndexError, TypeError, ValueError) as error:
-        raise CodecError(f"malformed records: not a remembered outcome: {error}") from None
+        raise CodecError(f"malformed records: not a stored outcome: {error}") from None
     parts: Sequence[Any] = outcome.failed if isinstance(outcome, Refused) else ()
     for row in (outcome, *parts):
         _convert(row, type_of(row.__class__))

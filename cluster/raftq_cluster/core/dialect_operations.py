@@ -28,7 +28,7 @@ NACK: Final = "nack"
 
 
 class Settle(NamedTuple):
-    """Complete (ack), renew (touch) or release (nack) a task by its queue and integer id, whoever holds it.
+    """Complete (ack), renew (touch) or release (nack) a task by its queue and integer id, regardless of its claimant.
 
     ``ms`` is the delay of a nack. A touch takes the lease from the queue's settings. The task must have been claimed
     before. It can still be completed after its lease has expired. For ``key`` and ``fingerprint``, see ``operations``.

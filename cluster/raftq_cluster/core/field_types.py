@@ -32,8 +32,7 @@ Rate: TypeAlias = Annotated[str, RATE_MARKER]
 class OptionalFields(NamedTuple):
     """Fields that few tasks have, with their defaults. To add one, declare it here and in ``raftq.wire.documents``.
 
-    They form one tuple at the end of an insert and of a task, so that tasks without them need no extra space. Log
-    formats below 3 do not have them.
+    They form one tuple at the end of an insert and of a task, so that tasks without them need no extra space.
     """
 
     # The task expires if no client has claimed it this long after its arrival time; 0 means never.

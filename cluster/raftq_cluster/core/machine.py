@@ -4,7 +4,7 @@ A log entry consists of *segments*, which are lists of operations. ``Machine.app
 
 1. It advances the log time, and does what has become due, such as ending leases (``State.begin``).
 2. It calls the handler of each operation. One with an idempotency key goes through ``idempotency``.
-3. It continues the *deferred work*. Some changes are too large for one entry, such as new settings for 100,000
+3. It continues the deferred work. Some changes are too large for one entry, such as new settings for 100,000
    queues. The state remembers what is left, and each entry does a part.
 
 While an import is in progress, the state must stay equal to the imported file. So the machine refuses the operations of
@@ -123,7 +123,7 @@ _HANDLERS: Final[dict[int, Handler]] = {
 class Machine(State):
     """The state, with the methods that apply entries and answer queries. Use it from one thread only."""
 
-    # A *link* makes a task wait for another (``handlers/unblocking``). If the other has ended, the link is removed. One
+    # A link makes a task wait for another (``handlers/unblocking``). If the other has ended, the link is removed. One
     # entry removes at most this many (about 8 ms of work).
     max_ended_links: ClassVar = 2_000
     # A group must be checked when its rate limit allows the next claim, and when the limit has changed
@@ -172,7 +172,8 @@ class Machine(State):
             self._run_segment(segments[position], position not in remote_segments)
             for position in range(len(segments))
         ]
-        # ``pending_patterns`` and ``lost_dependent`` ignore this flag, because an import refuses the operations that fill them.
+        # ``pending_patterns`` and ``lost_dependent`` ignore this flag, because an import refuses the operations that
+        # fill them.
         is_importing = self.import_progress is not None
         if self.pending_patterns:  # new settings have not reached all their queues
             queue_settings.update_pending(self)
@@ -235,7 +236,7 @@ class Machine(State):
     def _run_segment(self, segment: Sequence[Any], needs_rows: bool) -> list[Outcome]:
         """Run the operations of one segment. ``needs_rows`` is False if no client of this node reads the outcomes.
 
-        The *fast path* calls a handler directly, and lets it omit the task rows unless ``self.needs_rows``. It is for
+        The fast path calls a handler directly, and lets it omit the task rows unless ``self.needs_rows``. It is for
         frequent operations without an idempotency key, while no queue has old settings.
         """
         if self.import_progress is not None:
@@ -305,7 +306,7 @@ class Machine(State):
                 return None
             if not leases.holds_none(self, inner):
                 return None
-        # A repeated request must get its stored answer, whatever is in the queues now. So any record, even an expired
+        # A retry must get its stored response, whatever is in the queues now. So any record, even an expired
         # one, sends the operation through the log, where ``idempotency`` decides.
         if operation[1] and self.keys.get(record_key(operation[1])) is not None:
             return None
@@ -346,8 +347,9 @@ class Machine(State):
     def next_due_ms(self) -> int | None:
         """Return when a node with waiting claims must log an entry to wake them, or None.
 
-        That is when a task arrives, a lease ends, or the rate of a queue (``waiting``) or a group (``throttled``) allows
-        the next claim. ``expiring`` is left to the next entry or query, because an expired task cannot be claimed.
+        That is when a task arrives, a lease ends, or the rate of a queue (``waiting``) or a group (``throttled``)
+        allows the next claim. ``expiring`` is left to the next entry or query, because an expired task cannot be
+        claimed.
         """
         if self.import_progress is not None:
             return None
@@ -367,7 +369,7 @@ class Machine(State):
                 return stop.value
 
     def query_in_steps(self, query: Query, now_ms: int) -> Generator[None, None, Any]:
-        """Like ``query``, but as a generator that returns the answer. Entries can be applied between its steps."""
+        """Like ``query``, but as a generator that returns the response. Entries can be applied between its steps."""
         return reads.run_query(self, query, now_ms)
 
     def still_claimable(self, ready: dict[str, int]) -> dict[str, int]:

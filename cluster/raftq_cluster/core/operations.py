@@ -9,10 +9,11 @@ These classes are the only definition of the fields. :mod:`raftq_cluster.codec.c
 their annotations. In an operation, ``kind`` is annotated with its number. Beside a ``value``, ``kind`` says how the
 value is encoded: ``JSON`` or ``BYTES``.
 
-Most operations continue with ``key`` and ``fingerprint``. This ``key`` is the caller's idempotency key, or "". ``fingerprint`` is a
-fingerprint of the request: a key that is reused with another fingerprint is refused. For a caller with a token, ``key`` has
-the form "KEY TOKEN", where TOKEN is the name of the caller's access token. If the token has all permissions, its name is
-prefixed with ``UNLIMITED``, which exempts it from the per-token quotas (*shares*) of idempotency keys and locks.
+Most operations continue with ``key`` and ``fingerprint``. This ``key`` is the caller's idempotency key, or "".
+``fingerprint`` is a hash of the request: a key that is reused with another fingerprint is refused. For a caller with a
+token, ``key`` has the form "KEY TOKEN", where TOKEN is the name of the caller's access token. If the token has all
+permissions, its name is prefixed with ``UNLIMITED``, which exempts it from the per-token quotas of idempotency keys and
+locks.
 
 A ``key`` that follows a ``namespace`` is something else: the docs of a namespace that have the same key form a *set*,
 which has one version and one lease.
@@ -75,9 +76,9 @@ Arrival: TypeAlias = Annotated[int, Bounds(KEEP, HOLD_UNTIL)]
 class Insert(NamedTuple):
     """A new task. ``id`` is never empty, because the service generates an id if the caller gives none.
 
-    ``is_new_id`` says that the service generated the id, so no task has ever had it. Claims take turns among the groups
-    of a queue; ``group`` is "" for a task without a group. For ``serial``, see ``dialect_operations``. ``optional`` has
-    the fields that few tasks use; see ``field_types.OptionalFields``.
+    ``is_new_id`` says that the service generated the id, so no task has ever had it. Claims go round-robin among the
+    groups of a queue; ``group`` is "" for a task without a group. For ``serial``, see ``dialect_operations``.
+    ``optional`` has the fields that few tasks use; see ``field_types.OptionalFields``.
     """
 
     queue: str
@@ -195,7 +196,8 @@ _SETTING_NAMES: Final = Configure._fields[Configure._fields.index("order") : SET
 class ChangeSettings(NamedTuple):
     """Change some settings of a pattern, and keep the current values of the others.
 
-    ``fields`` names the fields of ``settings`` to apply. The ``key`` and ``fingerprint`` inside ``settings`` are ignored.
+    ``fields`` names the fields of ``settings`` to apply. The ``key`` and ``fingerprint`` inside ``settings`` are
+    ignored.
     """
 
     kind: Annotated[int, CHANGE_SETTINGS]
@@ -212,7 +214,7 @@ class Tick(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """Delete idempotency keys whose answers have arrived."""
+    """Delete idempotency keys whose responses have arrived."""
 
     kind: Annotated[int, FORGET]
     keys: tuple[str, ...]
@@ -221,7 +223,7 @@ class Forget(NamedTuple):
 class Withdraw(NamedTuple):
     """Release the tasks of a claim whose client has disconnected, and delete the claim's idempotency key.
 
-    If the claim has been repeated, nothing happens, because the client may have received the tasks from another node.
+    If the claim has been retried, nothing happens, because the client may have received the tasks from another node.
     """
 
     kind: Annotated[int, WITHDRAW]
@@ -309,7 +311,7 @@ class Transact(NamedTuple):
 
 
 class SetClaim(NamedTuple):
-    """A set of docs to claim, and whether the answer contains its docs."""
+    """A set of docs to claim, and whether the response contains its docs."""
 
     namespace: str
     key: str
@@ -391,8 +393,8 @@ class SkipSerials(NamedTuple):
 class Restricted(NamedTuple):
     """A wrapper that runs an operation with the permissions of a token that does not have all permissions everywhere.
 
-    ``key`` and ``fingerprint`` replace those of ``operation``, which are ignored. ``grants`` are ``(pattern, permissions)``, see
-    :mod:`raftq_cluster.core.permissions`.
+    ``key`` and ``fingerprint`` replace those of ``operation``, which are ignored. ``grants`` are ``(pattern,
+    permissions)``, see :mod:`raftq_cluster.core.permissions`.
     """
 
     kind: Annotated[int, RESTRICTED]
@@ -405,8 +407,8 @@ class Restricted(NamedTuple):
 class WhenFull(NamedTuple):
     """A wrapper for a modification on a full node. The modification is applied only if the stored data does not grow.
 
-    ``key`` and ``fingerprint`` replace those of ``operation``, as in :class:`Restricted`. ``limit`` is the name and the value
-    of the limit that was reached, for the refusal.
+    ``key`` and ``fingerprint`` replace those of ``operation``, as in :class:`Restricted`. ``limit`` is the name and the
+    value of the limit that was reached, for the refusal.
     """
 
     kind: Annotated[int, WHEN_FULL]

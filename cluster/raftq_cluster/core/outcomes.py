@@ -44,7 +44,8 @@ class TaskRow(NamedTuple):
     follows an expired lease increments it. Renewals and changes by other clients do not reset it.
 
     ``after`` has the ids of the tasks that this task waits for, separated by spaces. Until they have ended, the task's
-    arrival time is in the year 9900. ``optional`` has the fields that few tasks use; see ``field_types.OptionalFields``.
+    arrival time is in the year 9900. ``optional`` has the fields that few tasks use; see
+    ``field_types.OptionalFields``.
     """
 
     id: str
@@ -109,16 +110,16 @@ class Claimed(NamedTuple):
 
 
 class ClaimReplayed(Claimed):
-    """The answer to a repeated claim: those of its tasks that have not changed since.
+    """The response to a retried claim: those of its tasks that have not changed since.
 
-    The repetition claims nothing new, and no later one will, as long as the idempotency key is stored.
+    The retry claims nothing new, and no later one will, as long as the idempotency key is stored.
     """
 
     __slots__ = ()
 
 
 class Modified(NamedTuple):
-    """The new rows, in the order of the request. In the answer to a repeated request, the rows have no values."""
+    """The new rows, in the order of the request. In the response to a retry, the rows have no values."""
 
     inserted: tuple[TaskRow, ...]
     changed: tuple[TaskRow, ...]
@@ -137,7 +138,7 @@ class Transacted(NamedTuple):
 class DocsClaimed(NamedTuple):
     """The claimed sets in the order of the request, and their docs, sorted by set, secondary key and id.
 
-    The answer to a repeated request has only the sets that have not been written since.
+    The response to a retry has only the sets that have not been written since.
     """
 
     sets: tuple[SetRow, ...]
@@ -152,7 +153,7 @@ class LostTask(NamedTuple):
 
 
 class Renewed(NamedTuple):
-    """The renewed tasks, and those that the caller no longer holds. A repeated request gets rows without values."""
+    """The renewed tasks, and those that the caller no longer holds. A retry gets rows without values."""
 
     renewed: tuple[TaskRow, ...]
     lost: tuple[LostTask, ...]

@@ -1,7 +1,7 @@
 """Permissions on queues, as plain values that a log entry can contain.
 
-A *grant* is ``(pattern, permissions)``: a pattern of queue names, and a bit mask of the permissions below. ``raftq_cluster.auth``
-knows which token has which grants. ``docs/security.md`` specifies the permissions.
+A grant is ``(pattern, permissions)``: a pattern of queue names, and a bit mask of the permissions below.
+``raftq_cluster.auth`` knows which token has which grants. ``docs/security.md`` specifies the permissions.
 """
 
 import re
@@ -35,7 +35,7 @@ Grants: TypeAlias = Sequence[Grant]
 def permission_to_insert(queue: str) -> int:
     """Return the permission that is needed to insert a task into a queue.
 
-    A queue of questions needs ``CHANGE``, because a task there can count as the answer that a job waits for. Otherwise
+    A queue of signals needs ``CHANGE``, because a task there can count as the response that a job waits for. Otherwise
     a client that may only enqueue an order could also approve it.
     """
     return CHANGE if SIGNAL_MARKER in queue else INSERT

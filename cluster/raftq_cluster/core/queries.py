@@ -9,7 +9,7 @@ from raftq_cluster.core.permissions import Grants
 class Queues(NamedTuple):
     """Statistics of the queues that match any prefix or name, sorted by name. Without prefixes and names, all match.
 
-    Answer: ``list[QueueStats]``. Only queues with tasks are listed. Rows are made in batches of 1,000
+    Result: ``list[QueueStats]``. Only queues with tasks are listed. Rows are made in batches of 1,000
     (``reads.MAX_ROWS``), and later batches may show a newer state.
     """
 
@@ -21,7 +21,7 @@ class Queues(NamedTuple):
 class LargestQueues(NamedTuple):
     """The largest of the queues that match as in :class:`Queues`, by number of tasks, and the totals of all that match.
 
-    Answer: ``tuple[QueueTotals, list[QueueStats]]``. The queues may be read at different moments.
+    Result: ``tuple[QueueTotals, list[QueueStats]]``. The queues may be read at different moments.
     """
 
     prefixes: tuple[str, ...]
@@ -32,8 +32,8 @@ class LargestQueues(NamedTuple):
 class StuckQueues(NamedTuple):
     """Queues with a task that has been ready since before ``since_ms``, and paused queues with ready tasks.
 
-    Answer: ``list[QueueStats]``, up to ``limit`` rows: the queue with the oldest task first, paused queues last. Dead-letter
-    queues are left out, because their tasks wait for a person.
+    Result: ``list[QueueStats]``, up to ``limit`` rows: the queue with the oldest task first, paused queues last.
+    Dead-letter queues are left out, because their tasks wait for a person.
     """
 
     since_ms: int
@@ -45,7 +45,7 @@ class Tasks(NamedTuple):
     """The tasks of a queue, or the tasks with the given ids, in the order of ``ids``.
 
     With ``ids``, ``queue`` may be "" for any queue. If ``claimant`` is given, only tasks that it holds under a live
-    lease are listed. ``state`` filters by ``ready``, ``claimed`` or ``delayed``. Answer: ``list[TaskRow]``.
+    lease are listed. ``state`` filters by ``ready``, ``claimed`` or ``delayed``. Result: ``list[TaskRow]``.
     """
 
     queue: str
@@ -59,7 +59,7 @@ class Tasks(NamedTuple):
 class GroupUse(NamedTuple):
     """How much of its limits one group of a queue is using.
 
-    Answer: ``(claimed, next_claim_at)``. ``claimed`` is the number of the group's claimed tasks, or 0 if the queue
+    Result: ``(claimed, next_claim_at)``. ``claimed`` is the number of the group's claimed tasks, or 0 if the queue
     has no ``max_running_per_group``. ``next_claim_at`` is the time from which the group's rate allows the next claim,
     or 0 if the rate imposes no wait.
     """
@@ -72,7 +72,7 @@ class Docs(NamedTuple):
     """The docs of a namespace, selected by ``ids``, by one ``key``, or by the key range ``[key_start, key_end)``.
 
     With ``ids``, the docs are in that order; otherwise they are sorted by key, secondary key and id. ``key`` is None if
-    it is not given, and "" leaves an end of the range open. Answer: ``list[DocRow]``.
+    it is not given, and "" leaves an end of the range open. Result: ``list[DocRow]``.
     """
 
     namespace: str
@@ -87,7 +87,7 @@ class Docs(NamedTuple):
 class Namespaces(NamedTuple):
     """Statistics of the namespaces that have docs, selected and sorted as in :class:`Queues`.
 
-    Answer: ``list[NamespaceStats]``.
+    Result: ``list[NamespaceStats]``.
     """
 
     prefixes: tuple[str, ...]
@@ -96,15 +96,15 @@ class Namespaces(NamedTuple):
 
 
 class AllSettings(NamedTuple):
-    """All settings, sorted by pattern. Answer: ``list[SettingsRow]``."""
+    """All settings, sorted by pattern. Result: ``list[SettingsRow]``."""
 
 
 class Time(NamedTuple):
-    """The time of the log, in ms. Answer: ``int``."""
+    """The time of the log, in ms. Result: ``int``."""
 
 
 class DryRun(NamedTuple):
-    """The outcome that a modification would have now. Answer: ``Outcome``.
+    """The outcome that a modification would have now. Result: ``Outcome``.
 
     ``grants`` are the caller's permissions, None for all permissions.
     """
@@ -114,7 +114,7 @@ class DryRun(NamedTuple):
 
 
 class Failures(NamedTuple):
-    """Counts of failed tasks by error, the most frequent error first. Answer: ``list[Failure]``.
+    """Counts of failed tasks by error, the most frequent error first. Result: ``list[Failure]``.
 
     ``prefixes`` match the queue in which the tasks failed or the queue in which they are now; without prefixes, all
     queues match. With ``retried``, the query counts tasks that have an error and will be retried. For these,
@@ -130,7 +130,7 @@ class Failures(NamedTuple):
 class OneFailure(NamedTuple):
     """One error of a queue: the one that equals ``error``, or else the most frequent one that contains it.
 
-    ``queue`` is the queue in which the tasks failed or in which they are now. Answer: ``Failure | None``, with more
+    ``queue`` is the queue in which the tasks failed or in which they are now. Result: ``Failure | None``, with more
     examples than :class:`Failures` gives.
     """
 
@@ -143,8 +143,9 @@ class OneFailure(NamedTuple):
 class Collectable(NamedTuple):
     """Where up to ``limit`` tasks and docs can be deleted now because of ``gc=`` in a name; see ``tables/gc_names``.
 
-    ``query_number`` counts the caller's queries. If there are very many names, it selects the part that this query examines.
-    Answer: :class:`Collectables`.
+    ``query_number`` counts the caller's queries. If there are very many names, it selects the part that this query
+    examines.
+    Result: :class:`Collectables`.
     """
 
     limit: int
@@ -152,7 +153,7 @@ class Collectable(NamedTuple):
 
 
 class Collectables(NamedTuple):
-    """The answer to :class:`Collectable`.
+    """The response to :class:`Collectable`.
 
     ``queues`` has ``(queue, task count)`` pairs, and ``sets`` has ``(namespace, key, doc ids)`` triples. ``malformed``
     is the number of names with an invalid ``gc=``.
@@ -164,7 +165,7 @@ class Collectables(NamedTuple):
 
 
 class Digest(NamedTuple):
-    """The digest of the whole state. Answer: ``str`` (32 hexadecimal digits)."""
+    """The digest of the whole state. Result: ``str`` (32 hexadecimal digits)."""
 
 
 Query: TypeAlias = (

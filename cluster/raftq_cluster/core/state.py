@@ -85,7 +85,7 @@ class State:
         self.gc_index = GcIndex()  # queues with ``gc=`` in their names
         self.rate_limits = RateLimits()  # the rate tokens of empty queues and of groups
         self.settings = SettingsTable()
-        # Pattern whose new settings have not reached all queues -> the queue to go on with; see ``queue_settings``.
+        # Pattern whose new settings have not reached all queues -> the queue to continue with; see ``queue_settings``.
         self.pending_patterns: dict[str, str] = {}
 
         # Tables that are independent of tasks, and that keep themselves consistent.
@@ -143,7 +143,7 @@ class State:
                 self.save_queue(task.queue)
             kind = ARRIVED
             if task.work.claimant and task.version:
-                if self._has_grace(task):  # the lease goes on; see ``lease_grace``
+                if self._has_grace(task):  # the lease continues; see ``lease_grace``
                     self.save(task)
                     task.at = self.grace.until_ms
                     self.timers.add(task)

@@ -217,7 +217,7 @@ async def test_verb_enforces_its_permission_rule(
             assert "internal error" not in answer
             requirement = lacking(rule, permissions, everywhere=everywhere)
             if requirement is None:
-                assert "this needs the right" not in answer
+                assert "this needs the permission" not in answer
                 assert not is_quiet or answer != before, f"{permissions} find nothing"
             elif requirement.is_told or "read" in permissions:
                 queue = re.escape(placed(requirement.on, place))

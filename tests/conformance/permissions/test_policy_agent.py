@@ -66,7 +66,7 @@ async def room_with(folder: Path, url: str) -> AsyncIterator[Room]:
 async def test_policy_agent_applies_entroq_policies(tmp_path: Path) -> None:
     async with example_agent() as url, room_with(tmp_path, url) as room:
         insert = {"inserts": [{"queue": "/shared/inbox", "id": "T"}]}
-        no = "403 this needs the right {} on queue {}"
+        no = "403 this needs the permission {} on queue {}"
         assert await room.ask("bob", "modify", **insert) == no.format("insert", "/shared/inbox")
         assert await room.ask("alice", "modify", **insert, claimant="vm-1.7.0123abcd") == "ok"
         assert await room.ask("bob", "claim", queues=["/shared/inbox"], lease_ms=9_000) == "ok"
@@ -220,7 +220,7 @@ async def test_long_poll_is_reauthorized(tmp_path: Path, monkeypatch: pytest.Mon
     room = Room(tmp_path, Changed(""))
     await room.service.start()
     answer = await room.ask("alice", "claim", queues=["/a"], wait_ms=60_000)
-    assert answer == "403 this needs the right claim on queue /a"
+    assert answer == "403 this needs the permission claim on queue /a"
     await room.service.stop()
 
 

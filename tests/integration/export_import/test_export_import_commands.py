@@ -268,9 +268,9 @@ def test_export_and_import_over_tls_require_admin_token(tmp_path: Path) -> None:
             assert ran.returncode == code, ran.stderr
             return ran.stderr
 
-        assert "needs the right admin" in run("export", "worker", node.url, 6)
+        assert "needs the permission admin" in run("export", "worker", node.url, 6)
         assert not (tmp_path / "file.export").exists()
         run("export", "ops", node.url, 0)
-        assert "needs the right admin" in run("import", "worker", node.http_url, 6)
+        assert "needs the permission admin" in run("import", "worker", node.http_url, 6)
         assert "not empty" in run("import", "ops", node.url, 3)
         run("import", "ops", target.text_url, 0)

@@ -78,10 +78,12 @@ def test_token_is_limited_to_its_grants(node, url):
         ops.put("a/1", 1)
         ops.put("b", 2)
         assert [queue.name for queue in reader.queues()] == ["a/1"]
-        with pytest.raises(raftq.PermissionDenied, match="the right insert on queue a/1") as denied:
+        with pytest.raises(
+            raftq.PermissionDenied, match="the permission insert on queue a/1"
+        ) as denied:
             reader.put("a/1", 3)
         assert denied.value.code == "forbidden"
-        with pytest.raises(raftq.PermissionDenied, match="the right admin on queue \\*"):
+        with pytest.raises(raftq.PermissionDenied, match="the permission admin on queue \\*"):
             reader.transfer()
 
 

@@ -47,7 +47,7 @@ class Pair:
         assert tuple(map(len, applied.outcomes)) == sizes
         answers = chain.from_iterable(applied.outcomes)
         for operation, answer in zip(chain.from_iterable(segments), answers, strict=True):
-            self.model.judge(operation, answer)
+            self.model.check_outcome(operation, answer)
 
     def log_and_apply(self, segments: list[list[Any]], seed: int) -> ApplyResult:
         data = encode_entry(self.clock_ms, seed, [encode_segment(segment) for segment in segments])

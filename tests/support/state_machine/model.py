@@ -1,7 +1,7 @@
 """What the state machine must do, said as plainly as possible: rows in a dict, scanned every time.
 
 Source: DESIGN, section 1, and the docstrings of ``core.operations``, ``outcomes`` and ``queries``. Where chance
-decides (claims from a random queue), the model is told the answer and only judges it. A dict keeps
+decides (claims from a random queue), the model is told the outcome and only checks it. A dict keeps
 the order of insertion, so the rows are always in the order in which their tasks were inserted.
 """
 
@@ -64,7 +64,7 @@ class Model:
         given = op.Change(row.id, row.version, f"{row.queue}/err", op.DELAY, err=err)
         self._change(given, row.claimant)
 
-    def judge(self, operation: Any, answer: Any) -> None:
+    def check_outcome(self, operation: Any, answer: Any) -> None:
         """Fail unless ``answer`` is one that the operation may have; then follow it."""
         if operation[0] in (op.TICK, op.FORGET):
             for key in operation.keys if operation[0] == op.FORGET else ():

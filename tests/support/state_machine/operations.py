@@ -108,7 +108,7 @@ class Maker:
         return (row.version if row else 0) + int(self.pick((0, 0, 0, 0, 0, 0, 1)))
 
     def _holder(self, id_: str) -> str:
-        """Mostly whoever holds the task."""
+        """Usually the claimant of the task."""
         row = self.model.rows.get(id_)
         return str(self.pick((row.claimant, row.claimant, *CLAIMANTS) if row else CLAIMANTS))
 

@@ -324,7 +324,7 @@ def test_rm_queue_skips_claimed_tasks():
 
 def test_rm_queue_skips_concurrently_claimed_task():
     claimed = FailedPart(part="delete", index=0, id="a", reason="claimed")
-    answers = iter([DependencyError("1 of 2 parts do not hold", failed=[claimed]), None])
+    answers = iter([DependencyError("1 of 2 parts failed", failed=[claimed]), None])
 
     def modify(**_deletes):
         if answer := next(answers):

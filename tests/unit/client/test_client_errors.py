@@ -78,10 +78,10 @@ def test_dependency_error_lists_every_failed_part():
         FailedPart(part="delete", index=0, id="t1", reason="missing"),
         FailedPart(part="depend", index=0, id="t2", reason="version", version=3),
     ]
-    error = error_of(problem("dependency", failed=failed, detail="2 of 2 parts do not hold"))
+    error = error_of(problem("dependency", failed=failed, detail="2 of 2 parts failed"))
     assert isinstance(error, raftq.DependencyError)
     assert error.failed == failed
-    assert str(error) == "2 of 2 parts do not hold (delete t1: missing, depend t2: version)"
+    assert str(error) == "2 of 2 parts failed (delete t1: missing, depend t2: version)"
 
 
 def test_error_of_maps_unknown_code_to_server_failure():

@@ -155,7 +155,7 @@ def test_transact_reports_every_failed_part_and_changes_nothing() -> None:
     assert refused.failed[2] == FailedDoc(
         "doc_insert", 1, "x", "claimed", 1, "w2", START_MS + 30_000, NS, "held"
     )
-    assert refused.detail == "10 of 12 parts do not hold"
+    assert refused.detail == "10 of 12 parts failed"
     table.machine.index -= 1
     assert table.machine.digest() == before
 

@@ -22,7 +22,7 @@ from raftq_cluster.core.restore import restore
 
 SOON = OptionalFields(expires_ms=1_000)
 KEPT = OptionalFields(expires_ms=1_000, keep_ms=60_000)
-REASON = "no worker has begun it in time"
+REASON = "no worker started it in time"
 
 
 @pytest.fixture

@@ -94,7 +94,7 @@ def test_import_rejects_blocked_task_that_is_ready_or_claimed(kind: int, claiman
     state, table = Cut([], "0" * 32), DocTable()
     state.seq, state.cut = 1, [records]
     outcomes = [table.do(step) for step in state.steps()]
-    assert "waits for others and has a time" in outcomes[1].detail
+    assert "has dependencies but is not blocked" in outcomes[1].detail
     assert not table.machine.tasks
 
 
@@ -104,7 +104,7 @@ def test_import_rejection_of_blocked_task_is_deterministic_across_restore() -> N
     state, table = Cut([], "0" * 32), DocTable()
     state.seq, state.cut = 1, [records]
     outcomes = [table.do(step) for step in state.steps()]
-    assert "waits for others and has a time" in outcomes[1].detail
+    assert "has dependencies but is not blocked" in outcomes[1].detail
     original, restored = table.machine, restore(table.machine.snapshot())
     for machine in (original, restored):
         machine.apply(machine.index + 1, machine.now_ms, 0, [])

@@ -96,9 +96,7 @@ def test_max_running_per_group_change_moves_no_group(monkeypatch: pytest.MonkeyP
     table = table_of(*[f"g{number}." for number in range(50)] * 3)
     assert len(taken(table, 20)) == 20
     moved: list[str] = []
-    monkeypatch.setattr(
-        GroupedReady, "_enter_line", lambda _, group, turn: moved.append(group.name)
-    )
+    monkeypatch.setattr(GroupedReady, "_enqueue", lambda _, group, seq: moved.append(group.name))
     for max_group, free in ((1, 30), (2, 80), (None, 130)):
         limit = {"max_running_per_group": max_group}
         table.do(op.Configure(op.CONFIGURE, "", b"", "/a", "fifo", None, None, **limit))

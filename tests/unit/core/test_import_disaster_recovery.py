@@ -78,7 +78,7 @@ def test_import_end_paused_without_import_pauses_nothing() -> None:
 def test_import_end_paused_with_missing_parts_pauses_nothing() -> None:
     target, state = fresh(), cut(full().machine)
     target.do(moves.begin(state))
-    assert "parts came" in refused(target.do(moves.end(state)._replace(step="end_paused")))
+    assert "parts were received" in refused(target.do(moves.end(state)._replace(step="end_paused")))
     assert target.machine.settings.rows() == []
 
 

@@ -109,7 +109,7 @@ def test_modify_reports_every_failed_part_and_changes_nothing() -> None:
     )
     assert refused == Refused(
         "dependency",
-        "5 of 8 parts do not hold",
+        "5 of 8 parts failed",
         (
             FailedPart("insert", 1, "taken", "exists", 0),
             FailedPart("change", 1, "none", "missing"),

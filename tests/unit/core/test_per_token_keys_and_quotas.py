@@ -69,11 +69,10 @@ def test_key_quota_stops_one_token_filling_key_table(monkeypatch: pytest.MonkeyP
     assert [isinstance(outcome, Modified) for outcome in outcomes] == [True] * 5 + [False] * 4
     refused = outcomes[-1]
     assert (
-        refused.detail == "the limit max_stored_key_bytes is 6000, and the share of one token 3000"
+        refused.detail == "the limit max_stored_key_bytes is 6000, and the per-token quota is 3000"
     )
-    done = configure(
-        "/a", paused=True, fingerprint=FINGERPRINT
-    )  # it inserts nothing: there is room for a while
+    # It inserts nothing, so the higher quota applies.
+    done = configure("/a", paused=True, fingerprint=FINGERPRINT)
     assert table.do(done._replace(key="c guest")) == Done()
     restored(table)
     assert table.do(insert("y", "k guest")) == refused
@@ -107,7 +106,7 @@ def test_empty_set_quota_stops_one_token_taking_all_locks(monkeypatch: pytest.Mo
     assert isinstance(table.do(claim_docs(held("a"), held("full"), key=" guest")), DocsClaimed)
     task = ("none", 0, "")
     refused = table.refusal(claim_docs(held("b"), held("c"), key=" guest"))
-    assert refused.detail == "the limit max_empty_sets is 4, and the share of one token 2"
+    assert refused.detail == "the limit max_empty_sets is 4, and the per-token quota is 2"
     assert table.refusal(guarded(claim_docs(held("b"), task=task), " guest")).code == "dependency"
     assert isinstance(table.do(guarded(claim_docs(held("b")), "k guest")), DocsClaimed)
     restored(table)

@@ -61,7 +61,7 @@ def test_restricted_link_response_names_only_readable_tasks() -> None:
 def test_restricted_link_to_queue_prefixed_id_requires_permission(
     id_: str,
 ) -> None:
-    forbidden = Refused("forbidden", "this needs the right read on queue /payroll")
+    forbidden = Refused("forbidden", "this needs the permission read on queue /payroll")
     assert answers(waiting(id_)) == [forbidden] * 2
     for right in (permissions.READ, permissions.INSERT):
         _, done = answers(waiting(id_), (*GUEST, ("/payroll", right)))

@@ -50,7 +50,7 @@ def test_restricted_modify_reports_unreadable_task_as_missing(part: str) -> None
     ]
     kind = part.removesuffix("s")
     assert outcomes == [
-        Refused("dependency", "1 of 1 parts do not hold", (FailedPart(kind, 0, id_, "missing"),))
+        Refused("dependency", "1 of 1 parts failed", (FailedPart(kind, 0, id_, "missing"),))
         for id_ in ("t", "nothing")
     ]
     assert table.tasks(ids=["t"]) == [row]
@@ -64,7 +64,7 @@ def test_restricted_modify_names_missing_permission_for_readable_task(
     table = TaskTable()
     table.insert("/others", "t")
     outcome = table.do(guarded(LOOKING_AT_OTHERS, modify(**{part: [make("t")]})))
-    assert outcome == Refused("forbidden", f"this needs the right {right} on queue /others")
+    assert outcome == Refused("forbidden", f"this needs the permission {right} on queue /others")
 
 
 def test_restricted_modify_reports_hidden_and_failed_parts_in_request_order() -> None:
@@ -113,7 +113,7 @@ def test_restricted_move_is_forbidden_without_either_permission(
     table = TaskTable()
     table.insert("/a", "t")
     outcome = table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/b")])))
-    assert outcome == Refused("forbidden", f"this needs the right {lacking}")
+    assert outcome == Refused("forbidden", f"this needs the permission {lacking}")
 
 
 def test_restricted_change_to_same_queue_is_not_a_move() -> None:
@@ -150,7 +150,7 @@ def test_restricted_renew_forbids_read_only_task() -> None:
     table = TaskTable()
     table.insert("/others", "o")
     outcome = table.do(guarded(LOOKING_AT_OTHERS, renew(op.Target("o", 0))))
-    assert outcome == Refused("forbidden", "this needs the right claim on queue /others")
+    assert outcome == Refused("forbidden", "this needs the permission claim on queue /others")
 
 
 def test_restricted_operation_with_key_is_applied_once() -> None:
@@ -225,14 +225,14 @@ def test_restricted_move_with_workflow_steps_needs_change_permission(
     table.do(modify(inserts=[op.Insert(source, "t", value=APPROVED)]))
     grants = (*ALL_OF_MINE, ("/order*", permissions.INSERT | permissions.DELETE))
     outcome = table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/order", value=value)])))
-    refused = Refused("forbidden", "this needs the right change on queue /order")
+    refused = Refused("forbidden", "this needs the permission change on queue /order")
     assert isinstance(outcome, Modified) if is_done else outcome == refused
 
 
 def test_restricted_insert_with_workflow_steps_needs_change_permission() -> None:
     insert = modify(inserts=[op.Insert("/order", "t", value=APPROVED)])
     outcome = TaskTable().do(guarded((("/order", permissions.INSERT),), insert))
-    assert outcome == Refused("forbidden", "this needs the right change on queue /order")
+    assert outcome == Refused("forbidden", "this needs the permission change on queue /order")
 
 
 def test_has_steps_detects_escaped_field_names() -> None:

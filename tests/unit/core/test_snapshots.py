@@ -252,14 +252,14 @@ def test_restore_rejects_non_record(record: Any) -> None:
 
 
 def test_restore_rejects_token_without_lock() -> None:
-    with pytest.raises(MachineError, match="a token stands where it cannot"):
+    with pytest.raises(MachineError, match="a token is duplicated or out of order"):
         restore([replaced(3, (LOCKED_BY, "shop"))])
 
 
 def test_restore_rejects_task_under_wrong_queue() -> None:
     position = next(number for number, record in enumerate(RECORDS) if record[0] == 3)
     _, seq, row = RECORDS[position]
-    with pytest.raises(MachineError, match="stands where it cannot"):
+    with pytest.raises(MachineError, match="is duplicated or out of order"):
         restore([replaced(position, (3, seq, (*row[:2], "/elsewhere", *row[3:])))])
 
 

@@ -228,7 +228,7 @@ def test_import_rejects_early_end() -> None:
     target = fresh()
     target.do(moves.begin(state))
     target.do(moves.part(state, 0))
-    assert "1 parts came" in refused(target.do(moves.end(state)))
+    assert "1 parts were received" in refused(target.do(moves.end(state)))
     assert target.do(claim("/a")) == UNFINISHED
 
 
@@ -237,10 +237,8 @@ def test_import_rejects_non_empty_store() -> None:
     target = full()
     said = refused(target.do(moves.begin(state)))
     assert said.startswith("this store is not empty: it has 15 tasks, 3 sets of docs, 7 queues")
-    assert (
-        refused(target.do(moves.part(state, 0))) == "this import is not under way here (any more)"
-    )
-    assert refused(target.do(moves.end(state))) == "this import is not under way here (any more)"
+    assert refused(target.do(moves.part(state, 0))) == "this import is not in progress"
+    assert refused(target.do(moves.end(state))) == "this import is not in progress"
     assert cut(target.machine).said == cut(full().machine).said
 
 
@@ -350,26 +348,26 @@ Q: Record = (QUEUE, "/q", 1, False)
 @pytest.mark.parametrize(
     ("records", "says"),
     [
-        ([(READY, 1, ROW)], "task 'x' stands where it cannot"),
-        ([(QUEUE, "/other", 1, False), (READY, 1, ROW)], "task 'x' stands where it cannot"),
-        ([Q, (READY, 1, ROW), (READY, 2, ROW)], "task 'x' stands where it cannot"),
-        ([Q, (READY, 1, ROW), (READY, 1, ("y", *ROW[1:]))], "has the insertion number 1"),
-        ([Q, (READY, 10**9, ROW)], "has the insertion number 1000000000"),
-        ([Q, (READY, 0, ROW)], "has the insertion number 0"),
-        ([Q, (READY, 1, (*ROW[:-1], 1))], "an integer id that it cannot have"),
+        ([(READY, 1, ROW)], "task 'x' is duplicated or out of order"),
+        ([(QUEUE, "/other", 1, False), (READY, 1, ROW)], "task 'x' is duplicated or out of order"),
+        ([Q, (READY, 1, ROW), (READY, 2, ROW)], "task 'x' is duplicated or out of order"),
+        ([Q, (READY, 1, ROW), (READY, 1, ("y", *ROW[1:]))], "invalid insertion number 1"),
+        ([Q, (READY, 10**9, ROW)], "invalid insertion number 1000000000"),
+        ([Q, (READY, 0, ROW)], "invalid insertion number 0"),
+        ([Q, (READY, 1, (*ROW[:-1], 1))], "an invalid integer id"),
         (
             [(QUEUE, "/q", 3, True), (READY, 1, (*ROW[:-1], 2)), (READY, 2, ("y", *ROW[1:-1], 2))],
-            "an integer id that it cannot have",
+            "an invalid integer id",
         ),
-        ([Q, (QUEUE, "/q", 2, False)], "the queue '/q' stands where it cannot"),
-        ([(7, NS, "k", 1, "", 0, 0), (7, NS, "k", 2, "", 0, 0)], "the set 'k' stands where"),
-        ([(8, "d", "", b"", 0, 0, 0)], "doc 'd' stands where it cannot"),
-        ([(KEY, "k", b"", 1, 1, 5, ())] * 2, "key 'k' stands where it cannot"),
+        ([Q, (QUEUE, "/q", 2, False)], "the queue '/q' is duplicated or out of order"),
+        ([(7, NS, "k", 1, "", 0, 0), (7, NS, "k", 2, "", 0, 0)], "the set 'k' is duplicated"),
+        ([(8, "d", "", b"", 0, 0, 0)], "doc 'd' is duplicated or out of order"),
+        ([(KEY, "k", b"", 1, 1, 5, ())] * 2, "key 'k' is duplicated or out of order"),
         ([(KEY, "k", b"", 1, 1, "Nothing", ())], "malformed"),
         ([(99,)], "malformed"),
         (
             [(QUEUE, "/é\U0001fae9", 1, False)] * 2 + [(QUEUE, "/é\U0001fae9", 2, False)],
-            r"'/\xe9\U0001fae9' stands",
+            r"'/\xe9\U0001fae9' is duplicated",
         ),
         ([(1, f"/p{number}", "fifo", None, None) for number in range(1_001)], "too many settings"),
     ],

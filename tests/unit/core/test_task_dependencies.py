@@ -1,4 +1,4 @@
-"""Tasks that wait for the end of others, whoever ends them and however."""
+"""Tasks that depend on others, regardless of which client ends those, and how."""
 
 from itertools import count
 from random import Random
@@ -367,7 +367,7 @@ def test_restore_rejects_blocked_task_with_arrival_time(table: Table) -> None:
         (*record[:2], (*record[2][:3], 5, *record[2][4:])) if record[0] == WAITING else record
         for record in records
     ]
-    with pytest.raises(MachineError, match="has a time"):
+    with pytest.raises(MachineError, match="is not blocked"):
         restore([forged])
 
 

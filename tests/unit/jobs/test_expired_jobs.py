@@ -23,7 +23,7 @@ async def test_expires_cancels_job_without_any_worker(
     assert (await kept.astatus()).state == "cancelled"
     assert (await follower.astatus()).state == "waiting"
     assert [event.error for event in (await client.history(gone.id)).events][-1] == (
-        "no worker has begun it in time"
+        "no worker started it in time"
     )
     await kept.arequeue()
     assert (await kept.astatus()).state == "waiting"

@@ -100,7 +100,7 @@ async def test_token_reload_ends_only_waits_that_lost_permission(room: Room) -> 
     room.wait("a", "/a")
     room.wait("b", "/b")
     room.tokens.write(a=["claim:/other"], b=["claim:/b"])
-    assert room.told == [Refused("forbidden", "this needs the right claim on queue /a")]
+    assert room.told == [Refused("forbidden", "this needs the permission claim on queue /a")]
     assert room.service.waiting() == 1
     room.tokens.write(a=["claim:*"])
     assert room.told[1].code == "unauthenticated"

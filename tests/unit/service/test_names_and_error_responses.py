@@ -105,7 +105,7 @@ def test_refusal_problem_gives_retry_delay_when_retryable(code: str) -> None:
 def test_refusal_of_lists_details_of_every_failed_part() -> None:
     outcome = Refused(
         "dependency",
-        "3 of 3 parts do not hold",
+        "3 of 3 parts failed",
         (
             FailedPart("insert", 0, "x", "exists", 4),
             FailedPart("delete", 1, "y", "missing"),

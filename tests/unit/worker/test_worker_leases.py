@@ -288,7 +288,7 @@ async def test_forbidden_renewal_stops_only_handlers_of_that_queue(client, clock
 
     async def without_the_right(tasks, **options):
         if any(task.queue == "taken" for task in tasks):
-            raise raftq.PermissionDenied("this needs the right claim on queue taken")
+            raise raftq.PermissionDenied("this needs the permission claim on queue taken")
         return await renew(tasks, **options)
 
     client.renew = without_the_right
@@ -367,7 +367,7 @@ async def test_forbidden_renewal_of_one_task_keeps_other_leases_of_queue(client,
 
     async def after_a_move(tasks, **options):
         if any(task.id == "moved" for task in tasks):  # the node looks at the task's current queue
-            raise raftq.PermissionDenied("this needs the right claim on queue q/err")
+            raise raftq.PermissionDenied("this needs the permission claim on queue q/err")
         return await renew(tasks, **options)
 
     client.renew = after_a_move

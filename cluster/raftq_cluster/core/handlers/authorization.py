@@ -1,17 +1,17 @@
 """Check the caller's permissions for operations that name tasks by id.
 
-Permissions are given for queues (``docs/security.md``). The state machine checks them, because only it knows in which queue
-a task is when the operation is applied. A missing permission has one of two results:
+Permissions are given for queues (``docs/security.md``). The state machine checks them, because only it knows in which
+queue a task is when the operation is applied. A missing permission has one of two results:
 
 - If the caller may not even read the task's queue, the task is *hidden*. The operation treats it as missing, so that
   the caller does not learn that it exists.
 - Otherwise the whole operation is refused as ``forbidden``.
 
-A transaction can also make a task A wait for a task B, which is called a *link* (``job_links``). If a hidden B counted
-as missing, A would start too early. So A does wait, and only the answer omits the link. The caller can still infer
+A transaction can also make a task A wait for a task B, which is called a link (``job_links``). If a hidden B counted
+as missing, A would start too early. So A does wait, and only the response omits the link. The caller can still infer
 that B exists, because A does not start. That matters for ids that can be guessed, such as ``/shop/send_mail:welcome-7``
-(``named_ids``). So a link to such an id needs the permission ``read`` or ``insert`` on the queue in the id. Either permission
-would reveal the task anyway.
+(``named_ids``). So a link to such an id needs the permission ``read`` or ``insert`` on the queue in the id. Either
+permission would reveal the task anyway.
 
 Operations arrive as plain tuples, so their fields are read by position.
 """
@@ -130,7 +130,7 @@ def required_permissions(
         value_of: returns the stored value of a task, so that a move can be checked for a job's recorded steps.
     """
     _, _, _, _, inserts, changes, deletes, depends = modify[:8]
-    # It takes ``change`` to add a task to a queue of questions, or a value with recorded steps to any queue. Otherwise a
+    # It takes ``change`` to add a task to a queue of signals, or a value with recorded steps to any queue. Otherwise a
     # client that may only insert could forge a job's progress; see ``core.permissions``.
     for insert in inserts:
         queue, id_, _, _, value = insert[:5]
@@ -163,7 +163,8 @@ def required_permissions(
 def _move_brings_steps(queue: str, destination: str, value: bytes, new_value: bytes | None) -> bool:
     """Return whether a move from ``queue`` brings recorded steps of a job into ``destination``.
 
-    An unchanged value that moves to or from the queue's own dead-letter queue does not count, because its steps are not new.
+    An unchanged value that moves to or from the queue's own dead-letter queue does not count, because its steps are not
+    new.
     """
     if new_value is not None:
         return has_steps(new_value)

@@ -62,7 +62,7 @@ def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False
 
 
 def replay(state: State, outcome: DocsClaimed) -> DocsClaimed:
-    """Return the answer to a repeated ``ClaimDocs``: the sets that are unchanged and whose lease has not expired."""
+    """Return the response to a retried ``ClaimDocs``: the sets that are unchanged and whose lease has not expired."""
     with_docs = {(row.namespace, row.key) for row in outcome.docs}
     unchanged, omit_docs = [], []
     for row in outcome.sets:

@@ -36,7 +36,7 @@ _RELEASED: Final = 0  # the lease end of a set that no part asks to hold
 
 
 class Plan(NamedTuple):
-    """The changes to make, and the rows for the answer."""
+    """The changes to make, and the rows for the response."""
 
     inserted: list[tuple[str, Doc]]  # each doc with its namespace
     changed: list[tuple[str, Doc]]
@@ -45,7 +45,7 @@ class Plan(NamedTuple):
     leased: list[SetRow]  # one row for each ``SetLease``
 
     def rows(self) -> tuple[tuple[DocRow, ...], tuple[DocRow, ...], tuple[SetRow, ...]]:
-        """Return the rows for the answer: inserted docs, changed docs, and one set for each lease."""
+        """Return the rows for the response: inserted docs, changed docs, and one set for each lease."""
         return self._rows(self.inserted), self._rows(self.changed), tuple(self.leased)
 
     def _rows(self, docs: list[tuple[str, Doc]]) -> tuple[DocRow, ...]:

@@ -17,7 +17,7 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
 MAX_EXPIRED_TASKS: Final = 600  # per entry without inserts (a few milliseconds of work)
-REASON: Final = "no worker has begun it in time"
+REASON: Final = "no worker started it in time"
 
 
 def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:

@@ -3,13 +3,13 @@
 Each group has a token bucket (``tables/rates``), which is stored in ``State.rate_limits``. A bucket is one timestamp,
 ``empty_at_us``: the tokens that were generated up to that time are used. It is 0 if no used token is remembered.
 
-A group without a token *rests*: its tasks cannot be claimed until the next token is available. To *settle* a group is
-to decide whether it rests, from its ``empty_at_us``, the settings and the log time. A group's *key* is "QUEUE GROUP"; the
-names contain no spaces.
+A group without a token is throttled: its tasks cannot be claimed until the next token is available. ``reevaluate``
+decides whether a group is throttled, from its ``empty_at_us``, the settings and the log time. A group's *key* is "QUEUE
+GROUP"; the names contain no spaces.
 
-A group is settled when it uses a token (``consume``), when its rest is over (``wake_due``), and when its rate has
-changed (``apply_changed_rates``). The last two can hit very many groups at once, so each log entry settles only some
-of them. The others are *late*: they rest, or do not rest, as before.
+A group is reevaluated when it uses a token (``consume``), when its next token is due (``wake_due``), and when its rate
+has changed (``apply_changed_rates``). The last two can hit very many groups at once, so each log entry reevaluates only
+some of them. The others keep their previous state.
 """
 
 from collections.abc import Iterable
@@ -36,13 +36,13 @@ def next_claim_at(state: State, queue: Queue, group: str) -> int:
 
 
 def consume(state: State, queue: Queue, group: str) -> None:
-    """Use one token of a group, and make the group rest if it has none left."""
+    """Use one token of a group, and throttle the group if it has none left."""
     rate = queue.rate_per_group
     if rate is None or not group:
         return
     key = group_key(queue.name, group)
-    # A claim only asks whether a group rests, so it can take from a late group whose new rate gives it no token.
-    # ``empty_at_us`` must not move into the future then, because an import caps it at the log time.
+    # A claim only asks whether a group is throttled, so it can take from a stale group whose new rate gives it no
+    # token. ``empty_at_us`` must not move into the future then, because an import caps it at the log time.
     empty_at_us = min(
         rate.consume(state.rate_limits.empty_at_us(key), state.now_ms), state.now_ms * 1_000
     )
@@ -51,7 +51,7 @@ def consume(state: State, queue: Queue, group: str) -> None:
 
 
 def reevaluate(state: State, key: str) -> None:
-    """Make a group rest until its next token, or wake it if it has a token."""
+    """Throttle a group until its next token, or wake it if it has a token."""
     rate = rate_of(state.settings, key)
     due_ms = 0 if rate is None else wake_ms(rate, state.rate_limits.empty_at_us(key))
     state.rate_limits.rate_changed.pop(key, None)
@@ -59,7 +59,7 @@ def reevaluate(state: State, key: str) -> None:
 
 
 def _set_throttled(state: State, key: str, due_ms: int) -> None:
-    """Make a group rest until ``due_ms``, or wake it if ``due_ms`` is 0."""
+    """Throttle a group until ``due_ms``, or wake it if ``due_ms`` is 0."""
     if due_ms:
         state.rate_limits.throttled.put(key, due_ms)
     else:
@@ -79,17 +79,17 @@ def mark_rate_changed(state: State, pattern: str) -> None:
 
 
 def apply_changed_rates(state: State, limit: int) -> Iterable[str]:
-    """Settle up to ``limit`` groups whose rate has changed, and return the names of their queues."""
+    """Reevaluate up to ``limit`` groups whose rate has changed, and return the names of their queues."""
     return _reevaluate_all(state, list(islice(state.rate_limits.rate_changed, limit)))
 
 
 def wake_due(state: State, limit: int) -> Iterable[str]:
-    """Settle up to ``limit`` throttled groups whose next token is due, and return the names of their queues."""
+    """Reevaluate up to ``limit`` throttled groups whose next token is due, and return the names of their queues."""
     return _reevaluate_all(state, list(state.rate_limits.throttled.take_due(state.now_ms, limit)))
 
 
 def _reevaluate_all(state: State, keys: list[str]) -> Iterable[str]:
-    """Settle groups, and return the names of their queues, each name once."""
+    """Reevaluate groups, and return the names of their queues, each name once."""
     queue_names: dict[str, None] = {}  # not a set, whose order differs between nodes
     for key in keys:
         reevaluate(state, key)

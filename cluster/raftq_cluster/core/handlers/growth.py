@@ -16,14 +16,15 @@ from raftq_cluster.core.tables.job_links import LINK_BYTES
 # would accept any number of empty tasks.
 TASK_BYTES: Final = 400
 # Growth of a changed value that is not counted, so that a counter in it can go from 9 to 10 in a full store.
-# Each change gets this anew, so only the limit on the size of a value bounds the growth from repeated changes.
+# Each change gets this again, so only the limit on the size of a value bounds the growth from repeated changes.
 CHANGE_BYTES_FREE: Final = 400
 
 
 def growth_bytes(state: State, operation: Any) -> int:
     """Return by how many bytes a ``Modify`` or ``Transact`` would grow the stored data; negative if it would shrink.
 
-    The error texts of changed tasks do not count, so that a failed task can move to its dead-letter queue in a full store.
+    The error texts of changed tasks do not count, so that a failed task can move to its dead-letter queue in a full
+    store.
     """
     inserts, changes, deletes = operation[4:7]  # the same positions in both operations
     tasks = state.tasks

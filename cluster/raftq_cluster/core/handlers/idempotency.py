@@ -1,9 +1,9 @@
 """Run an operation at most once for its idempotency key.
 
-A client that gets no answer sends its request again, with the same key. So the first outcome is stored under the key,
-with a *fingerprint*, which is a hash of the request. A later request with that key is not run:
+A client that gets no response sends its request again, with the same key. So the first outcome is stored under the key,
+with a fingerprint, which is a hash of the request. A later request with that key is not run:
 
-- If it has the same fingerprint, it gets the stored outcome. A repeated claim gets only those tasks or docs that the
+- If it has the same fingerprint, it gets the stored outcome. A retried claim gets only those tasks or docs that the
   caller still holds.
 - If it has another fingerprint, it is refused.
 
@@ -50,7 +50,7 @@ def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: 
         return refused
 
     outcome = handler(state, operation)
-    # These outcomes changed nothing. They are not stored, so that a retry can find a task, or room in the store.
+    # These outcomes changed nothing. They are not stored, so that a retry can find a task, or capacity in the store.
     is_transient = outcome is leases.NOTHING or (
         type(outcome) is Refused and outcome.code == STORE_FULL
     )
@@ -62,7 +62,7 @@ def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: 
 
 
 def _replay(state: State, key: str, record: IdempotencyRecord, operation: Any) -> Outcome:
-    """Return the stored outcome for a repeated request, and a refusal for any other request."""
+    """Return the stored outcome for a retry, and a refusal for any other request."""
     if record.fingerprint_and_token[:FINGERPRINT_BYTES] != operation[2]:
         return Refused("idempotency_key_reused", "the key was used for another request")
     # A node releases the tasks of a claim whose client has disconnected (``leases.withdraw``). This

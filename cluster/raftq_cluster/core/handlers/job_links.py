@@ -1,8 +1,8 @@
 """Make tasks wait for other tasks: check and add the ``links`` of a transaction.
 
-A *link* says that one task, the *dependent*, waits for another task to *end*: to be deleted, or moved to a queue with
-``gc=0``. The dependent's field ``after`` has the ids that it waits for. Until ``unblocking`` has removed all of them, the
-dependent is *blocked* by an arrival time in the year 9900.
+A link says that one task, the dependent, waits for another task to *end*: to be deleted, or moved to a queue with
+``gc=0``. The dependent's field ``after`` has the ids that it waits for. Until ``unblocking`` has removed all of them,
+the dependent is blocked by an arrival time in the year 9900.
 
 Each item of ``links`` is ``(position, ids)``. Positions count the inserts first, then the changes. With one insert and
 one change, ``(1, ("a", "b"))`` makes the changed task wait for "a" and "b", instead of the tasks that it waited for
@@ -115,8 +115,8 @@ def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:
     if not after:
         unblock(state, task)
         return
-    # Dependent 5 may still have a link to an ended "a", while a new "a" has the number 7. Renumbered to 9, the dependent
-    # would wait for the new "a". So such links must go first.
+    # Dependent 5 may still have a link to an ended "a", while a new "a" has the number 7. Renumbered to 9, the
+    # dependent would wait for the new "a". So such links must go first.
     for other in task_and_dependents:
         remove_ended_links_of(state, other)
     _set_after(state, task, after)
@@ -166,7 +166,7 @@ def preview(
 def without_hidden_links(
     rows: Sequence[TaskRow], hidden: Container[str], now_ms: int
 ) -> tuple[TaskRow, ...]:
-    """Return the rows for an answer without their links to ``hidden`` tasks, which the caller may not learn of."""
+    """Return the rows for a response without their links to ``hidden`` tasks, which the caller may not learn of."""
     visible_rows = []
     for row in rows:
         after = " ".join([id_ for id_ in row.after.split() if id_ not in hidden])

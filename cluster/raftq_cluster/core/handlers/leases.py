@@ -23,7 +23,7 @@ from raftq_cluster.core.tables.idempotency import record_key
 from raftq_cluster.core.tables.queue import Queue, Task
 
 # A claim stops taking tasks once their values reach this many bytes, and a claim of docs above this size is refused,
-# because the answer must fit into one network frame.
+# because the response must fit into one network frame.
 MAX_CLAIM_BYTES: Final = 8 * 2**20
 NOTHING: Final = Claimed(())
 """The outcome of a claim that found no task. Callers test for it by identity."""
@@ -62,9 +62,9 @@ def claim(state: State, operation: op.Claim) -> Outcome:
 
 
 def withdraw(state: State, operation: op.Withdraw) -> Outcome:
-    """Release the tasks of a claim whose client has disconnected, unless the claim was repeated.
+    """Release the tasks of a claim whose client has disconnected, unless the claim was retried.
 
-    A repetition means that the client has come back and holds the tasks. It turns the stored outcome into a
+    A retry means that the client has come back and holds the tasks. It turns the stored outcome into a
     ``ClaimReplayed``.
 
     If this was a task's first claim, its claim count is reset, because no worker has received the task.
@@ -134,7 +134,7 @@ def _reason_lost(state: State, id_: str, version: int, claimant: str) -> str:
         return CLAIMED
     if task.is_held():
         return ""
-    # The lease has expired, so a renewal needs room within ``max_running`` and ``max_running_per_group``.
+    # The lease has expired, so a renewal needs capacity within ``max_running`` and ``max_running_per_group``.
     free_slots = min(task.queue.free_slots(), task.queue.group_free_slots(task.traits.group))
     return "" if free_slots > 0 else CLAIMED
 

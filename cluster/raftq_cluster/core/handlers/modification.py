@@ -12,8 +12,8 @@ The operation's ``claimant`` is one name or two. With "worker-1 alice", Alice ac
 to cancel its task. The first name is the ``caller``, which is compared with a task's holder. The last name is ``by``,
 which events show. The service sends two names only in a modification that has changes or deletes.
 
-A task whose field ``after`` has ids is *blocked*: it waits for those tasks to end, with an arrival time of at least
-``BLOCKED_FROM_MS``, in the year 9900. Each such id is a *link*; see ``unblocking``.
+A task whose field ``after`` has ids is blocked: it waits for those tasks to end, with an arrival time of at least
+``BLOCKED_FROM_MS``, in the year 9900. Each such id is a link; see ``unblocking``.
 
 This is the most frequent operation (``scripts/bench``, core). So the code inlines small helpers such as
 ``Task.is_held``, and reads operations, which arrive as plain tuples, by position.
@@ -65,7 +65,9 @@ _ABSOLUTE_ARRIVALS: Final = frozenset({op.AT, dialect.HOLD_UNTIL})
 _WITH_ERROR: Final = frozenset({FAILED, RETRIED})
 _NO_ROWS: Final[tuple[TaskRow, ...]] = ()
 _WITHOUT_ROWS: Final = Modified((), ())
-_SAME_ID_TWICE: Final = Refused("invalid", "an id stands in more than one part of the modification")
+_SAME_ID_TWICE: Final = Refused(
+    "invalid", "an id appears in more than one part of the modification"
+)
 
 
 def modify(state: State, operation: op.Modify) -> Outcome:
@@ -121,7 +123,7 @@ def count_parts(operation: op.Modify) -> int:
 
 def dependency_refusal(failed: Sequence[Failed], count: int) -> Refused:
     """Return the ``dependency`` refusal for the failed parts of a modification with ``count`` parts."""
-    return Refused("dependency", f"{len(failed)} of {count} parts do not hold", tuple(failed))
+    return Refused("dependency", f"{len(failed)} of {count} parts failed", tuple(failed))
 
 
 def failures(state: State, operation: op.Modify, hidden: Container[str] = ()) -> list[FailedPart]:
@@ -292,10 +294,10 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
     # Enter the tables.
     state.count_contents(task)
     if is_moved and state.links.dependents and task.has_ended():
-        # Its new queue has ``gc=0``, so the tasks that wait for it can go on.
+        # Its new queue has ``gc=0``, so the tasks that wait for it can proceed.
         state.links.end(task.id)
     state.place(task)
-    # Omit ``after``, because a thousand rows with long lists of ids would not fit into an answer.
+    # Omit ``after``, because a thousand rows with long lists of ids would not fit into a response.
     return row._replace(after="") if row.after else row
 
 
@@ -327,11 +329,13 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
 def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> TaskRow:
     """Return the row that results from a change, without changing the task.
 
-    The arrival mode decides who holds the task: ``KEEP`` changes nothing, ``AT`` and ``DELAY`` release it, and ``LEASE``
-    gives it to ``caller``, as does ``HOLD_UNTIL`` with a future time. Every mode but ``KEEP`` drops the task's links.
+    The arrival mode decides who holds the task: ``KEEP`` changes nothing, ``AT`` and ``DELAY`` release it, and
+    ``LEASE`` gives it to ``caller``, as does ``HOLD_UNTIL`` with a future time. Every mode but ``KEEP`` drops the
+    task's links.
 
     A move clears ``serial``, TaskQ's integer id within the old queue. If the move sets ``err``, ``origin`` becomes the
-    old queue; any other move clears it. A change by the task's claimant resets ``expired_leases``; see ``dead_lettering``.
+    old queue; any other move clears it. A change by the task's claimant resets ``expired_leases``; see
+    ``dead_lettering``.
     """
     _, _, queue, arrival, ms, value, kind, attempt, priority, err = change
     at = row.at

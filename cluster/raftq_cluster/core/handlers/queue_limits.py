@@ -39,8 +39,9 @@ class _Budget:
 def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[FailedPart]:
     """Return the changes that do not fit into the limits on held tasks and rates. All changed tasks must exist.
 
-    The budgets are those from before the modification, so its own releases and deletes make no room here. No reason in
-    the API means "limit reached", so a failure has the closest one, ``CLAIMED``: the caller cannot hold the task now.
+    The budgets are those from before the modification, so its own releases and deletes make no capacity here. No reason
+    in the API means "limit reached", so a failure has the closest one, ``CLAIMED``: the caller cannot hold the task
+    now.
     """
     queue_budgets: dict[str, _Budget] = {}
     group_budgets: dict[tuple[str, str], _Budget] = {}
@@ -60,7 +61,7 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
 
 
 def max_tasks_refusal(state: State, operation: op.Modify) -> Refused | None:
-    """Return a refusal if the inserts exceed ``max_tasks``. The modification's own deletes and moves make room."""
+    """Return a refusal if the inserts exceed ``max_tasks``. The modification's own deletes and moves make capacity."""
     _, _, _, _, inserts, changes, deletes, _ = operation
     if not inserts or not state.settings.has_max_tasks:
         return None
@@ -91,7 +92,7 @@ def consume_rate_tokens(state: State, needed: Iterable[tuple[str, str]]) -> None
         queue = state.queues[name]
         queue.consume_token(state.now_ms)
         group_rates.consume(state, queue, group)
-        # If that was the last token, waiting claims must hear of the next one.
+        # If that was the last token, waiting claims must be woken at the next one.
         state.rate_limits.update_waiting(queue, state.now_ms)
 
 

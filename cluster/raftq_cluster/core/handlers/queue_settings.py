@@ -1,9 +1,9 @@
 """Change settings, and apply them to the queues that they match.
 
 Each queue caches its effective settings. If a changed pattern matches very many queues, each log entry updates only
-``MAX_UPDATED`` of these caches, in the order of the queues' names. Until all are updated, ``State.pending_patterns`` maps the
-pattern to the name at which the next entry continues. An operation that names a queue or one of its tasks updates that
-queue first, so clients never see the old settings.
+``MAX_UPDATED`` of these caches, in the order of the queues' names. Until all are updated, ``State.pending_patterns``
+maps the pattern to the name at which the next entry continues. An operation that names a queue or one of its tasks
+updates that queue first, so clients never see the old settings.
 
 After an import, the same walk through the queues reports their tasks to waiting claims; see ``notify_all``.
 """
@@ -22,7 +22,8 @@ from raftq_cluster.core.tables.settings import LEASES, MAX_PATTERNS, SettingsRow
 MAX_UPDATED: Final = 500  # queues that one entry updates at most (a few milliseconds of work)
 _SETTINGS_IN_STATS: Final = [name for name in SettingsRow._fields if name in QueueStats._fields]
 _FROM_THE_START: Final = ""  # sorts before the name of every queue
-# The key in ``State.pending_patterns`` for the walk after an import. It is no pattern, and as a prefix matches all queues.
+# The key in ``State.pending_patterns`` for the walk after an import. It is no pattern, and as a prefix matches all
+# queues.
 _NOTIFY_ALL: Final = ""
 _DONE: Final = Done()
 _TOO_MANY: Final = store_full("max_settings", MAX_PATTERNS)

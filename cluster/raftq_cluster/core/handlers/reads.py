@@ -1,9 +1,9 @@
 """Answer queries, which change nothing.
 
 ``_HANDLERS``, at the end, has a function for each query in ``core.queries``. It gets the state, the query and the
-current time, and returns the answer. If the answer is long or needs a scan of all queues, the function is a generator
-that yields after each batch, so that it does not block the node. Entries can be applied between two batches, so such an
-answer shows each queue or task as it was when it was read.
+current time, and returns the response. If the response is long or needs a scan of all queues, the function is a
+generator that yields after each batch, so that it does not block the node. Entries can be applied between two batches,
+so such an answer shows each queue or task as it was when it was read.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -42,8 +42,8 @@ MAX_ROWS: Final = 1_000  # rows that are built, or sets of docs counted, per bat
 # tasks match. Each further batch is twice as large, and the largest takes a few milliseconds.
 MIN_TASK_BATCH: Final = 100
 MAX_TASK_BATCH: Final = 5_000
-LISTED_EXAMPLES: Final = 5  # example ids per error in the answer to ``Failures``
-EXAMPLES: Final = 50  # and in the answer to ``OneFailure``
+LISTED_EXAMPLES: Final = 5  # example ids per error in the response to ``Failures``
+EXAMPLES: Final = 50  # and in the response to ``OneFailure``
 
 
 def run_query(state: State, query: queries.Query, now_ms: int) -> Generator[None, None, Any]:
@@ -185,7 +185,7 @@ def _matches(task: Task, query: queries.Tasks) -> bool:
 
 
 def _docs(state: State, query: queries.Docs, _: int) -> Generator[None, None, list[DocRow]]:
-    """List docs as of one moment. Docs and locks are immutable, so changes between batches do not affect the answer."""
+    """List docs as of one moment. Docs and locks are immutable, so changes between batches do not affect the response."""
     docs = state.docs.find_docs(query)
     rows: list[DocRow] = []
     for begin in range(0, len(docs), MAX_ROWS):

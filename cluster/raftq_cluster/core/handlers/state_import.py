@@ -50,9 +50,9 @@ UNFINISHED: Final = Refused(
     " raftq import --abandon drops it",
 )
 _UNKNOWN_ACTION: Final = Refused("invalid", "unknown step of an import")
-_NO_IMPORT: Final = Refused(REFUSED, "this import is not under way here (any more)")
+_NO_IMPORT: Final = Refused(REFUSED, "this import is not in progress")
 _IMPORTED_ALREADY: Final = Refused(REFUSED, "this file was imported here already")
-_EARLIER_PART: Final = Refused("unavailable", "an earlier part of the import has not come")
+_EARLIER_PART: Final = Refused("unavailable", "an earlier part of the import is missing")
 
 
 def run_import(state: State, operation: Import) -> Outcome:
@@ -143,7 +143,7 @@ def _load_part(state: State, import_progress: ImportProgress, records: Sequence[
         if record[0] in (READY, WAITING):
             seq = record[1]
             if seq in seqs or not 0 < seq <= state.seq:
-                raise MachineError(f"a task has the insertion number {seq}, which it cannot have")
+                raise MachineError(f"a task has the invalid insertion number {seq}")
             seqs.add(seq)
     # If the tasks of a queue or the docs of a set fill several parts, each part repeats the record of the queue or set.
     RecordLoader(state, is_import=True).take(records)
@@ -153,13 +153,15 @@ def _end(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
     """Finish an import that has all ``number`` parts, and make its tasks available."""
     import_progress = state.import_progress
     if import_progress is None and state.imported == id_:
-        return Imported(number)  # a retry of ``end`` whose answer was lost
+        return Imported(number)  # a retry of ``end`` whose response was lost
     if import_progress is None or import_progress.id != id_:
         return _NO_IMPORT
     if import_progress.failure:
         return Refused(REFUSED, import_progress.failure)
     if import_progress.parts != number:
-        return Refused(REFUSED, f"{import_progress.parts} parts came, and the file has {number}")
+        return Refused(
+            REFUSED, f"{import_progress.parts} parts were received, and the file has {number}"
+        )
     state.import_progress = None
     state.imported = id_
     unblocking.find_ended(state)

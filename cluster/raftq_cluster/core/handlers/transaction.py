@@ -10,7 +10,7 @@ A ``Transact`` has the fields of a ``Modify``, and four more:
 Everything is checked before anything changes, so a transaction is applied as a whole or not at all.
 
 ``hidden`` has the ids of the tasks that the caller's access token may not read (``authorization``). To change, delete
-or depend on such a task fails as if it were missing. A task can wait for it, but the answer does not show that.
+or depend on such a task fails as if it were missing. A task can wait for it, but the response does not show that.
 """
 
 from collections.abc import Sequence
@@ -28,7 +28,7 @@ from raftq_cluster.core.tables.task_fields import work_of
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 _WITH_LEASE: Final = frozenset({op.LEASE, dialect.HOLD_UNTIL})  # arrival modes
 _SAME_DOC_TWICE: Final = Refused(
-    "invalid", "a doc or a set stands in more than one part of the modification"
+    "invalid", "a doc or a set appears in more than one part of the modification"
 )
 
 

@@ -1,7 +1,7 @@
 """Run an operation that the service has put into a wrapper, if the wrapper's condition holds.
 
-- ``Restricted`` carries the permissions of an access token that does not have all permissions. The operation runs if these permissions
-  allow it; see ``authorization``.
+- ``Restricted`` carries the permissions of an access token that does not have all permissions. The operation runs if
+  these permissions allow it; see ``authorization``.
 - ``WhenFull`` says that the store has reached a size limit. The operation runs if it does not make the data larger.
 
 A ``WhenFull`` can contain a ``Restricted``. All of them arrive as plain tuples, so their fields are read by position.
@@ -54,7 +54,7 @@ def run_when_full(state: State, wrapper: op.WhenFull) -> Outcome:
     modify = op.unwrap(operation)  # without the ``Restricted``, if there is one
     if not op.can_grow(modify) or growth_bytes(state, modify) <= 0:
         return _HANDLERS_WHEN_FULL[kind](state, operation)
-    # If the modification would be refused for another reason too, answer with that one, as a store with room would.
+    # If the modification would be refused for another reason too, answer with that one, as a store with capacity would.
     grants = operation[3] if kind == op.RESTRICTED else None  # Restricted.grants
     outcome = reads.dry_run(state, DryRun(modify, grants))
     return outcome if isinstance(outcome, Refused) else store_full(limit_name, limit)

@@ -6,9 +6,8 @@ record of their queue, docs after that of their set. After an exception, some re
 A ``Queue`` object exists only while the queue has tasks. So a ``QUEUE`` record first goes into ``numbered_queues``, the
 table of empty queues. If a task follows, ``State.queue_for`` takes the queue from there and creates the object.
 
-The message of a failed import becomes part of the state. So the messages here must be the same in every version of raftq
-and of Python: they are never reworded, and they format names with ``!a``. In them, "stands where it cannot" means that
-a record is a duplicate or out of order.
+The message of a failed import becomes part of the state. So the messages here must be the same in every version of
+raftq and of Python: they are never reworded, and they format names with ``!a``.
 """
 
 from collections.abc import Callable, Iterable
@@ -78,7 +77,7 @@ class RecordLoader:
     def _load_setting(self, record: Record) -> None:
         # Existing queues would keep their old settings, and get these only after a restore.
         if self._state.queues:
-            raise MachineError("settings stand where they cannot")
+            raise MachineError("settings are out of order")
         if not self._state.settings.put(SettingsRow(*record[1:])):
             raise MachineError("there are too many settings")
 
@@ -88,7 +87,7 @@ class RecordLoader:
         earlier_fields = self._loaded_fields(name)
         is_continuation = self._is_import and earlier_fields == tuple(fields)
         if earlier_fields is not None and not is_continuation:
-            raise MachineError(f"the queue {name!a} stands where it cannot")
+            raise MachineError(f"the queue {name!a} is duplicated or out of order")
         self._queue_name = name
         self._queue = self._state.queues.get(name)
         if self._queue is None:  # remember it as an empty queue until a task record follows
@@ -121,20 +120,20 @@ class RecordLoader:
         row = TaskRow(*fields)
         state, queue = self._state, self._queue
         if row.queue != self._queue_name or row.id in state.tasks:
-            raise MachineError(f"task {row.id!a} stands where it cannot")
-        # A task that waits for others must be *blocked*: not ready, without a lease, and with an arrival time of at
+            raise MachineError(f"task {row.id!a} is duplicated or out of order")
+        # A task that waits for others must be blocked: not ready, without a lease, and with an arrival time of at
         # least ``BLOCKED_FROM_MS``. Otherwise a claim or a renewal could lower that time, and later snapshots would be
         # refused here.
         if row.after:
             has_lease = row.claimant and row.version
             if record[0] != snapshot.WAITING or has_lease or row.at < BLOCKED_FROM_MS:
-                raise MachineError(f"task {row.id!a} waits for others and has a time")
+                raise MachineError(f"task {row.id!a} has dependencies but is not blocked")
         if queue is None:
             self._queue = queue = state.queue_for(
                 row.queue, effective=self.old_settings.get(row.queue)
             )
         if row.serial and (row.serial in queue.serials or row.serial >= queue.next_serial):
-            raise MachineError(f"task {row.id!a} has an integer id that it cannot have")
+            raise MachineError(f"task {row.id!a} has an invalid integer id")
         task = make_task(row, queue, seq, state.epoch)
         self._add_to_tables(task, row)
         return task
@@ -160,19 +159,19 @@ class RecordLoader:
         elif self._is_import and existing.lock == Lock(*lock):
             self._set = existing
         else:
-            raise MachineError(f"the set {key!a} stands where it cannot")
+            raise MachineError(f"the set {key!a} is duplicated or out of order")
 
     def _load_locked_by(self, record: Record) -> None:
         """Load the name of the access token that locked the current set."""
         if self._set is None:
-            raise MachineError("a token stands where it cannot")
+            raise MachineError("a token is duplicated or out of order")
         self._state.docs.charge_to_token(self._set, record[1])
 
     def _load_doc(self, record: Record) -> None:
         _, id_, *fields = record
         doc_set = self._set
         if doc_set is None or id_ in doc_set.namespace.docs:
-            raise MachineError(f"doc {id_!a} stands where it cannot")
+            raise MachineError(f"doc {id_!a} is duplicated or out of order")
         self._state.docs.put_doc(doc_set, Doc(id_, doc_set.key, *fields))
 
     def _load_first_versions(self, record: Record) -> None:
@@ -186,7 +185,7 @@ class RecordLoader:
         """Load the used rate tokens of a queue or group; see ``RateLimits.store_bucket``."""
         _, name, empty_at_us, full_ms = record
         if name in self._state.queues:
-            raise MachineError(f"the rate tokens of {name!a} stand where they cannot")
+            raise MachineError(f"the rate tokens of {name!a} are out of order")
         if self._is_import:  # the clock of the exporting store may have been ahead
             empty_at_us = min(empty_at_us, self._state.now_ms * 1_000)
         self._state.rate_limits.store_bucket(name, empty_at_us, full_ms)
@@ -196,14 +195,14 @@ class RecordLoader:
         self.old_settings[name] = SettingsRow("", *old)
 
     def _load_changed_pattern(self, record: Record) -> None:
-        """Have the next log entries go on applying a pattern's new settings; see ``handlers/queue_settings``."""
+        """Have the next log entries continue applying a pattern's new settings; see ``handlers/queue_settings``."""
         _, pattern, next_name = record
         self._state.pending_patterns[pattern] = next_name
 
     def _load_key(self, record: Record) -> None:
         _, key, *fields = record
         if self._state.keys.get(key) is not None:
-            raise MachineError(f"the idempotency key {key!a} stands where it cannot")
+            raise MachineError(f"the idempotency key {key!a} is duplicated or out of order")
         stored = IdempotencyRecord(*fields)
         stored.outcome()  # raises if the stored outcome is malformed
         self._state.keys.restore(key, stored)

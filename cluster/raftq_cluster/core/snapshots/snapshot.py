@@ -91,7 +91,7 @@ RECORDS: Final[Mapping[int, Any]] = {
     GROUP_THROTTLED: tuple[str, Moment],  # "QUEUE GROUP", time of the wake-up
     RATE_CHANGED: tuple[str],  # "QUEUE GROUP"
     ENDED: tuple[str],  # id
-    CHANGED_PATTERN: tuple[str, str],  # pattern, name of the queue at which the next entry goes on
+    CHANGED_PATTERN: tuple[str, str],  # pattern, name of the next queue to update
     OLD_SETTINGS: _Setting,  # with the queue's name instead of a pattern
 }
 """For each kind of record, the types of the items after the kind."""

@@ -31,7 +31,7 @@ MAX_DELETED_SETS: Final = 2_000
 MAX_STALE_DELETIONS: Final = 1_000
 DOC_BYTES: Final = 400  # estimated memory of a doc without its value and names
 SET_BYTES: Final = 400
-ROW_BYTES: Final = 350  # estimated size of a doc in an answer, without its value
+ROW_BYTES: Final = 350  # estimated size of a doc in a response, without its value
 
 _secondary_key_and_id = itemgetter(2, 0)  # sort key for docs; faster than attrgetter
 
@@ -94,7 +94,7 @@ class DocSet:
         return len(self.docs)
 
     def response_bytes(self) -> int:
-        """Return the estimated size of an answer that contains all docs of the set."""
+        """Return the estimated size of a response that contains all docs of the set."""
         return sum([ROW_BYTES + len(doc.value) for doc in self.docs.values()])
 
     def row(self) -> SetRow:
@@ -192,7 +192,7 @@ class DocStore:
         ]
         if token and self._empty_by_token.get(token, 0) + sum(adds_empty_set) > quota:
             return store_full(
-                "max_empty_sets", MAX_EMPTY_SETS, f", and the share of one token {quota}"
+                "max_empty_sets", MAX_EMPTY_SETS, f", and the per-token quota is {quota}"
             )
         return None
 
@@ -301,7 +301,7 @@ class DocStore:
                 self.gc_index.remove(space.name, space.deletable_from_ms)
 
     def tables(self) -> list[MutableMapping[str, Any]]:
-        """Return the large tables. If an import drops this store, later log entries empty them bit by bit."""
+        """Return the large tables. If an import drops this store, later log entries empty them incrementally."""
         spaces = self._namespaces.values()
         return [
             *self.gc_index.buckets(),

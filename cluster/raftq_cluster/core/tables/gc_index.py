@@ -4,7 +4,7 @@ Names are in buckets of about 17 minutes, so adding and removing one takes the s
 order within a bucket can differ between nodes. That is safe, because only the leader reads the index, and
 then logs the names that it has found.
 
-One query must not block the node, so it examines only one *window* of ``MAX_SCANNED`` names. The next query examines
+One query must not block the node, so it examines only one window of ``MAX_SCANNED`` names. The next query examines
 the next window, and after the last window a new *pass* begins. Queries cannot always begin at the start, because a
 queue whose tasks are all held stays in the index. Enough such queues would fill the first window and hide the others.
 

@@ -1,20 +1,20 @@
 """Round robin among the groups of a queue's ready tasks. Within a group, the queue's order applies.
 
 A *group* is the tasks of a queue that have the same value in their field ``group``, such as "customer-7". The tasks
-without a value form the *unnamed group*. It takes turns like the others, but it has no limit and never rests.
+without a value form the *unnamed group*. It is scheduled like the others, but it has no limit and is never throttled.
 
-Each group with ready tasks is in a *line*: a list of groups, sorted by their *turns*. The lowest turn is next. There is
-one line for each number of held (claimed) tasks. An example with three groups and ``max_running_per_group`` = 2:
+Each group with ready tasks is in a run queue: a list of groups, sorted by sequence number. The lowest is next. There is
+one run queue for each number of held (claimed) tasks. An example with three groups and ``max_running_per_group`` = 2:
 
-    0 held:  a (turn 7), b (turn 9)
-    2 held:  c (turn 4)
+    0 held:  a (seq 7), b (seq 9)
+    2 held:  c (seq 4)
 
-A claim compares only the first groups of the lines that are below the limit. So it takes a task of a, which then gets
-turn 10 (``take``) and moves to the line "1 held" (``add_held``). With a limit of 3, it would have taken a task of c.
-Each step takes about the same time for any number of groups and tasks. A new limit moves no group; it only changes
-which lines are compared.
+A claim compares only the first groups of the run queues that are below the limit. So it takes a task of a, which then
+gets sequence number 10 (``take``) and moves to the run queue "1 held" (``add_held``). With a limit of 3, it would have
+taken a task of c. Each step takes about the same time for any number of groups and tasks. A new limit moves no group;
+it only changes which run queues are compared.
 
-A group that has used up its ``rate_per_group`` *rests*: it is in no line until it gets its next token.
+A group that has used up its ``rate_per_group`` is throttled: it is in no run queue until it gets its next token.
 """
 
 from collections.abc import Iterable, Iterator
@@ -34,7 +34,7 @@ _Load: TypeAlias = tuple[int, int, bool]
 
 
 def _claimable_count(load: _Load, max_held: int) -> int:
-    """Return how many tasks can be claimed from a group that has this load and does not rest."""
+    """Return how many tasks can be claimed from a group that has this load and is not throttled."""
     ready, held, has_limit = load
     return max(0, min(ready, max_held - held)) if has_limit else ready
 
@@ -49,9 +49,9 @@ class Group(Generic[T]):
         self.ready = ready
         self.held = 0  # stays 0 in the unnamed group; see ``GroupedReady.add_held``
         self.is_scheduled = False
-        # These two have a meaning only while the group is in a line.
+        # These two have a meaning only while the group is in a run queue.
         self.seq = 0
-        # The load with which the group is in its line and in the totals. It lags behind ``load()`` until
+        # The load with which the group is in its run queue and in the totals. It lags behind ``load()`` until
         # ``_reposition``, which needs the old load to take the group out again.
         self.recorded_load: _Load = (0, 0, False)
 
@@ -90,12 +90,12 @@ class GroupedReady(Generic[T]):
         self._groups: dict[str, Group[T]] = {}  # the groups that have ready or held tasks
         self._ready_total = 0  # the ready tasks of all groups
 
-        # Whose turn it is. A group is in a line if it has ready tasks and does not rest.
+        # The round-robin order. A group is in a run queue if it has ready tasks and is not throttled.
         self._run_queues: dict[int, SortedList[Group[T]]] = {}  # by number of held tasks
         self._last_seq = 0
         self._throttled: set[str] = set()  # groups that wait for a rate token
 
-        # Totals over the groups in the lines; see ``_update_totals``.
+        # Totals over the groups in the run queues; see ``_update_totals``.
         self.claimable_total = 0  # the ready tasks that can be claimed now
         # With this, ``set_max_held`` can compute ``claimable_total`` without visiting each group.
         self._group_count_by_load: dict[_Load, int] = {}
@@ -108,7 +108,7 @@ class GroupedReady(Generic[T]):
             yield from group.ready
 
     def groups(self) -> Iterator[Group[T]]:
-        """Yield the groups that are in a line in the order of their turns, and then the other groups by name."""
+        """Yield the groups that are in a run queue in round-robin order, and then the other groups by name."""
         yield from merge(*self._run_queues.values(), key=_by_seq)
         yield from sorted(
             [group for group in self._groups.values() if not group.is_scheduled],
@@ -116,7 +116,7 @@ class GroupedReady(Generic[T]):
         )
 
     def marked_view(self) -> Iterable[T | None]:
-        """Return the tasks for a snapshot: the ``ReadyTasks.marked_view`` of one group after the other."""
+        """Return the tasks for a snapshot: the ``ReadyTasks.marked_view`` of each group in sequence."""
         return chain.from_iterable([group.ready.marked_view() for group in self.groups()])
 
     def adopt_ungrouped(self, tasks: ReadyTasks[T]) -> None:
@@ -160,14 +160,14 @@ class GroupedReady(Generic[T]):
     def add_held(self, name: str, delta: int) -> None:
         """Add ``delta``, which may be negative, to a group's number of held tasks.
 
-        The queue does not call this for the unnamed group, so its only line is "0 held".
+        The queue does not call this for the unnamed group, so its only run queue is "0 held".
         """
         group = self.group_for(name)
         group.held += delta
         self._reposition(group)
 
     def set_throttled(self, name: str, is_throttled: bool) -> None:
-        """Set whether a group rests. The tasks of a throttled group cannot be claimed."""
+        """Set whether a group is throttled. The tasks of a throttled group cannot be claimed."""
         if is_throttled == (name in self._throttled):
             return
         if is_throttled:
@@ -197,7 +197,7 @@ class GroupedReady(Generic[T]):
         return group
 
     def _next_group(self) -> Group[T]:
-        """Return the group whose turn it is."""
+        """Return the next group in round-robin order that is below its limit."""
         max_held = self._max_held
         firsts = [
             run_queue.first() for held, run_queue in self._run_queues.items() if held < max_held
@@ -205,7 +205,7 @@ class GroupedReady(Generic[T]):
         return firsts[0] if len(firsts) == 1 else min(firsts, key=_by_seq)
 
     def _reposition(self, group: Group[T], *, is_taken: bool = False) -> None:
-        """Move a group that has changed to the right line, and update the totals.
+        """Move a group that has changed to the right run queue, and update the totals.
 
         ``is_taken`` says that the change was a claim of one of its tasks.
         """
@@ -219,19 +219,20 @@ class GroupedReady(Generic[T]):
             self._last_seq += 1
             self._dequeue(group)
             self._enqueue(group, self._last_seq)
-        elif held_after != held_before:  # another line, with the same turn
+        elif held_after != held_before:  # another run queue, with the same sequence number
             self._dequeue(group)
             self._enqueue(group, group.seq)
-        else:  # the same place in the same line
+        else:  # the same place in the same run queue
             self._update_totals(before, -1)
             self._update_totals(after, 1)
             group.recorded_load = after
 
     def _moves_to_back(self, group: Group[T], before: _Load, after: _Load, is_taken: bool) -> bool:
-        """Return whether a group that belongs in a line gets a new turn, behind all other groups.
+        """Return whether a group that belongs in a run queue gets a new sequence number, behind all other groups.
 
-        It does if it has just had its turn, was in no line, or has dropped below its limit. While a group is at its
-        limit, claims skip it and its turn grows old. With that turn, it would overtake the groups that are waiting.
+        It does if it has just been served, was in no run queue, or has dropped below its limit. While a group is at its
+        limit, claims skip it and its sequence number grows old. With that sequence number, it would overtake the groups
+        that are waiting.
         """
         if is_taken or not group.is_scheduled:
             return True
@@ -239,13 +240,13 @@ class GroupedReady(Generic[T]):
         return was_at_limit and _claimable_count(after, self._max_held) > 0
 
     def _unschedule(self, group: Group[T]) -> None:
-        """Take a group out of its line, and forget the group if it has no ready task and its ``held`` is 0."""
+        """Take a group out of its run queue, and forget the group if it has no ready task and its ``held`` is 0."""
         self._dequeue(group)
         if len(group.ready) == 0 and group.held == 0:
             del self._groups[group.name]
 
     def _enqueue(self, group: Group[T], seq: int) -> None:
-        """Put a group into the line for its current load."""
+        """Put a group into the run queue for its current load."""
         group.is_scheduled = True
         group.seq = seq
         group.recorded_load = group.load()
@@ -256,7 +257,7 @@ class GroupedReady(Generic[T]):
         self._update_totals(group.recorded_load, 1)
 
     def _dequeue(self, group: Group[T]) -> None:
-        """Take a group out of its line, if it is in one."""
+        """Take a group out of its run queue, if it is in one."""
         if not group.is_scheduled:
             return
         _, held, _has_limit = group.recorded_load

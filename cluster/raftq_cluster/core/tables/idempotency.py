@@ -1,13 +1,13 @@
 """Store which request has used an idempotency key, and the request's outcome.
 
-A record is deleted after ``WINDOW_MS`` of log time, or when the caller confirms that it has the answer. It is never
-evicted earlier, because a repeated request would then be done twice. So if the table is full, new tasks are refused.
+A record is deleted after ``WINDOW_MS`` of log time, or when the caller acknowledges the response. It is never
+evicted earlier, because a retry would then be executed twice. So if the table is full, new tasks are refused.
 Existing tasks can still be claimed, renewed and finished, until the table reaches twice its limits.
 
 Each access token has its own keys. So an operation carries a *full key*: the client's key, a space, and the token's
 name, as in "order-7 shop". Without a token, it is only the client's key.
 
-A "*" (``UNLIMITED``) before the name marks a token that has all permissions. Every other token has a quota, its *share*:
+A "*" (``UNLIMITED``) before the name marks a token that has all permissions. Every other token has a quota:
 half of ``MAX_KEY_BYTES`` for requests that only insert, and three quarters for other requests.
 
 Records are grouped into blocks. A snapshot copies only the list of blocks at its start, because copying a million keys
@@ -38,7 +38,7 @@ MAX_EXPIRED: Final = 5_000
 # Records per block. If a record changes during a snapshot, its whole block is copied, which takes microseconds.
 BLOCK_RECORDS: Final = 512
 
-# The length of a *fingerprint*: the hash of a request and its token, which an operation has in its field ``mark``.
+# The length of an operation's ``fingerprint``, the hash of a request and its token.
 FINGERPRINT_BYTES: Final = 8
 
 _STAR: Final = ord(UNLIMITED)
@@ -103,9 +103,9 @@ class IdempotencyTable:
         return None if block is None else block.records[key]
 
     def refusal(self, operation: Operation) -> Refused | None:
-        """Return a refusal if there is no room for an operation's key. New work is refused before other work."""
+        """Return a refusal if there is no capacity for an operation's key. New work is refused before other work."""
         if len(self) < MAX_KEYS and self.size_bytes < MAX_KEY_BYTES // 2:
-            return None  # below all of the limits and shares that follow
+            return None  # below all of the limits and quotas that follow
         if is_new_work(operation):
             max_keys, max_bytes, quota = MAX_KEYS, MAX_KEY_BYTES, MAX_KEY_BYTES // 2
         else:
@@ -117,7 +117,7 @@ class IdempotencyTable:
         full_key: str = operation[1]  # type: ignore[assignment,misc] # only operations with a key get here
         _, _, token_name = full_key.partition(" ")
         if self._bytes_by_token.get(token_name.encode(), 0) >= quota:
-            advice = f", and the share of one token {quota}"
+            advice = f", and the per-token quota is {quota}"
             return store_full("max_stored_key_bytes", MAX_KEY_BYTES, advice)
         return None
 
@@ -197,7 +197,7 @@ class IdempotencyTable:
                 self.restore(key, record._replace(expires_at=latest))
 
     def tables(self) -> list[MutableMapping[Any, Any]]:
-        """Return dicts that keep the records alive after an import has dropped this table, to free them bit by bit.
+        """Return dicts that keep the records alive after an import has dropped this table, to free them incrementally.
 
         ``discarded.free_in_steps`` empties them. Each block is the only key of a new dict, so a step frees one block.
         """

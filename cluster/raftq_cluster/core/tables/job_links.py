@@ -1,8 +1,8 @@
-"""An index from a task's id to its *dependents*: the tasks that wait for it to end.
+"""An index from a task's id to its dependents: the tasks that wait for it to end.
 
-Each id in the field ``after`` of a dependent is one *link*. The index is derived from these fields, so snapshots do not
+Each id in the field ``after`` of a dependent is one link. The index is derived from these fields, so snapshots do not
 contain it. ``State`` keeps it up to date when tasks come and go. ``handlers/unblocking`` has the rules: until its last
-link is removed, a dependent is *blocked*, which means that it has an arrival time far in the future.
+link is removed, a dependent is blocked, which means that it has an arrival time far in the future.
 """
 
 from heapq import heappop, heappush

@@ -272,7 +272,7 @@ class Queue(Owner):
         """Sort up to ``limit`` ready tasks into the queue's order, and return how many were sorted."""
         count = self.ready.sort_some(limit)
         # A call that finds nothing to sort proves that all is sorted. With groups it does not, because it looks only at
-        # the group whose turn it is. So such a queue keeps calling this for each claim, which is cheap.
+        # the next group. So such a queue keeps calling this for each claim, which is cheap.
         self.is_sorted = not count and self.groups is None
         return count
 

@@ -1,6 +1,6 @@
 """Track which rate-limited queues and groups wait for their next token, and remember used tokens.
 
-A *token* allows one claim. The used tokens of a queue or group are one timestamp, ``empty_at_us``: all tokens that were
+A token allows one claim. The used tokens of a queue or group are one timestamp, ``empty_at_us``: all tokens that were
 generated up to that time are used (see ``rates``). A queue with tasks stores it itself. This table stores it for empty
 queues, and for the groups of queues with a ``rate_per_group``. The key of a group is "QUEUE GROUP", which cannot be
 mistaken for a queue because names contain no spaces.
@@ -62,7 +62,8 @@ class RateLimits:
 
         # ``handlers/group_rates`` fills and empties these two.
         self.throttled = Deadlines()  # group without a token -> time of its next token
-        # An ordered set of the groups whose rate has changed, and for which it is not decided yet whether they rest.
+        # An ordered set of the groups whose rate has changed, and for which it is not decided yet whether they are
+        # throttled.
         self.rate_changed: dict[str, None] = {}
 
     def update_waiting(self, queue: Queue, now_ms: int) -> None:
@@ -118,7 +119,7 @@ class RateLimits:
     def prepare_group(self, queue: Queue, group: str) -> None:
         """Prepare a queue for a task of a group: enable groups, and mark the group as throttled if it has no token."""
         groups = queue.use_groups()
-        if self.throttled:  # a shortcut: usually no group rests at all
+        if self.throttled:  # a shortcut: usually no group is throttled
             groups.set_throttled(group, group_key(queue.name, group) in self.throttled)
 
     def resume_queue(self, queue: Queue) -> None:

@@ -1,4 +1,4 @@
-"""Store the outcome for an idempotency key in little memory, so that a repeated request gets the same answer.
+"""Store the outcome for an idempotency key in little memory, so that a retry gets the same response.
 
 An outcome is stored as its *kind*, a number for its class, and a tuple of its fields, also in snapshots. Most fields
 are lists of rows. A large request gets a thousand rows that are almost equal, so they are stored by columns, and a
