@@ -221,7 +221,9 @@ async def test_verb_enforces_its_permission_rule(
                 assert not is_quiet or answer != before, f"{permissions} find nothing"
             elif requirement.is_told or "read" in permissions:
                 queue = re.escape(placed(requirement.on, place))
-                assert re.search(f"the right ({requirement.permission}) on queue {queue}", answer)
+                assert re.search(
+                    f"the permission ({requirement.permission}) on queue {queue}", answer
+                )
             else:
                 assert answer == before, f"{permissions} see that there is something"
 

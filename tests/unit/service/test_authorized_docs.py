@@ -29,14 +29,14 @@ async def filled(house: House) -> None:
 
 @pytest.mark.parametrize("name", REQUESTS)
 async def test_doc_requests_need_exactly_their_namespace_permission(name: str) -> None:
-    right, verb, document = REQUESTS[name]
+    permission, verb, document = REQUESTS[name]
     async with House() as house:
         await filled(house)
-        others = ",".join(other for other in OTHERS if other != right)
+        others = ",".join(other for other in OTHERS if other != permission)
         refused = await refusal(house.restricted(f"{others}:/b", "all:/a*"), verb, **document)
         assert refused.code == "forbidden"
-        assert f"{right} on queue /b" in refused.detail
-        await ask(house.restricted(f"{right}:/b"), verb, **document)
+        assert f"{permission} on queue /b" in refused.detail
+        await ask(house.restricted(f"{permission}:/b"), verb, **document)
 
 
 async def test_modify_with_docs_checks_task_permissions_by_actual_queue() -> None:

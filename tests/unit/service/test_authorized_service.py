@@ -67,23 +67,23 @@ REQUESTS: dict[str, tuple[str, dict[str, Any]]] = {
 ALL_PERMISSIONS = tuple(REQUESTS)
 
 
-@pytest.mark.parametrize("right", ALL_PERMISSIONS)
-async def test_request_succeeds_with_its_permission(right: str) -> None:
+@pytest.mark.parametrize("permission", ALL_PERMISSIONS)
+async def test_request_succeeds_with_its_permission(permission: str) -> None:
     async with House() as house:
-        verb, document = REQUESTS[right]
-        await ask(house.restricted(f"{right}:/b"), verb, **document)
+        verb, document = REQUESTS[permission]
+        await ask(house.restricted(f"{permission}:/b"), verb, **document)
 
 
-@pytest.mark.parametrize("right", ALL_PERMISSIONS)
+@pytest.mark.parametrize("permission", ALL_PERMISSIONS)
 async def test_request_is_forbidden_with_all_other_permissions(
-    right: str,
+    permission: str,
 ) -> None:
     async with House() as house:
-        verb, document = REQUESTS[right]
-        others = ",".join(name for name in ALL_PERMISSIONS if name != right)
+        verb, document = REQUESTS[permission]
+        others = ",".join(name for name in ALL_PERMISSIONS if name != permission)
         refused = await refusal(house.restricted(f"{others}:/b", "all:/a*"), verb, **document)
         assert refused.code == "forbidden"
-        assert f"{right} on queue /b" in refused.detail
+        assert f"{permission} on queue /b" in refused.detail
 
 
 async def test_claim_requires_permission_on_every_queue() -> None:
@@ -141,12 +141,12 @@ async def test_tasks_by_id_limit_ignores_unreadable_tasks() -> None:
         assert [task["id"] for task in reply["tasks"]] == ["in-a-1"]
 
 
-@pytest.mark.parametrize("right", ["read", "admin"])
-async def test_settings_lists_only_patterns_overlapping_grants(right: str) -> None:
+@pytest.mark.parametrize("permission", ["read", "admin"])
+async def test_settings_lists_only_patterns_overlapping_grants(permission: str) -> None:
     async with House() as house:
         for pattern in ("/a*", "/a/1", "/b", "*"):
             await ask(house.service, "configure", pattern=pattern, paused=False)
-        reply = await ask(house.restricted(f"{right}:/a/*"), "settings")
+        reply = await ask(house.restricted(f"{permission}:/a/*"), "settings")
         assert [row["pattern"] for row in reply["settings"]] == ["*", "/a*", "/a/1"]
 
 
@@ -174,18 +174,18 @@ async def test_batch_rejects_only_forbidden_operations_in_place() -> None:
 
 
 @pytest.mark.parametrize(
-    ("action", "right"), [("ack", "delete"), ("touch", "claim"), ("nack", "claim")]
+    ("action", "permission"), [("ack", "delete"), ("touch", "claim"), ("nack", "claim")]
 )
-async def test_settle_requires_permission_matching_action(action: str, right: str) -> None:
+async def test_settle_requires_permission_matching_action(action: str, permission: str) -> None:
     async with House() as house:
         _, (inserted,) = await house.service.run([numbered_tasks.enq(house.service, "/s", b"1")])
         assert isinstance(inserted, Modified)
         await house.service.run([numbered_tasks.deq("/s")])
         settle = numbered_tasks.settle(action, "/s", inserted.inserted[0].serial)
-        others = ",".join(name for name in ALL_PERMISSIONS if name != right)
+        others = ",".join(name for name in ALL_PERMISSIONS if name != permission)
         _, (refused,) = await house.restricted(f"{others}:/s").run([settle])
         assert isinstance(refused, Refused)
-        _, (settled,) = await house.restricted(f"{right}:/s").run([settle])
+        _, (settled,) = await house.restricted(f"{permission}:/s").run([settle])
         assert isinstance(settled, Settled)
 
 

@@ -1,4 +1,4 @@
-"""From documents to operations: what is built, what is refused, and the marks of idempotency keys."""
+"""From documents to operations: what is built, what is refused, and the fingerprints of idempotency keys."""
 
 from itertools import count
 from typing import Any
@@ -315,7 +315,7 @@ def test_configure_of_accepts_name_or_star_prefix(pattern: str) -> None:
     assert built.pattern == pattern
 
 
-# --- marks ------------------------------------------------------------------------------------------
+# --- fingerprints -----------------------------------------------------------------------------------
 
 KEYED = {"idempotency_key": "k", "claimant": "w1", "inserts": [{"queue": "/a", "value": 1}]}
 
@@ -359,14 +359,14 @@ def test_fingerprint_is_empty_without_key() -> None:
 def test_fingerprint_differs_between_verbs() -> None:
     document = wire.RenewRequest(tasks=[wire.Target(id="x", version=0)], idempotency_key="k")
     settings = ConfigureRequest(pattern="*", idempotency_key="k")
-    marks = {
+    fingerprints = {
         claim(idempotency_key="k").fingerprint,
         claim(idempotency_key="k", lease_ms=5).fingerprint,
         requests.renew_of(Builder(), document, "json").fingerprint,
         requests.configure_of(Builder(), settings, "json").fingerprint,
         modify(KEYED).fingerprint,
     }
-    assert len(marks) == 5
+    assert len(fingerprints) == 5
     assert claim(idempotency_key="k").fingerprint == claim(idempotency_key="k").fingerprint
 
 

@@ -5,7 +5,7 @@ existing task. So changes, deletes, depends and renewals are wrapped in ``op.Res
 permissions into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags
 behind therefore cannot be used to evade the check.
 
-An operation's ``key`` is its idempotency key, and its ``mark`` is a fingerprint of the request. In the log, ``key`` has
+An operation's ``key`` is its idempotency key, and its ``fingerprint`` is a hash of the request. In the log, ``key`` has
 the form "KEY NAME", which is how the state machine learns the name of the token (see
 ``core.operations``). Without an idempotency key it stays "", except in a claim of docs, where it becomes " NAME".
 """
@@ -23,7 +23,7 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers
 
-_MARK_BYTES: Final = 8  # the same length as in ``requests``
+_FINGERPRINT_BYTES: Final = 8  # the same length as in ``requests``
 # The permission that each action needs. Ack deletes the task; touch and nack only change its lease.
 PERMISSION_TO_SETTLE: Final = {
     dialect.ACK: permissions.DELETE,
@@ -196,21 +196,21 @@ def _has_everywhere(grants: Grants, wanted: int) -> bool:
 
 def _restricted(caller: Caller, operation: Any) -> op.Restricted:
     """Wrap an operation with the token's permissions, so that the state machine checks them."""
-    bare = operation._replace(key="", fingerprint=b"")  # the wrapper carries key and mark
-    key, mark = _token_key_and_mark(caller, operation) if operation.key else ("", b"")
-    return op.Restricted(op.RESTRICTED, key, mark, tuple(caller.grants), bare)
+    bare = operation._replace(key="", fingerprint=b"")  # the wrapper carries both
+    key, fingerprint = _token_key_and_fingerprint(caller, operation) if operation.key else ("", b"")
+    return op.Restricted(op.RESTRICTED, key, fingerprint, tuple(caller.grants), bare)
 
 
 def _with_token_key(caller: Caller, operation: Any) -> Operation:
     if operation.key:
-        key, mark = _token_key_and_mark(caller, operation)
-        operation = operation._replace(key=key, fingerprint=mark)
+        key, fingerprint = _token_key_and_fingerprint(caller, operation)
+        operation = operation._replace(key=key, fingerprint=fingerprint)
     return operation  # type: ignore[no-any-return] # any kind that has a key
 
 
-def _token_key_and_mark(caller: Caller, operation: Any) -> tuple[str, bytes]:
-    """Bind the key and the mark to the token, so that another token cannot use that key to get a replay."""
-    mark = blake2b(
-        operation.fingerprint, digest_size=_MARK_BYTES, key=caller.name.encode()
+def _token_key_and_fingerprint(caller: Caller, operation: Any) -> tuple[str, bytes]:
+    """Bind the key and the fingerprint to the token, so that another token cannot use that key to get a replay."""
+    fingerprint = blake2b(
+        operation.fingerprint, digest_size=_FINGERPRINT_BYTES, key=caller.name.encode()
     ).digest()
-    return operation.key + caller.key_suffix, mark
+    return operation.key + caller.key_suffix, fingerprint

@@ -45,7 +45,7 @@ def enq(service: Builder, queue: str, body: bytes) -> op.Modify:
         (),  # optional
     )
     insert = _new(op.Insert, fields)
-    # No idempotency key or mark, and no changes, deletes or depends.
+    # No idempotency key or fingerprint, and no changes, deletes or depends.
     return _new(op.Modify, (op.MODIFY, "", b"", op.ANONYMOUS, (insert,), (), (), ()))
 
 

@@ -39,7 +39,7 @@ from raftq_cluster.service.refusals import Refusal, over_limit
 
 # ``_new(Type, fields)`` is twice as fast as calling a named tuple's class (scripts/bench, http-cpu).
 _new: Final = tuple.__new__
-_MARK_BYTES: Final = 8  # a mark detects mistakes; it need not resist attacks
+_FINGERPRINT_BYTES: Final = 8  # detects mistakes; need not resist attacks
 T = TypeVar("T")
 
 
@@ -66,7 +66,7 @@ def claim_of(_service: Builder, document: wire.ClaimRequest, _fmt: Format) -> op
     claim = op.Claim(
         op.CLAIM,
         document.idempotency_key,
-        b"",  # mark
+        b"",  # fingerprint
         document.claimant,
         queues,
         document.lease_ms,
@@ -75,7 +75,7 @@ def claim_of(_service: Builder, document: wire.ClaimRequest, _fmt: Format) -> op
     )
     if not claim.key:
         return claim
-    return claim._replace(fingerprint=mark_of(claim.key, claim))
+    return claim._replace(fingerprint=fingerprint_of(claim.key, claim))
 
 
 def modify_of(
@@ -100,20 +100,27 @@ def modify_of(
     if doc_part_count or link_count or has_resets:
         return _transact_of(service, document, fmt, claimant_with_by)
     if not key:
-        # Without a key there is no mark. It is faster to skip the draft, and to add the ids and ``by`` at once.
+        # Without a key there is no fingerprint. It is faster to skip the draft, and to add the ids and ``by`` at once.
         return _base_modify_of(document, limits, fmt, claimant_with_by, service.new_id)
     draft = _base_modify_of(document, limits, fmt, document.claimant, new_id=None)
-    mark = mark_of(key, draft)
+    fingerprint = fingerprint_of(key, draft)
     inserts = _inserts_with_ids(service, draft.inserts)
     return op.Modify(
-        op.MODIFY, key, mark, claimant_with_by, inserts, draft.changes, draft.deletes, draft.depends
+        op.MODIFY,
+        key,
+        fingerprint,
+        claimant_with_by,
+        inserts,
+        draft.changes,
+        draft.deletes,
+        draft.depends,
     )
 
 
 def _transact_of(
     service: Builder, document: wire.ModifyRequest, fmt: Format, claimant_with_by: str
 ) -> op.Transact:
-    """Build a ``Transact`` in the three steps of :func:`modify_of`: draft, mark, ids."""
+    """Build a ``Transact`` in the three steps of :func:`modify_of`: draft, fingerprint, ids."""
     limits, key = service.limits, document.idempotency_key
     modify = _base_modify_of(document, limits, fmt, document.claimant, new_id=None)
     links = _links_of(document.inserts) + _links_of_changes(document)
@@ -131,8 +138,8 @@ def _transact_of(
         docs=doc_parts_of(document, limits, fmt),
         links=links,
     )
-    mark = mark_of(key, draft)
-    return with_ids(service, draft._replace(fingerprint=mark, claimant=claimant_with_by))
+    fingerprint = fingerprint_of(key, draft)
+    return with_ids(service, draft._replace(fingerprint=fingerprint, claimant=claimant_with_by))
 
 
 def _base_modify_of(
@@ -156,8 +163,10 @@ def _base_modify_of(
         for position, change in enumerate(document.changes)
     ]
     deletes, depends = _targets(document.deletes, "deletes"), _targets(document.depends, "depends")
-    key, mark = document.idempotency_key, b""
-    return _new(op.Modify, (op.MODIFY, key, mark, claimant, inserts, changes, deletes, depends))
+    key, fingerprint = document.idempotency_key, b""
+    return _new(
+        op.Modify, (op.MODIFY, key, fingerprint, claimant, inserts, changes, deletes, depends)
+    )
 
 
 def _claimant_with_by(document: wire.ModifyRequest) -> str:
@@ -200,7 +209,7 @@ def claim_docs_of(_service: Builder, document: docs.ClaimDocsRequest, _fmt: Form
     key = document.idempotency_key
     sets = [op.SetClaim(item.namespace, item.key, item.omit_docs) for item in document.sets]
     claim = op.ClaimDocs(op.CLAIM_DOCS, key, b"", document.claimant, sets, document.lease_ms, task)
-    return claim._replace(fingerprint=mark_of(key, claim))
+    return claim._replace(fingerprint=fingerprint_of(key, claim))
 
 
 def renew_of(_service: Builder, document: wire.RenewRequest, _fmt: Format) -> op.Renew:
@@ -209,7 +218,7 @@ def renew_of(_service: Builder, document: wire.RenewRequest, _fmt: Format) -> op
     key = document.idempotency_key
     targets = _targets(document.tasks, "tasks")
     renew = op.Renew(op.RENEW, key, b"", document.claimant, targets, document.lease_ms)
-    return renew._replace(fingerprint=mark_of(key, renew))
+    return renew._replace(fingerprint=fingerprint_of(key, renew))
 
 
 def configure_of(
@@ -235,9 +244,9 @@ def configure_of(
             raise Refusal("invalid", INVALID_RATE_MESSAGE, field=field)
     configure = row.operation(document.claimant, key)
     if not fields:
-        return configure._replace(fingerprint=mark_of(key, configure))
+        return configure._replace(fingerprint=fingerprint_of(key, configure))
     change = op.ChangeSettings(op.CHANGE_SETTINGS, key, b"", tuple(fields), configure)
-    return change._replace(fingerprint=mark_of(key, change))
+    return change._replace(fingerprint=fingerprint_of(key, change))
 
 
 def forget_of(_service: Builder, document: wire.ForgetRequest, _fmt: Format) -> op.Forget:
@@ -376,12 +385,12 @@ def _targets(documents: Iterable[wire.Target], path: str) -> list[op.Target]:
     return targets
 
 
-def mark_of(key: str, operation: op.Operation) -> bytes:
+def fingerprint_of(key: str, operation: op.Operation) -> bytes:
     """Validate an idempotency key, and return the operation's fingerprint; b"" if there is no key."""
     if not key:
         return b""
     check_key(key)
-    return blake2b(msgpack.encode(operation), digest_size=_MARK_BYTES).digest()
+    return blake2b(msgpack.encode(operation), digest_size=_FINGERPRINT_BYTES).digest()
 
 
 def count_doc_parts(document: wire.ModifyRequest) -> int:
