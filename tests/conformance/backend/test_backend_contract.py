@@ -412,7 +412,7 @@ async def test_backend_matches_model_over_long_history(subject: Subject, seed: i
         operations = [maker.operation() for _ in range(random.choice((1, 1, 2, 5)))]
         outcomes = await subject.run(*operations)
         for operation, outcome in zip(operations, outcomes, strict=True):
-            model.judge(operation, outcome)
+            model.check_outcome(operation, outcome)
     rows = await subject.ask(queries.Tasks("", "", tuple(model.rows), 1_000, False))
     assert rows == list(model.rows.values())
     assert subject.backend.load()[:3] == (len(model.rows), model.value_bytes(), len(model.keys))
