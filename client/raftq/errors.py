@@ -1,4 +1,4 @@
-"""The errors of a call.
+"""Exceptions raised by the client.
 
 Every error has a stable ``code``: either from :data:`raftq.wire.codes.CODES`, or a client-side code defined below.
 ``retryable`` says whether the same call, with the same idempotency key, can succeed later. The client has already
@@ -19,9 +19,9 @@ class RaftqError(Exception):
 
     code: str = "internal"
     retryable: bool = False
-    # Whether this error proves that no earlier attempt of the call was done either (see ``transport/failed_attempts.py``).
-    # It does if the node has checked the idempotency key, or would have refused every attempt alike. ``PermissionDenied`` does
-    # not, because the token may have been valid for an earlier attempt.
+    # Whether this error proves that no earlier attempt of the call was applied either (see
+    # ``transport/failed_attempts.py``). It does if the node has checked the idempotency key, or would have refused
+    # every attempt alike. ``PermissionDenied`` does not, because the token may have been valid for an earlier attempt.
     definitive: ClassVar[bool] = False
 
     def __init__(self, detail: str = "", *, code: str = "") -> None:
@@ -40,7 +40,7 @@ class RaftqError(Exception):
 
     @property
     def detail(self) -> str:
-        """What happened, in a sentence."""
+        """A one-sentence description of the error."""
         return str(self.args[0])
 
 
@@ -62,7 +62,7 @@ class NotFound(RaftqError, LookupError):  # noqa: N818 - public name
 
 
 class ChangeRefused(RaftqError):  # noqa: N818 - public name
-    """The nodes of the cluster cannot be changed like this."""
+    """The membership change was refused."""
 
     code = "change_refused"
     definitive = True
@@ -76,13 +76,13 @@ class ImportRefused(RaftqError):  # noqa: N818 - public name
 
 
 class CursorExpired(RaftqError):  # noqa: N818 - public name
-    """The node no longer has events that are this old: read the tasks, and follow the events from now on."""
+    """The node no longer retains events this old: reread the tasks, and follow the events from now on."""
 
     code = "events_gone"
 
 
 class DependencyError(RaftqError):
-    """Nothing was done, because a part of the request was refused.
+    """Nothing was applied, because a part of the request was refused.
 
     ``failed`` lists the refused parts. Each has its ``part`` (such as ``insert`` or ``doc_change``), its position
     ``index`` in that list of the request, the ``id`` of the task or doc, and the ``reason``: ``exists``,
@@ -132,7 +132,7 @@ class MisuseError(RaftqError, RuntimeError):
 
 
 class JobFailed(RaftqError):  # noqa: N818 - public name
-    """The job has failed and does not run again, or it was cancelled. The message is its error."""
+    """The job has failed and will not be retried, or it was cancelled. The message is its error."""
 
     code = "job_failed"
 
@@ -149,21 +149,21 @@ class JobNotFound(RaftqError):  # noqa: N818 - public name
 
 
 class Unavailable(RaftqError):  # noqa: N818 - public name
-    """The call was not done: no node could do it in time."""
+    """The call was not applied: no node could serve it in time."""
 
     code = "unavailable"
     retryable = True
 
 
 class Overloaded(RaftqError):  # noqa: N818 - public name
-    """The node has reached a limit, which ``limit_name`` names. Nothing was done."""
+    """The node has reached a limit, which ``limit_name`` names. Nothing was applied."""
 
     code = "too_busy"
     retryable = True
 
 
 class ConnectionLost(RaftqError, ConnectionError):  # noqa: N818 - public name
-    """No node could be reached, or the connection ended before the answer came.
+    """No node could be reached, or the connection ended before the response arrived.
 
     ``maybe_applied`` is true if the request may have reached the node.
     """
@@ -180,10 +180,9 @@ class ConnectionLost(RaftqError, ConnectionError):  # noqa: N818 - public name
 
 
 class OutcomeUnknown(RaftqError):  # noqa: N818 - public name
-    """The call may or may not have been done. To find out, repeat it with the same idempotency key.
+    """The call may or may not have been applied. To find out, retry it with the same idempotency key.
 
-    The nodes remember the key for five minutes. Changes of the cluster's members have no key, and can be
-    repeated as they are.
+    The nodes remember the key for five minutes. Membership changes have no key, and can be retried as they are.
     """
 
     code = "outcome_unknown"
@@ -198,13 +197,13 @@ class OutcomeUnknown(RaftqError):  # noqa: N818 - public name
 
 
 class InternalError(RaftqError):
-    """The node has an internal error. The call may or may not have been done."""
+    """The node has an internal error. The call may or may not have been applied."""
 
 
 class ProtocolError(RaftqError):
-    """What answered is not a node of raftq, or one of another version.
+    """The server is not a raftq node, or runs an incompatible version.
 
-    ``maybe_applied`` is true if a node may nevertheless have done the call.
+    ``maybe_applied`` is true if a node may nevertheless have applied the call.
     """
 
     code = "protocol"

@@ -1,8 +1,7 @@
 """Hold claimed tasks for another task library, and renew their leases until the library settles them.
 
-A *delivery* is one claim of a task, and is identified by a *tag*. To *settle* a delivery is to delete its task, release
-it, or move it to the dead-letter queue. This module is independent of any particular library, and runs in the client's event
-loop.
+As in AMQP, each delivery (one claim of a task) has a tag, and is settled by deleting, releasing or dead-lettering its
+task. This module is independent of any particular library, and runs in the client's event loop.
 """
 
 import asyncio

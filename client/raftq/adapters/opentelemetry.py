@@ -1,7 +1,7 @@
 """Trace the jobs of an app with OpenTelemetry, from ``enqueue`` through the worker.
 
-Each job carries the *trace context* of the span that enqueued it: the W3C fields ``traceparent`` and
-``tracestate``. Span and attribute names follow OpenTelemetry's semantic conventions for messaging.
+Each job carries the trace context of the span that enqueued it: the W3C fields ``traceparent`` and ``tracestate``. Span
+and attribute names follow OpenTelemetry's semantic conventions for messaging.
 """
 
 from collections.abc import Iterator

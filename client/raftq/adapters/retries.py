@@ -1,4 +1,4 @@
-"""Repeat a call that changes something until its outcome is known."""
+"""Retry a mutating call until its outcome is known."""
 
 import logging
 from collections.abc import Callable, Coroutine
@@ -19,14 +19,14 @@ _log = logging.getLogger("raftq.adapters")
 async def retry_until_resolved(
     clock: Clock, description: str, call: Callable[[str], Coroutine[Any, Any, R]]
 ) -> R:
-    """Retry ``call`` until a node answers, and return its result.
+    """Retry ``call`` until a node responds, and return its result.
 
-    ``call`` takes an idempotency key. It gets "" at first, so the client makes a key. After an unknown outcome it gets
-    that key. Nodes forget a key after five minutes, so use this only for calls that are harmless to repeat.
-    ``description`` names the call in log messages.
+    ``call`` takes an idempotency key. It gets "" at first, so the client generates a key. After an unknown outcome it
+    gets that key. Nodes forget a key after five minutes, so use this only for idempotent calls. ``description`` names
+    the call in log messages.
 
     Raises:
-        OutcomeUnknown: an attempt may have been done, and no retry can find out, e.g. because the token was revoked.
+        OutcomeUnknown: an attempt may have been applied, and no retry can find out, e.g. because the token was revoked.
         RaftqError: any other error that a retry cannot solve.
     """
     key = ""
@@ -36,7 +36,7 @@ async def retry_until_resolved(
         except RaftqError as error:
             if not error.retryable:
                 if key and not error.definitive:  # the error says nothing about the earlier attempt
-                    detail = f"it is not known whether the call was done: {error}"
+                    detail = f"it is not known whether the call was applied: {error}"
                     raise OutcomeUnknown(detail, idempotency_key=key) from error
                 raise
             if isinstance(error, OutcomeUnknown):

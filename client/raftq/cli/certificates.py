@@ -1,7 +1,7 @@
-"""Create a private certificate authority, and certificates signed by it, as PEM files in a folder.
+"""Create a private certificate authority, and certificates signed by it, as PEM files in a directory.
 
-Use it for development, or for a cluster if you have no authority yet. One certificate serves all ports of a node: other
-nodes check the name ``URI:raftq:node:NAME`` in it, clients the host names. A client's certificate has
+Use it for development, or for a cluster if you have no CA yet. One certificate serves all ports of a node: other nodes
+check the name ``URI:raftq:node:NAME`` in it, clients the host names. A client's certificate has
 ``URI:raftq:client:NAME`` and is not accepted as a node's. Source: ``docs/security.md``, RFC 5280.
 
 Needs the package ``cryptography`` (install ``raftq[certs]``), which nothing else in the client uses.
@@ -30,7 +30,7 @@ _PUBLIC_MODE: Final = 0o644
 
 
 class InvalidCaError(Exception):
-    """The authority in the folder cannot be used. The message is one sentence."""
+    """The CA in the directory cannot be used. The message is one sentence."""
 
 
 class Pair(NamedTuple):
@@ -41,18 +41,18 @@ class Pair(NamedTuple):
 
 
 class CertificateAuthority:
-    """The authority in a folder. It is created if there is none.
+    """The CA in a directory. It is created if there is none.
 
-    A certificate's files are named after its node or client. The name must not be ``ca``, because the authority's own
-    files would be replaced.
+    A certificate's files are named after its node or client. The name must not be ``ca``, because the CA's own files
+    would be replaced.
 
     Args:
-        folder: created if it does not exist.
+        directory: created if it does not exist.
         now: the current time.
 
     Raises:
-        InvalidCaError: the existing authority cannot be used.
-        OSError: the folder cannot be read or written.
+        InvalidCaError: the existing CA cannot be used.
+        OSError: the directory cannot be read or written.
     """
 
     def __init__(self, folder: Path, now: dt.datetime) -> None:
@@ -101,15 +101,13 @@ class CertificateAuthority:
                 f"{error.filename} is missing: {cert} and {key} belong together"
             ) from None
         except (ValueError, TypeError) as error:
-            raise InvalidCaError(
-                f"{cert} and {key} are not a raftq certificate authority: {error}"
-            ) from None
+            raise InvalidCaError(f"{cert} and {key} are not a raftq CA: {error}") from None
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
             raise InvalidCaError(f"{key} is not an elliptic-curve key")
         if loaded.public_key() != self._certificate.public_key():
             raise InvalidCaError(f"{key} is not the key of {cert}")
         if self._certificate.not_valid_after_utc <= self._now:
-            raise InvalidCaError(f"{cert} has expired; make a new authority in another folder")
+            raise InvalidCaError(f"{cert} has expired; create a new CA in another directory")
         self._key = loaded
 
     def _issue(

@@ -41,8 +41,8 @@ Formatter: TypeAlias = Callable[[Any, int], str]
 _MAX_ERROR_CHARS: Final = 80  # longer errors are truncated in tables
 _MIN_ERROR_CHARS: Final = 24  # a narrow terminal may truncate errors down to this length
 _MAX_VALUE_CHARS: Final = 60  # longer values are truncated in tables; JSON has them in full
-# A worker that has not asked for tasks for this long is shown as busy, because an idle one keeps asking.
-# `raftq workers` hides it if it holds no task.
+# A worker that has not polled for tasks for this long is shown as busy, because an idle one keeps polling. `raftq
+# workers` hides it if it holds no task.
 MAX_SILENCE_MS: Final = 10_000
 
 
@@ -268,7 +268,7 @@ FAILURES: Final = TableLayout(
     ),
     document=failure_document,
 )
-# The rows of `raftq import celery` and the like: a ImportCounts for each queue.
+# The rows of `raftq import celery` and the like: an ImportCounts for each queue.
 IMPORTED: Final = TableLayout(
     noun="queue",
     key="queue",

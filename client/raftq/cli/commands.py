@@ -1,4 +1,4 @@
-"""The table of subcommands (*verbs*), and the click classes that load them and write their help.
+"""The table of subcommands (verbs), and the click classes that load them and write their help.
 
 :class:`LazyGroup` is a command that has verbs, such as ``raftq`` or ``raftq cluster``. :class:`Verb` is an ordinary
 verb. :class:`BranchingVerb` has both arguments and verbs of its own, which a click group cannot have.
@@ -27,17 +27,17 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "put": Entry("put", "Insert a task"),
         "claim": Entry("claim", "Claim tasks"),
         "renew": Entry("renew", "Extend the lease of claimed tasks"),
-        "done": Entry("done", "Delete claimed tasks after their work is done"),
-        "fail": Entry("fail", "Move tasks to the dead-letter queue, or run them again later"),
+        "done": Entry("done", "Delete completed tasks"),
+        "fail": Entry("fail", "Move tasks to the dead-letter queue, or retry them later"),
         "move": Entry("move", "Move the tasks of a queue to another one"),
-        "requeue": Entry("requeue", "Run failed tasks again"),
-        "send": Entry("send", "Answer a question that a job is waiting for"),
+        "requeue": Entry("requeue", "Retry failed tasks"),
+        "send": Entry("send", "Send a signal to a job"),
         "release": Entry("release", "Make claimed tasks ready again"),
-        "modify": Entry("modify", "Make several changes in one atomic step"),
+        "modify": Entry("modify", "Apply several changes atomically"),
     },
     "Inspect": {
         "peek": Entry("peek", "Show some tasks of a queue, without claiming them"),
-        "get": Entry("get", "Show everything about a task"),
+        "get": Entry("get", "Show the details of a task"),
         "tasks": Entry("tasks", "List tasks"),
         "jobs": Entry("jobs", "Count waiting, running and failed jobs"),
         "schedules": Entry("schedules", "List, add and pause the schedules of jobs"),
@@ -46,7 +46,7 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "failures": Entry("failures", "Count failed tasks by error, and explain an error"),
         "workers": Entry("workers", "List the workers and their queues"),
         "top": Entry("top", "Show a live view of the queues"),
-        "tail": Entry("tail", "Print events as they happen"),
+        "tail": Entry("tail", "Stream events"),
     },
     "Work and repair": {
         "work": Entry("work", "Run jobs, or a command for each task of a queue"),
@@ -61,7 +61,7 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "pg": Entry("pg", "Create, upgrade and inspect the tables in PostgreSQL"),
         "export": Entry("export", "Write a backup"),
         "import": Entry("import_", "Load a backup into an empty store"),
-        "check": Entry("check", "Check the cluster, for your monitoring"),
+        "check": Entry("check", "Check the cluster's health, for monitoring"),
         "bench": Entry("bench", "Measure throughput and latency"),
     },
     "This command": {

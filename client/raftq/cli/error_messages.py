@@ -46,7 +46,7 @@ _ADVICE: Final[dict[str, Advice]] = {
         DENIED, "set RAFTQ_TOKEN or RAFTQ_TOKEN_FILE to a token that the nodes know"
     ),
     "forbidden": Advice(
-        DENIED, "use a token with this right, or add the right to the nodes' tokens file"
+        DENIED, "use a token with this permission, or grant it in the nodes' tokens file"
     ),
     "untrusted": Advice(
         DENIED,
@@ -64,10 +64,11 @@ _ADVICE: Final[dict[str, Advice]] = {
     "import_refused": Advice(CONFLICT, "see docs/backup.md"),
     "events_gone": Advice(NOTHING, "follow the events from now on: leave --since out"),
     "dependency": Advice(CONFLICT, "look at the task: raftq get ID"),
-    # A repeat of `raftq fail` that was done gets this too: it reads the task's new version, so it is another request.
+    # A retry of a `raftq fail` that was applied gets this too: it reads the task's new version, so it is another
+    # request.
     "idempotency_key_reused": Advice(
         CONFLICT,
-        "see whether your change is done already; if not, choose another --idempotency-key",
+        "check whether your change was already applied; if not, choose another --idempotency-key",
     ),
     "store_full": Advice(
         ERROR, "finish or delete tasks, free disk space, or change the limit in the message"
@@ -113,7 +114,7 @@ def _describe_failed_part(part: "FailedPart") -> str:
         "exists": "this id is in use",
         "missing": "it does not exist",
         "version": f"it has changed and has version {part.version} now",
-        "shard": "it belongs to another shard, so insert it by itself",
+        "shard": "it belongs to another shard, so insert it separately",
         "claimed": f"{part.claimant} has claimed it",
     }
     return f"{part.part} {part.id or part.key or ''}: {reasons.get(part.reason, part.reason)}"

@@ -2,7 +2,7 @@
 
 The command gets the task's value on stdin, and its other fields in variables named ``RAFTQ_TASK_…``. Its exit code says
 what happens to the task. If the task is lost or released, or the worker is killed, the command and all its child
-processes are ended. If the command exits by itself, the processes that it leaves running get SIGTERM.
+processes are terminated. If the command exits by itself, the processes that it leaves running get SIGTERM.
 """
 
 import asyncio

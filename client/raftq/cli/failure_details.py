@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 _LABEL_CHARS: Final = 10
 _CHANGE_PHRASES: Final = {
-    "configured": "got other settings",
+    "configured": "was reconfigured",
     "paused": "was paused",
     "resumed": "was resumed",
     "connected": "connected",

@@ -146,7 +146,7 @@ class Invocation:
 
         Raises:
             click.UsageError: stdin is not a terminal.
-            click.exceptions.Exit: the answer is no.
+            click.exceptions.Exit: the user declined.
         """
         if self.yes:
             return
@@ -215,7 +215,7 @@ def connection_options(function: Function) -> Function:
     timeout = _shared_option(
         "--timeout",
         type=DURATION,
-        help="Give up after this time, retries included.  [10s; 2s if no node answers]",
+        help="Give up after this time, retries included.  [10s; 2s if no node responds]",
     )
     url = _shared_option(
         "--url",
@@ -234,9 +234,9 @@ def credential_options(function: Function) -> Function:
             "--token-file",
             "File with the token.  [RAFTQ_TOKEN_FILE; RAFTQ_TOKEN is the token itself]",
         ),
-        ("--ca", "Authority that signs the nodes (PEM).  [RAFTQ_CA; those of the system]"),
-        ("--cert", "Certificate of this client (PEM).  [RAFTQ_CERT]"),
-        ("--key", "Key of that certificate (PEM).  [RAFTQ_KEY]"),
+        ("--ca", "CA certificate for verifying nodes (PEM).  [RAFTQ_CA; system trust store]"),
+        ("--cert", "Client certificate (PEM).  [RAFTQ_CERT]"),
+        ("--key", "Private key of the client certificate (PEM).  [RAFTQ_KEY]"),
     )
     for name, text in reversed(help_texts):
         function = _shared_option(name, metavar="FILE", help=text)(function)
@@ -274,7 +274,7 @@ def mutation_options(function: Function) -> Function:
     key = _shared_option(
         "--idempotency-key",
         metavar="KEY",
-        help="Retry safely: a change with the same key is not made twice.",
+        help="Retry safely: a change with the same key is applied only once.",
     )
     return dry_run_option(key(function))
 
@@ -331,4 +331,4 @@ def release_option(function: Function) -> Function:
 
 def yes_option(function: Function) -> Function:
     """Add ``--yes``."""
-    return _shared_option("--yes", is_flag=True, help="Do not ask.")(function)
+    return _shared_option("--yes", is_flag=True, help="Do not ask for confirmation.")(function)

@@ -25,9 +25,9 @@ ACTIVE_STATES: Final[dict["DisplayState", str]] = {
     "running": "being run by a worker",
 }
 FINAL_STATES: Final[dict["DisplayState", str]] = {
-    "failed": "set aside after their last attempt",
+    "failed": "dead-lettered after their last attempt",
     "finished": "kept with their results",
-    "cancelled": "kept although they were cancelled",
+    "cancelled": "cancelled and still kept",
 }
 
 

@@ -116,8 +116,8 @@ def _report_failure(error: Exception) -> int:
 def root(ctx: click.Context) -> None:
     """Insert tasks, work on them, and manage queues and nodes.
 
-    Exit codes: 0 success, 1 error, 2 wrong command line, 3 the task has changed, 4 nothing found, 5 no node
-    or no leader, 6 access denied, 7 outcome unknown.
+    Exit codes: 0 success, 1 error, 2 usage error, 3 the task has changed, 4 nothing found, 5 no node or no leader, 6
+    access denied, 7 outcome unknown.
     """
     ctx.ensure_object(Invocation)
     if ctx.invoked_subcommand is None:

@@ -58,7 +58,7 @@ class Printer:
         Args:
             layout: the columns, and how a row becomes JSON.
             rows: objects of the client library.
-            now_ms: the time of the log, for ages in tables.
+            now_ms: the log time, for ages in tables.
             footer: whether to say how many there are.
             total: the number of all rows, if ``rows`` is truncated; otherwise 0. Truncation is reported on stderr in
                 every format, unless ``quiet`` is set.

@@ -1,8 +1,8 @@
 """Find the unfinished jobs that new code could not continue, for ``raftq check --against``.
 
-A job that waits during a deploy is continued by the new code, with the results of the steps that the old code has
-stored. That fails if, for example, the function is gone. This module reads the unfinished jobs of some apps from the
-cluster, and lets ``jobs/replay`` try the new code on each of them.
+A job that waits during a deploy is resumed by the new code, with the results of the steps that the old code has stored.
+That fails if, for example, the function is gone. This module reads the unfinished jobs of some apps from the cluster,
+and lets ``jobs/replay`` try the new code on each of them.
 """
 
 from itertools import chain

@@ -16,5 +16,5 @@ def send(task: Task) -> None:
     to = value.get("to") if isinstance(value, dict) else None
     if not isinstance(to, str) or "@" not in to:
         print(f"sample worker: {to!r} has no @, so the task goes to {task.queue}/err", flush=True)
-        raise Reject(f"{to!r} is no address")
+        raise Reject(f"{to!r} is not an address")
     print(f"sample worker: sent to {to!r}", flush=True)

@@ -1,8 +1,8 @@
 """Find the tasks that a command line names: ``ID``, ``ID@VERSION``, or JSON lines on stdin (``-``).
 
 If you give a version, the node refuses the command when the task has changed since. Without one, the command reads the
-current version. So a repeat of a command that was done can fail even with the same idempotency key, unless you
-give versions.
+current version. So a retry of a command that was applied can fail even with the same idempotency key, unless you give
+versions.
 """
 
 import json

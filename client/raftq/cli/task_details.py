@@ -54,7 +54,7 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     yield "attempts", str(task.attempt)
     yield "claims", str(task.claims)
     if task.expired_leases:
-        yield "leases", f"{task.expired_leases} ran out in a row"
+        yield "leases", f"{task.expired_leases} expired in a row"
     yield from _progress_fields(header, now_ms, is_running=is_held(task, task.queue, now_ms))
     yield "created", f"{local_clock(task.created)}, {format_duration(now_ms - task.created)} ago"
     yield "changed", f"{local_clock(task.modified)}, {format_duration(now_ms - task.modified)} ago"
@@ -97,7 +97,7 @@ def _step_outcome(step: dict[str, Any], now_ms: int) -> str:
     """Return the text that follows a step's name: what the step waits for, its error, or its result."""
     if step.get("until", 0) > now_ms:
         if "parts" in step:
-            return f", waits for its {step.get('count')} parts"
+            return f", waits for its {step.get('count')} child jobs"
         return f", until {local_clock(step['until'])}"
     if step.get("error"):
         first_line, _, _ = step["error"].partition("\n")

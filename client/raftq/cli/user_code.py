@@ -144,7 +144,7 @@ def _import_recursively(name: str) -> Iterator["ModuleType"]:
     except Exception as error:
         # The named module or one of its packages is missing, as opposed to a module that it imports.
         if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
-            hint = "For a queue, say what to run: --exec or --handler."
+            hint = "For a queue, specify what to run: --exec or --handler."
             raise click.UsageError(
                 f"There is no module {error.name} in {Path.cwd()}. {hint}"
             ) from error

@@ -105,7 +105,7 @@ MAX_PARTS: Final = 1_000
 # The most ids in one request of tasks(), because over HTTP they must fit into the request line.
 IDS_PER_REQUEST: Final = 64
 _ENVELOPE_BYTES: Final = 1024  # room for the fields of a request other than its inserts
-MIN_POLL_S: Final = 0.05  # the first pause of wait_empty; it doubles up to MAX_POLL_S
+MIN_POLL_S: Final = 0.05  # the first poll interval of wait_empty; it doubles up to MAX_POLL_S
 MAX_POLL_S: Final = 2.0
 
 FIRST: Final = "0"  # the cursor of the first page
@@ -125,13 +125,13 @@ class ClaimedDocs(IndexedReply, kw_only=True):
 
 
 class DocList(IndexedReply, kw_only=True):
-    """The answer of ``docs``."""
+    """The response of ``docs``."""
 
     docs: list[Doc]
 
 
 class AsyncClient:
-    """A client for one event loop. It connects with its first call. You can make many calls at the same time.
+    """An asyncio client, bound to one event loop. It connects on the first call, and supports concurrent calls.
 
     Args:
         urls: the nodes of one cluster: ``raftq://HOST:PORT[,HOST:PORT]`` (faster) or
@@ -142,15 +142,15 @@ class AsyncClient:
         claimant: the name under which this client claims tasks. Default: a random name.
         timeout: how long a call may take with all its retries. The time that a call waits for a task
             is not counted.
-        max_value_bytes: the largest value of a task, in bytes. Larger ones are not sent.
+        max_value_bytes: the largest value of a task, in bytes. Larger values are rejected locally.
         transport: sends the calls in place of ``urls``, for tests.
-        clock: measures waits and pauses, for tests.
+        clock: measures waits and backoff, for tests.
 
     Durations are written as ``"30s"`` or ``"1h30m"``, as a timedelta, or as a number of seconds.
 
-    Every method can raise the errors in :mod:`raftq.errors`. The client repeats a failed call until
-    ``timeout`` has passed, and the cluster does it only once. Pass ``idempotency_key`` only to
-    repeat a call that raised :class:`~raftq.errors.OutcomeUnknown`, with the same arguments.
+    Every method can raise the errors in :mod:`raftq.errors`. The client retries a failed call until ``timeout`` has
+    passed, and the cluster applies it only once. Pass ``idempotency_key`` only to retry a call that raised
+    :class:`~raftq.errors.OutcomeUnknown`, with the same arguments.
     """
 
     def __init__(
@@ -178,12 +178,12 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Close the connections. Calls that are still running fail. You can call it twice."""
+        """Close the connections. Calls in flight fail. Idempotent."""
         await self._calls.close()
 
     @property
     def last_index(self) -> int:
-        """The highest log index in any answer to this client, or 0 if no answer had one."""
+        """The highest log index in any response to this client, or 0 if no response had one."""
         return self._calls.last_index
 
     # --- claim, modify, renew -----------------------------------------------------------------
@@ -201,9 +201,8 @@ class AsyncClient:
         For ``lease`` (up to 7 days), no other client can claim or change these tasks. After that, they are ready
         again. Tasks come in random order, unless the queue is configured otherwise.
 
-        If there is no task, the call waits for up to ``wait``, and then returns an empty list.
-        If you repeat a claim with its ``idempotency_key``, you get the same tasks, without those
-        that have changed since.
+        If there is no task, the call waits for up to ``wait``, and then returns an empty list. If you retry a claim
+        with its ``idempotency_key``, you get the same tasks, without those that have changed since.
         """
         request = documents.ClaimRequest(
             queues=list(queues),
@@ -230,7 +229,7 @@ class AsyncClient:
         claimant: str = "",
         idempotency_key: str = "",
     ) -> Modified:
-        """Insert, change and delete tasks and docs in one atomic step: either all of it happens or nothing.
+        """Insert, change and delete tasks and docs in one atomic transaction.
 
         ``changes`` come from :meth:`Task.change`. ``deletes`` and ``depends`` are tasks. Each of
         them must still have the version that you have. ``depends`` requires that without changing
@@ -242,7 +241,7 @@ class AsyncClient:
 
         Raises:
             DependencyError: a task has changed, does not exist or is claimed by another client, or
-                a new id exists already. ``failed`` lists all of them. Nothing was done.
+                a new id exists already. ``failed`` lists all of them. Nothing was applied.
         """
         changes = list(changes)
         request = documents.ModifyRequest(
@@ -268,8 +267,8 @@ class AsyncClient:
     ) -> Renewed:
         """Extend the lease of claimed tasks to ``lease`` from now.
 
-        The answer has the new versions in ``renewed``, and in ``lost`` the tasks that you do not
-        hold any more. With shards, a task is in neither list if its shard refused or was unavailable.
+        The response has the new versions in ``renewed``, and in ``lost`` the tasks that you do not hold any more. With
+        shards, a task is in neither list if its shard refused or was unavailable.
         """
         tasks = list(tasks)
         request = documents.RenewRequest(
@@ -295,7 +294,8 @@ class AsyncClient:
     ) -> list[Queue]:
         """List queues with the number of their tasks, by name or those with the most tasks first.
 
-        Give prefixes, exact names, or neither for all. With ``stale``, the node does not ask the leader.
+        Give prefixes, exact names, or neither for all. With ``stale``, the node reads its local state without
+        contacting the leader.
         """
         request = QueuesRequest(
             prefix=as_list(prefix),
@@ -370,13 +370,13 @@ class AsyncClient:
             )
             try:
                 return await self._calls.reply("tasks", request, TaskPage)
-            except TooLarge:  # the values do not fit into one answer, so ask for fewer tasks
+            except TooLarge:  # the values do not fit into one response, so ask for fewer tasks
                 if limit == 1:
                     raise
                 limit //= 2
 
     async def time(self) -> int:
-        """Return the time that decides when tasks are ready and leases expire, in ms since 1970."""
+        """Return the cluster's time in ms since the epoch. It determines when tasks are ready and leases expire."""
         return (await self._calls.reply("time", documents.TimeRequest(), documents.TimeReply)).now
 
     async def settings(self, *, stale: bool = False) -> list[Settings]:
@@ -410,10 +410,10 @@ class AsyncClient:
         omit_docs: bool = False,
         idempotency_key: str = "",
     ) -> ClaimedDocs:
-        """Claim sets of docs, all or none. A *set* is the docs with one ``(namespace, key)``; it can be empty.
+        """Claim doc sets atomically. A set is the docs with one ``(namespace, key)``; it can be empty.
 
         The claim locks the sets: only this client can write to them. It ends after ``lease`` or, if you give ``task``,
-        with the current lease of that task instead. With ``omit_docs``, the answer has the sets without their docs.
+        with the current lease of that task instead. With ``omit_docs``, the response has the sets without their docs.
 
         Raises:
             DependencyError: another client has locked one of them, or you do not hold this version
@@ -492,9 +492,9 @@ class AsyncClient:
     ) -> Task:
         """Return one task.
 
-        With ``wait``, wait until the task has a version above ``newer_than``, and is not in the
-        queue ``while_in``. If that does not happen in time, return the task as it is. With ``stale``, the node does
-        not ask the leader.
+        With ``wait``, wait until the task has a version above ``newer_than``, and is not in the queue ``while_in``. If
+        that does not happen in time, return the task as it is. With ``stale``, the node reads its local state without
+        contacting the leader.
 
         Raises:
             NotFound: there is no task with this id, or it was deleted while you waited.
@@ -524,7 +524,7 @@ class AsyncClient:
 
         Without ``after``, you get only events that happen from now on. ``after="0"`` starts with the oldest event that
         the node still has. If there is no event, wait up to ``wait`` for one. To continue without missing an event,
-        pass the ``cursor`` of the answer as ``after``.
+        pass the ``cursor`` of the response as ``after``.
 
         Raises:
             CursorExpired: the node no longer has the events after this cursor.
@@ -558,7 +558,7 @@ class AsyncClient:
         return await self._calls.reply("reason", ReasonRequest(id=id), Reason)
 
     async def series(self, queue: str = "") -> SeriesReply:
-        """Return how much work was done in the last hour, in one queue or in all."""
+        """Return the throughput over the last hour, of one queue or of all."""
         return await self._calls.reply("series", SeriesRequest(queue=queue), SeriesReply)
 
     async def durations(
@@ -579,7 +579,7 @@ class AsyncClient:
         """Return what the tasks with one error have in common, and what changed just before the first one failed.
 
         ``error`` is a substring of the error; the default is the most frequent error of the queue. With ``retried``,
-        the answer is about tasks that wait for a retry.
+        the response is about tasks that wait for a retry.
 
         Raises:
             NotFound: no task of the queue has failed with this error.
@@ -602,14 +602,14 @@ class AsyncClient:
     # --- cluster membership ---------------------------------------------------------------------
 
     async def cluster(self) -> ClusterReply:
-        """Return the state of the cluster and its nodes, as the answering node sees them."""
+        """Return the state of the cluster and its nodes, as the responding node sees them."""
         return await self._calls.reply("cluster", membership.ClusterRequest(), ClusterReply)
 
     async def add_member(self, peer: str, *, voter: bool = True) -> ClusterReply:
         """Add a node that was started with ``--join wait``. ``peer`` is its ``--peer`` address.
 
-        With ``voter=False``, the node stays a learner. A node that was started with ``--join HOST:PORT`` joins by
-        itself. You can repeat this and the other changes of the cluster safely.
+        With ``voter=False``, the node stays a learner. A node that was started with ``--join HOST:PORT`` joins
+        automatically. This and the other membership changes are safe to retry.
         """
         request = membership.AddMemberRequest(peer=peer, voter=voter)
         return await self._calls.reply("add_member", request, ClusterReply)
@@ -619,49 +619,49 @@ class AsyncClient:
 
         Raises:
             NotFound: the cluster has no node with this id.
-            ChangeRefused: the remaining nodes would have no majority.
+            ChangeRefused: the remaining nodes would lose quorum.
         """
         request = membership.RemoveMemberRequest(id=id)
         return await self._calls.reply("remove_member", request, ClusterReply)
 
     async def ban_member(self, id: str, *, undo: bool = False) -> ClusterReply:  # noqa: A002 - the field's name
-        """Remove a node, and let no node of this name join, for example because its key was stolen.
+        """Remove a node and ban its name from rejoining, for example because its key was compromised.
 
         Args:
             id: the name of the node. It need not be a member.
             undo: let nodes of this name join again.
 
         Raises:
-            ChangeRefused: the remaining nodes would have no majority.
+            ChangeRefused: the remaining nodes would lose quorum.
         """
         request = membership.BanMemberRequest(id=id, undo=undo)
         return await self._calls.reply("ban_member", request, ClusterReply)
 
     async def promote_member(self, id: str) -> ClusterReply:  # noqa: A002 - the field's name
-        """Let a learner vote."""
+        """Promote a learner to voter."""
         request = membership.PromoteMemberRequest(id=id)
         return await self._calls.reply("promote_member", request, ClusterReply)
 
     async def replace_member(self, id: str, by: str) -> ClusterReply:  # noqa: A002 - the field's name
-        """Let the node ``by`` vote in place of the node ``id``, which leaves the cluster.
+        """Replace the node ``id`` with the node ``by``, which becomes a voter.
 
         ``by`` is a node of the cluster, or the ``--peer`` address of a node that was started with
         ``--join wait``.
 
         Raises:
-            Unavailable: the new node is still copying the tasks. Repeat the call to continue.
+            Unavailable: the new node is still catching up. Retry the call to continue.
         """
         request = membership.ReplaceMemberRequest(id=id, by=by)
         return await self._calls.reply("replace_member", request, ClusterReply)
 
     async def transfer(self, to: str = "") -> ClusterReply:
-        """Make the node ``to`` the leader. Without ``to``, the cluster chooses a node other than the current leader."""
+        """Transfer leadership to the node ``to``, or by default to another node that the cluster chooses."""
         return await self._calls.reply("transfer", membership.TransferRequest(to=to), ClusterReply)
 
     async def upgrade_cluster(self) -> ClusterReply:
         """Enable the new features of this version of raftq, after all nodes have been upgraded to it.
 
-        You cannot go back to the old version afterwards.
+        You cannot downgrade afterwards.
 
         Raises:
             ChangeRefused: a node is lost, or runs an older version.
@@ -672,8 +672,8 @@ class AsyncClient:
     async def verify(self, entry: int = 0) -> verification.VerifyReply:
         """Check that all nodes store the same data.
 
-        The first call (``entry=0``) starts the check. While a node in the answer is ``pending``,
-        call again with the ``entry`` of the answer: the log index at which the nodes are compared.
+        The first call (``entry=0``) starts the check. While a node in the response is ``pending``, call again with the
+        ``entry`` of the response: the log index at which the nodes are compared.
         """
         request = verification.VerifyRequest(entry=entry)
         return await self._calls.reply("verify", request, verification.VerifyReply)
@@ -705,10 +705,9 @@ class AsyncClient:
         return modified.inserted[0]
 
     async def put_many(self, inserts: Iterable[Insert]) -> list[Task]:
-        """Insert many tasks with few requests.
+        """Insert many tasks in batches.
 
-        Each request inserts all of its tasks or none. If a later request fails, the tasks of the
-        earlier ones exist.
+        Each batch is atomic. If a later batch fails, the earlier ones stay inserted.
 
         Raises:
             InvalidRequest: two of the tasks have the same id. No task was inserted.
@@ -723,7 +722,7 @@ class AsyncClient:
         return inserted
 
     async def delete(self, *tasks: Task | Target) -> None:
-        """Delete tasks, all or none: for example claimed tasks whose work is done.
+        """Delete tasks atomically, for example claimed tasks that are completed.
 
         Raises:
             DependencyError: a task has changed, or another client has claimed it.
@@ -732,7 +731,7 @@ class AsyncClient:
             await self.modify(deletes=tasks)
 
     async def release(self, *tasks: Task) -> list[Task]:
-        """Make claimed tasks ready again at once, without counting a failure."""
+        """Make claimed tasks ready again immediately, without counting a failure."""
         if not tasks:
             return []
         return (await self.modify(changes=[task.change(delay=0) for task in tasks])).changed
@@ -765,7 +764,7 @@ class AsyncClient:
     ) -> int:
         """Move failed tasks back to the queues in which they failed, and return how many there were.
 
-        The tasks are ready at once, with no failures counted. This also works for a task that is waiting in its own
+        The tasks are ready immediately, with no failures counted. This also works for a task that is waiting in its own
         queue for a retry. Claimed tasks stay where they are.
 
         Pass a dead-letter queue or the ids of tasks. With a dead-letter queue, ``err`` selects the tasks whose error contains
@@ -783,7 +782,7 @@ class AsyncClient:
         return await requeue_all(self, queue, ErrorFilter(err, error), to)
 
     async def move(self, task: Task, queue: str) -> Task:
-        """Move a task to another queue, where it is ready at once."""
+        """Move a task to another queue, where it is ready immediately."""
         return (await self.modify(changes=[task.change(queue=queue, delay=0)])).changed[0]
 
     async def peek(self, queue: str, limit: int = 10) -> list[Task]:
@@ -792,7 +791,7 @@ class AsyncClient:
 
     async def wait_empty(self, *queues: str, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - uses self.clock
         """Wait until these queues, or without names all queues, are empty. Return False after ``timeout``."""
-        await enter_loop()  # the pauses below need an event loop
+        await enter_loop()  # the sleeps below need an event loop
         deadline = math.inf if timeout is None else self.clock.monotonic() + duration_s(timeout)
         pause_s = MIN_POLL_S
         while any(queue.tasks for queue in await self.queues(exact=queues)):
@@ -803,7 +802,7 @@ class AsyncClient:
         return True
 
     def new_key(self) -> str:
-        """Return a new idempotency key, for a call that you may have to repeat."""
+        """Return a new idempotency key, for a call that you may have to retry."""
         return self._calls.new_key()
 
     async def send_modification(
@@ -823,7 +822,7 @@ class AsyncClient:
         if request.dry_run:
             modified = await self._calls.reply("modify", request, Modified)
             if not matches_request(modified):
-                raise ProtocolError("the answer does not match the modification")
+                raise ProtocolError("the response does not match the modification")
         else:
             modified = await self._calls.change(
                 "modify", request, Modified, idempotency_key, matches_request
@@ -874,7 +873,7 @@ _ANY_ERROR: Final = ErrorFilter()
 async def requeue_tasks(
     client: AsyncClient, ids: Sequence[str], to: str, *, dry_run: bool = False
 ) -> int:
-    """Requeue the tasks with these ids, all or none. Return their number."""
+    """Requeue the tasks with these ids atomically. Return their number."""
     tasks = await client.tasks(id=ids, limit=len(ids), omit_values=True)
     if len(tasks) < len(set(ids)):
         missing = set(ids) - {task.id for task in tasks}

@@ -129,7 +129,7 @@ async def abandon_import(addresses: Sequence[Address], credentials: Credentials)
 
 
 async def _first_reachable(addresses: Sequence[Address], credentials: Credentials) -> Address:
-    """Return the first address that answers, or else the last one. Needed because an upload cannot be replayed."""
+    """Return the first address that responds, or else the last one. Needed because an upload cannot be replayed."""
     for address in addresses[:-1]:
         channel = HttpChannel(address, credentials)
         try:

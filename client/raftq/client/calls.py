@@ -3,8 +3,8 @@
 It builds wire documents, adds idempotency keys, splits long waits into several requests, cleans up after cancelled
 claims, and checks that the client is used in one process and one event loop. Retries are left to the transport.
 
-The cluster stores each response under the call's idempotency key for some minutes, and has room for a million keys. A
-busy client would fill that, so ``CompletedKeys`` deletes keys in the background with the verb ``forget``. It deletes only
+The cluster stores each response under the call's idempotency key for some minutes, and can hold a million keys. A busy
+client would fill that, so ``CompletedKeys`` deletes keys in the background with the verb ``forget``. It deletes only
 keys of calls whose first attempt got a response. After a retry, another copy of the request may still arrive, and would
 be applied twice if its key were gone. ``forget`` also ends a waiting claim that has the key.
 
@@ -48,7 +48,7 @@ _instances: "weakref.WeakSet[Calls]" = weakref.WeakSet()  # a forked child disow
 
 # Send a batch when this many keys are collected. Smaller numbers of keys can simply expire.
 BATCH_KEYS: Final = 500
-# Also send a batch when the stored answers have this many tasks or docs, a few hundred kilobytes at each node.
+# Also send a batch when the stored responses have this many tasks or docs, a few hundred kilobytes at each node.
 BATCH_ROWS: Final = 10_000
 # The most keys to buffer while a batch is in flight. Further keys are not reported, and expire.
 MAX_KEYS: Final = 100_000
@@ -82,7 +82,7 @@ class Calls:
         self._timeout_s = timeout_s
         self._release_tasks = release_tasks
         self._clock = clock
-        self.last_index = 0  # the highest log index in any answer
+        self.last_index = 0  # the highest log index in any response
         self._index_lock = threading.RLock()  # reentrant: a signal handler can make a call, too
         self.new_key = key_source()
         self._answered_keys = CompletedKeys(self._forget)
@@ -161,9 +161,10 @@ class Calls:
         document.idempotency_key = key = idempotency_key or self.new_key()
         answer = await self.request(verb, document, reply_type)
         if not matches_request(answer.reply):
-            reason = "it is not known whether the call was done: the answer does not match it"
+            reason = "it is not known whether the call was applied: the response does not match it"
             raise OutcomeUnknown(reason, idempotency_key=key)
-        # Let the cluster forget the key only if no copy can arrive: the caller cannot repeat it, and it was sent once.
+        # Let the cluster forget the key only if no duplicate can arrive: the caller cannot retry it, and it was sent
+        # once.
         if not idempotency_key and answer.is_first_try:
             self._answered_keys.add(key, _count_rows(answer.reply))
         return answer.reply
@@ -262,7 +263,7 @@ class Calls:
 
 
 def _count_rows(reply: Any) -> int:
-    """Count the items in the lists of an answer, as a measure of the memory that the cluster needs to keep it."""
+    """Count the items in the lists of a response, as a measure of the memory that the cluster needs to keep it."""
     return sum([len(rows) for rows in astuple(reply) if isinstance(rows, list)])
 
 
@@ -275,7 +276,7 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 class CompletedKeys:
-    """Collects keys of answered calls and hands them in batches to ``forget``. If ``forget`` fails, the keys expire.
+    """Collects keys of completed calls and hands them in batches to ``forget``. If ``forget`` fails, the keys expire.
 
     Any thread can call ``add`` and ``needs_flush``. The other methods need the client's event loop.
     """
@@ -283,11 +284,11 @@ class CompletedKeys:
     def __init__(self, forget: Callable[[list[str]], Awaitable[object]]) -> None:
         self._forget = forget
         self._keys: list[str] = []
-        self._rows = 0  # tasks and docs in the answers that were added since the last batch
+        self._rows = 0  # tasks and docs in the responses that were added since the last batch
         self._flushing: asyncio.Task[None] | None = None
 
     def add(self, key: str, rows: int = 1) -> None:
-        """Record the key of an answered call. ``rows`` is the number of tasks or docs in the answer."""
+        """Record the key of a completed call. ``rows`` is the number of tasks or docs in the response."""
         if len(self._keys) < MAX_KEYS:
             self._keys.append(key)
             self._rows += rows
@@ -353,7 +354,7 @@ def as_list(names: Name | Iterable[Name]) -> list[Name]:
 
 
 def consistency(stale: bool) -> Literal["linearizable", "stale"]:
-    """Return the ``consistency`` field of a query. A stale read is answered without asking the leader."""
+    """Return the ``consistency`` field of a query. A stale read is served without contacting the leader."""
     return "stale" if stale else "linearizable"
 
 

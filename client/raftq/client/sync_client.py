@@ -50,10 +50,10 @@ def _blocking(
 
 
 class Client:
-    """A client for programs without an event loop. It takes the same arguments as :class:`~raftq.AsyncClient`.
+    """A synchronous client. It takes the same arguments as :class:`~raftq.AsyncClient`.
 
-    Threads can share it. After a fork, the client in the child process connects again. If you gave no claimant, it also
-    gets a name of its own.
+    It is thread-safe. After a fork, the child's client reconnects and, unless you passed a claimant, gets a new
+    claimant name.
     """
 
     def __init__(
@@ -102,22 +102,22 @@ class Client:
 
     @property
     def clock(self) -> Clock:
-        """The clock that the client was given, or the machine's."""
+        """The clock passed to the constructor, or the system clock."""
         return self._client.clock
 
     @property
     def last_index(self) -> int:
-        """The highest log index in any answer to this client, or 0 if no answer had one."""
+        """The highest log index in any response to this client, or 0 if no response had one."""
         return self._client.last_index
 
     def new_key(self) -> str:
-        """Return a new idempotency key, for a call that you may have to repeat."""
+        """Return a new idempotency key, for a call that you may have to retry."""
         return self._client.new_key()
 
     def close(self) -> None:
         """Close the connections and end the thread. Idempotent.
 
-        Calls that wait for the cluster fail. A call whose request was already sent may still get its answer. With
+        Calls that wait for the cluster fail. A call whose request was already sent may still get its response. With
         gevent, a coroutine in the background thread that waits for something else is not cancelled.
         """
         with self._lock:

@@ -1,7 +1,7 @@
-"""Docs: values that are stored beside the tasks and change together with them in one ``modify``.
+"""Docs: values that are stored alongside the tasks and change atomically with them in one ``modify``.
 
-Docs with the same namespace and key form a *set*, which has one lock and one version. A :class:`Doc` is an immutable
-copy of a doc at one version of its set.
+Docs with the same namespace and key form a doc set, which has one lock and one version. A :class:`Doc` is an immutable
+snapshot of a doc at one version of its set.
 """
 
 from collections.abc import Iterable
@@ -91,7 +91,7 @@ class Doc(Struct, frozen=True, kw_only=True, dict=True):  # ``cached_value`` nee
 
 @dataclass(frozen=True, slots=True)
 class DocInsert:
-    """A new doc. Without ``id``, it gets a random one. ``value`` is bytes, or anything that JSON can express."""
+    """A new doc. Without ``id``, it gets a random one. ``value`` is bytes, or any JSON-serializable value."""
 
     namespace: str
     key: str

@@ -1,7 +1,7 @@
-"""Tasks, the parts of a modification, and the answers that contain tasks.
+"""Tasks, the parts of a modification, and the responses that contain tasks.
 
-A :class:`Task` is a copy as of one version. It never changes; a call that changes the task in the cluster returns a new
-copy. To save bytes, the answer to a change leaves out what the client already knows, such as the value.
+A :class:`Task` is an immutable snapshot of one version. A call that changes the task in the cluster returns a new copy.
+To save bytes, the response to a change leaves out what the client already knows, such as the value.
 :func:`complete_reply` puts that back, so that callers always get complete tasks.
 """
 
@@ -33,12 +33,12 @@ class Target(NamedTuple):
 
 
 class Task(Struct, frozen=True, kw_only=True, dict=True):
-    """A copy of a task at one version. Times are milliseconds since 1970, by the cluster's clock.
+    """A snapshot of a task at one version. Times are milliseconds since the epoch, by the cluster's clock.
 
     ``at`` is when the task is ready or, if a ``claimant`` holds it, when the lease expires. In a listing,
     ``claimed_at`` is when the claimant claimed the task, if the node knows it.
 
-    ``claims`` counts claims, and ``attempt`` failures. ``expired_leases`` counts the leases that expired in a row
+    ``claims`` counts claims, and ``attempt`` failures. ``expired_leases`` counts the leases that expired consecutively
     without a result; a high number suggests that the task crashes its workers. ``err`` is the last error, and ``error``
     its short form in ``raftq failures``. In a dead-letter queue, ``origin`` is the queue in which the task failed.
     ``after``, ``group``, ``expires_ms`` and ``keep_ms`` are explained in :class:`Insert`.
@@ -98,7 +98,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         """Return the value as a dataclass, msgspec struct, TypedDict or another type that msgspec can read.
 
         Raises:
-            InvalidRequest: the value does not fit the type.
+            InvalidRequest: the value does not match the type.
         """
         try:
             if isinstance(self.value_json, UnsetType):
@@ -171,11 +171,10 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
 class Insert:
     """A new task.
 
-    ``value`` is bytes, or anything that JSON can express. Without ``id``, the task gets a random
-    one. It is ready at once, unless you give ``at`` (milliseconds since 1970) or ``delay``. With
-    ``after``, it waits until the tasks with these ids have ended. A larger ``priority`` comes
-    first, in queues with the order ``priority``. The groups of a queue take turns: give each
-    customer a ``group``, and none has to wait for all tasks of another one.
+    ``value`` is bytes, or any JSON-serializable value. Without ``id``, the task gets a random one. It is ready
+    immediately, unless you give ``at`` (milliseconds since the epoch) or ``delay``. With ``after``, it waits until the
+    tasks with these ids have ended. A larger ``priority`` comes first, in queues with the order ``priority``. Groups
+    are served round-robin: give each customer a ``group``, and no customer's backlog starves the others.
 
     With ``expires``, the cluster deletes the task if no client has claimed it within that time after it became ready.
     With ``keep``, the expired task is first kept for that long in the queue ``QUEUE/done/gc=0``. The cluster deletes
@@ -229,12 +228,12 @@ class Change:
     reset_claims: bool = False
     after: Sequence[str] = ()
     task: Task | None = field(default=None, repr=False, compare=False)
-    """The task before the change. It is not sent; it supplies the fields that the answer leaves out."""
+    """The task before the change. It is not sent; it supplies the fields that the response leaves out."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Modification:
-    """Several changes that happen in one atomic step.
+    """Several changes that are applied atomically.
 
     A worker's handler can return it. The fields are the arguments of ``AsyncClient.modify``.
     """
@@ -251,7 +250,7 @@ class Modification:
 
 
 class IndexedReply(Struct, kw_only=True):
-    """Base class of answers. ``index`` is the log index of the state that the answer shows; 0 if unknown."""
+    """Base class of responses. ``index`` is the log index of the state that the response shows; 0 if unknown."""
 
     index: int = 0
 
@@ -274,7 +273,7 @@ class Renewed(IndexedReply, kw_only=True):
 
 
 class TaskList(IndexedReply, kw_only=True):
-    """The answer of ``tasks``."""
+    """The response of ``tasks``."""
 
     tasks: list[Task]
 
@@ -286,7 +285,7 @@ class TaskPage(TaskList, kw_only=True):
 
 
 class ClaimedTasks(TaskList, kw_only=True):
-    """The answer of a claim.
+    """The response of a claim.
 
     ``gone`` means that the request's idempotency key has claimed tasks earlier, which the caller no longer holds.
     """
@@ -306,7 +305,7 @@ def with_value(task: Task, source: documents.Insert | documents.Change | Task) -
 
 
 def with_err(task: Task, err: str | UnsetType) -> Task:
-    """Return ``task`` with ``err`` if it has no error, because the reply to a repeated request leaves errors out."""
+    """Return ``task`` with ``err`` if it has no error, because a replayed response leaves errors out."""
     return msgspec.structs.replace(task, err=err) if err and not task.err else task
 
 

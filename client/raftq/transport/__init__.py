@@ -1,1 +1,1 @@
-"""Carry documents to a node and the answers back, over the text protocol or HTTP, and try other nodes if one fails."""
+"""Send requests to a node over the text protocol or HTTP, and fail over to other nodes."""

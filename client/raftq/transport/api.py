@@ -12,9 +12,9 @@ WAITS_FOR_CAPACITY: Final = ContextVar("waits_for_room", default=True)
 
 
 class CallResult(NamedTuple, Generic[R]):
-    """The answer to a call.
+    """The response to a call.
 
-    ``is_first_try``: the first attempt was answered, so no other copy of the request can still arrive.
+    ``is_first_try``: the first attempt got a response, so no duplicate of the request can still arrive.
     """
 
     log_index: int  # of the state that the reply shows; 0 if unknown
@@ -38,7 +38,7 @@ class Transport(Protocol):
 
         Retryable errors are retried until ``timeout_s`` plus ``wait_s`` have passed (but see ``WAITS_FOR_CAPACITY``).
         ``wait_s`` is how long the node may hold the request while it waits for a task. A document with an idempotency
-        key is treated as one that changes state. If the caller is cancelled, the node may still do the call.
+        key is treated as one that changes state. If the caller is cancelled, the node may still apply the call.
 
         Raises:
             RaftqError: the call was refused or failed, or its outcome is unknown.
@@ -65,8 +65,8 @@ class Channel(Protocol):
         """Send the JSON document ``body`` once. Return the log index (0 if unknown) and the body of the reply.
 
         Raises:
-            ConnectionLost: there is no connection, or it ended, or no answer came in time.
-            RaftqError: the node answered with an error.
+            ConnectionLost: there is no connection, or it ended, or no response came in time.
+            RaftqError: the node responded with an error.
         """
         ...
 

@@ -10,12 +10,12 @@ _MAX_DOUBLINGS: Final = 60
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """Pauses of ``first_s * 2**round`` seconds, ``max_s`` at most, shortened at random by up to a half."""
+    """Delays of ``first_s * 2**round`` seconds, ``max_s`` at most, reduced by a random jitter of up to half."""
 
     first_s: float
     max_s: float
 
     def delay_s(self, rounds: int) -> float:
-        """Return the pause in seconds before a retry. ``rounds`` is 0 for the first retry, 1 for the second."""
+        """Return the delay in seconds before a retry. ``rounds`` is 0 for the first retry, 1 for the second."""
         longest_s = min(self.max_s, self.first_s * 2.0 ** min(rounds, _MAX_DOUBLINGS))
         return longest_s * (0.5 + random.random() / 2)  # noqa: S311 - jitter, not security

@@ -1,7 +1,7 @@
 """Find out to which cluster the node at each address belongs.
 
 An idempotency key protects a call only within one cluster. If a URL names nodes of two clusters by mistake, the client
-must not repeat a call of one cluster in the other, otherwise both do it.
+must not retry a call of one cluster in the other, otherwise both apply it.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ class Node(NamedTuple):
 class ClusterIds:
     """Asks each node for the id of its cluster, once for each connection.
 
-    The answer is kept in ``Channel.cluster_id``. None means "not asked on this connection"; the channel itself goes back
+    The id is cached in ``Channel.cluster_id``. None means "not asked on this connection"; the channel itself goes back
     to None when it loses its connection. "" means that the node was asked, but could not tell.
     """
 
@@ -52,7 +52,7 @@ class ClusterIds:
     async def check(self, index: int, first: Node | None, timeout_s: float) -> None:
         """Check that a call may be sent to a node, asking for the node's cluster id if necessary.
 
-        The id is needed before the call is sent, because a node that hangs afterwards can no longer be asked.
+        The id is needed before the call is sent, because a node that stalls afterwards can no longer be asked.
 
         Args:
             index: the index of the node's channel.
@@ -61,14 +61,14 @@ class ClusterIds:
 
         Raises:
             OtherCluster: the node belongs to another cluster than ``first``.
-            ConnectionLost: the node does not answer.
+            ConnectionLost: the node does not respond.
         """
         if self._channels[index].cluster_id is None:
             await self._fetch_shared(index, min(timeout_s, TIMEOUT_S))
         node = self._nodes[index]
         if first is not None and _in_different_clusters(first, node):
             raise OtherCluster(
-                f"The call was not repeated at {node.address}, because that node belongs to cluster {node.cluster_id}, and"
+                f"The call was not retried at {node.address}, because that node belongs to cluster {node.cluster_id}, and"
                 f" {first.address} to cluster {first.cluster_id}: name the nodes of one cluster in the URL"
             )
 
@@ -88,7 +88,7 @@ class ClusterIds:
             request.add_done_callback(lambda _: self._requests.pop(index))
         await asyncio.wait({request}, timeout=timeout_s)
         if not request.done():
-            raise ConnectionLost(f"{self._nodes[index].address}: no answer in time")
+            raise ConnectionLost(f"{self._nodes[index].address}: no response in time")
         if (lost := request.result()) is not None:
             raise lost
 

@@ -1,4 +1,4 @@
-"""The client's token and certificate, and the certificate authority that it trusts.
+"""The client's token and certificate, and the CA that it trusts.
 
 Missing values are read from environment variables. The token never appears in a ``repr`` or an error message. See
 ``docs/security.md``.
@@ -28,8 +28,8 @@ class Credentials:
     Args:
         token: the secret; ``RAFTQ_TOKEN``. It can also be in the URL: ``raftqs://TOKEN@HOST``.
         token_file: a file with the secret, read again if a node refuses the token; ``RAFTQ_TOKEN_FILE``.
-        ca: PEM file of the authority that signs the nodes' certificates; ``RAFTQ_CA``. By default the client
-            trusts the authorities that the system trusts.
+        ca: PEM file of the CA that signs the nodes' certificates; ``RAFTQ_CA``. By default the client
+            uses the system trust store.
         cert: PEM file of this client's certificate, if the nodes require one; ``RAFTQ_CERT``.
         key: PEM file of its private key, not encrypted; ``RAFTQ_KEY``. The key can also be in ``cert``.
     """

@@ -1,8 +1,8 @@
-"""Choose the error that the caller gets when all attempts of a call have failed: the *verdict*. Pure.
+"""Choose the error that the caller gets when all attempts of a call have failed. Pure.
 
-If an attempt may have changed something, the verdict is OutcomeUnknown, because the caller must not take the call for
-not done. The exception is a last error that proves that nothing was done (``_proves_not_applied``). In all other cases the
-verdict is the most informative error of all attempts:
+If an attempt may have changed something, it is OutcomeUnknown, because the caller must not assume that the call failed.
+The exception is a last error that proves that nothing was applied (``_proves_not_applied``). In all other cases it is
+the most informative error of all attempts:
 
 1. An attempt that has reached a node says more than one that could not connect.
 2. Among those, any other error says more than a timeout.
@@ -10,7 +10,7 @@ verdict is the most informative error of all attempts:
    certificate: it yields to the latest error of a node that accepts the client.
 
 For example, one node answers "no leader", the next refuses the connection, and the third is silent. A read then fails
-with "no leader". A modify fails with OutcomeUnknown, because the silent node may have done it.
+with "no leader". A modify fails with OutcomeUnknown, because the silent node may have applied it.
 """
 
 from raftq.errors import (
@@ -27,11 +27,11 @@ from raftq.wire.membership import ClusterChange
 
 
 class FailedAttempts:
-    """The failed attempts of one call. ``failover`` asks it whether to retry, and at the end for the verdict."""
+    """The failed attempts of one call. ``failover`` asks it whether to retry, and at the end for the error to raise."""
 
     def __init__(self, document: Document, began_at: float) -> None:
         self.key = getattr(document, "idempotency_key", "")
-        # The client gives a key to every request that changes something, except to changes of the cluster.
+        # The client gives a key to every request that changes something, except to membership changes.
         self._changes_state = bool(self.key) or isinstance(document, ClusterChange)
 
         # For the decision whether to retry.
@@ -44,13 +44,13 @@ class FailedAttempts:
             None  # the first that got the key; retries stay in its cluster
         )
 
-        # For the verdict.
-        self._maybe_applied = False  # whether an attempt with this key may have been done
+        # For the final error.
+        self._maybe_applied = False  # whether an attempt with this key may have been applied
         self._best_error: RaftqError | None = None  # the most informative one so far
         self._other_cluster_note = ""  # why the call was not sent to another cluster, or ""
 
     def add_earlier_call(self, node: Node) -> None:
-        """Record that the caller repeats the key of an earlier call, which ``node`` may have done."""
+        """Record that the caller reuses the key of an earlier call, which ``node`` may have applied."""
         self.first_node = node
         self._maybe_applied = True
 
@@ -93,12 +93,12 @@ class FailedAttempts:
         best = self._best_error or last_error
         if is_node_specific(best):
             best = self._error_of_accepting_node() or best
-        # A skipped node of another cluster may be the reason why no attempt succeeded, so the verdict mentions it.
+        # A skipped node of another cluster may be the reason why no attempt succeeded, so the error mentions it.
         note = f". {self._other_cluster_note}" if self._other_cluster_note else ""
         if self._changes_state and self._maybe_applied and not _proves_not_applied(last_error):
-            reason = best.detail if self._best_error else "an earlier call got no answer"
+            reason = best.detail if self._best_error else "an earlier call got no response"
             unknown = OutcomeUnknown(
-                f"it is not known whether the call was done: {reason}{note}",
+                f"it is not known whether the call was applied: {reason}{note}",
                 idempotency_key=self.key,
             )
             unknown.index = last_error.index
@@ -122,7 +122,7 @@ def _has_reached_node(error: RaftqError) -> bool:
 
 
 def _proves_not_applied(error: RaftqError) -> bool:
-    """Return whether the error shows that no earlier attempt was done either."""
+    """Return whether the error shows that no earlier attempt was applied either."""
     # If the call removes or replaces a member, an earlier attempt may be the very reason why that member is not found.
     return error.definitive and error.code != "member_not_found"
 

@@ -1,4 +1,4 @@
-"""Retry a call at the nodes in turn, until one of them answers or the deadline has passed.
+"""Retry a call on the nodes round-robin, until one of them answers or the deadline has passed.
 
 Every attempt sends the same bytes, and so the same idempotency key. When a call finally fails,
 :mod:`raftq.transport.failed_attempts` chooses the error that the caller gets. ``client/raftq/DESIGN.md`` has the rules.
@@ -31,17 +31,18 @@ R = TypeVar("R")
 
 MAX_BODY_BYTES: Final = 4 * 2**20  # a node's default limit for one request
 
-# How many calls of unknown outcome are remembered, in case they are repeated.
+# How many calls of unknown outcome are remembered, in case they are retried.
 MAX_UNKNOWN_CALLS: Final = 1_000
 KEY_LIFETIME_S: Final = 300.0  # how long a cluster remembers an idempotency key
 
-# The pause after each round in which all nodes failed. It starts short, because an election takes only about a second.
+# The backoff after each round in which all nodes failed. It starts short, because an election takes only about a
+# second.
 ROUND_BACKOFF: Final = Backoff(0.05, 2.0)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Timeouts:
-    """The timeouts and pauses of retries."""
+    """The timeouts and backoff of retries."""
 
     # The timeout of one attempt, in addition to the time that the call waits for a task.
     try_s: float = 10.0
@@ -128,7 +129,7 @@ class Failover:
             await self._clusters.close()
 
     def _earlier_attempts(self, document: Document, began_at: float) -> FailedAttempts | None:
-        """Return the failed attempts so far if the call repeats an earlier call of unknown outcome, otherwise None."""
+        """Return the failed attempts so far if the call retries an earlier call of unknown outcome, otherwise None."""
         key = getattr(document, "idempotency_key", "")
         first_node, remembered_until = self._unknown_calls.get(key, (None, 0.0))
         if first_node is None or remembered_until <= began_at:
@@ -138,7 +139,7 @@ class Failover:
         return failures
 
     def _final_error(self, failures: FailedAttempts, error: RaftqError) -> RaftqError:
-        """Return the error to raise. If the outcome is unknown, remember which cluster may have done the call."""
+        """Return the error to raise. If the outcome is unknown, remember which cluster may have applied the call."""
         final_error = failures.final_error(error)
         first_node = None if failures.was_never_sent else failures.first_node
         if isinstance(final_error, OutcomeUnknown) and failures.key and first_node is not None:
@@ -179,10 +180,10 @@ class Failover:
     async def _back_off_or_give_up(
         self, error: RaftqError, failures: FailedAttempts, deadline: float
     ) -> None:
-        """Pause before the next attempt if a round is complete, or give up.
+        """Back off before the next attempt if a round is complete, or give up.
 
         Raises:
-            RaftqError: the deadline has passed, or would pass during the pause.
+            RaftqError: the deadline has passed, or would pass during the backoff.
         """
         pause_s = 0.0
         full_rounds, tries_in_round = divmod(failures.tries, len(self._channels))
@@ -202,5 +203,5 @@ def _decode_reply(answer: bytes, reply_type: type[R]) -> R:
     try:
         return decode(answer, reply_type, "json")
     except MalformedError as error:
-        unreadable = ProtocolError(f"the answer cannot be read: {error}", maybe_applied=True)
+        unreadable = ProtocolError(f"the response cannot be decoded: {error}", maybe_applied=True)
         raise unreadable from error

@@ -44,7 +44,7 @@ _TEXT_PORT_REPLY: Final = "'- error "
 _JSON_HEADERS: Final = {"Content-Type": "application/json", "Accept": "application/json"}
 _LARGE_BODY_BYTES: Final = 2**20  # aiohttp wants bodies above this many bytes as a file object
 _INDEX: Final = re.compile("[0-9]{1,20}")  # a log index in a header
-_GATEWAY_STATUSES: Final = frozenset({502, 503, 504})  # a proxy got no answer from a node
+_GATEWAY_STATUSES: Final = frozenset({502, 503, 504})  # a proxy got no response from a node
 
 
 _NO_CREDENTIALS: Final = Credentials()
@@ -145,7 +145,7 @@ class HttpChannel:
 
     @property
     def cluster_id(self) -> str | None:
-        """The node's cluster id, or None once idle connections have expired, because another node may answer next."""
+        """The node's cluster id, or None once idle connections have expired, because another node may respond next."""
         return self._cluster_id if monotonic() < self._answered_at + _KEEPALIVE_S else None
 
     @cluster_id.setter
@@ -189,7 +189,7 @@ class HttpChannel:
 
         Raises:
             ConnectionLost: the connection failed or ended, or the node was silent for too long.
-            RaftqError: the node answered with an error.
+            RaftqError: the node responded with an error.
         """
         try:
             async with self._stream("GET", path) as response:
@@ -266,7 +266,7 @@ class HttpChannel:
     def _request_error(self, error: Exception) -> RaftqError:  # noqa: PLR0911 - one for each kind
         """Return the exception for a request that got no response.
 
-        If connecting failed, the request was certainly not done. After any later failure it may have been done.
+        If connecting failed, the request was certainly not applied. After any later failure it may have been applied.
         """
         if tls_error := explain_tls_error(error, self._base):
             return tls_error
@@ -280,11 +280,11 @@ class HttpChannel:
             # Do not use aiohttp's message, because it quotes the raw bytes over several lines.
             reason = f"{self._base}: the server does not speak HTTP (raftq:// for a text port)"
             if _TEXT_PORT_REPLY in error.message:
-                return ProtocolError(reason)  # not done: a text port rejects the first line
+                return ProtocolError(reason)  # not applied: a text port rejects the first line
             return ConnectionLost(reason, maybe_applied=True)
-        reason = str(error) or "no answer in time"
+        reason = str(error) or "no response in time"
         if self._tls is not None and not self._answered_at and not isinstance(error, TimeoutError):
-            # The node has never answered, so it may have rejected this client during the TLS handshake.
+            # The node has never responded, so it may have rejected this client during the TLS handshake.
             reason += self._tls.client_certificate_hint()
         return ConnectionLost(f"{self._base}: {reason}", maybe_applied=True)
 
@@ -299,7 +299,7 @@ class HttpChannel:
         summary = f"{self._base} answered {response.status} {response.content_type}"
         if response.status in _GATEWAY_STATUSES:
             return ConnectionLost(summary, maybe_applied=True)
-        # A proxy or another server wrote this response. With a 2xx or 5xx status, a node may have done the call.
+        # A proxy or another server wrote this response. With a 2xx or 5xx status, a node may have applied the call.
         maybe_applied = response.status < 300 or response.status >= 500
         return ProtocolError(
             f"{summary}, which is not a raftq response", maybe_applied=maybe_applied

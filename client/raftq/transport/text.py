@@ -3,7 +3,7 @@
 A :class:`TextChannel` opens one ``_Connection`` to its node, which many calls share. Replies are matched to requests by
 their request id (rid). Requests from the same turn of the event loop are sent with one write.
 
-A dead node may never close its connections. So one timer for each connection, the *sweep*, watches the calls in flight.
+A dead node may never close its connections. So one timer for each connection, the sweep, watches the calls in flight.
 If nothing arrives for ``QUIET_S``, it pings the node, and if nothing arrives for another ``PONG_S``, it aborts the
 connection. A call with a shorter timeout would be over before that, and the next call would use the dead connection
 again. So the sweep also aborts the connection if a call times out and nothing has arrived since it was sent.
@@ -49,7 +49,7 @@ MIN_SWEEP_S: Final = 0.02  # the shortest time between sweeps, and so the precis
 # If calls are in flight and a node sends nothing for this time, the client pings it.
 QUIET_S: Final = 0.5
 # If the ping is not answered within this time, the client closes the connection, and its calls are retried at the next
-# node. A healthy node answers within milliseconds.
+# node. A healthy node responds within milliseconds.
 PONG_S: Final = 1.0
 MAX_UNSENT_BYTES: Final = 1024 * 1024  # new calls wait while the write buffer is above this size
 _HTTP_START: Final = b"HTTP/"
@@ -135,7 +135,7 @@ class TextChannel:
             await self._connection.close()
 
     def _send_without_loop(self, verb: str, body: bytes, timeout_s: float) -> bytes | None:
-        """Try a call in this thread. Return None if it was not done, so that the event loop has to try it."""
+        """Try a call in this thread. Return None if it was not applied, so that the event loop has to try it."""
         if self._connection is None or self._connection.blocking is None:
             return None
         reply = self._connection.blocking.request(verb, body, timeout_s)
@@ -236,7 +236,7 @@ class TextChannel:
 
 
 class _Connection(asyncio.Protocol):
-    """One TCP connection and the calls that wait for an answer on it."""
+    """One TCP connection and the calls that wait for a response on it."""
 
     def __init__(
         self, name: str, quiet_s: float, pong_s: float, *, tls: TlsContexts | None = None
@@ -354,13 +354,13 @@ class _Connection(asyncio.Protocol):
         self.write_pause = self._loop.create_future()
 
     def resume_writing(self) -> None:
-        """Wake the calls that wait for room in the write buffer."""
+        """Wake the calls that wait for space in the write buffer."""
         if self.write_pause is not None and not self.write_pause.done():
             self.write_pause.set_result(None)
         self.write_pause = None
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Fail the calls in flight. Those that were not written yet are reported as certainly not done."""
+        """Fail the calls in flight. Those that were not written yet are reported as certainly not applied."""
         if exc is not None:
             self._close_reason = str(exc)
         if self._tls is not None and not self._has_replied:
@@ -383,7 +383,7 @@ class _Connection(asyncio.Protocol):
 
     def _unreadable_error(self, reason: str) -> ProtocolError:
         """Return the error for data that one side could not parse."""
-        # If the received data began like a reply to a call in flight, a node may have done the calls.
+        # If the received data began like a reply to a call in flight, a node may have applied the calls.
         rid_match = _REPLY_START.match(self._first_bytes)
         was_reply = rid_match is not None and int(rid_match[0]) in self._pending
         return ProtocolError(f"{self._name}: {reason}", maybe_applied=was_reply)
@@ -391,8 +391,8 @@ class _Connection(asyncio.Protocol):
     def _fail_pending(self, setup_error: RaftqError | None) -> None:
         """Fail all calls in flight with ConnectionLost, so that they are retried. Idempotent.
 
-        ``setup_error`` suggests a wrong port or certificate, which a retry at this address would not mend. The calls get
-        it instead, unless an earlier reply has shown that port and certificate are right.
+        ``setup_error`` suggests a wrong port or certificate, which a retry at this address would not fix. The calls get
+        it instead, unless an earlier reply has shown that port and certificate are correct.
         """
         self.is_closed = True
         if self.blocking is not None:
@@ -425,9 +425,10 @@ class _Connection(asyncio.Protocol):
         for rid in overdue:
             future, sent_at, _ = self._pending.pop(rid)
             if not future.done():
-                error = ConnectionLost(f"{self._name}: no answer in time", maybe_applied=True)
-                # ``failed_attempts.py`` recognizes a timeout by this cause.
-                error.__cause__ = TimeoutError()
+                error = ConnectionLost(f"{self._name}: no response in time", maybe_applied=True)
+                error.__cause__ = (
+                    TimeoutError()
+                )  # by this, ``failed_attempts.py`` recognizes a timeout
                 future.set_exception(error)
             if self._last_heard_at < sent_at:  # see the top of this module
                 self._abort("the node has gone silent")  # this ends all other calls, too
@@ -461,7 +462,7 @@ class _Connection(asyncio.Protocol):
 
 
 async def _connect_socket(address: Address) -> socket.socket:
-    """Try the host's IP addresses in parallel, because one may never answer, such as that of a deleted pod."""
+    """Try the host's IP addresses in parallel, because one may never respond, such as that of a deleted pod."""
     loop = asyncio.get_running_loop()
     candidates = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
     # asyncio's own Happy Eyeballs leaks a socket if it is cancelled just as it connects, and uvloop has none.

@@ -1,6 +1,6 @@
 """Parse node URLs: ``raftq://HOST:PORT[,HOST:PORT…]``, ``http://HOST:PORT[,…]``, and ``raftqs`` or ``https`` for TLS.
 
-A token's *secret* can be before the first host: ``raftqs://SECRET@HOST``. It is removed before anything else reads the
+A token's secret can be before the first host: ``raftqs://SECRET@HOST``. It is removed before anything else reads the
 URL, so that no error can show it.
 """
 

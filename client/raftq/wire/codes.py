@@ -18,7 +18,7 @@ class Code(NamedTuple):
 
 _ALL: Final = (
     # Caller errors: the same request will be refused again.
-    Code("bad_request", 400, False, "The request cannot be read"),
+    Code("bad_request", 400, False, "The request is malformed"),
     Code("invalid", 400, False, "A field has an invalid value"),
     Code("unauthenticated", 401, False, "The token is missing or unknown"),
     Code("forbidden", 403, False, "The token does not allow this"),
@@ -27,9 +27,11 @@ _ALL: Final = (
     Code("member_not_found", 404, False, "There is no such member of the cluster"),
     Code("method_not_allowed", 405, False, "This address does not accept this method"),
     Code("not_acceptable", 406, False, "The node supports none of the accepted formats"),
-    Code("events_gone", 410, False, "The node no longer has events that are this old"),
-    Code("dependency", 409, False, "Nothing was done, because a part of the request was refused"),
-    Code("change_refused", 409, False, "The nodes of the cluster cannot be changed like this"),
+    Code("events_gone", 410, False, "The node no longer retains events this old"),
+    Code(
+        "dependency", 409, False, "Nothing was applied, because a part of the request was refused"
+    ),
+    Code("change_refused", 409, False, "The membership change was refused"),
     Code("import_refused", 409, False, "The file cannot be imported into this store"),
     Code("too_large", 413, False, "A size limit is exceeded"),
     Code("unsupported_media_type", 415, False, "The node does not support the format of the body"),
@@ -42,10 +44,10 @@ _ALL: Final = (
         "unavailable",
         503,
         True,
-        "Nothing was done, for example because the cluster has no leader",
+        "Nothing was applied, for example because the cluster has no leader",
     ),
     # Unknown outcome: retry with the same idempotency key to find out.
-    Code("outcome_unknown", 504, True, "The request may or may not have been done"),
+    Code("outcome_unknown", 504, True, "The request may or may not have been applied"),
     # Node errors.
     Code("internal", 500, False, "The node has an internal error"),
 )

@@ -1,4 +1,4 @@
-"""The documents with which an operator finds out why work does not get done.
+"""Documents for diagnosing failed and stuck tasks.
 
 - ``FailuresRequest`` lists the errors of failed tasks. ``FailureRequest`` looks for the cause of one of these errors.
 - ``ProblemsRequest`` lists the problems of the whole cluster.
@@ -20,7 +20,7 @@ from raftq.wire.documents import Document, ExactNames, Id, Prefixes, QueueName, 
 class FailuresRequest(Document):
     """Failed tasks by error, the most frequent errors first.
 
-    With ``retried``, the answer is about tasks that have an error and will be tried again. Their ``origin`` is empty.
+    With ``retried``, the response is about tasks that have an error and will be retried. Their ``origin`` is empty.
     ``prefix`` selects queues: those in which the tasks failed, or in which they are now.
     """
 
@@ -48,7 +48,7 @@ class Failure(Reply, kw_only=True):
 
 
 class FailuresReply(TopLevelReply, kw_only=True):
-    """The errors."""
+    """The failures, grouped by error."""
 
     failures: list[Failure]
 
@@ -60,8 +60,8 @@ class FailureRequest(Document):
     """What the tasks with one error have in common, and what changed shortly before they failed.
 
     ``queue`` is the queue in which they failed or in which they are now. ``error`` is any part of the ``error`` of a
-    :class:`Failure`; if several errors match, you get the most frequent one. With ``retried``, the answer is about the
-    tasks that have an error and will be tried again.
+    :class:`Failure`; if several errors match, you get the most frequent one. With ``retried``, the response is about
+    the tasks that have an error and will be retried.
     """
 
     queue: QueueName
@@ -133,12 +133,12 @@ class ProblemsRequest(Document):
 ProblemKind: TypeAlias = Literal[
     "no_leader",  # the node reaches no leader, or no PostgreSQL
     "cannot_commit",  # there is a leader, but it cannot commit
-    "node_lost",  # a node does not answer
+    "node_lost",  # a node is unreachable
     "node_lagging",  # a node has many entries left to apply
     "node_warning",  # another problem of a node, such as a full disk or a wrong clock
     "no_worker",  # a queue has ready tasks, and its last worker has ended
-    "tasks_failed",  # tasks have failed for good
-    "tasks_retrying",  # tasks keep failing, and will be tried again
+    "tasks_failed",  # tasks have failed permanently
+    "tasks_retrying",  # tasks keep failing, and will be retried
     "queue_backlog",  # ready tasks wait too long, or soon will because their queue grows
     "queue_paused",  # ready tasks have waited long in a paused queue
 ]
@@ -147,8 +147,8 @@ ProblemKind: TypeAlias = Literal[
 class Problem(Reply, kw_only=True, omit_defaults=True):
     """One problem: what is wrong, since when, why or with which consequence, and what to do.
 
-    If it is ``critical``, work has stopped or will be lost. A ``note`` is something that people do on purpose, such as a
-    pause. Everything else is a ``warning``.
+    If it is ``critical``, work has stopped or will be lost. A ``note`` is something intentional, such as a pause.
+    Everything else is a ``warning``.
 
     ``before`` says what happened just before, if anything did. ``do`` is a command if there is one. ``node`` or ``queue``
     names what the problem is about. ``error`` is what failed tasks have in common, as in a ``Failure``.
@@ -168,7 +168,7 @@ class Problem(Reply, kw_only=True, omit_defaults=True):
 
 
 class ProblemsReply(TopLevelReply, kw_only=True):
-    """The problems, the worst first. The list is empty if everything is all right."""
+    """The problems, the worst first. The list is empty if everything is healthy."""
 
     problems: list[Problem]
 
@@ -178,9 +178,9 @@ class ProblemsReply(TopLevelReply, kw_only=True):
 ReasonCode: TypeAlias = Literal[
     "running",  # a worker has the task after all
     "ended",  # it has ended, and is kept for a while
-    "failed",  # it has failed for good
+    "failed",  # it has failed permanently
     "after",  # it is blocked until other tasks have ended
-    "answer",  # it is a job that waits in ``job.wait_for``
+    "answer",  # it is a job that waits for a signal in ``job.wait_for``
     "retry",  # it has failed, and its next attempt is not due yet
     "other_code",  # it is a job that needs another version of the program: see ``OTHER_CODE_SUFFIX``
     "delayed",  # its arrival time has not come
@@ -202,14 +202,14 @@ releases the job with an error that ends in these words. Nodes and clients recog
 
 
 class ReasonRequest(Document):
-    """Why no worker works on a task."""
+    """Ask why a task is not running."""
 
     id: Id
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
 
 class Reason(TopLevelReply, kw_only=True):
-    """Why no worker works on a task: a code, the same in words, and what to do about it, if anything.
+    """Why a task is not running: a code, a description, and a suggested action, if any.
 
     ``until`` is when the reason ends, if that is known, and ``task`` the id of another task that is the reason.
     """
@@ -225,18 +225,18 @@ class Reason(TopLevelReply, kw_only=True):
 
 
 class WorkersRequest(Document):
-    """The workers that ask for tasks, and those that have ended within the last day."""
+    """List the active workers, and those that exited within the last day."""
 
 
 class Worker(Reply, kw_only=True):
     """A client that claims from ``queues`` at ``node``.
 
-    ``since`` is when the worker first asked for tasks, and ``last_seen_at`` when it last did. A busy worker keeps
-    ``last_seen_at`` fresh by claiming 0 tasks. ``since`` starts anew with each connection, unless ``name`` identifies a
-    process, as ``vm-1.4711.0123abcd`` (host, process id, random part) does.
+    ``since`` is when the worker first polled for tasks, and ``last_seen_at`` when it last did. A busy worker keeps
+    ``last_seen_at`` fresh with a heartbeat, a claim of 0 tasks. ``since`` is reset with each connection, unless
+    ``name`` identifies a process, as ``vm-1.4711.0123abcd`` (host, process id, random part) does.
 
     ``ended_at`` is when the worker stopped or its connection broke, and otherwise 0. A worker that has ended is listed
-    for a day. Any other worker is listed until it has not asked for an hour.
+    for a day. Any other worker is listed until it has been silent for an hour.
     """
 
     name: str

@@ -30,7 +30,7 @@ from raftq.wire.documents import (
 
 
 class SetClaim(Document):
-    """A set to claim. With ``omit_docs`` the answer does not contain its docs."""
+    """A set to claim. With ``omit_docs`` the response does not contain its docs."""
 
     namespace: Namespace
     key: DocKey
@@ -38,7 +38,7 @@ class SetClaim(Document):
 
 
 class ClaimDocsRequest(Document):
-    """Claim sets of docs, all or none, for ``lease_ms`` or until the lease of a task ends.
+    """Claim doc sets atomically, for ``lease_ms`` or until the lease of a task ends.
 
     If ``task`` is given, it must have that version and be claimed, and ``lease_ms`` is ignored.
     """
@@ -53,7 +53,7 @@ class ClaimDocsRequest(Document):
 class ClaimDocsReply(TopLevelReply, kw_only=True):
     """The claimed sets in the order of the request, and their docs sorted by set, secondary key and id.
 
-    If the request is repeated with the same idempotency key, the answer lacks the sets that were written after the
+    If the request is retried with the same idempotency key, the response lacks the sets that were written after the
     first claim.
     """
 

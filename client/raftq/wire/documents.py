@@ -1,7 +1,7 @@
 """The documents that requests and responses contain, over HTTP and in the text protocol's ``call``.
 
-Times are integer milliseconds since the epoch. Other fields whose names end in ``_ms`` are durations. Unknown fields
-of a request are refused, so that a spelling mistake is noticed. The value of a task is either JSON (``value``) or bytes
+Times are integer milliseconds since the epoch. Other fields whose names end in ``_ms`` are durations. Unknown fields of
+a request are refused, so that a typo is noticed. The value of a task is either JSON (``value``) or bytes
 (``value_b64``: base64 in JSON, ``bin`` in MessagePack).
 """
 
@@ -44,9 +44,9 @@ class Reply(Struct, kw_only=True):
 
 
 class TopLevelReply(Reply):
-    """Base class of the replies that can be the whole answer to a request.
+    """Base class of the replies that can be a whole response body.
 
-    ``index`` is the log index that the answer reflects. Only the text protocol has this field; over HTTP it is in the
+    ``index`` is the log index that the response reflects. Only the text protocol has this field; over HTTP it is in the
     header ``X-Raftq-Index``.
     """
 
@@ -54,7 +54,7 @@ class TopLevelReply(Reply):
 
 
 class Task(TopLevelReply, kw_only=True):
-    """A task as of the answer's log index. The value is missing if you did not ask for it.
+    """A task as of the response's log index. The value is missing if you did not ask for it.
 
     ``claimant`` holds the task until ``at``. At version 0 no client holds it; ``claimant`` is then empty, or names the
     client that inserted the task through EntroQ's protocol. A listing says in ``claimed_at`` since when the claimant
@@ -77,7 +77,7 @@ class Task(TopLevelReply, kw_only=True):
     modified: int = 0
     after: list[str] | UnsetType = UNSET  # ids of the tasks that must end first
     error: str | UnsetType = UNSET  # the short form of ``err``, by which failures are grouped
-    group: str | UnsetType = UNSET  # the groups of a queue take turns
+    group: str | UnsetType = UNSET  # groups are served round-robin
     expires_ms: int | UnsetType = UNSET  # how long the task stays ready if no client claims it
     keep_ms: int | UnsetType = UNSET  # how long the task is kept after it has expired
     value: Raw | UnsetType = UNSET
@@ -104,7 +104,7 @@ class ClaimRequest(Document):
 class ClaimReply(TopLevelReply, kw_only=True):
     """The claimed tasks with their values. The list is empty if no task was ready within ``wait_ms``.
 
-    If the request is repeated with the same idempotency key, the answer has those tasks that are still held. If none
+    If the request is retried with the same idempotency key, the response has those tasks that are still held. If none
     is, ``gone`` is true. Then use another key to claim other tasks.
     """
 
@@ -116,16 +116,16 @@ class ClaimReply(TopLevelReply, kw_only=True):
 
 
 class Insert(Document):
-    """A new task. Without ``id`` the node makes one. Without ``at`` and ``delay_ms`` the task is ready at once.
+    """A new task. Without ``id`` the node generates one. Without ``at`` and ``delay_ms`` the task is ready immediately.
 
     With ``after``, the task becomes ready when all tasks with these ids have ended; ``delay_ms`` then counts from the
     last end. A task has ended when it is deleted, or when it is in a queue whose name ends in ``/gc=0``. An id that no
     task has counts as ended.
 
-    Claims serve the tasks with different values of ``group`` in turn. A task keeps its group.
+    Claims serve the groups of a queue (``group``) round-robin. A task keeps its group.
 
-    With ``expires_ms``, the task is deleted if no client has claimed it so long after it became ready. With ``keep_ms`` too,
-    an expired task is first kept in ``QUEUE/done/gc=0`` for that time.
+    With ``expires_ms``, the task is deleted if no client has claimed it within that time after it became ready. With
+    ``keep_ms`` too, an expired task is first kept in ``QUEUE/done/gc=0`` for that time.
     """
 
     queue: QueueName
@@ -176,8 +176,8 @@ class Target(Document):
 class DocInsert(Document):
     """A new doc.
 
-    Without ``id`` the node makes one. An id is unique in its namespace. The docs with the same namespace and key are a
-    *set*, which has one version and one lock.
+    Without ``id`` the node generates one. An id is unique in its namespace. The docs with the same namespace and key
+    are a doc set, which has one version and one lock.
     """
 
     namespace: Namespace
@@ -254,9 +254,9 @@ class DocSet(Reply):
 
 
 class ModifyRequest(Document):
-    """Inserts, changes, deletes and depends that are made together or not at all.
+    """Inserts, changes, deletes and depends that are applied atomically.
 
-    Each id can be in one of the lists only, and once. ``dry_run`` returns the answer that the request would get, and
+    Each id can be in one of the lists only, and once. ``dry_run`` returns the response that the request would get, and
     changes nothing. The version of each set of docs that is written grows by one. After that, the caller holds the set
     for the longest ``lease_ms`` of its parts; without one, the set is released.
 
@@ -282,7 +282,7 @@ class ModifyRequest(Document):
 class ModifyReply(TopLevelReply, kw_only=True):
     """The inserted and changed tasks in the order of the request, without their values.
 
-    If the request changed docs, the answer has these too, and the sets of ``doc_leases``.
+    If the request changed docs, the response has these too, and the sets of ``doc_leases``.
     """
 
     inserted: list[Task]
@@ -344,10 +344,11 @@ class RenewReply(TopLevelReply, kw_only=True):
 class TasksRequest(Document):
     """Tasks by queue, claimant and ids. Give at least one of ``queue``, ``id`` and ``after``.
 
-    With ``id``, the tasks come in that order, without missing ones. With ``claimant``, the answer has only tasks that
+    With ``id``, the tasks come in that order, without missing ones. With ``claimant``, the response has only tasks that
     this claimant holds. With ``state``, it has only tasks that are ready, claimed or delayed. ``limit`` counts the
-    tasks that match. To read a long queue page by page, begin with ``cursor=0``, and then send ``next`` of each answer
-    as ``cursor``. With ``after``, the answer has the tasks that wait for the end of the task with this id, in pages.
+    tasks that match. To read a long queue page by page, begin with ``cursor=0``, and then send ``next`` of each
+    response as ``cursor``. With ``after``, the response has the tasks that wait for the end of the task with this id,
+    in pages.
 
     ``omit_values`` leaves out all values, and ``max_value_bytes`` those that are longer.
     """
@@ -359,7 +360,7 @@ class TasksRequest(Document):
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 100
     omit_values: bool = False
     max_value_bytes: Annotated[int, Meta(ge=0, le=2**31)] = 2**31
-    # Opaque to clients, which send "0" or the ``next`` of an answer.
+    # Opaque to clients, which send "0" or the ``next`` of a response.
     cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,18}(-[0-9]{1,18})?|=[^\x00-\x20]{1,64})?$")] = (
         ""
     )
@@ -377,7 +378,7 @@ class TasksReply(TopLevelReply, kw_only=True):
 class TaskRequest(Document):
     """One task by its id.
 
-    With ``wait_ms``, the node answers when the version of the task is above ``newer_than`` or the task is deleted, and
+    With ``wait_ms``, the node responds when the version of the task is above ``newer_than`` or the task is deleted, and
     otherwise after ``wait_ms``. New versions do not count while the task is in the queue ``while_in``.
     """
 
@@ -392,10 +393,10 @@ class TaskRequest(Document):
 
 
 class ForgetRequest(Document):
-    """Delete idempotency keys whose answers you have received, and end claims that wait under them.
+    """Delete idempotency keys whose responses you have received, and end claims that wait under them.
 
-    This is optional, because a key expires five minutes after its use. Use it if you send thousands of requests with
-    keys a second, because a node stores at most a million keys.
+    This is optional, because a key expires five minutes after its use. Use it if you send thousands of keyed requests
+    per second, because a node stores at most a million keys.
     """
 
     keys: Annotated[list[IdempotencyKey], Meta(min_length=1, max_length=1_000)]
@@ -409,11 +410,11 @@ class ForgetReply(TopLevelReply, kw_only=True):
 
 
 class TimeRequest(Document):
-    """Ask for the log's time."""
+    """Ask for the log time."""
 
 
 class TimeReply(TopLevelReply, kw_only=True):
-    """The time of the log. Arrival times and leases are compared with it."""
+    """The log time. Arrival times and leases are compared with it."""
 
     now: int
 

@@ -1,7 +1,7 @@
-"""The documents that say what has happened to tasks: their events, and statistics about these events.
+"""Documents for task events and their statistics.
 
-An *event* is one thing that happened, such as "task t1 was claimed by worker w". A *cursor* is a position between two
-events. It is the same on every node, so a reader that loses its node can continue at another one.
+A cursor is a position between two events. It is the same on every node, so a reader that loses its node can continue at
+another one.
 """
 
 from typing import Annotated, Final, Literal
@@ -49,10 +49,10 @@ MEANINGS: Final[dict[Kind, str]] = {
     "failed": "A task failed, and moved to the dead-letter queue `to`.",
     "done": "The client that had claimed a task deleted it, or moved it to the queue `to`.",
     "moved": "A client that had not claimed a task moved it to the queue `to`.",
-    "released": "A task was given back before it was done.",
+    "released": "A task was released before it was done.",
     "changed": "A client that had not claimed a task changed it.",
     "deleted": "A task was deleted without being done.",
-    "collected": "A task was deleted because the time in the name of its queue had come.",
+    "collected": "A task was garbage-collected at the time in its queue's name.",
     "configured": "The settings of the pattern in `queue` were changed.",
     "paused": "The queues that match the pattern in `queue` were paused.",
     "resumed": "The queues that match the pattern in `queue` were resumed.",
@@ -142,7 +142,7 @@ class HistoryReply(TopLevelReply, kw_only=True):
 
 
 class SeriesRequest(Document):
-    """How much work was done in the last hour, in one queue or in all queues that the caller can read."""
+    """Throughput over the last hour, of one queue or of all queues that the caller can read."""
 
     queue: str = ""
 

@@ -61,7 +61,7 @@ class RecordCounts(msgspec.Struct, kw_only=True):
     tasks: int = 0
     doc_sets: int = 0
     docs: int = 0
-    keys: int = 0  # idempotency keys with their answers
+    keys: int = 0  # idempotency keys with their responses
 
 
 class Footer(msgspec.Struct, kw_only=True):
@@ -96,7 +96,7 @@ Frame: TypeAlias = Header | Part | Footer
 
 
 class Writer:
-    """Produces the bytes of a file, piece by piece."""
+    """Produces the bytes of a file incrementally."""
 
     def __init__(self) -> None:
         self._hash = blake2b(digest_size=_CHECKSUM_BYTES)

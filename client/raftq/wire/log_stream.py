@@ -1,6 +1,6 @@
 """Write log lines without blocking on a stalled reader.
 
-A terminal that was stopped with Ctrl-S, or a log collector that hangs, accepts no more bytes. If a node waited for it,
+A terminal that was stopped with Ctrl-S, or a log collector that stalls, accepts no more bytes. If a node waited for it,
 it would stop serving; a worker would lose its leases. So a line is dropped if the reader accepts nothing for 20 ms.
 When the reader resumes, a warning says how many lines are missing.
 """

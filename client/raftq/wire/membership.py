@@ -1,4 +1,4 @@
-"""Documents about the members of the cluster, and changes of them."""
+"""Documents for cluster membership and membership changes."""
 
 from typing import Annotated, Literal
 
@@ -15,18 +15,18 @@ class ClusterRequest(Document):
 
 
 class Member(Reply):
-    """One node as the answering node sees it. ``lag`` is in log entries.
+    """One node as the responding node sees it. ``lag`` is in log entries.
 
     ``peer``, ``http`` and ``text`` are its addresses for other nodes, for HTTP and for the text protocol.
 
     A ``lost`` node has not been heard from for five seconds.
 
-    A node whose ``clock`` is ``off`` does not lead; ``split`` means that no majority of the voters agrees on the time.
-    ``clock_offset_ms`` is the offset from the median of the voters' clocks, or null if unknown.
+    A node whose ``clock`` is ``off`` cannot be the leader; ``split`` means that no majority of the voters agrees on the
+    time. ``clock_offset_ms`` is the offset from the median of the voters' clocks, or null if unknown.
 
     ``verified`` is the log index up to which the node's state is known to equal that of the answering node, or 0 if
     unknown. In its own row, the answering node is compared with another node. ``up_ms`` is the node's uptime, or null if
-    unknown. With ``is_full``, its disk is nearly full, so it does not lead. With ``disk_stalled``, its disk does not
+    unknown. With ``is_full``, its disk is nearly full, so it cannot lead. With ``disk_stalled``, its disk does not
     finish writes, so it acknowledges no change.
 
     ``unreachable`` and ``warnings`` are from the node's last report: the nodes that are lost to it, and its own problems.
@@ -66,7 +66,7 @@ class ClusterReply(Reply):
     shard: str | UnsetType = UNSET  # the shard of these nodes, if there are several shards
     shards: dict[str, str] | UnsetType = UNSET  # each shard's prefixes, as text for people
     log_format: int = 1  # raised by ``UpgradeClusterRequest``
-    # Problems of the answering node that an operator should fix soon.
+    # Problems of the responding node that an operator should fix soon.
     warnings: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # less urgent than warnings
 
@@ -74,9 +74,9 @@ class ClusterReply(Reply):
 class AddMemberRequest(Document):
     """Add the node at ``peer`` to the cluster. It must be new and started with ``--join wait``.
 
-    A node that was started with ``--join ADDRESS`` joins by itself. One that was started with ``--join wait``
-    waits for this request. The node receives the log and the state, and gets a vote when it has caught up. With
-    ``voter`` false, it gets a vote only when you promote it.
+    A node that was started with ``--join ADDRESS`` joins automatically. One that was started with ``--join wait`` waits
+    for this request. The node receives the log and the state, and becomes a voter when it has caught up. With ``voter``
+    false, it stays a learner until you promote it.
     """
 
     peer: PeerAddress  # HOST:PORT
@@ -84,7 +84,7 @@ class AddMemberRequest(Document):
 
 
 class RemoveMemberRequest(Document):
-    """Remove a member, whether it runs or not. If it leads, it transfers the leadership first."""
+    """Remove a member, whether it runs or not. If it is the leader, it transfers leadership first."""
 
     id: MemberId
 
@@ -100,16 +100,16 @@ class BanMemberRequest(Document):
 
 
 class PromoteMemberRequest(Document):
-    """Give a learner a vote. It must have caught up."""
+    """Promote a learner to voter. It must have caught up."""
 
     id: MemberId
 
 
 class ReplaceMemberRequest(Document):
-    """Replace a member by another node. The new node joins, catches up and gets a vote; then the old member is removed.
+    """Replace a member. The new node joins, catches up and becomes a voter; then the old member is removed.
 
     ``by`` is the id of another member, or the peer address (``HOST:PORT``) of a node that waits to join. If this takes
-    longer than 7 seconds, the answer is ``unavailable``. Send the same request again, and the node continues.
+    longer than 7 seconds, the response is ``unavailable``. Send the same request again, and the node continues.
     """
 
     id: MemberId
@@ -123,7 +123,7 @@ class TransferRequest(Document):
 
 
 class UpgradeClusterRequest(Document):
-    """Allow what is new in this version of raftq. You cannot go back to the old version afterwards.
+    """Enable the new features of this version of raftq. You cannot downgrade afterwards.
 
     All nodes must run the new version. Until this request, they behave like the old version. A new cluster starts with
     all features enabled.
@@ -139,7 +139,7 @@ ClusterChange = (
     | TransferRequest
     | UpgradeClusterRequest
 )
-"""The requests that change the cluster. They need no idempotency key, because repeating them has no further effect.
+"""The membership changes. They need no idempotency key, because they are idempotent.
 
-The exception is a ``TransferRequest`` without ``to``: if it is repeated, the leadership moves once more.
+The exception is a ``TransferRequest`` without ``to``: if it is retried, the leadership moves once more.
 """

@@ -2,7 +2,7 @@
 
 Each setting is a field of :class:`Settings`, with its bounds and a description. The documents that read and change
 settings are built on that class, and :data:`SETTINGS` is derived from it. The options of ``raftq queues set``, the form
-on the web page and the table in ``docs/reference`` are generated from :data:`SETTINGS`. In the client, only
+on the dashboard and the table in ``docs/reference`` are generated from :data:`SETTINGS`. In the client, only
 :class:`Changes` repeats the names, because editors cannot show generated keyword arguments. For a new setting, the node
 needs changes too: see ``cluster/DESIGN.md``.
 """
@@ -28,7 +28,8 @@ from raftq.wire.durations import Duration, duration_ms
 # The lookahead is needed because Python's $ also matches before a final newline, unlike that of JSON Schema.
 RATE_PATTERN = r"^[1-9][0-9]{0,5}/[smh](?!\n)$"
 INVALID_RATE_MESSAGE = "a rate is a number from 1 to 999999, and /s, /m or /h: 100/s"
-# The decoder does not check the pattern. The node does in ``service/protocol/requests.py``, to answer with the message above.
+# The decoder does not check the pattern. The node does in ``service/protocol/requests.py``, to respond with the message
+# above.
 _Rate = Annotated[str, Meta(max_length=16, extra_json_schema={"pattern": RATE_PATTERN})] | UnsetType
 _Count = Annotated[int, Meta(ge=1, le=1_000_000_000)] | UnsetType
 _Lease = LeaseMs | UnsetType
@@ -41,23 +42,21 @@ def _doc(effect: str) -> Meta:
 class Settings(Document, forbid_unknown_fields=False):  # a newer node may have more
     """Settings of the queues whose names match ``pattern``: a name, or a prefix ending in ``*``.
 
-    For a field that you leave out, the next less specific pattern counts, and in the end the default.
+    For a field that you leave out, the next less specific pattern applies, and finally the default.
     """
 
     pattern: QueueName
     order: Annotated[Order | UnsetType, _doc("which ready task is claimed first")] = UNSET
     paused: Annotated[bool | UnsetType, _doc("whether claims are stopped")] = UNSET
-    max_running: Annotated[_Count, _doc("how many tasks can run at the same time")] = UNSET
+    max_running: Annotated[_Count, _doc("maximum number of concurrently running tasks")] = UNSET
     max_running_per_group: Annotated[
-        _Count, _doc("how many tasks of one group can run at the same time")
+        _Count, _doc("maximum number of concurrently running tasks per group")
     ] = UNSET
-    rate: Annotated[_Rate, _doc("how many tasks can start in a time: 100/s, 20/m, 5000/h")] = UNSET
-    rate_per_group: Annotated[_Rate, _doc("how many tasks of one group can start in a time")] = (
-        UNSET
-    )
-    max_tasks: Annotated[_Count, _doc("how many tasks a queue can have")] = UNSET
+    rate: Annotated[_Rate, _doc("rate limit of claims: 100/s, 20/m, 5000/h")] = UNSET
+    rate_per_group: Annotated[_Rate, _doc("rate limit of claims per group")] = UNSET
+    max_tasks: Annotated[_Count, _doc("maximum number of tasks in a queue")] = UNSET
     max_expired_leases: Annotated[
-        _Count, _doc("after how many lost leases in a row a task fails")
+        _Count, _doc("number of consecutive expired leases after which a task fails")
     ] = UNSET
     lease_ms: Annotated[_Lease, _doc("lease for clients that cannot choose one (TaskQ)")] = UNSET
     min_lease_ms: Annotated[_Lease, _doc("shortest lease; others are extended to it")] = UNSET
@@ -93,17 +92,17 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
     With ``only``, change just the settings that it names, and keep the others. A setting that ``only`` names and the
     request does not have is removed.
 
-    If several patterns match a queue, the longest one that has a field decides about this field. For example, if you
-    pause ``/mail/*``, a queue stays open if a longer pattern has ``"paused": false`` for it.
+    If several patterns match a queue, the longest one that has a field wins. For example, if you pause ``/mail/*``, a
+    queue stays open if a longer pattern has ``"paused": false`` for it.
 
     - ``order`` is ``random`` by default, or ``fifo`` if the queue's first task came from a TaskQ client.
     - ``rate`` allows a burst of one second's worth of tasks after an idle period.
     - ``max_running_per_group`` and ``rate_per_group`` do not apply to tasks without a group.
     - ``max_tasks``: an insert above it is refused with ``store_full``, unless the same request removes as many tasks.
-    - ``max_expired_leases``: a release, a success or a reported failure resets the count. For EntroQ clients choose 2 or more,
-      because a delay that they set is stored as a lease, and its end counts as a lost lease.
-    - ``min_lease_ms`` is 1 ms by default (1 second for EntroQ clients), and ``max_lease_ms`` 7 days. These two can change
-      the lease that a client asks for, so read its end from the field ``at`` of the claimed task.
+    - ``max_expired_leases``: a release, a success or a reported failure resets the count. For EntroQ clients choose 2
+      or more, because a delay that they set is stored as a lease, and its end counts as an expired lease.
+    - ``min_lease_ms`` is 1 ms by default (1 second for EntroQ clients), and ``max_lease_ms`` 7 days. These two can
+      change the lease that a client asks for, so read its end from the field ``at`` of the claimed task.
     - ``claimant`` is not a setting, but the name that events show for this change. Default: the name of the token.
     """
 

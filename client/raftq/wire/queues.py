@@ -1,4 +1,4 @@
-"""The documents about queues and how many tasks they have."""
+"""Documents for queues and their task counts."""
 
 from typing import Annotated, Literal
 
@@ -12,7 +12,7 @@ QueueSort = Literal["name", "tasks"]
 class QueuesRequest(Document):
     """Queues that match any ``prefix`` or any ``exact`` name; with neither, all queues.
 
-    With ``sort=tasks``, those with the most tasks come first, and the answer has a ``total``.
+    With ``sort=tasks``, those with the most tasks come first, and the response has a ``total``.
     """
 
     prefix: Prefixes = field(default_factory=list)

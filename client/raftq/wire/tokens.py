@@ -1,7 +1,7 @@
 """Create tokens, and read and write the permissions in the tokens file.
 
 A secret has 256 random bits and cannot be guessed, so the file stores a plain SHA-256 hash instead of a slow password
-hash. An entry lists permissions as ``RIGHT[,RIGHT...]:PATTERN``. See ``docs/security.md``.
+hash. An entry lists permissions as ``PERMISSION[,PERMISSION...]:PATTERN``. See ``docs/security.md``.
 """
 
 import re
@@ -29,7 +29,7 @@ _NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._@-]{{0,{MAX_NAME_CHARS - 1}}
 class TokenReply(Reply):
     """The name and the permissions of the token in the request.
 
-    If the node does not use tokens, the name is empty and the right is ``all:*``.
+    If the node does not use tokens, the name is empty and the permission is ``all:*``.
     """
 
     name: str
@@ -59,10 +59,10 @@ def check_name(name: str) -> None:
 
 
 def parse_permissions(texts: Iterable[str]) -> dict[str, frozenset[str]]:
-    """Parse ``RIGHT[,RIGHT...]:PATTERN`` texts into a dict from pattern to permissions, merging repeated patterns.
+    """Parse ``PERMISSION[,PERMISSION...]:PATTERN`` texts into a dict from pattern to permissions, merging repeated patterns.
 
     Raises:
-        ValueError: a right or a pattern is invalid, or there are too many patterns.
+        ValueError: a permission or a pattern is invalid, or there are too many patterns.
     """
     grants: dict[str, frozenset[str]] = {}
     for text in texts:
@@ -90,7 +90,7 @@ def entry_text(name: str, digest: str, permissions: Sequence[str]) -> str:
 
 def _check_pattern(pattern: str, text: str) -> None:
     if not pattern or not pattern.isprintable() or " " in pattern:
-        raise ValueError(f"{text!r} is not RIGHT[,RIGHT...]:PATTERN")
+        raise ValueError(f"{text!r} is not PERMISSION[,PERMISSION...]:PATTERN")
     if "*" in pattern[:-1]:
         raise ValueError(f"{text!r}: a pattern is a queue's name, or a prefix followed by one *")
     if len(pattern.encode()) > MAX_PATTERN_BYTES:

@@ -24,7 +24,7 @@ class MemberDigest(Reply):
     - ``same``: the digest equals that of the majority, or the leader's if there is no majority.
     - ``different``: the digest differs from that one. The node stops itself.
     - ``pending``: the node is still calculating.
-    - ``silent``: the node does not answer.
+    - ``silent``: the node does not respond.
     - ``none``: the node has no digest for this entry, because it was restarted or is busy with other verifications.
     """
 
@@ -36,7 +36,7 @@ class MemberDigest(Reply):
 class VerifyReply(TopLevelReply, kw_only=True):
     """The digests of all nodes as of ``entry``.
 
-    The node answers within a second. While a node is ``pending``, ask for this entry again.
+    The node responds within a second. While a node is ``pending``, ask for this entry again.
     """
 
     entry: int

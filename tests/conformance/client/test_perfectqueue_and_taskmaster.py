@@ -139,7 +139,7 @@ async def test_rejected_jobs_stay_dead_lettered_until_requeued(
     await enqueue(*"abcdef")
     (waiting,) = await client.queues(exact=count.queue)
     assert waiting.tasks == 6
-    for _ in range(2):  # a worker that starts anew leaves them alone
+    for _ in range(2):  # a worker that starts again leaves them alone
         async with serving(app.worker(client=client)):
             assert await client.wait_empty(count.queue, timeout=20)
     assert ran == [0, 2, 4]

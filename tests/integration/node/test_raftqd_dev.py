@@ -113,7 +113,7 @@ def test_dev_processes_three_tasks_and_stops_on_ctrl_c(tmp_path, flags):
         with raftq.Client(dev.url) as client:
             client.wait_empty("emails", timeout=10)
             (failed,) = client.tasks("emails/err")
-            assert failed.err == "'nowhere' is no address"
+            assert failed.err == "'nowhere' is not an address"
         host, port = dev.url.removeprefix("raftq://").split(":")
         children = dev.children()
         assert len(children) == 2

@@ -133,7 +133,10 @@ DIGEST = digest_of(SECRET)
             f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\npermissions = ['write:*']",
             "not one of read",
         ),
-        (f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\npermissions = ['all']", "RIGHT[,RIGHT...]"),
+        (
+            f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\npermissions = ['all']",
+            "PERMISSION[,PERMISSION...]",
+        ),
         (
             f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\npermissions = ['all:/a*b']",
             "followed by one *",

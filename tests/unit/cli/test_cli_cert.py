@@ -178,7 +178,7 @@ def test_cert_dev_rejects_corrupt_ca_in_one_line(tmp_path, broken):
     (tmp_path / "ca.key").write_bytes(broken)
     ran = invoke(RecordingClient(), "cert", "dev", "--out", str(tmp_path), "n1")
     assert ran.code == 2
-    assert "are not a raftq certificate authority" in ran.err.splitlines()[0]
+    assert "are not a raftq CA" in ran.err.splitlines()[0]
 
 
 def test_cert_dev_rejects_key_of_other_ca(tmp_path):

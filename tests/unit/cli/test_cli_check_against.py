@@ -82,7 +82,7 @@ def check(jobs: InMemoryApp, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 def test_check_against_is_ok_for_compatible_code(check):
     ran = check()
-    assert (ran.code, ran.out) == (0, "OK: the code fits all jobs that wait or run: 3\n")
+    assert (ran.code, ran.out) == (0, "OK: the code is compatible with all unfinished jobs: 3\n")
 
 
 @pytest.mark.parametrize(

@@ -73,7 +73,7 @@ def test_cluster_wait_without_ignores_lagging_learner():
         msgspec.structs.replace(first, id="n4", role="learner", applied=1),
     ]
     ran = invoke(RecordingClient(cluster=told), "cluster", "wait", "--for", "0s", "--without", "n1")
-    assert (ran.code, ran.err) == (0, "the other nodes can go on without n1\n")
+    assert (ran.code, ran.err) == (0, "the other nodes can continue without n1\n")
 
 
 def test_cluster_wait_without_treats_erroring_node_as_running():

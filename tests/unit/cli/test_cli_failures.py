@@ -100,7 +100,7 @@ def test_failures_counts_retrying_tasks_separately():
     client = RecordingClient(failures=lambda *_, retried: [REFUSED] if retried else [])
     ran = invoke(client, "failures")
     assert ran.out == ""
-    assert ran.err.startswith("7 more tasks have an error and will be tried again")
+    assert ran.err.startswith("7 more tasks have an error and will be retried")
     assert "\n  7 in mail/err: Refused: order …" in ran.err
     assert "\x1b" not in ran.err
     assert json.loads(invoke(client, "failures", "--retrying").out)["tasks"] == 7
@@ -117,5 +117,5 @@ def test_failures_limit_applies_after_filter():
 def test_failures_retrying_hint_keeps_filters():
     ran = invoke(RecordingClient(failures=[REFUSED, RETRIED]), "failures", "mail", "--err", "boom")
     assert ran.err.startswith(
-        "7 more tasks have an error and will be tried again: raftq failures mail --retrying --err boom\n"
+        "7 more tasks have an error and will be retried: raftq failures mail --retrying --err boom\n"
     )

@@ -94,7 +94,7 @@ def test_get_shows_wait_reason_and_remedy():
 def test_get_shows_task_that_ends_during_lookup():
     client = RecordingClient(tasks=[task()], reason=NotFound("there is no task t1"))
     ran = invoke(client, "get", "t1", "-o", "table")
-    assert (ran.code, "state     ready 10s: it has ended just now\n" in ran.out) == (0, True)
+    assert (ran.code, "state     ready 10s: it has just ended\n" in ran.out) == (0, True)
 
 
 def test_get_history_collapses_consecutive_changes_and_renewals():

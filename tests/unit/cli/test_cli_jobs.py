@@ -166,10 +166,11 @@ def test_cancel_also_cancels_child_jobs(queue, client, words):
 def test_send_delivers_signal_once(queue, client):
     job = client.put("/shop/order", {"number": 7})
     assert (
-        run(queue, "send", job.id, "approval").err == "sent; the job has not asked 'approval' yet\n"
+        run(queue, "send", job.id, "approval").err
+        == "sent; the job is not waiting for 'approval' yet\n"
     )
     ran = run(queue, "send", job.id, "approval", "false")
-    assert (ran.code, ran.err) == (4, "there is an answer already, or the job is over\n")
+    assert (ran.code, ran.err) == (4, "the signal was already sent, or the job has ended\n")
     (answer,) = client.tasks("/shop/order/ask=approval;gc=0")
     assert answer.value == {"answer": True}
 
@@ -187,7 +188,7 @@ def test_get_shows_child_jobs_and_signals_as_tree(queue, client):
     job = Insert("/shop/order", {"#": {"steps": steps}}, id="job", after=["part"])
     client.modify(inserts=[question, part, job])
     card = run(queue, "get", "job", "-o", "table").out
-    assert "1 map(pack, [1,2]), waits for its 2 parts\n" in card
+    assert "1 map(pack, [1,2]), waits for its 2 child jobs\n" in card
     assert (
         "waits for part  /shop/pack  blocked\n            size  /shop/pack/ask=size;gc=1  in "
         in card
@@ -230,7 +231,7 @@ def test_requeue_runs_retrying_job_immediately(queue, client):
     (task,) = client.claim("/shop/mail")
     client.modify(changes=[task.change(delay="1m", attempt=1, err="KeyError: 'x'")])
     ran = run(queue, "jobs", "/shop", "--failed")
-    told = "1 job has failed and will be tried again: raftq jobs /shop --retrying\n"
+    told = "1 job has failed and will be retried: raftq jobs /shop --retrying\n"
     assert (ran.out, ran.err) == ("", told)
     (counts,) = map(json.loads, run(queue, "jobs", "/shop").out.splitlines())
     assert (counts["scheduled"], counts["retrying"], counts["failed"]) == (0, 1, 0)

@@ -143,7 +143,7 @@ def digests(**states):
     ("states", "code", "said"),
     [
         ({"n1": "same", "n2": "same"}, 0, "all nodes have the same data at log index 42"),
-        ({"n1": "same", "n2": "different"}, 1, "nodes with other data at log index 42: n2"),
+        ({"n1": "same", "n2": "different"}, 1, "nodes with different data at log index 42: n2"),
         ({"n1": "same", "n2": "silent"}, 5, "nodes that could not be checked: n2"),
         ({"n1": "none", "n2": "same"}, 5, "nodes that could not be checked: n1"),
         ({"n1": "silent", "n2": "different"}, 1, "nodes that could not be checked: n1"),
@@ -242,13 +242,13 @@ def test_check_is_critical_when_unreachable_or_leaderless():
 
 def test_check_reports_node_problems_when_queue_listing_fails():
     hangs = Problem(kind="node_warning", what="The disk of n1 is stalled", why="", do="")
-    ran = check(problems=[hangs], queues=ConnectionLost("no answer in time"))
-    told = "WARNING: The disk of n1 is stalled; no answer in time\n"
+    ran = check(problems=[hangs], queues=ConnectionLost("no response in time"))
+    told = "WARNING: The disk of n1 is stalled; no response in time\n"
     assert (ran.code, ran.out) == (1, told)
 
 
 def test_check_tries_next_node_on_timeout():
-    silent = RecordingClient(cluster=ConnectionLost("n1: no answer in time"))
+    silent = RecordingClient(cluster=ConnectionLost("n1: no response in time"))
     well = RecordingClient(cluster=cluster())
 
     class Nodes:
@@ -256,7 +256,7 @@ def test_check_tries_next_node_on_timeout():
             return well if url == "raftq://n2:7979" else silent
 
     ran = invoke(Nodes(), "check", env={"RAFTQ_URL": "raftq://n1:7979,n2:7979"})
-    assert (ran.code, ran.out) == (1, "WARNING: n1: no answer in time\n")
+    assert (ran.code, ran.out) == (1, "WARNING: n1: no response in time\n")
     assert invoke(Nodes(), "check", env={"RAFTQ_URL": "raftq://n1:7979,n3:7979"}).code == 2
 
 

@@ -208,7 +208,7 @@ def test_renew_names_lost_task_and_exits_3():
     lost = [Lost(id="b", reason="version")]
     ran = invoke(RecordingClient(renew=Renewed(renewed=[], lost=lost)), "renew", "b@2")
     assert ran.code == 3
-    assert "b is lost: it has another version by now" in ran.err
+    assert "b is lost: its version has changed" in ran.err
 
 
 def test_renew_fails_if_response_omits_task():

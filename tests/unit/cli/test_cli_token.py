@@ -60,7 +60,7 @@ def test_token_new_without_file_prints_entry_to_stderr(tmp_path):
     ("arguments", "why"),
     [
         (("a b", "--grant", "all:*"), "is not a name"),
-        (("a", "--grant", "all"), "is not RIGHT"),
+        (("a", "--grant", "all"), "is not PERMISSION"),
         (("a", "--grant", "write:*"), "not one of read, insert"),
         (("a", "--grant", "read:/a*b"), "followed by one *"),
         (("a", "--grant", "read:" + "q" * 300), "longer than 256 bytes"),

@@ -425,7 +425,7 @@ def test_work_exits_2_on_invalid_queue():
 
 def test_sample_handler_rejects_invalid_address(capsys):
     send(task(value={"to": "ada@example.org"}))
-    with pytest.raises(Reject, match="'nowhere' is no address"):
+    with pytest.raises(Reject, match="'nowhere' is not an address"):
         send(task(value={"to": "nowhere"}))
     with pytest.raises(Reject):
         send(task(value=None))

@@ -94,7 +94,7 @@ def test_error_of_maps_unknown_code_to_server_failure():
 
 
 def test_error_message_defaults_to_docstring():
-    assert str(raftq.Unavailable()) == "The call was not done: no node could do it in time."
+    assert str(raftq.Unavailable()) == "The call was not applied: no node could serve it in time."
     assert str(raftq.Unavailable("no leader")) == "no leader"
 
 

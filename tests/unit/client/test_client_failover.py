@@ -238,10 +238,10 @@ async def test_failover_gives_up_when_all_nodes_speak_wrong_protocol():
 
 @pytest.mark.asyncio
 async def test_failover_maps_unreadable_response_to_unknown_or_protocol_error():
-    with pytest.raises(raftq.OutcomeUnknown, match="cannot be read") as unknown:
+    with pytest.raises(raftq.OutcomeUnknown, match="cannot be decoded") as unknown:
         await modify(FakeChannel(b'{"inserted":7}'))
     assert unknown.value.idempotency_key == "k"
-    with pytest.raises(raftq.ProtocolError, match="cannot be read"):
+    with pytest.raises(raftq.ProtocolError, match="cannot be decoded"):
         await modify(FakeChannel(b'{"inserted":7}'), key="")
 
 
@@ -357,7 +357,7 @@ def test_failed_attempts_timeout_does_not_hide_node_error(
 ) -> None:
     history = FailedAttempts(None, 0.0)
     late = ConnectionLost(
-        "n1: no answer in time", maybe_applied=isinstance(said, raftq.Unavailable)
+        "n1: no response in time", maybe_applied=isinstance(said, raftq.Unavailable)
     )
     late.__cause__ = TimeoutError()
     for error in (said, *after, late):

@@ -225,7 +225,7 @@ async def test_http_channel_reports_refused_connection_as_not_done():
 @pytest.mark.asyncio
 async def test_http_channel_treats_timeout_as_maybe_applied():
     async with peer_of(b"") as (_, channel):
-        with pytest.raises(raftq.ConnectionLost, match="no answer in time") as lost:
+        with pytest.raises(raftq.ConnectionLost, match="no response in time") as lost:
             await channel.send("modify", b"{}", 0.05)
     assert lost.value.maybe_applied
 

@@ -300,7 +300,7 @@ async def test_text_channel_timeout_fails_only_that_call(channel, node, pass_s):
     pass_s(3_600.0)
     error = await lost(late)
     assert error.maybe_applied
-    assert "no answer in time" in str(error)
+    assert "no response in time" in str(error)
     assert isinstance(error.__cause__, TimeoutError)
     node.say(reply_ok(held[0], {"tasks": []}))  # too late, and no harm
     await channel.send("time", b"{}", TIMEOUT_S)

@@ -47,10 +47,10 @@ def test_parse_permissions_merges_per_pattern_and_expands_all() -> None:
 @pytest.mark.parametrize(
     ("texts", "why"),
     [
-        (["read"], "is not RIGHT"),
-        (["read:"], "is not RIGHT"),
-        (["read:a b"], "is not RIGHT"),
-        (["read:a\x07"], "is not RIGHT"),
+        (["read"], "is not PERMISSION"),
+        (["read:"], "is not PERMISSION"),
+        (["read:a b"], "is not PERMISSION"),
+        (["read:a\x07"], "is not PERMISSION"),
         ([":a"], "'' is not one of read, insert"),
         (["write:a"], "'write' is not one of read, insert"),
         (["read:a*b"], r"followed by one \*"),

@@ -1,1 +1,1 @@
-"""Import a backlog from another queue system: one reader for each system, and ``moving``, which writes to raftq."""
+"""Import a backlog from another queue system: one reader for each system, and ``importer``, which writes to raftq."""

@@ -65,7 +65,7 @@ def management_api(broker: Any, url: str | None) -> ManagementApi:
                 return rows
         except (OSError, ValueError) as error:
             raise RaftqError(
-                f"RabbitMQ's management plugin, which lists the queues, does not answer at {address}: {error}",
+                f"RabbitMQ's management plugin, which lists the queues, does not respond at {address}: {error}",
                 code="source_error",
             ) from error
 

@@ -1,7 +1,7 @@
 """Read the results of a Celery application, and the progress of its chords, from Redis.
 
 The result of a task or a group is one key. A chord has several keys, named like its group plus a suffix. This module
-reads all of them when it finds the key with the chord's size. A task of a chord is a *part*, as in ``celery/chords``.
+reads all of them when it finds the key with the chord's size.
 """
 
 import json

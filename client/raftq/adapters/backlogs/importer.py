@@ -1,4 +1,4 @@
-"""Insert the pending tasks of another queue system (the *source*) into raftq, each task only once.
+"""Insert the pending tasks of another queue system (the source) into raftq, each task only once.
 
 Each task is inserted together with a marker doc, whose id is derived from the task's id in the source. If you repeat
 the import, the cluster refuses the markers that already exist, and with them their tasks. This also holds for tasks

@@ -1,7 +1,7 @@
 """Read the unfinished jobs of RQ from Redis, and convert them to calls of raftq job functions.
 
-Functions are matched by module and name. If a function was imported or renamed since, its jobs are not imported. Jobs
-that have started are imported too, so they run twice unless RQ's workers are stopped.
+Functions are matched by module and name. If a function was moved or renamed since, its jobs are not imported. Jobs that
+have started are imported too, so they run twice unless RQ's workers are stopped.
 """
 
 from collections import Counter
@@ -60,7 +60,7 @@ def read_tasks(
             _, insert = function.options(at=at).prepare(tuple(job.args), job.kwargs)
         except deserialization_error as error:
             skipped[f"arguments that cannot be read: {error.__cause__}"] += 1
-        except TypeError as error:  # the arguments do not fit the function
+        except TypeError as error:  # the arguments do not match the function
             skipped[f"{job.func_name}: {error}"] += 1
         else:
             lost_features.update(

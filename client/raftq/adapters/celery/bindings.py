@@ -1,8 +1,8 @@
 """Store the bindings of an application, which say to which queues an exchange routes messages.
 
-Bindings are docs in the cluster, so all processes share them. A *transient* queue belongs to one consumer, which holds
-the queue's binding under a lease. When the consumer dies, the lease expires and the cluster deletes the binding, because
-its namespace ends in ``gc=0``. So no messages pile up for a dead worker.
+Bindings are docs in the cluster, so all processes share them. A transient queue belongs to one consumer, which holds
+the queue's binding under a lease. When the consumer dies, the lease expires and the cluster deletes the binding,
+because its namespace ends in ``gc=0``. So no messages pile up for a dead worker.
 """
 
 import asyncio
@@ -20,8 +20,8 @@ MAX_BINDINGS: Final = 10_000
 # How long cached bindings are used for messages that may be lost, such as events.
 CACHE_TTL_S: Final = 1.0
 LEASE_S: Final = 30
-RENEW_S: Final = LEASE_S / 3  # pause between lease renewals
-RETRY_S: Final = 0.5  # pause before retrying a failed lease renewal
+RENEW_S: Final = LEASE_S / 3  # interval between lease renewals
+RETRY_S: Final = 0.5  # backoff before retrying a failed lease renewal
 # The key of a transient binding is the exchange's name, _SEPARATOR and a random suffix. _RANGE_END is the next
 # character after _SEPARATOR, so it ends the key range of one exchange.
 _SEPARATOR: Final = "\x1f"
@@ -160,7 +160,7 @@ class HeldBinding:
                 )
                 (self._doc_set,) = modified.doc_sets
         except DependencyError:
-            # The doc has expired, or the answer to a renewal was lost. In the second case the binding is then stored
+            # The doc has expired, or the response to a renewal was lost. In the second case the binding is then stored
             # twice, which is harmless because a message is routed to a set of queues.
             self._doc_set = None
             return False

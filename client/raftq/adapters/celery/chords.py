@@ -1,4 +1,4 @@
-"""Detect when all tasks of a chord (its *parts*) have ended, so that its final task (the *body*) can be sent.
+"""Detect when all tasks of a chord (its parts) have ended, so that its final task (the body) can be sent.
 
 A chord is named by the id of its Celery group, and is stored in these docs:
 
@@ -6,7 +6,7 @@ A chord is named by the id of its Celery group, and is stored in these docs:
   ``GROUP``, and the cluster reports how many docs a key has.
 - ``GROUP/size``: the number of parts when the chord was sent.
 - ``GROUP/added``: the number of parts that were added later.
-- The *header*, under Celery's key for the group: the structure of the parts, if they are in nested groups.
+- The header, under Celery's key for the group: the structure of the parts, if they are in nested groups.
 - ``GROUP/body``: "begun" or "sent". Several workers may find the chord complete. The one that inserts this doc sends
   the body. If that takes too long, the others send it too, so the body is sent at least once.
 
@@ -27,7 +27,7 @@ from raftq.model.docs import DocInsert
 
 MAX_PARTS: Final = 10_000  # the most docs that one request can list
 MAX_SIZES: Final = 1_000  # chord sizes that a process caches
-POLL_S: Final = 0.5  # pause between polls for whether another worker has sent the body
+POLL_S: Final = 0.5  # interval between polls for whether another worker has sent the body
 MAX_POLLS: Final = 20  # after this many polls, that worker is presumed dead
 
 
@@ -105,7 +105,7 @@ class Chords:
 
     async def _size_is_at_most(self, client: AsyncClient, group: str, count: int) -> bool:
         """Return whether a chord has at most ``count`` parts. Return False if its size is not stored yet."""
-        if self._sizes.get(group, 0) > count:  # a size never shrinks, so the cache can answer no
+        if self._sizes.get(group, 0) > count:  # a size never shrinks, so the cache can rule it out
             return False
         size_id, added_id = doc_id(group, "size"), doc_id(group, "added")
         values = await self._docs.read(client, [size_id, added_id])

@@ -50,7 +50,7 @@ class Feed:
         self._unacked = set[str]()  # tags of deliveries that count toward the prefetch limit
         self._limit = DEFAULT_PREFETCH
         self._sources: dict[str, Source] = {}  # by the queue's name in the cluster
-        # Set when the claim loop must choose its queues again: the sources have changed, or a full feed has room.
+        # Set when the claim loop must choose its queues again: the sources have changed, or a full feed has capacity.
         self._changed = asyncio.Event()
         self._claiming = asyncio.create_task(self._claim_forever())
         self._loop = asyncio.get_running_loop()
@@ -100,7 +100,8 @@ class Feed:
     def set_prefetch(self, count: int) -> None:
         """Set the prefetch limit; 0 means ``DEFAULT_PREFETCH``.
 
-        A claim that is already waiting may bring more tasks. The channel leaves those in the inbox until it has room.
+        A claim that is already waiting may bring more tasks. The channel leaves those in the inbox until it has
+        capacity.
         """
         was_full = self._free_slots() <= 0
         self._limit = count or DEFAULT_PREFETCH

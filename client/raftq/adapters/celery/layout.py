@@ -1,4 +1,4 @@
-"""What Celery's broker and result backend both make of their URL and options: names in the cluster, and a client.
+"""Derive queue names, namespaces and a client from the URL and options of Celery's broker and result backend.
 
 The URL is ``raftq://HOST:PORT[,HOST:PORT…][/PATH]``. The hosts select the client, and the path begins the names of all
 queues and namespaces. With ``raftq://n1:7979/shop``, Celery's queue ``mail`` is ``/shop/mail``.
@@ -18,8 +18,8 @@ from raftq.transport.urls import split_secret
 from raftq.wire.durations import Duration
 
 DEFAULT_PATH: Final = "celery"
-# Default timeout of one call, including its retries. It is longer than a leader election. kombu may repeat a failed
-# call once more.
+# Default timeout of one call, including its retries. It is longer than a leader election. kombu may retry a failed call
+# once more.
 TIMEOUT_S: Final = 10.0
 MAX_ID_BYTES: Final = 64  # the node's limit; a SHA-256 in hex just fits
 # Splits "raftq://a:1,b:2/shop" into nodes and path. A node after a comma may repeat the scheme.

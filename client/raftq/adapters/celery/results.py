@@ -31,10 +31,10 @@ R = TypeVar("R")
 
 # The longest lease. It limits a result's lifetime, because ExpiringDocs makes a doc expire with its lease.
 MAX_EXPIRES_S: Final = 7 * 24 * 3_600
-# The pause between polls for a result starts at POLL_MIN_S, and doubles up to POLL_MAX_S.
+# The poll interval for a result starts at POLL_MIN_S, and doubles up to POLL_MAX_S.
 POLL_MIN_S: Final = 0.02
 POLL_MAX_S: Final = 0.5
-GROUP_POLL_S: Final = 0.1  # the pause between polls for the results of a group
+GROUP_POLL_S: Final = 0.1  # the poll interval for the results of a group
 
 _log = logging.getLogger("raftq.adapters")
 
@@ -95,7 +95,7 @@ class ResultBackend(KeyValueStoreBackend):
         request: Any = None,
         **_kwargs: Any,
     ) -> Any:
-        """Store a result, retrying until a node answers. A successful result is never overwritten."""
+        """Store a result, retrying until a node responds. A successful result is never overwritten."""
         meta = self._get_result_meta(
             result=result, state=state, traceback=traceback, request=request
         )
@@ -129,7 +129,7 @@ class ResultBackend(KeyValueStoreBackend):
         no_ack: bool = True,
         on_interval: Callable[[], Any] | None = None,
     ) -> Any:
-        """Poll until a task's result is ready, and return it. The pauses start short and grow up to ``interval``.
+        """Poll until a task's result is ready, and return it. The poll interval grows up to ``interval``.
 
         Raises:
             CeleryTimeoutError: the result was not ready within ``timeout``.
@@ -200,7 +200,7 @@ class ResultBackend(KeyValueStoreBackend):
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         """Record that one part was added to a chord."""
         del result
-        # Not retried, because a repeat could count the part twice.
+        # Not retried, because a retry could count the part twice.
         self._run(lambda client: self._chords.add(client, chord_id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_kwargs: Any) -> None:
@@ -275,7 +275,7 @@ class ResultBackend(KeyValueStoreBackend):
         return run_on(self._client, start)
 
     def _run_with_retries(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Run an idempotent call, and retry it until a node answers."""
+        """Run an idempotent call, and retry it until a node responds."""
         return run_on(
             self._client,
             lambda client: retry_until_resolved(

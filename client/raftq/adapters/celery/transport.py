@@ -59,8 +59,8 @@ class Transport(virtual.Transport):
         batch_publish=True,
         exchange_type=frozenset({"direct", "topic", "fanout"}),
     )
-    # kombu resends a message after these errors, which is safe because they mean that nothing was done. OutcomeUnknown
-    # must not be listed, otherwise a message could be published twice.
+    # kombu resends a message after these errors, which is safe because they mean that nothing was applied.
+    # OutcomeUnknown must not be listed, otherwise a message could be published twice.
     connection_errors = (
         *virtual.Transport.connection_errors, ConnectionLost, Unavailable, Overloaded,
     )  # fmt: skip
@@ -88,7 +88,7 @@ class Transport(virtual.Transport):
         return uri if include_password else without_secret(uri)
 
     def establish_connection(self) -> Any:
-        """Open a connection. Raise if no node answers, because applications use this call to check their broker."""
+        """Open a connection. Raise if no node responds, because applications use this call to check their broker."""
         self.raftq_client.time()
         return super().establish_connection()
 

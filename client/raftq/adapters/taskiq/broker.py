@@ -4,7 +4,7 @@ A worker claims a task, and holds it until Taskiq acknowledges its message. What
 
 - The function returns or raises: Taskiq acknowledges the message, and the task is deleted. To retry a function that
   raises, the application needs Taskiq's retry middleware, which sends a new message.
-- The run breaks off without an acknowledgement, for example because a middleware raises: the task is retried. After
+- The run aborts without an acknowledgement, for example because a middleware raises: the task is retried. After
   ``MAX_BROKEN_RUNS`` such runs it goes to the dead-letter queue.
 - This worker does not know the function: the task is released for other workers.
 - The value is not a Taskiq message: the task goes to the dead-letter queue.
@@ -75,7 +75,7 @@ class RaftqBroker(Connected, AsyncBroker):
             delay=delay_s if delay_s > 0 else None,
             priority=int(labels.get("priority") or 0),
         )
-        # Taskiq's retry middleware copies all labels. So a retry has the tick of its first run, but is no duplicate.
+        # Taskiq's retry middleware copies all labels. So a retry has the tick of its first run, but is not a duplicate.
         is_retry = "_retries" in labels
         if TICK_LABEL in labels and not is_retry:
             await self._sent_ticks.insert_once(client, Tick.from_label(labels[TICK_LABEL]), insert)
@@ -83,7 +83,7 @@ class RaftqBroker(Connected, AsyncBroker):
             await client.modify(inserts=[insert])
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
-        """Claim tasks one at a time, and yield their messages. A claim is repeated until a node answers."""
+        """Claim tasks one at a time, and yield their messages. A claim is retried until a node responds."""
         client = self._require_client()
         # By default, claims ignore priorities and take tasks in random order.
         await configure_priority_order(client, self._queue)

@@ -32,7 +32,7 @@ class RaftqResultBackend(Connected, AsyncResultBackend[R]):
         self._docs = ExpiringDocs(path, duration_ms(keep))
 
     async def set_result(self, task_id: str, result: TaskiqResult[R]) -> None:
-        """Store a result, retrying until a node answers, because Taskiq deletes the task even if this call fails.
+        """Store a result, retrying until a node responds, because Taskiq deletes the task even if this call fails.
 
         If the result cannot be stored, raise, but first store an error, so that the task's caller does not wait forever.
         """

@@ -1,6 +1,6 @@
 """Taskiq schedule sources: one stores each schedule as a doc, the other one reads them from the labels of tasks.
 
-Both label each task that they send with its *tick*, which identifies this run of the schedule. See ``ticks``.
+Both label each task that they send with its tick, which identifies this run of the schedule. See ``ticks``.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Identify each run of a schedule (a *tick*), so that it is sent only once, however many schedulers there are.
+"""Identify each run of a schedule (a tick), so that it is sent only once, however many schedulers there are.
 
 The schedule source writes the tick into a label of the task. The broker passes such a task to ``SentTicks``, which
 inserts it unless the tick was already sent.
@@ -72,7 +72,7 @@ class SentTicks:
         def new_time(last_sent_s: int | None) -> int | None:
             return None if tick.is_duplicate(last_sent_s) else tick.at_s
 
-        # A repeat after an unknown outcome is a duplicate like any other, so it needs no idempotency key.
+        # A retry after an unknown outcome is a duplicate like any other, so it needs no idempotency key.
         await retry_until_resolved(
             client.clock,
             f"schedule {tick.schedule_id}",

@@ -22,7 +22,7 @@ _LEASE_S: Final = 60
 
 
 class Result(NamedTuple):
-    """The measurements. A *cycle* inserts, claims and completes one task; the latencies are of whole cycles."""
+    """The measurements. A cycle inserts, claims and completes one task; the latencies are of whole cycles."""
 
     cycles: int
     seconds: float
@@ -44,7 +44,7 @@ class Result(NamedTuple):
     type=click.IntRange(1, _MAX_IN_FLIGHT),
     default=64,
     show_default=True,
-    help="Cycles that run at the same time.",
+    help="Number of concurrent cycles.",
 )
 @click.option(
     "--for", "length_s", type=DURATION, default="5s", show_default=True, help="How long to measure."
@@ -54,19 +54,19 @@ class Result(NamedTuple):
     type=click.IntRange(0, 1 << 20),
     default=64,
     show_default=True,
-    help="Bytes in each value.",
+    help="Size of each value in bytes.",
 )
 @click.option(
     "--queue",
     default="raftq-bench",
     show_default=True,
-    help="A queue that is used for nothing else.",
+    help="A queue dedicated to the benchmark.",
 )
 @output_option
 @connection_options
 @click.pass_obj
 def command(invocation: Invocation, in_flight: int, length_s: float, size: int, queue: str) -> None:
-    """Measure how many tasks a second can be inserted, claimed and deleted.
+    """Measure how many tasks per second can be inserted, claimed and deleted.
 
     The tasks go through --queue, which must be empty. An interrupted run can leave tasks in it.
     """
@@ -95,7 +95,7 @@ async def _measure(
 
     durability = (await client.cluster()).durability
     if any(stats.tasks for stats in await client.queues(exact=queue)):
-        raise click.UsageError(f"{queue} holds tasks already; empty it, or choose another --queue.")
+        raise click.UsageError(f"{queue} is not empty; empty it, or choose another --queue.")
     latencies_s: list[float] = []
     start = time.perf_counter()
     try:

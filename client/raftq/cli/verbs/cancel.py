@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 )
 @click.argument("args", nargs=-1, required=True, metavar="ID... | PATH")
 @click.option(
-    "--all", "everything", is_flag=True, help="All jobs of an app or function that have not ended."
+    "--all", "everything", is_flag=True, help="All unfinished jobs of an app or function."
 )
 @state_options(ACTIVE_STATES)
 @dry_run_option
@@ -52,9 +52,8 @@ def command(
 ) -> int:
     """Cancel tasks by their ids, or the jobs of an app or function, even while a worker runs them.
 
-    The worker notices when it next renews the lease, and stops the work. A synchronous function can
-    only be stopped while it runs Python code, so a blocking call in a library finishes first. Work
-    that is already done is not undone.
+    The worker notices when it next renews the lease, and stops the work. A synchronous function can only be stopped
+    while it runs Python code, so a blocking call in a library finishes first. Completed work is not rolled back.
     """
     from raftq.cli.reports import report_count
     from raftq.jobs.workflows.children import has_ended
@@ -114,8 +113,8 @@ class _Canceller:
     def cancel_all(self, tasks: Sequence["Task"]) -> int:
         """Cancel tasks and return how many.
 
-        Claimed and blocked tasks are cancelled one by one, because they may be running or waiting for parts. All others
-        are deleted in one request.
+        Claimed and blocked tasks are cancelled individually, because they may be running or waiting for child jobs. All
+        others are deleted in one request.
         """
         from raftq import DependencyError
 
@@ -144,7 +143,7 @@ class _Canceller:
 
 
 async def _cancel(client: "AsyncClient", id_: str, job_queues: set[str]) -> bool:
-    """Cancel a task, and the parts that it has started with ``job.map``. Return False if nothing was changed."""
+    """Cancel a task, and the child jobs that it has started with ``job.map``. Return False if nothing was changed."""
     from raftq.jobs.cancel_and_rerun import change_held
     from raftq.jobs.workflows.children import cancel_children
 
@@ -161,8 +160,8 @@ def _cancellation(task: "Task", job_queues: set[str]) -> "Decision":
     """Return what ``change_held`` should do to cancel a task.
 
     A job that is kept as finished or cancelled is left alone. A running job is marked as cancelled, and its worker ends
-    it. Any other task is deleted, also a failed one. Workers of plain tasks do not know the mark, but stop when their
-    task is gone.
+    it. Any other task is deleted, even a failed one. Workers of plain tasks ignore the flag, but stop when their task
+    is gone.
     """
     from raftq.jobs.cancel_and_rerun import DELETE, cancel_running
     from raftq.jobs.job_state import CANCELLED, header_of, is_held
@@ -176,5 +175,5 @@ def _cancellation(task: "Task", job_queues: set[str]) -> "Decision":
     if not is_running_job:
         return DELETE
     if CANCELLED in header_of(task):
-        return None  # it is marked already
+        return None  # already marked
     return cancel_running(task)

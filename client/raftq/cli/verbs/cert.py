@@ -1,4 +1,4 @@
-"""``raftq cert dev``: a private authority, and certificates of nodes and clients signed by it."""
+"""``raftq cert dev``: a private CA, and node and client certificates signed by it."""
 
 import re
 from collections.abc import Iterable
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftq.cli.certificates import Pair
 
 _VERBS: Final = {
-    "Commands": {"dev": Entry("cert:dev", "Make a private authority and certificates of nodes")}
+    "Commands": {"dev": Entry("cert:dev", "Create a private CA and node certificates")}
 }
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # the format of a node id
 # A name or an IPv4 address; or an IPv6 address, which has at least two colons. HOST:PORT is neither.
@@ -46,19 +46,19 @@ def command(ctx: click.Context) -> None:
     examples=(
         "raftq cert dev n1 n2 n3",
         "raftq cert dev --out /etc/raftq/certs n1=queue1.example.org,10.0.0.1",
-        "raftq cert dev n4=10.0.0.4 --client reports      # later: the same authority signs",
+        "raftq cert dev n4=10.0.0.4 --client reports      # later: the same CA signs",
     ),
 )
 @click.argument("node_args", nargs=-1, metavar="[NODE[=HOST,…]]...")
 @click.option(
-    "--out", default="raftq-certs", show_default=True, metavar="DIR", help="Folder for the files."
+    "--out", default="raftq-certs", show_default=True, metavar="DIR", help="Output directory."
 )
 @click.option(
     "--node",
     "node_options",
     multiple=True,
     metavar="NODE[=HOST,…]",
-    help="The same as an argument; repeatable.",
+    help="Same as the NODE argument; repeatable.",
 )
 @click.option(
     "--client",
@@ -72,7 +72,7 @@ def command(ctx: click.Context) -> None:
     type=click.IntRange(1, 3_650),
     default=365,
     show_default=True,
-    help="How long the certificates are valid. The authority's is valid for ten years.",
+    help="Validity of the certificates. The CA is valid for ten years.",
 )
 @quiet_option
 @click.pass_obj
@@ -84,21 +84,21 @@ def dev(
     clients: tuple[str, ...],
     days: int,
 ) -> None:
-    """Create a certificate authority, and certificates for nodes and clients.
+    """Create a certificate authority (CA), and certificates for nodes and clients.
 
     NODE is the --node-id of a node. HOST is a name or an address by which clients reach it; the
     node's own name, localhost, 127.0.0.1 and ::1 are always included. Without NODE and
     --client, the node is n1.
 
     \b
-    File                    Give it to
+    File                    Used by
     DIR/ca.pem              nodes (--peer-ca, --tls-ca) and clients (RAFTQ_CA)
     DIR/NODE.pem, NODE.key  the node (--tls-cert and --tls-key, --peer-cert and --peer-key)
     DIR/NAME.pem, NAME.key  the client (RAFTQ_CERT, RAFTQ_KEY), if the nodes have --tls-ca
     DIR/ca.key              keep it: it signs more certificates later
 
-    If you run the command again, it keeps the authority and renews the certificates. Running nodes
-    load the new files by themselves. The paths of all files are printed on stdout, one on each line.
+    If you run the command again, it keeps the CA and renews the certificates. Running nodes reload the files
+    automatically. The paths of all files are printed on stdout, one per line.
     """  # noqa: D301 - click reads the backspace
     default_nodes = () if clients else ("n1",)
     nodes = _parse_nodes((*node_args, *node_options) or default_nodes)
@@ -107,7 +107,7 @@ def dev(
     for path in _create_certificates(Path(out), nodes, client_names, days):
         click.echo(path)
     subjects = [f"node {node.name}" for node in nodes] + [f"client {name}" for name in client_names]
-    invocation.say(f"certificates of {', '.join(subjects)}, good for {days} days")
+    invocation.say(f"certificates of {', '.join(subjects)}, valid for {days} days")
 
 
 class _MissingPackage(click.ClickException):
@@ -151,7 +151,7 @@ def _parse_nodes(node_args: Iterable[str]) -> list[_Node]:
 
 
 def _check_names(names: list[str]) -> None:
-    """Refuse a name whose files would replace those of the authority (``ca.pem``) or of another name."""
+    """Refuse a name whose files would replace those of the CA (``ca.pem``) or of another name."""
     stems = [name.lower() for name in names]  # some file systems ignore case
     for name in names:
         if not _NAME.fullmatch(name) or name.lower() == "ca":
@@ -159,4 +159,4 @@ def _check_names(names: list[str]) -> None:
                 f"{name!r} is not a valid name: at most 63 letters, digits and . _ - (and not ca)."
             )
         if stems.count(name.lower()) > 1:
-            raise click.UsageError(f"{name} is named twice; each has files of its own.")
+            raise click.UsageError(f"{name} is named twice; each name needs its own files.")

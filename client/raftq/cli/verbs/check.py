@@ -1,8 +1,8 @@
 """``raftq check``: report the cluster's health to a monitoring system, as one line and an exit code.
 
-Most findings come from the nodes, which report the same problems to the web page and to Prometheus. This command also
-checks what only a client can see: that the nodes in its URL are one cluster, and that the cluster's time matches
-the local clock. The exit codes are those of Nagios: 0 OK, 1 warning, 2 critical, 3 unknown.
+Most findings come from the nodes, which report the same problems to the dashboard and to Prometheus. This command also
+checks what only a client can see: that the nodes in its URL are one cluster, and that the cluster's time matches the
+local clock. The exit codes are those of Nagios: 0 OK, 1 warning, 2 critical, 3 unknown.
 
 With ``--against``, the command checks something else and reports it in the same form: whether new code can continue the
 unfinished jobs (see ``replay_check``).
@@ -55,7 +55,7 @@ class Report(NamedTuple):
 
     findings: list[Finding]
     summary: str = ""  # printed if there are no findings
-    has_leader: bool = True  # False if the node that was asked knows no leader
+    has_leader: bool = True  # False if the queried node knows no leader
 
 
 class Thresholds(TypedDict):
@@ -68,7 +68,7 @@ class Thresholds(TypedDict):
 
 
 class CheckVerb(Verb):
-    """Exits with 3 (unknown) after a wrong option, so that a monitoring system does not report an outage."""
+    """Exits with 3 (unknown) after a usage error, so that a monitoring system does not report an outage."""
 
     def make_context(self, *args: Any, **kwargs: Any) -> click.Context:
         """Parse the arguments, and give usage errors the exit code ``UNKNOWN``."""
@@ -112,8 +112,8 @@ class CheckVerb(Verb):
     "modules",
     multiple=True,
     metavar="MODULE",
-    help="Before a deploy: only check that this new code can continue the waiting jobs. It runs the code between"
-    " their finished steps. Repeatable.",
+    help="Before a deploy: only check that this new code can resume the unfinished jobs. It runs the code between"
+    " their completed steps. Repeatable.",
 )
 @connection_options
 @click.pass_obj
@@ -125,12 +125,11 @@ def command(
 ) -> int:
     """Print one line, and exit with 0 (OK), 1 (warning), 2 (critical) or 3 (unknown).
 
-    Critical: no node answers within 2 s (--timeout), nothing can be changed, the last worker of
-    a queue has ended while tasks wait, the URL names nodes of different clusters, or a --max
-    limit is exceeded. Warning: everything else that the web page shows as needing attention, or a
-    --warn limit is exceeded. Further lines say what to do. Dead-letter queues (QUEUE/err) count only if
-    --queue names them. If the nodes wait for 'raftq cluster upgrade', the line says so, but
-    that is no warning.
+    Critical: no node responds within 2 s (--timeout), writes are impossible, the last worker of a queue has exited
+    while tasks wait, the URL names nodes of different clusters, or a --max limit is exceeded. Warning: everything else
+    that the dashboard shows as needing attention, or a --warn limit is exceeded. The following lines suggest next
+    steps. Dead-letter queues (QUEUE/err) count only if --queue names them. If the nodes wait for 'raftq cluster
+    upgrade', the line says so, but without a warning.
     """
     if modules and (queues or any(limit is not None for limit in thresholds.values())):
         mistake = Finding(UNKNOWN, "--against checks only code: leave out --queue and the limits")
@@ -215,10 +214,10 @@ def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresh
         stats = client.queues(exact=list(queues), limit=_MAX_QUEUES)
         cluster_ms = client.time()
     except RaftqError as error:
-        # A finding, such as a hanging disk of this one node, may explain the error. The error is then only a warning.
+        # A finding, such as a stalled disk on this node, may explain the error. The error is then only a warning.
         return Report([*findings, Finding(WARNING if findings else CRITICAL, str(error))])
     findings += _check_time(cluster_ms)
-    # Failed tasks stay until a person handles them, so dead-letter queues count only if --queue names them.
+    # Failed tasks stay until an operator handles them, so dead-letter queues count only if --queue names them.
     checked = [
         queue for queue in stats if queues or not queue.name.endswith(DEAD_LETTER_QUEUE_SUFFIX)
     ]
@@ -241,7 +240,7 @@ def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> Report:
             message = f"{replay.queue}: {why} (jobs that stop: {len(reasons)}, such as {id_})"
             findings.append(Finding(CRITICAL, message, next_step=f"raftq get {id_}"))
     jobs = sum(replay.jobs for replay in replays)
-    return Report(findings, f"the code fits all jobs that wait or run: {jobs}")
+    return Report(findings, f"the code is compatible with all unfinished jobs: {jobs}")
 
 
 def _finding(problem: "Problem", now_ms: int) -> Finding:

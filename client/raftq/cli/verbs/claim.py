@@ -29,21 +29,21 @@ from raftq.cli.option_types import DURATION
     type=DURATION,
     default="30s",
     show_default=True,
-    help="How long the tasks are yours.",
+    help="Duration of the lease.",
 )
 @click.option(
     "--wait",
     type=DURATION,
     default="0s",
     show_default=True,
-    help="Wait up to this time for a task.",
+    help="How long to wait for a task.",
 )
 @click.option(
     "--limit",
     type=click.IntRange(1, 1000),
     default=1,
     show_default=True,
-    help="The most tasks to claim.",
+    help="Maximum number of tasks to claim.",
 )
 @claimant_option
 @mutation_options
@@ -55,8 +55,8 @@ def command(
 ) -> int:
     """Claim up to --limit tasks from any QUEUE, and print them with their values.
 
-    The exit code is 4 if there is no ready task. --dry-run shows from which queues tasks would
-    come; it ignores their rates and their limits on running tasks.
+    The exit code is 4 if there is no ready task. --dry-run shows from which queues tasks would come; it ignores rate
+    and concurrency limits.
     """
     from raftq.cli.columns import QUEUES, TASKS
     from raftq.cli.reports import report_count

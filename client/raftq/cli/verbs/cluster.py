@@ -1,4 +1,4 @@
-"""``raftq cluster``: show the nodes and the time of the log. ``members.py`` has the subcommands that change them."""
+"""``raftq cluster``: show the nodes and the log time. ``members.py`` has the subcommands that change them."""
 
 from typing import Final
 
@@ -11,15 +11,15 @@ from raftq.cli.invocation import Invocation, connection_options, output_option, 
 _VERBS: Final = {
     "Commands": {
         "status": Entry("cluster:status", "Show the nodes (the default)"),
-        "time": Entry("cluster:time", "Show the time of the log"),
+        "time": Entry("cluster:time", "Show the cluster's time"),
         "verify": Entry("verify:verify", "Compare the states of all nodes"),
         "wait": Entry("wait:wait", "Wait until all nodes have caught up"),
         "add": Entry("members:add", "Add a node that is waiting to join"),
         "remove": Entry("members:remove", "Remove a member"),
-        "ban": Entry("members:ban", "Remove a node, and bar its name from joining again"),
-        "promote": Entry("members:promote", "Let a learner vote"),
-        "replace": Entry("members:replace", "Let another node take a member's place"),
-        "transfer": Entry("members:transfer", "Make another node the leader"),
+        "ban": Entry("members:ban", "Remove a node and ban it from rejoining"),
+        "promote": Entry("members:promote", "Promote a learner to voter"),
+        "replace": Entry("members:replace", "Replace a member with another node"),
+        "transfer": Entry("members:transfer", "Transfer leadership to another node"),
         "upgrade": Entry("members:upgrade", "Enable the new features of this version"),
     }
 }
@@ -85,7 +85,7 @@ def _status(invocation: Invocation) -> int:
 @connection_options
 @click.pass_obj
 def time(invocation: Invocation) -> None:
-    """Show the time of the cluster. It decides when tasks are ready and when leases expire."""
+    """Show the cluster's time, which determines when tasks are ready and when leases expire."""
     from raftq.cli.times import rfc3339
 
     printer = invocation.printer

@@ -14,7 +14,7 @@ from raftq.cli.commands import Verb
 @click.argument("shell", type=click.Choice(("bash", "zsh", "fish")))
 @click.pass_context
 def command(ctx: click.Context, shell: str) -> None:
-    """Print a script with which SHELL completes the verbs and options of raftq."""
+    """Print a tab-completion script for SHELL."""
     completion = get_completion_class(shell)
     assert completion is not None
     root = ctx.find_root().command

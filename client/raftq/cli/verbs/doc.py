@@ -38,7 +38,7 @@ _VERBS: Final = {
     ),
 )
 def command() -> None:
-    """List and change docs: values that are stored beside the tasks."""
+    """List and change docs: values stored alongside the tasks."""
 
 
 @click.command(
@@ -54,7 +54,7 @@ def command() -> None:
 @click.option(
     "--before", "key_end", default="", metavar="KEY", help="Only docs with a key before this one."
 )
-@click.option("--id", "ids", multiple=True, metavar="ID", help="Only this doc; may be repeated.")
+@click.option("--id", "ids", multiple=True, metavar="ID", help="Only this doc; repeatable.")
 @click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True)
 @table_options
 @connection_options
@@ -94,7 +94,7 @@ def list_docs(
 @click.option("--file", type=click.File("rb"), help="Read the value from a file; - is stdin.")
 @click.option("--id", "id_", metavar="ID", help="The doc's id; a doc with this id is changed.")
 @click.option(
-    "--secondary-key", default="", metavar="KEY", help="Sorts the docs that have the same key."
+    "--secondary-key", default="", metavar="KEY", help="Orders docs that have the same key."
 )
 @claimant_option
 @mutation_options
@@ -148,7 +148,7 @@ def put(
 @connection_options
 @click.pass_obj
 def remove(invocation: Invocation, namespace: str, ids: tuple[str, ...]) -> int:
-    """Delete docs, all or none. The exit code is 4 if one of them does not exist."""
+    """Delete docs atomically. The exit code is 4 if one of them does not exist."""
     ids = tuple(dict.fromkeys(ids))
     with invocation.client() as client:
         docs = client.docs(namespace, id=ids, limit=len(ids), omit_values=True)
@@ -166,7 +166,7 @@ def remove(invocation: Invocation, namespace: str, ids: tuple[str, ...]) -> int:
 
 
 @click.command("namespaces", cls=Verb, examples=("raftq doc namespaces --prefix /mail/",))
-@click.option("--prefix", multiple=True, metavar="TEXT", help="Only names that begin like this.")
+@click.option("--prefix", multiple=True, metavar="TEXT", help="Only names with this prefix.")
 @table_options
 @connection_options
 @click.pass_obj

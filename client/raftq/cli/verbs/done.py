@@ -19,7 +19,7 @@ from raftq.cli.targets import TARGET_HELP
 @connection_options
 @click.pass_obj
 def command(invocation: Invocation, args: tuple[str, ...]) -> None:
-    """Delete claimed tasks after their work is done: all of them, or none if one cannot be deleted."""
+    """Delete completed tasks that you have claimed, atomically."""
     from raftq.cli.reports import report_count
     from raftq.cli.targets import parse_targets, resolve_versions
 

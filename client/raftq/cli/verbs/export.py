@@ -20,7 +20,7 @@ from raftq.cli.invocation import Invocation, connection_options, output_option
 @click.option(
     "--stale",
     is_flag=True,
-    help="Export this node's own copy, without asking a majority. It may lack new tasks and contain finished ones.",
+    help="Export this node's replica without a quorum. It may lack new tasks and contain finished ones.",
 )
 @output_option
 @connection_options
@@ -28,8 +28,8 @@ from raftq.cli.invocation import Invocation, connection_options, output_option
 def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> None:
     """Write all tasks, docs and settings into FILE, or to stdout (-).
 
-    The nodes keep working. FILE exists only when the export is complete. It contains the
-    values of all tasks, so keep it as safe as the nodes. With tokens, this needs admin on *.
+    The cluster stays online. FILE exists only when the export is complete. It contains the values of all tasks, so
+    protect it like the nodes' data. With tokens, this needs admin on *.
     """
     import asyncio
 

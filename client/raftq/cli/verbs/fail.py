@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     ),
 )
 @click.argument("args", nargs=-1, required=True, metavar="TARGET...")
-@click.option("--err", default="", metavar="TEXT", help="What went wrong; stored in the task.")
-@click.option("--retry-in", type=DURATION, help="Run the task again after this time instead.")
+@click.option("--err", default="", metavar="TEXT", help="Error message to store in the task.")
+@click.option("--retry-in", type=DURATION, help="Retry the task after this delay instead.")
 @claimant_option
 @mutation_options
 @table_options
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 def command(
     invocation: Invocation, args: tuple[str, ...], err: str, retry_in: float | None
 ) -> None:
-    """Move tasks to the dead-letter queue (QUEUE/err), or run them again later with --retry-in.
+    """Move tasks to the dead-letter queue (QUEUE/err), or retry them later with --retry-in.
 
     The task's last error is replaced, even without --err. --retry-in counts one more failure, and
     leaves the task in its queue. To move a task out of a dead-letter queue, use raftq requeue.

@@ -36,7 +36,7 @@ MAX_ERRORS: Final = 1_000  # the most errors that a node lists
     help="Explain the most frequent error of QUEUE: what its tasks have in common, and what changed before it.",
 )
 @click.option(
-    "--retrying", is_flag=True, help="Count the tasks that have an error and will be tried again."
+    "--retrying", is_flag=True, help="Count the tasks that have an error and will be retried."
 )
 @click.option("--limit", type=click.IntRange(1, MAX_ERRORS), default=100, show_default=True)
 @table_options
@@ -47,8 +47,8 @@ def command(
 ) -> int:
     """Count failed tasks by error, the most frequent error first.
 
-    Errors that differ only in numbers and ids are counted together. QUEUE is the name of a queue, or
-    its beginning. If no task has failed for good, --why explains an error of tasks that will be tried again.
+    Errors that differ only in numbers and ids are counted together. QUEUE is a queue name or prefix. If no task has
+    failed permanently, --why explains an error of tasks that will be retried.
     """
     from raftq.cli.columns import FAILURES
 
@@ -94,9 +94,7 @@ def _report_retrying(invocation: Invocation, client: "Client", queue: str, err: 
         most_frequent = failures[0]
         subject = "1 more task has" if tasks == 1 else f"{tasks} more tasks have"
         hint = ["raftq", "failures", queue, "--retrying", *(["--err", err] if err else [])]
-        invocation.say(
-            f"{subject} an error and will be tried again: {shlex.join(filter(None, hint))}"
-        )
+        invocation.say(f"{subject} an error and will be retried: {shlex.join(filter(None, hint))}")
         error = most_frequent.error or "(no message)"
         invocation.say(printable(f"  {most_frequent.tasks} in {most_frequent.queue}: {error}"))
 

@@ -27,7 +27,7 @@ _PROGRESS_EVENTS: Final = {"changed", "renewed"}
     "get", cls=Verb, examples=("raftq get 4x2k9f01", "raftq get 4x2k9f01 --value > photo.jpg")
 )
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
-@click.option("--value", "value_only", is_flag=True, help="Write the value and nothing else.")
+@click.option("--value", "value_only", is_flag=True, help="Print only the value.")
 @click.option(
     "--history", is_flag=True, help="Show only the events of the tasks, even of deleted ones."
 )
@@ -37,7 +37,7 @@ _PROGRESS_EVENTS: Final = {"changed", "renewed"}
 def command(
     invocation: Invocation, ids: tuple[str, ...], *, value_only: bool, history: bool
 ) -> None:
-    """Show everything about tasks. The exit code is 4 if one of them does not exist, except with --history."""
+    """Show the details of tasks. The exit code is 4 if one of them does not exist, except with --history."""
     from raftq.cli.columns import TASKS
     from raftq.cli.targets import read_tasks
 
@@ -79,7 +79,7 @@ def _reason(client: "Client", id_: str) -> "Reason":
     try:
         return client.reason(id_)
     except NotFound:
-        return Reason(code="ended", text="it has ended just now")
+        return Reason(code="ended", text="it has just ended")
 
 
 def _dependency_lines(client: "Client", task: "Task", now_ms: int, level: int = 0) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""``raftq import``: load a file of ``raftq export`` into an empty store, or move tasks from another queue system."""
+"""``raftq import``: load a file of ``raftq export`` into an empty store, or import tasks from another queue system."""
 
 from typing import Final
 
@@ -8,12 +8,10 @@ from raftq.cli.commands import BranchingVerb, Entry
 from raftq.cli.invocation import Invocation, connection_options, output_option, yes_option
 
 _BACKLOGS: Final = {
-    "celery": Entry("import_backlog:celery", "Move the tasks of Celery from Redis or RabbitMQ"),
-    "rq": Entry("import_backlog:rq", "Move the jobs of RQ from Redis"),
-    "taskmaster": Entry("import_backlog:taskmaster", "Move the jobs of Taskmaster from PostgreSQL"),
-    "perfectqueue": Entry(
-        "import_backlog:perfectqueue", "Move the tasks of PerfectQueue from MySQL"
-    ),
+    "celery": Entry("import_backlog:celery", "Import Celery's tasks from Redis or RabbitMQ"),
+    "rq": Entry("import_backlog:rq", "Import RQ's jobs from Redis"),
+    "taskmaster": Entry("import_backlog:taskmaster", "Import Taskmaster's jobs from PostgreSQL"),
+    "perfectqueue": Entry("import_backlog:perfectqueue", "Import PerfectQueue's tasks from MySQL"),
 }
 
 
@@ -30,7 +28,9 @@ _BACKLOGS: Final = {
     ),
 )
 @click.argument("path", metavar="[FILE]", required=False)
-@click.option("--dry-run", "is_dry_run", is_flag=True, help="Only check the file, without a node.")
+@click.option(
+    "--dry-run", "is_dry_run", is_flag=True, help="Only verify the file, without contacting a node."
+)
 @click.option(
     "--paused",
     "is_paused",
@@ -38,7 +38,7 @@ _BACKLOGS: Final = {
     help="Pause all queues. To resume them: raftq queues set '*' --open",
 )
 @click.option("--replace", "replaces", is_flag=True, help="First delete everything in the store.")
-@click.option("--abandon", is_flag=True, help="Empty a store in which an import was not finished.")
+@click.option("--abandon", is_flag=True, help="Discard an unfinished import and empty the store.")
 @yes_option
 @output_option
 @connection_options
@@ -54,9 +54,8 @@ def command(
 ) -> None:
     """Load FILE, or stdin (-), into an empty store.
 
-    The command succeeds only if the store then has the same digest as the file. If an import
-    stops with an error, run it again with the same file: it continues where it stopped. With
-    tokens, this needs admin on *.
+    The command succeeds only if the store then has the same digest as the file. If an import stops with an error, run
+    it again with the same file: it resumes. With tokens, this needs admin on *.
     """
     has_import_arguments = path or is_dry_run or is_paused or replaces
     if (abandon and has_import_arguments) or not (abandon or path):

@@ -1,4 +1,4 @@
-"""``raftq import celery|rq|taskmaster|perfectqueue``: move the pending tasks of another queue system into raftq.
+"""``raftq import celery|rq|taskmaster|perfectqueue``: import the pending tasks of another queue system into raftq.
 
 The readers in ``adapters/backlogs`` are generators. While ``_import`` consumes them, they count in ``not_imported`` the tasks
 that they leave behind, by reason.
@@ -58,11 +58,11 @@ def celery(
     management: str | None,
     key_prefix: str,
 ) -> int:
-    """Move the tasks that wait in a Celery broker on Redis or RabbitMQ, the results, and unfinished chords.
+    """Import the pending tasks of a Celery broker on Redis or RabbitMQ, plus results and unfinished chords.
 
-    --url is the new broker_url of your application. You can repeat the command: it moves only what
-    it has not imported before. Nothing is deleted in Redis. In RabbitMQ, each task is deleted as soon
-    as raftq has it. If something is not imported, stderr lists it and the exit code is 1.
+    --url is the new broker_url of your application. The command is safe to rerun: it skips what it has already
+    imported. Nothing is deleted in Redis. In RabbitMQ, each task is deleted as soon as raftq has it. If something is
+    not imported, stderr lists it and the exit code is 1.
     """
     from raftq.adapters.backlogs.celery_redis import read_tasks
     from raftq.adapters.backlogs.celery_results import read_results
@@ -121,12 +121,11 @@ def _import_from_rabbitmq(
 @connection_options
 @click.pass_obj
 def rq(invocation: Invocation, source: str, modules: tuple[str, ...]) -> int:
-    """Move the jobs that wait in RQ. MODULE has the functions, with @app.job.
+    """Import the pending jobs of RQ. MODULE defines their functions with @app.job.
 
-    Nothing is deleted in Redis. You can repeat the command: it moves only what it has not imported
-    before. The exit code is 1 if jobs stay in RQ, because no MODULE has their function, or
-    because they wait for other jobs. stderr shows how many were not imported, and which features the
-    imported jobs have lost, such as callbacks.
+    Nothing is deleted in Redis. The command is safe to rerun: it skips what it has already imported. The exit code is 1
+    if jobs stay in RQ, because no MODULE has their function, or because they wait for other jobs. stderr shows how many
+    were not imported, and which features the imported jobs have lost, such as callbacks.
     """
     from raftq.adapters.backlogs.rq_redis import read_tasks
     from raftq.cli.user_code import client_for_apps, load_apps
@@ -153,10 +152,10 @@ def rq(invocation: Invocation, source: str, modules: tuple[str, ...]) -> int:
 @connection_options
 @click.pass_obj
 def taskmaster(invocation: Invocation, source: str, table: str) -> int:
-    """Move the jobs in a table of Taskmaster into queues of the same names.
+    """Import the jobs in a table of Taskmaster into queues of the same names.
 
-    Rejected jobs go to the dead-letter queues. Nothing is deleted in PostgreSQL. You can repeat the
-    command: it moves only what it has not imported before.
+    Rejected jobs go to the dead-letter queues. Nothing is deleted in PostgreSQL. The command is safe to rerun: it skips
+    what it has already imported.
     """
     from raftq.adapters.backlogs.tables import read_taskmaster
 
@@ -175,10 +174,9 @@ def taskmaster(invocation: Invocation, source: str, table: str) -> int:
 @connection_options
 @click.pass_obj
 def perfectqueue(invocation: Invocation, source: str, table: str) -> int:
-    """Move the unfinished tasks in a table of PerfectQueue, each to the queue /TABLE/TYPE.
+    """Import the unfinished tasks in a table of PerfectQueue, each into the queue /TABLE/TYPE.
 
-    Nothing is deleted in MySQL. You can repeat the command: it moves only what it has not imported
-    before.
+    Nothing is deleted in MySQL. The command is safe to rerun: it skips what it has already imported.
     """
     from raftq.adapters.backlogs.tables import read_perfectqueue
 
@@ -193,7 +191,7 @@ def _import(
     client: "Client | None" = None,
     counts: "dict[str, ImportCounts] | None" = None,
 ) -> int:
-    """Move the items, and return the exit code. The table of counts is printed even after an error.
+    """Import the items, and return the exit code. The table of counts is printed even after an error.
 
     Args:
         invocation: the shared options.

@@ -51,7 +51,11 @@ if TYPE_CHECKING:
     help="Only jobs with this text in their arguments; in any state, unless you name one.",
 )
 @click.option(
-    "--limit", type=click.IntRange(1), default=100, show_default=True, help="The most jobs to list."
+    "--limit",
+    type=click.IntRange(1),
+    default=100,
+    show_default=True,
+    help="Maximum number of jobs to list.",
 )
 @table_options
 @connection_options
@@ -61,8 +65,8 @@ def command(
 ) -> None:
     """Show how many jobs of each function are in each state, or list the jobs in one state.
 
-    PATH is the path of an app or of a function. For the counts, the beginning of any queue's name
-    will do. A function without jobs is shown while a worker serves its queue.
+    PATH is the path of an app or of a function. For the counts, any queue name prefix works. A function without jobs is
+    shown while a worker serves its queue.
     """
     if err and not (state or text):
         state = "failed"
@@ -112,7 +116,7 @@ def _report_retrying(
         subject = "1 job has" if retrying == 1 else f"{retrying} jobs have"
         filters = (["--err", err] if err else []) + (["--text", text] if text else [])
         hint = shlex.join(filter(None, ["raftq", "jobs", path, "--retrying", *filters]))
-        invocation.say(f"{subject} failed and will be tried again: {hint}")
+        invocation.say(f"{subject} failed and will be retried: {hint}")
 
 
 def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:

@@ -13,15 +13,16 @@ if TYPE_CHECKING:
 
 @click.command("add", cls=Verb, examples=("raftq cluster add 10.0.0.4:7678",))
 @click.argument("peer", metavar="HOST:PORT")
-@click.option("--learner", is_flag=True, help="The node copies everything, but does not vote.")
+@click.option(
+    "--learner", is_flag=True, help="Add a learner, which replicates the log but does not vote."
+)
 @table_options
 @connection_options
 @click.pass_obj
 def add(invocation: Invocation, peer: str, *, learner: bool) -> None:
     """Add a node that was started with --join wait. HOST:PORT is its --peer address.
 
-    A node that was started with --join HOST:PORT joins by itself and does not need this
-    command.
+    A node that was started with --join HOST:PORT joins automatically and does not need this command.
     """
     with invocation.client() as client:
         _report(invocation, client.add_member(peer, voter=not learner), f"{peer} is a member")
@@ -36,8 +37,8 @@ def add(invocation: Invocation, peer: str, *, learner: bool) -> None:
 def remove(invocation: Invocation, node: str) -> None:
     """Remove a node from the cluster, running or dead.
 
-    The command is refused if the remaining nodes would have no majority. The removed node
-    stops, and you can delete its data directory.
+    The command is refused if the remaining nodes would lose quorum. The removed node stops, and you can delete its data
+    directory.
     """
     invocation.confirm(f"Remove node {node} from the cluster?")
     with invocation.client() as client:
@@ -52,12 +53,12 @@ def remove(invocation: Invocation, node: str) -> None:
 @connection_options
 @click.pass_obj
 def ban(invocation: Invocation, node: str, undo: bool) -> None:
-    """Remove a node, and bar its name from joining again.
+    """Remove a node and ban its name from rejoining.
 
-    Use it if somebody else has the private key of the node's certificate. NODE need not be a member any more.
+    Use it if the node's private key is compromised. NODE need not be a member.
     """
     if not undo:
-        invocation.confirm(f"Remove node {node}, and bar it from joining again?")
+        invocation.confirm(f"Remove node {node}, and ban it from rejoining?")
     message = f"{node} can join again" if undo else f"{node} is not a member and cannot join"
     with invocation.client() as client:
         _report(invocation, client.ban_member(node, undo=undo), message)
@@ -69,7 +70,7 @@ def ban(invocation: Invocation, node: str, undo: bool) -> None:
 @connection_options
 @click.pass_obj
 def promote(invocation: Invocation, node: str) -> None:
-    """Let a learner vote. A node that joined with --join is promoted automatically."""
+    """Promote a learner to voter. A node that joined with --join is promoted automatically."""
     with invocation.client() as client:
         _report(invocation, client.promote_member(node), f"{node} votes")
 
@@ -90,12 +91,12 @@ def replace(invocation: Invocation, node: str, by: str) -> None:
 
     NEW is a node of the cluster, or the --peer address of a node that was started with --join wait.
 
-    The new node votes before the old one leaves. The exit code is 5 if copying the tasks takes
-    too long. Run the same command again to continue.
+    The new node becomes a voter before the old one leaves. The exit code is 5 if it takes too long to catch up. Run the
+    same command again to continue.
     """
     invocation.confirm(f"Replace node {node} by {by}?")
     with invocation.client() as client:
-        _report(invocation, client.replace_member(node, by), f"{by} has taken the place of {node}")
+        _report(invocation, client.replace_member(node, by), f"{by} has replaced {node}")
 
 
 @click.command(
@@ -106,7 +107,7 @@ def replace(invocation: Invocation, node: str, by: str) -> None:
 @connection_options
 @click.pass_obj
 def transfer(invocation: Invocation, node: str) -> None:
-    """Make another node the leader. Without a name, the cluster chooses one."""
+    """Transfer leadership to another node. Without a name, the cluster chooses one."""
     with invocation.client() as client:
         cluster = client.transfer(node)
         _report(invocation, cluster, f"{cluster.leader} leads")
@@ -120,10 +121,10 @@ def transfer(invocation: Invocation, node: str) -> None:
 def upgrade(invocation: Invocation) -> None:
     """Enable the new features of this version of raftq, once all nodes run it.
 
-    You can go back to the old version only until you run this command. 'raftq cluster' shows which features are
-    still disabled. A new cluster starts with all features enabled.
+    You can downgrade only until you run this command. 'raftq cluster' shows which features are still disabled. A new
+    cluster starts with all features enabled.
     """
-    invocation.confirm("Enable the new features? You cannot go back to the old version afterwards.")
+    invocation.confirm("Enable the new features? You cannot downgrade afterwards.")
     with invocation.client() as client:
         cluster = client.upgrade_cluster()
         _report(invocation, cluster, f"log format {cluster.log_format} is in use")

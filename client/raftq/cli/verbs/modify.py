@@ -1,4 +1,4 @@
-"""``raftq modify``: make the inserts, changes and deletes of a JSON document, all or none."""
+"""``raftq modify``: apply the inserts, changes and deletes of a JSON document atomically."""
 
 from typing import TYPE_CHECKING, BinaryIO
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 @connection_options
 @click.pass_obj
 def command(invocation: Invocation, file: BinaryIO) -> None:
-    """Make the changes that FILE describes (- is stdin): all of them, or none.
+    """Apply the changes in FILE (- is stdin) atomically.
 
     FILE contains the body of POST /v1/modify. If a change is not possible, the command lists
     the reasons, and the exit code is 3.

@@ -17,8 +17,8 @@ from raftq.cli.invocation import Invocation, claimant_option, connection_options
 def command(invocation: Invocation, queue: str, to: str) -> int:
     """Move all tasks of QUEUE to the queue TO, except claimed ones.
 
-    Each task keeps its id, value, priority and due time, but loses its last error. Use it,
-    for example, to move the jobs of a function that has a new name.
+    Each task keeps its id, value, priority and due time, but loses its last error. Use it, for example, to move the
+    jobs of a renamed function.
     """
     from raftq.cli.reports import report_count
     from raftq.cli.suggestions import warn_if_unknown_queue

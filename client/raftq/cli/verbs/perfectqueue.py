@@ -34,7 +34,7 @@ _COMMANDS: Final = {
     "cancel-request": Entry("perfectqueue:cancel_request", "Cancel a job"),
     "force-finish": Entry("perfectqueue:force_finish", "Mark an unfinished job as finished"),
     "run": Entry("perfectqueue:run", "Run the jobs of a Python module"),
-    "init": Entry("perfectqueue:init", "Do nothing, because raftq needs no tables"),
+    "init": Entry("perfectqueue:init", "No-op: raftq needs no tables"),
 }
 # PerfectQueue allows these options, each with a value, before the name of its command.
 _LEADING_OPTIONS: Final = ("-e", "--environment", "-c", "--config", "-u", "--user", "-t", "--time")

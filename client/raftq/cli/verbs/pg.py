@@ -18,7 +18,7 @@ from raftq.cli.commands import Verb
 )
 @click.argument("args", nargs=-1, type=click.UNPROCESSED)
 def command(args: tuple[str, ...]) -> None:
-    """Create, upgrade and inspect the tables in PostgreSQL: init, upgrade, move, status, print."""
+    """Create, upgrade and inspect the tables in PostgreSQL: init, upgrade, status, print."""
     program = _find_raftqd()
     os.execv(program, [program, "pg", *args])  # noqa: S606 - no shell, so the arguments are passed unchanged
 

@@ -53,22 +53,24 @@ class _Line(NamedTuple):
 @click.argument("queue")
 @click.argument("value", required=False)
 @click.option("--file", type=click.File("rb"), help="Read the value from a file; - is stdin.")
-@click.option("--lines", is_flag=True, help="Insert one task for each line.")
-@click.option("--bytes", "as_bytes", is_flag=True, help="Store the bytes as they are.")
-@click.option("--id", "id_", metavar="ID", help="The task's id; refused if a task has it already.")
-@click.option("--at", type=MOMENT, help="The task can be claimed from this time on.")
-@click.option("--delay", type=DURATION, help="The task can be claimed after this time.")
+@click.option("--lines", is_flag=True, help="Insert one task per line.")
+@click.option("--bytes", "as_bytes", is_flag=True, help="Store the value as raw bytes.")
+@click.option("--id", "id_", metavar="ID", help="The task's id; refused if it is already in use.")
+@click.option("--at", type=MOMENT, help="When the task becomes ready.")
+@click.option("--delay", type=DURATION, help="Delay until the task becomes ready.")
 @click.option(
-    "--expires", type=DURATION, help="Delete the task if no worker starts it in this time."
+    "--expires", type=DURATION, help="Delete the task if no worker starts it within this time."
 )
 @click.option(
-    "--group", default="", help="The task's group, such as a customer. A queue's groups take turns."
+    "--group",
+    default="",
+    help="The task's group, such as a customer. Groups are served round-robin.",
 )
 @click.option(
     "--priority",
     type=int,
     default=0,
-    help="Larger numbers come first, in queues with the order priority.",
+    help="Higher values are claimed first, in queues with priority order.",
 )
 @claimant_option
 @mutation_options
@@ -123,7 +125,7 @@ def _put_lines(invocation: Invocation, queue: str, lines: Iterator[_Line]) -> No
                 report_rows(invocation, client, result.inserted, "put")
         except Exception as error:
             if count and not invocation.dry_run:
-                # Without --idempotency-key, the client has made a key, which only the error tells.
+                # Without --idempotency-key, the client has generated a key, which only the error contains.
                 failed_key = getattr(error, "idempotency_key", "") or key
                 _print_resume_hint(invocation, queue, count, last_line, failed_key)
             raise
@@ -157,7 +159,7 @@ def _check_options(value: str | None, options: TaskOptions) -> None:
     if options["lines"] and value is not None:
         raise click.UsageError("--lines reads --file or stdin, so VALUE is not allowed.")
     if options["lines"] and options["id_"] is not None:
-        raise click.UsageError("--lines makes many tasks, so --id is not allowed.")
+        raise click.UsageError("--lines inserts many tasks, so --id is not allowed.")
     if options["at"] is not None and options["delay"] is not None:
         raise click.UsageError("--at and --delay are mutually exclusive.")
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from raftq import Client
 
-_PATTERN_HELP = "PATTERN is a queue's name, or a prefix and a star: 'mail/*'."
+_PATTERN_HELP = "PATTERN is a queue name, or a prefix followed by *: 'mail/*'."
 
 
 def _column(setting: Setting) -> Column:

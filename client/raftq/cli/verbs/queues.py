@@ -31,8 +31,8 @@ _VERBS: Final = {
     ),
     invoke_without_command=True,
 )
-@click.option("--prefix", multiple=True, metavar="TEXT", help="Only names that begin like this.")
-@click.option("--exact", multiple=True, metavar="QUEUE", help="Only this one; may be repeated.")
+@click.option("--prefix", multiple=True, metavar="TEXT", help="Only names with this prefix.")
+@click.option("--exact", multiple=True, metavar="QUEUE", help="Only this queue; repeatable.")
 @click.option(
     "--sort",
     type=click.Choice(("name", "tasks")),

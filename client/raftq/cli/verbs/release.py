@@ -21,7 +21,7 @@ from raftq.cli.targets import TARGET_HELP
     examples=("raftq release 4x2k9f01", "raftq release 4x2k9f01 --delay 1m"),
 )
 @click.argument("args", nargs=-1, required=True, metavar="TARGET...")
-@click.option("--delay", type=DURATION, default="0s", help="Make them ready after this time.")
+@click.option("--delay", type=DURATION, default="0s", help="Make them ready after this delay.")
 @claimant_option
 @mutation_options
 @table_options

@@ -27,7 +27,7 @@ from raftq.cli.targets import TARGET_HELP
     type=DURATION,
     default="30s",
     show_default=True,
-    help="New lease, from now on.",
+    help="New lease duration, counted from now.",
 )
 @claimant_option
 @mutation_options
@@ -64,6 +64,6 @@ def command(invocation: Invocation, args: tuple[str, ...], lease: float) -> int:
 
 _LOSS_REASONS = {
     "missing": "there is no such task",
-    "version": "it has another version by now",
+    "version": "its version has changed",
     "claimed": "another claimant holds it",
 }

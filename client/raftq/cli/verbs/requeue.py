@@ -36,9 +36,7 @@ if TYPE_CHECKING:
 @click.option("--all", "everything", is_flag=True, help="All tasks that have failed in QUEUE.")
 @error_filter_options
 @click.option("--to", default="", metavar="QUEUE", help="Move them to this queue instead.")
-@click.option(
-    "--step", type=click.IntRange(1), help="Repeat a job's steps, starting with this one."
-)
+@click.option("--step", type=click.IntRange(1), help="Rerun a job's steps, starting with this one.")
 @dry_run_option
 @claimant_option
 @connection_options
@@ -54,9 +52,9 @@ def command(
 ) -> int:
     """Move failed tasks back to the queues in which they failed, and run them again.
 
-    Their failure counts are reset to 0. Without --step, ids are requeued all or none. QUEUE is a
-    dead-letter queue, or the path of an app or function; its claimed tasks are skipped. With a path, jobs
-    that are waiting for a retry also run at once.
+    Their failure counts are reset to 0. Without --step, ids are requeued atomically. QUEUE is a dead-letter queue, or
+    the path of an app or function; its claimed tasks are skipped. With a path, jobs that are waiting for a retry also
+    run immediately.
     """
     from raftq.cli.reports import report_count
 
@@ -108,7 +106,7 @@ def _requeue_from_step(client: "Client", id_: str, step: int) -> bool:
     async def restart(async_client: "AsyncClient") -> bool:
         before = await change_held(async_client, partial(async_client.task, id_), requeue)
         if before is not None:
-            await cancel_children(async_client, before, step)  # the repeated steps make new ones
+            await cancel_children(async_client, before, step)  # the rerun steps create new ones
         return before is not None
 
     return run_on(client, restart)

@@ -44,8 +44,8 @@ def command(
 ) -> int:
     """Delete tasks. Tasks that another client has claimed are refused.
 
-    With --queue, the command first shows how many tasks it would delete, and asks. Claimed
-    tasks stay.
+    With --queue, the command first shows how many tasks it would delete, and asks for confirmation. Claimed tasks are
+    kept.
     """
     from raftq.cli.reports import report_count
     from raftq.cli.targets import parse_targets, resolve_versions
@@ -91,7 +91,7 @@ def _purge_queue(
         report_count(invocation, count, f"deleted from {queue}")
         return OK
     invocation.confirm(f"Delete {count} tasks of {queue}?")
-    # The queue may have changed while the user was thinking.
+    # The queue may have changed during the prompt.
     new_count = count if invocation.yes else count_deletable()
     if new_count != count:
         invocation.say(

@@ -26,9 +26,9 @@ MAX_VALUES_PER_READ: Final = 60
 MAX_NAMES_SHOWN: Final = 10  # the most function names to list in the warning about an unknown job
 _VERBS: Final = {
     "Change": {
-        "add": Entry("schedules:add", "Run a job regularly"),
+        "add": Entry("schedules:add", "Run a job periodically"),
         "pause": Entry("schedules:pause", "Skip the runs of schedules until you resume them"),
-        "resume": Entry("schedules:resume", "Let paused schedules run again"),
+        "resume": Entry("schedules:resume", "Resume paused schedules"),
         "rm": Entry("schedules:remove", "Delete schedules"),
     }
 }
@@ -75,14 +75,16 @@ def command(ctx: click.Context, prefix: str) -> None:
 @click.option(
     "--timezone", default="UTC", show_default=True, help="Time zone of a cron expression."
 )
-@click.option("--jitter", type=DURATION, default=0, help="Delay each run by up to this.")
+@click.option(
+    "--jitter", type=DURATION, default=0, help="Delay each run by a random time up to this."
+)
 @click.option("--start", type=MOMENT, help="No run before this time.")
 @click.option("--end", type=MOMENT, help="No run after this time.")
 @click.option("--no-overlap", is_flag=True, help="Skip a run if the previous one is unfinished.")
 @click.option(
     "--expires",
     type=DURATION,
-    help="Cancel a run that no worker starts in this time.",
+    help="Cancel a run that no worker starts within this time.",
 )
 @mutation_options
 @table_options
@@ -99,7 +101,7 @@ def add(
     expires: float | None,
     **timing: Any,
 ) -> None:
-    """Run JOB regularly. Print the next five runs, then save the schedule.
+    """Run JOB periodically. Print the next five runs, then save the schedule.
 
     JOB is /APP/FUNCTION, SCHEDULE a cron expression with five fields or an interval such as 15m, and
     ARGUMENTS a JSON object. The workers of the app enqueue the jobs. For a single run, use
@@ -153,7 +155,7 @@ def _warn_if_unknown(invocation: Invocation, client: "Client", job: str) -> None
     known.update(functions_under(client, job))
     if job not in known:
         others = f"; known are {', '.join(sorted(known)[:MAX_NAMES_SHOWN])}" if known else ""
-        invocation.say(f"is the name right? {job} has no jobs and no known worker{others}")
+        invocation.say(f"is the name correct? {job} has no jobs and no known worker{others}")
 
 
 @click.command("pause", cls=Verb, examples=("raftq schedules pause /shop/report",))
@@ -177,7 +179,7 @@ def pause(invocation: Invocation, names: tuple[str, ...]) -> None:
 @connection_options
 @click.pass_obj
 def resume(invocation: Invocation, names: tuple[str, ...]) -> None:
-    """Let paused schedules run again, the next time that they are due.
+    """Resume paused schedules, from their next due time.
 
     JOB is /APP/FUNCTION, and means all schedules of this function.
     """
@@ -190,10 +192,9 @@ def resume(invocation: Invocation, names: tuple[str, ...]) -> None:
 @connection_options
 @click.pass_obj
 def remove(invocation: Invocation, ids: tuple[str, ...]) -> None:
-    """Delete schedules. Jobs that they have enqueued stay.
+    """Delete schedules. Jobs that they have already enqueued are kept.
 
-    A schedule that is in the code of a function comes back when a worker starts: remove it from the
-    code, or pause it.
+    A schedule declared in code is recreated when a worker starts: remove it from the code, or pause it.
     """
     from raftq.cli.reports import report_count
     from raftq.cli.targets import read_tasks
@@ -208,7 +209,7 @@ def remove(invocation: Invocation, ids: tuple[str, ...]) -> None:
 
 
 def _set_paused(invocation: Invocation, names: tuple[str, ...], *, is_paused: bool) -> None:
-    """Pause or resume schedules. A resumed schedule does not make up for skipped runs."""
+    """Pause or resume schedules. A resumed schedule does not backfill skipped runs."""
     from msgspec.structs import replace
 
     from raftq.jobs.scheduling.scheduler import read_schedule
@@ -247,7 +248,7 @@ def _refuse_unknown(names: set[str]) -> None:
 
 
 def _tasks_of(client: "Client", queue: str) -> "Iterator[Task]":
-    """Yield the tasks of a queue, reading a few at a time, because a task that is no schedule may be very large."""
+    """Yield the tasks of a queue, reading a few at a time, because a task that is not a schedule may be very large."""
     ids = [task.id for task in client.tasks(queue, limit=MAX_SCHEDULES, omit_values=True)]
     for start in range(0, len(ids), MAX_VALUES_PER_READ):
         batch = ids[start : start + MAX_VALUES_PER_READ]

@@ -1,4 +1,4 @@
-"""``raftq send``: answer a *question*, which a job asks by calling ``job.wait_for(NAME)``."""
+"""``raftq send``: send a signal, which a job awaits with ``job.wait_for(NAME)``."""
 
 import click
 
@@ -21,10 +21,10 @@ from raftq.cli.invocation import Invocation, connection_options
 @connection_options
 @click.pass_obj
 def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
-    """Answer the question NAME of a job, even before the job asks it. Each question has one answer.
+    """Send the signal NAME to a job, even before the job waits for it. Each signal can be sent once.
 
-    VALUE is JSON or plain text, by default true. The exit code is 4 if there is an answer already, or
-    the job is over.
+    VALUE is JSON or plain text, by default true. The exit code is 4 if the signal was already sent, or the job has
+    ended.
     """
     from raftq.cli.verbs.put import parse_value
     from raftq.client.sync_client import run_on
@@ -40,7 +40,7 @@ def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
     with invocation.client() as client:
         job = client.task(id_)
         queue = queue_of_function(job.queue)
-        is_asked = step_of(job, name) is not None  # a question is stored as a step
+        is_asked = step_of(job, name) is not None  # a signal is stored as a step
         is_sent = run_on(
             client,
             lambda async_client: send(
@@ -48,7 +48,7 @@ def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
             ),
         )
     if not is_sent:
-        click.echo("there is an answer already, or the job is over", err=True)
+        click.echo("the signal was already sent, or the job has ended", err=True)
         return NOTHING
-    click.echo("sent" if is_asked else f"sent; the job has not asked {name!r} yet", err=True)
+    click.echo("sent" if is_asked else f"sent; the job is not waiting for {name!r} yet", err=True)
     return OK

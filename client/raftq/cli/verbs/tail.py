@@ -27,10 +27,10 @@ KINDS: Final = (
     examples=("raftq tail", "raftq tail --prefix mail/ --kind failed --kind retried --since 0"),
 )
 @click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.option("--prefix", multiple=True, metavar="TEXT", help="Only queues with this prefix.")
 @click.option(
-    "--prefix", multiple=True, metavar="TEXT", help="Only queues whose names begin like this."
+    "--kind", "kinds", multiple=True, type=click.Choice(KINDS), help="Only these kinds of event."
 )
-@click.option("--kind", "kinds", multiple=True, type=click.Choice(KINDS), help="Only these events.")
 @click.option(
     "--since",
     default="",
@@ -49,7 +49,7 @@ def command(
     since: str,
     count: int | None,
 ) -> None:
-    """Print a line for each event when it happens: for all tasks, or for some. Ctrl-C ends it.
+    """Stream the events of all tasks, or of selected ones, until Ctrl-C.
 
     If a node fails, the command continues at another one. If that node no longer has all events since
     the failure, stderr says that some were missed.

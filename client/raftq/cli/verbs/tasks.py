@@ -21,7 +21,7 @@ from raftq.cli.suggestions import warn_if_unknown_queue
 @click.option(
     "--claimant", default="", metavar="NAME", help="Only tasks that this claimant has claimed."
 )
-@click.option("--id", "ids", multiple=True, metavar="ID", help="Only these; may be repeated.")
+@click.option("--id", "ids", multiple=True, metavar="ID", help="Only these tasks; repeatable.")
 @click.option("--after", default="", metavar="ID", help="Only tasks that wait for task ID to end.")
 @click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True)
 @click.option("--values", is_flag=True, help="Show the values of the tasks.")

@@ -44,8 +44,8 @@ def command(ctx: click.Context) -> None:
     "--grant",
     "grants",
     multiple=True,
-    metavar="RIGHT[,…]:PATTERN",
-    help="Permissions, and the queues for which they hold; repeatable. Without any, the token can do only what"
+    metavar="PERMISSION[,…]:PATTERN",
+    help="Permissions, and the queues they apply to; repeatable. Without any, the token can do only what"
     " the node's policy agent allows.",
 )
 @click.option(
@@ -61,9 +61,8 @@ def new(invocation: Invocation, name: str, grants: tuple[str, ...], path: str | 
 
     The secret is not stored anywhere, so you cannot print it again.
 
-    RIGHT is read, insert, claim, change, delete, admin or all. PATTERN is the name of a queue,
-    or the beginning of names with a * at the end. To move tasks, a client needs delete on the
-    old queue and insert on the new one.
+    PERMISSION is read, insert, claim, change, delete, admin or all. PATTERN is a queue name, or a prefix followed by *. To
+    move tasks, a client needs delete on the old queue and insert on the new one.
 
     --file adds the token to that file. A node that was started with --tokens and the same file
     accepts it within a second. Without --file, the entry is printed on stderr.
@@ -109,7 +108,7 @@ def _append(path: Path, entry: str) -> None:
 
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """Make other runs of this command wait. The lock is on the folder, because the file is replaced."""
+    """Serialize concurrent runs of this command. The lock is on the directory, because the file is replaced."""
     fd = os.open(folder, os.O_RDONLY)
     try:
         with suppress(OSError):  # some file systems have no locks
@@ -124,7 +123,7 @@ def _copy_permissions(path: Path, fd: int) -> None:
     old = path.stat()
     try:
         os.fchown(fd, old.st_uid, old.st_gid)
-    except PermissionError:  # only root may give a file away
+    except PermissionError:  # only root may change a file's owner
         raise click.ClickException(
             f"{path}: you cannot keep its owner and group, so the node could no longer read it; run this as root"
         ) from None

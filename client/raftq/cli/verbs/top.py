@@ -32,9 +32,7 @@ _QUIT_KEYS: Final = frozenset((b"q", b"Q", b"\x04"))  # the last one is Ctrl-D
 
 
 @click.command("top", cls=Verb, examples=("raftq top", "raftq top --prefix mail/ --interval 500ms"))
-@click.option(
-    "--prefix", multiple=True, metavar="TEXT", help="Only queues whose names begin like this."
-)
+@click.option("--prefix", multiple=True, metavar="TEXT", help="Only queues with this prefix.")
 @click.option(
     "--interval", type=DURATION, default="1s", show_default=True, help="Time between updates."
 )

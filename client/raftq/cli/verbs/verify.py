@@ -26,13 +26,13 @@ TIMEOUT_S: Final = 300.0
 def verify(invocation: Invocation) -> int:
     """Check that all nodes store the same data.
 
-    The cluster goes on working. The exit code is 1 if a node differs (it then stops by itself),
-    and 5 if a node could not be checked.
+    The cluster stays online. The exit code is 1 if a node differs (it then shuts itself down), and 5 if a node could
+    not be checked.
     """
     with invocation.client() as client:
         deadline_s = time.monotonic() + TIMEOUT_S
         result = client.verify()
-        # This loop needs no sleep, because the node delays its answer by a second while a digest is pending.
+        # This loop needs no sleep, because the node delays its response by a second while a digest is pending.
         while _nodes_in_state(result, "pending") and time.monotonic() < deadline_s:
             result = client.verify(result.entry)
     _show(invocation, result)
@@ -58,7 +58,7 @@ def _show(invocation: Invocation, result: "VerifyReply") -> None:
     unchecked = _nodes_in_state(result, *_UNCHECKED_STATES)
     if different:
         names = ", ".join(different)
-        invocation.say(f"nodes with other data at log index {result.entry}: {names}")
+        invocation.say(f"nodes with different data at log index {result.entry}: {names}")
     if unchecked:
         invocation.say(f"nodes that could not be checked: {', '.join(unchecked)}")
     if not different and not unchecked:

@@ -1,10 +1,10 @@
 """``raftq cluster wait``: wait until all nodes have caught up, or until the cluster can lose a certain node.
 
-Use it between the steps of an upgrade, and before an orchestrator such as Kubernetes stops a node.
+Use it during a rolling upgrade, and before an orchestrator such as Kubernetes stops a node.
 
-A node is *up to date* if it has applied the log up to the *target index*: the highest index that any node had applied
-in the first answer. The target stays fixed, because a busy cluster's followers are always a little behind. The node
-must also have been heard from since the command began, because it may have stopped just before.
+A node is up to date if it has applied the log up to the target index: the highest index that any node had applied in
+the first answer. The target stays fixed, because a busy cluster's followers are always a little behind. The node must
+also have been heard from since the command began, because it may have stopped just before.
 """
 
 import time
@@ -44,7 +44,7 @@ POLL_S: Final = 0.2
     "leaving",
     default="",
     metavar="NODE",
-    help="Only wait until the other nodes can go on without NODE.",
+    help="Only wait until the other nodes can continue without NODE.",
 )
 @connection_options
 @click.pass_obj
@@ -53,9 +53,9 @@ def wait(invocation: Invocation, timeout_s: float, leaving: str) -> int:
 
     The exit code is 5 if this takes longer than --for. The message says what is missing.
 
-    With --without, --url must be the address of NODE itself: if no node answers, the command assumes
-    that NODE has stopped, and succeeds. It also succeeds at once if NODE is a learner or no member,
-    or if there are only one or two voters, because waiting would not help.
+    With --without, --url must be the address of NODE itself: if no node responds, the command assumes that NODE has
+    stopped, and succeeds. It also succeeds immediately if NODE is a learner or not a member, or if there are only one
+    or two voters, because waiting would not help.
     """
     from raftq.errors import ConnectionLost, RaftqError
 
@@ -108,10 +108,10 @@ def _why_node_can_stop(cluster: "ClusterReply", leaving: str, behind: dict[str, 
     # The role "lost" hides whether a node votes. Counting a lost learner as a voter can only make the wait longer.
     voters = {member.id for member in cluster.members if member.role != "learner"}
     if leaving not in voters:
-        return f"{leaving} is no voter, so the other nodes do not need it"
+        return f"{leaving} is not a voter, so the other nodes do not need it"
     if len(voters) < 3:
-        return f"there is no majority without {leaving}, and waiting would not change that"
+        return f"there is no quorum without {leaving}, and waiting would not change that"
     staying = voters - {leaving} - behind.keys()
     if cluster.leader and len(staying) > len(voters) / 2:
-        return f"the other nodes can go on without {leaving}"
+        return f"the other nodes can continue without {leaving}"
     return ""

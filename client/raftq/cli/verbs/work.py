@@ -2,7 +2,7 @@
 
 The process that runs this command is one of three:
 
-- A worker on its own, which obeys signals (``SignalledWorker``).
+- A standalone worker, which handles signals (``SignalledWorker``).
 - A supervisor, if one of ``SUPERVISOR_OPTIONS`` is given. It runs the same command again in worker processes.
 - Such a worker process (``SupervisedWorker``). It knows this because it has inherited a pipe to its supervisor.
 """
@@ -85,7 +85,7 @@ def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | 
     type=DURATION,
     default="30s",
     show_default=True,
-    help="How long others wait for the tasks of a worker that died.",
+    help="How long until the tasks of a dead worker can be claimed again.",
 )
 @click.option(
     "--attempts",
@@ -104,7 +104,7 @@ def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | 
     type=DURATION,
     default="20s",
     show_default=True,
-    help="How long running tasks can go on after Ctrl-C.",
+    help="Grace period for running tasks after Ctrl-C.",
 )
 @click.option(
     "--processes",
@@ -143,13 +143,12 @@ def command(
 ) -> int:
     """Run the jobs of Python modules or packages (MODULE), until Ctrl-C or SIGTERM.
 
-    With --exec or --handler: run a command or a function for each task of any QUEUE. A command
-    gets the value on stdin, and the variables RAFTQ_TASK_ID, RAFTQ_TASK_QUEUE and so on. Exit
-    code 0 deletes the task, 75 runs it again later, and any other moves it to QUEUE/err, with
-    the end of stderr as its error. If a function raises an exception, the task runs again
-    later.
+    With --exec or --handler: run a command or a function for each task of any QUEUE. A command gets the value on stdin,
+    and the variables RAFTQ_TASK_ID, RAFTQ_TASK_QUEUE and so on. Exit code 0 deletes the task, 75 retries it later, and
+    any other moves it to QUEUE/err, with the tail of stderr as its error. If a function raises an exception, the task
+    is retried later.
 
-    The first Ctrl-C lets running tasks finish. The second gives them back at once.
+    The first Ctrl-C lets running tasks finish. The second releases them immediately.
 
     With --processes, --max-jobs, --max-memory or --reload, a worker process that dies or
     freezes is replaced.
@@ -192,7 +191,7 @@ def _check_options(shell_command: str | None, handler: str | None, options: Work
     if shell_command is None:
         return
     if handler is not None:
-        raise click.UsageError("Say what to run: --exec or --handler, not both.")
+        raise click.UsageError("Specify what to run: --exec or --handler, not both.")
     # An empty command would succeed for each task, and so delete all of them.
     if not shell_command.strip():
         raise click.UsageError("--exec: the command is empty.")
@@ -239,7 +238,7 @@ def _start_supervised(pipe: int, options: WorkerOptions) -> "SupervisedWorker":
 
 
 def _collect_garbage_less_often(concurrency: int) -> None:
-    """Raise the garbage collector's threshold, so that the objects of the running jobs alone do not start it."""
+    """Raise the garbage collector's threshold, so that the objects of the running jobs alone do not trigger it."""
     threshold, *_ = gc.get_threshold()
     if threshold:  # 0 means that the user's code has turned the collector off
         gc.set_threshold(max(threshold, concurrency * OBJECTS_PER_JOB))

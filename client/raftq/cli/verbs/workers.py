@@ -1,4 +1,4 @@
-"""``raftq workers``: list the workers that take tasks."""
+"""``raftq workers``: list the workers."""
 
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -28,9 +28,9 @@ MAX_TASKS: Final = 10_000
 @connection_options
 @click.pass_obj
 def command(invocation: Invocation) -> None:
-    """List the workers that wait for tasks or work on some, and those that ended within the last day.
+    """List idle and busy workers, and those that exited within the last day.
 
-    LAST SEEN is when a worker last asked for tasks, or said that it is busy.
+    LAST SEEN is when a worker last polled for tasks or sent a heartbeat.
     """
     from raftq.cli.columns import MAX_SILENCE_MS
 
