@@ -107,12 +107,12 @@ function gone({ history }) {
   const [first, last] = [history.events[0], history.events.at(-1)]
   const base = baseQueue(last.queue)
   const by = describeEvent(last, now())
+  const state = mark(last.kind === 'done' ? 'finished' : 'cancelled', last.kind)
   return html`
     ${pageHeader({
       breadcrumb: breadcrumbOf(base),
       title: titleOf(base.split('/').at(-1), last.id),
-      message: html`${mark(last.kind === 'done' ? 'finished' : 'cancelled', last.kind)}
-        ${ago(last.at, now())}${by.length > 0 && ', '}${by}`,
+      message: html`${state} ${ago(last.at, now())}${by.length > 0 && ', '}${by}`,
     })}
     ${historySection(history, first.kind === 'inserted' ? first.at : 0)}`
 }
