@@ -47,7 +47,7 @@ class CertificateAuthority:
     would be replaced.
 
     Args:
-        directory: created if it does not exist.
+        folder: created if it does not exist.
         now: the current time.
 
     Raises:

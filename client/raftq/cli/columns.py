@@ -264,7 +264,7 @@ FAILURES: Final = TableLayout(
         Column("first", "FIRST", _optional_time_field("first"), spare=True),
         Column("last", "LAST", _optional_time_field("last"), spare=True),
         Column("error", "ERROR", _field("error"), min_chars=_MIN_ERROR_CHARS),
-        Column("queue", "ERROR QUEUE", _field("queue"), wide=True),
+        Column("queue", "DEAD-LETTER QUEUE", _field("queue"), wide=True),
     ),
     document=failure_document,
 )

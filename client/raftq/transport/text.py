@@ -426,9 +426,8 @@ class _Connection(asyncio.Protocol):
             future, sent_at, _ = self._pending.pop(rid)
             if not future.done():
                 error = ConnectionLost(f"{self._name}: no response in time", maybe_applied=True)
-                error.__cause__ = (
-                    TimeoutError()
-                )  # by this, ``failed_attempts.py`` recognizes a timeout
+                # ``failed_attempts.py`` recognizes a timeout by this cause.
+                error.__cause__ = TimeoutError()
                 future.set_exception(error)
             if self._last_heard_at < sent_at:  # see the top of this module
                 self._abort("the node has gone silent")  # this ends all other calls, too

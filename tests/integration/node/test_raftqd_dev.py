@@ -94,7 +94,7 @@ def is_gone(pid: int) -> bool:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):
         return True
-    return state == "Z"  # dead, and not buried yet by whoever adopted it
+    return state == "Z"  # a zombie: dead, but not reaped yet
 
 
 def until_gone(pids: set[int]) -> None:

@@ -230,7 +230,7 @@ def test_chord_started_in_redis_completes_in_raftq(backend, cluster, redis_serve
         {
             "queue": "/celery/results/gc=0",
             "found": 3,
-            "moved": 3,
+            "imported": 3,
             "already_imported": 0,
             "refused": 0,
         }

@@ -114,7 +114,7 @@ def test_get_lists_dependents():
     waiting = TaskPage(tasks=[task("a"), task("b")], next="9")
     client = RecordingClient(tasks=[task("t1")], page=waiting)
     card = invoke(client, "get", "t1", "-o", "table").out
-    assert "\ndependents a, b and others: raftq tasks --after t1\n" in f"{card}\n"
+    assert "\nblocks    a, b and others: raftq tasks --after t1\n" in f"{card}\n"
     listed = invoke(client, "tasks", "--after", "t1", "-o", "id")
     assert listed.out.split() == ["a", "b"]
     assert client.asked("page")[-1]["after"] == "t1"

@@ -106,7 +106,7 @@ def _dependents(client: "Client", id_: str) -> str:
     page = client.page(after=id_, limit=DEPENDENTS_SHOWN, omit_values=True)
     ids = ", ".join(task.id for task in page.tasks)
     more = f" and others: raftq tasks --after {id_}" if page.next else ""
-    return _labelled("dependents", [ids + more]) if ids else ""
+    return _labelled("blocks", [ids + more]) if ids else ""
 
 
 def _history(client: "Client", id_: str) -> str:
