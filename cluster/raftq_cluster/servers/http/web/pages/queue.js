@@ -280,7 +280,7 @@ function summary(stats, series, reason) {
   const throughput = html`${count(done)} completed${fail} per minute.`
   return added > 1.1 * (done + failed)
     ? html`Backlog is growing: <b>${count(added)} inserted, ${throughput}</b> ${waits}`
-    : html`${waits} ${done + failed > 0 && throughput}`
+    : html`${done + failed > 0 && throughput} ${waits}`
 }
 
 customElements.define('rq-queue', Queue)
