@@ -11,10 +11,10 @@ The data consists of plain tuples, so ``type_of`` translates each declared type 
 
     declared                                   checked as
     a named tuple, such as ``Target``          a tuple with exactly its fields
-    one whose first field is its kind          an array with that number as its *tag*, which selects it in a union
+    one whose first field is its kind          an array with that number as its tag, which selects it in a union
     ``TaskRow``                                an array that may lack its last field; see ``TaskRow.stored``
     a union of named tuples without tags       any tuple; ``_check_stored_outcome`` checks those of ``Refused.failed``
-    ``OptionalTuple``                                   an array that may end after any field of ``OptionalFields``
+    ``OptionalTuple``                          an array that may end after any field of ``OptionalFields``
     ``Annotated[int, Bounds(…)]`` and so on    the type with that constraint; see ``core.field_types``
 """
 

@@ -30,7 +30,7 @@ class Entry(NamedTuple):
 
 
 def encode_segment(operations: Sequence[Operation]) -> bytes:
-    """Pack operations. Their order is kept."""
+    """Pack operations in order."""
     packed: bytes = _packb(operations)
     return packed
 

@@ -4,11 +4,11 @@ A ``FORMAT`` entry in the log sets the format of all entries after it, and of th
 says which rules the state machine follows (``core.rules``). So a new format can have the same bytes as the one before.
 Raising ``NEWEST`` adds such a format. Edit this module only if the encoding changes.
 
-A new version of raftq must read and write all earlier formats, because it writes the old one until an operator allows
-the new one. A number is never used again.
+A new version of raftq must read and write all earlier formats, because it writes the cluster's current one until an
+operator upgrades it. A number is never reused.
 
-Operations are packed before it is known in which entry they will be. So a new format must also read operations that
-the previous one has packed.
+Operations are packed before they are assigned to an entry. So a new format must also read operations that the previous
+one has packed.
 """
 
 from collections.abc import Callable, Mapping, Sequence

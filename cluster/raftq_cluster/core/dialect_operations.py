@@ -1,7 +1,7 @@
 """Operations and values that only the dialects need: TaskQ's integer ids, and EntroQ's ways to hold a task.
 
 A *dialect* is the protocol of another task queue that a node also speaks. Some fields and arrival modes in
-``operations`` have a meaning only for dialects, too:
+``operations`` also apply only to dialects:
 
 - ``serial`` of Insert and Claim: the task gets the next integer id of its queue (1, 2, 3, …). No id is used twice.
 - ``lease_ms`` of Claim is 0: the lease comes from the queue's settings (TaskQ).

@@ -1,6 +1,6 @@
 """What a log entry did to tasks and settings, as small tuples in the order in which it happened.
 
-An event is ``(kind, queue, id, version, by)``, followed by ``ms``, ``to`` and ``error`` if there is more to say.
+An event is ``(kind, queue, id, version, by)``, followed by ``ms``, ``to`` and ``error`` where they apply.
 :class:`Event` names the positions. Events are not part of the state, so neither snapshots nor the applied hash contain
 them.
 """

@@ -42,4 +42,4 @@ class OptionalFields(NamedTuple):
 
 OPTIONAL_FIELDS: Final[Sequence[str]] = OptionalFields._fields
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
-"""The optional fields of a task, or (). Decoded from a log or a snapshot, they are a plain tuple that may be shorter."""
+"""The optional fields of a task, or (). Once decoded, they are a plain tuple that may be shorter."""

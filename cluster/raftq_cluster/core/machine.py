@@ -5,7 +5,7 @@ A log entry consists of *segments*, which are lists of operations. ``Machine.app
 1. It advances the log time, and does what has become due, such as ending leases (``State.begin``).
 2. It calls the handler of each operation. One with an idempotency key goes through ``idempotency``.
 3. It continues the deferred work. Some changes are too large for one entry, such as new settings for 100,000
-   queues. The state remembers what is left, and each entry does a part.
+   queues. The state tracks the remaining work, and each entry does a batch of it.
 
 While an import is in progress, the state must stay equal to the imported file. So the machine refuses the operations of
 clients, and the work of steps 1 and 3 that would change imported data waits until the import is over.
@@ -126,8 +126,8 @@ class Machine(State):
     # A link makes a task wait for another (``handlers/unblocking``). If the other has ended, the link is removed. One
     # entry removes at most this many (about 8 ms of work).
     max_ended_links: ClassVar = 2_000
-    # A group must be checked when its rate limit allows the next claim, and when the limit has changed
-    # (``handlers/group_rates``). One entry checks at most this many groups for each of the two reasons.
+    # A group must be reevaluated when its next rate token is due, and when its rate has changed
+    # (``handlers/group_rates``). One entry reevaluates at most this many groups for each of the two reasons.
     max_groups: ClassVar = 500
     handlers: ClassVar[dict[int, Handler]] = _HANDLERS
 
@@ -336,8 +336,8 @@ class Machine(State):
         """Return whether the last entry left work undone, so that the leader must log another entry."""
         # After an outage, the next entry extends the leases; see ``tables/lease_grace``.
         must_extend_leases = self.grace.is_interrupted and self.timers.next_due_ms() is not None
-        # ``waiting`` has the queues that their rate holds back. A new claim sees from the time alone when that is over,
-        # so ``has_work_due`` ignores them. But only an entry wakes the claims that already wait.
+        # ``waiting`` has the throttled queues. A new claim sees from the time alone when the next token is due, so
+        # ``has_work_due`` ignores them. But only an entry wakes the claims that already wait.
         return self.import_progress is None and (
             must_extend_leases
             or self.has_work_due(self.now_ms)

@@ -1,8 +1,8 @@
-"""The operations that clients can ask for, as tuples.
+"""The operations that clients can request, as tuples.
 
 An operation is a tuple of plain values (str, bytes, int, None, tuples). Its first item is the number of its kind.
 Packing and unpacking tuples is faster than creating an object for each operation (``scripts/bench``, codec). The
-classes below name the positions for code that *builds* operations. The state machine gets plain tuples and unpacks them
+classes below name the positions for code that builds operations. The state machine gets plain tuples and unpacks them
 by position, so a new field needs a new log format.
 
 These classes are the only definition of the fields. :mod:`raftq_cluster.codec.checks` generates its validation from
@@ -15,7 +15,7 @@ token, ``key`` has the form "KEY TOKEN", where TOKEN is the name of the caller's
 permissions, its name is prefixed with ``UNLIMITED``, which exempts it from the per-token quotas of idempotency keys and
 locks.
 
-A ``key`` that follows a ``namespace`` is something else: the docs of a namespace that have the same key form a *set*,
+A ``key`` that follows a ``namespace`` is something else: the docs of a namespace that have the same key form a doc set,
 which has one version and one lease.
 
 :mod:`raftq_cluster.core.dialect_operations` has what only the protocols of other queues need.
@@ -168,7 +168,7 @@ class Renew(NamedTuple):
 class Configure(NamedTuple):
     """Replace the settings of a pattern: a queue's name, or a prefix ending in ``*``.
 
-    For a field that is ``None``, a less specific pattern counts. If all are ``None``, the pattern is removed.
+    For a field that is ``None``, a less specific pattern applies. If all are ``None``, the pattern is removed.
     """
 
     kind: Annotated[int, CONFIGURE]
@@ -196,8 +196,7 @@ _SETTING_NAMES: Final = Configure._fields[Configure._fields.index("order") : SET
 class ChangeSettings(NamedTuple):
     """Change some settings of a pattern, and keep the current values of the others.
 
-    ``fields`` names the fields of ``settings`` to apply. The ``key`` and ``fingerprint`` inside ``settings`` are
-    ignored.
+    ``fields`` names the fields of ``settings`` to apply. ``settings.key`` and ``settings.fingerprint`` are ignored.
     """
 
     kind: Annotated[int, CHANGE_SETTINGS]
@@ -393,8 +392,8 @@ class SkipSerials(NamedTuple):
 class Restricted(NamedTuple):
     """A wrapper that runs an operation with the permissions of a token that does not have all permissions everywhere.
 
-    ``key`` and ``fingerprint`` replace those of ``operation``, which are ignored. ``grants`` are ``(pattern,
-    permissions)``, see :mod:`raftq_cluster.core.permissions`.
+    ``key`` and ``fingerprint`` replace those of ``operation``, which are ignored. ``grants`` are pairs of a pattern and
+    permissions; see :mod:`raftq_cluster.core.permissions`.
     """
 
     kind: Annotated[int, RESTRICTED]
@@ -405,7 +404,7 @@ class Restricted(NamedTuple):
 
 
 class WhenFull(NamedTuple):
-    """A wrapper for a modification on a full node. The modification is applied only if the stored data does not grow.
+    """A wrapper for a modification in a full store. The modification is applied only if the stored data does not grow.
 
     ``key`` and ``fingerprint`` replace those of ``operation``, as in :class:`Restricted`. ``limit`` is the name and the
     value of the limit that was reached, for the refusal.

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raftq_cluster.core.field_types import Count, Moment, Number, OptionalTuple, ValueKind
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 
-# The values of ``FailedPart.part`` and ``FailedDoc.part``. A *set* is the docs of a namespace with the same key.
+# The values of ``FailedPart.part`` and ``FailedDoc.part``. A doc set is the docs of a namespace with the same key.
 INSERT: Final = "insert"
 CHANGE: Final = "change"
 DELETE: Final = "delete"
@@ -44,8 +44,7 @@ class TaskRow(NamedTuple):
     follows an expired lease increments it. Renewals and changes by other clients do not reset it.
 
     ``after`` has the ids of the tasks that this task waits for, separated by spaces. Until they have ended, the task's
-    arrival time is in the year 9900. ``optional`` has the fields that few tasks use; see
-    ``field_types.OptionalFields``.
+    arrival time is in the year 9900. For ``optional``, see ``field_types.OptionalFields``.
     """
 
     id: str
@@ -166,13 +165,13 @@ class Settled(NamedTuple):
 
 
 class Imported(NamedTuple):
-    """A step of an import was made. ``parts`` is the number of parts that are imported now."""
+    """A step of an import succeeded. ``parts`` is the number of parts imported so far."""
 
     parts: int
 
 
 class Done(NamedTuple):
-    """The operation was done, and there is nothing else to say about it."""
+    """The operation succeeded, and has no result."""
 
 
 class Collected(NamedTuple):
@@ -239,9 +238,9 @@ def store_full(limit_name: str, limit: int, advice: str = "") -> Refused:
 
 
 class NotDone(NamedTuple):
-    """The operation was not done, or it is not known whether it was. The state machine never returns it.
+    """The operation was not applied, or its outcome is unknown. The state machine never returns it.
 
-    ``code`` is ``unavailable`` (certainly not done) or ``outcome_unknown``.
+    ``code`` is ``unavailable`` (certainly not applied) or ``outcome_unknown``.
     """
 
     code: str

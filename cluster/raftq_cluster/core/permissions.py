@@ -35,8 +35,8 @@ Grants: TypeAlias = Sequence[Grant]
 def permission_to_insert(queue: str) -> int:
     """Return the permission that is needed to insert a task into a queue.
 
-    A queue of signals needs ``CHANGE``, because a task there can count as the response that a job waits for. Otherwise
-    a client that may only enqueue an order could also approve it.
+    A queue of signals needs ``CHANGE``, because a task there can count as the signal that a job waits for. Otherwise a
+    client that may only enqueue an order could also approve it.
     """
     return CHANGE if SIGNAL_MARKER in queue else INSERT
 

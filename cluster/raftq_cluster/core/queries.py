@@ -9,7 +9,7 @@ from raftq_cluster.core.permissions import Grants
 class Queues(NamedTuple):
     """Statistics of the queues that match any prefix or name, sorted by name. Without prefixes and names, all match.
 
-    Result: ``list[QueueStats]``. Only queues with tasks are listed. Rows are made in batches of 1,000
+    Result: ``list[QueueStats]``. Only queues with tasks are listed. Rows are built in batches of 1,000
     (``reads.MAX_ROWS``), and later batches may show a newer state.
     """
 
@@ -143,8 +143,7 @@ class OneFailure(NamedTuple):
 class Collectable(NamedTuple):
     """Where up to ``limit`` tasks and docs can be deleted now because of ``gc=`` in a name; see ``tables/gc_names``.
 
-    ``query_number`` counts the caller's queries. If there are very many names, it selects the part that this query
-    examines.
+    ``query_number`` counts the caller's queries. If there are very many names, it selects the slice to examine.
     Result: :class:`Collectables`.
     """
 

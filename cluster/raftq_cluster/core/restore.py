@@ -1,4 +1,4 @@
-"""Make a machine from the records of a snapshot. It continues exactly like the original.
+"""Build a machine from the records of a snapshot. It continues exactly like the original.
 
 ``snapshots/snapshot`` describes the records. ``RecordLoader`` loads most of them, because imports share that code. This
 module loads those about the machine as a whole, and those of deferred work.

@@ -10,7 +10,7 @@ version that is in force:
 The same number is the log format (``codec.formats``). An operator raises it with ``raftq cluster upgrade``.
 
 Never change the rules of a version that has been released, because nodes would get different states from the same log.
-Raise ``NEWEST`` instead, and describe the change in ``CHANGES``. A version that no release has yet is changed in place.
+Raise ``NEWEST`` instead, and describe the change in ``CHANGES``. An unreleased version is changed in place.
 """
 
 from collections.abc import Mapping
@@ -20,4 +20,4 @@ FIRST: Final = 1
 NEWEST: Final = 1
 
 CHANGES: Final[Mapping[int, tuple[str, ...]]] = {}
-"""What each version after the first adds, worded for operators. ``raftq check`` lists the changes that are not enabled yet."""
+"""What each version after the first adds, worded for operators. ``raftq check`` lists those not yet enabled."""

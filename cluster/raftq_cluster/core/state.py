@@ -1,6 +1,6 @@
 """The data of the state machine, and the methods that keep it consistent.
 
-Every task is either *ready*, in its queue's ready list, or *waiting* (``task.pos <= WAITING``) in the timers for its
+Every task is either ready, in its queue's ready list, or *waiting* (``task.pos <= WAITING``) in the timers for its
 arrival time or the end of its lease. To change a task, a handler calls ``take_out`` to remove it from there, then
 ``place`` or ``hold``. Before a task or queue changes, ``save`` copies its old version for the snapshots in progress.
 Frequent paths avoid calls: they first test ``self.copies is not None``, and they inline short methods.
@@ -11,8 +11,8 @@ Frequent paths avoid calls: they first test ``self.copies is not None``, and the
 ``claims_to_wake`` says how many waiting claims of each queue the node wakes after the entry. A task that becomes ready
 adds 1. A change that can free many tasks, such as the end of a pause, sets it to the number of all claimable tasks.
 
-An import must end with a state that equals its file. So while ``import_progress`` is set, whatever time would
-change has to wait.
+An import must end with a state that equals its file. So while ``import_progress`` is set, all time-driven changes are
+deferred.
 """
 
 from collections.abc import Iterator
@@ -43,7 +43,7 @@ from raftq_cluster.core.tables.task_lists import DELETED, WAITING
 from raftq_cluster.core.tables.timers import Timers
 
 MAX_ARRIVALS: Final = 5_000  # tasks that one entry makes ready at most (about 8 ms of work)
-# Replaces MAX_ARRIVALS if a queue has ``max_expired_leases``, because moving a task to its dead-letter queue is slower.
+# Replaces MAX_ARRIVALS if a queue has ``max_expired_leases``, because dead-lettering a task is slower.
 MAX_MOVED: Final = 600
 MAX_SORTED: Final = 2_000  # tasks that one entry sorts at most after a queue's order has changed
 
@@ -77,7 +77,7 @@ class State:
         self.expiring = Deadlines()  # queue -> its earliest deadline; see ``expiry``
         self.links = JobLinks()  # which tasks wait for which
         self.failures = FailureTable()  # counts by error of the tasks that an error has moved
-        self.retried_failures = FailureTable()  # the same for tasks that will be tried again
+        self.retried_failures = FailureTable()  # the same for tasks that will be retried
 
         # Queues and their settings.
         self.queues = ByName[Queue]()  # only queues that have tasks
@@ -130,7 +130,7 @@ class State:
             self.freeing = None
         if self.import_progress is None:
             self._make_due_tasks_ready()
-            if self.has_limits():  # queues that have waited for a rate token are claimable again
+            if self.has_limits():  # throttled queues whose token is due are claimable again
                 for name in self.rate_limits.advance(self.settings, self.now_ms):
                     self.notify_waiters(self.queues[name])
             self._delete_expired()
@@ -369,7 +369,7 @@ class State:
             self._failure_table_for(task).add(task)
 
     def uncount_contents(self, task: Task) -> None:
-        """Undo ``count_contents``. Call this before the task's value, error, queue or time of change is altered."""
+        """Undo ``count_contents``. Call this before the task's value, error, queue or ``modified`` changes."""
         self.value_bytes -= len(task.value) + len(task.traits.err)
         if task.traits.err or task.traits.origin:
             self._failure_table_for(task).remove(task)
@@ -444,7 +444,7 @@ class State:
         if (effective := self.settings.resolve(queue.name)) == queue.effective:
             return
         self.save_queue(queue)
-        # A queue that waits for a rate token may have it already, although waiting claims have not heard of it yet.
+        # A queue that waits for a rate token may have it already, although waiting claims have not been woken yet.
         before = 0 if queue.name in self.rate_limits.waiting else queue.claimable_count(self.now_ms)
         queue.apply_settings(effective)
         if (count := queue.claimable_count(self.now_ms)) > before:

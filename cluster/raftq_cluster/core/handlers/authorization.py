@@ -1,6 +1,6 @@
 """Check the caller's permissions for operations that name tasks by id.
 
-Permissions are given for queues (``docs/security.md``). The state machine checks them, because only it knows in which
+Permissions are granted on queues (``docs/security.md``). The state machine checks them, because only it knows in which
 queue a task is when the operation is applied. A missing permission has one of two results:
 
 - If the caller may not even read the task's queue, the task is *hidden*. The operation treats it as missing, so that

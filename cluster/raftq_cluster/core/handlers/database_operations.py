@@ -1,4 +1,4 @@
-"""The two operations that only the PostgreSQL backend writes to the log. Clients cannot ask for them.
+"""The two operations that only the PostgreSQL backend writes to the log. Clients cannot request them.
 
 Both arrive as plain tuples, so their fields are read by position.
 """
@@ -26,7 +26,7 @@ def insert_committed(state: State, operation: InsertCommitted) -> Outcome:
 def skip_serials(state: State, operation: SkipSerials) -> Outcome:
     """Skip serials after PostgreSQL may have lost log entries, because those entries may have assigned them.
 
-    A *serial* is the integer id that a queue gives to a task for TaskQ's protocol (``tables/numbered_queues``). Only
+    A serial is the integer id that a queue gives to a task for TaskQ's protocol (``tables/numbered_queues``). Only
     queues that are known to have assigned one skip any. So if all serials of a queue were assigned in the lost entries,
     the queue begins at 1 again and repeats them.
     """

@@ -1,6 +1,6 @@
 """The operation ``ClaimDocs``: hold sets of docs for a given time, or for as long as the lease of a task lasts.
 
-A *set* is all docs of a namespace with the same key; see :mod:`raftq_cluster.core.tables.docs`.
+A doc set is all docs of a namespace with the same key; see :mod:`raftq_cluster.core.tables.docs`.
 """
 
 from collections.abc import Sequence

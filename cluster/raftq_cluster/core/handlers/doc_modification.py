@@ -1,7 +1,7 @@
 """Change docs in three steps: check all parts (``failures``), calculate the result (``plan``), and apply it.
 
-A *set* is all docs of a namespace with the same key; they share one version and one lease. A client cannot write a set
-that another client holds. Each operation that writes a set raises its version by one. A new set starts at
+A doc set is all docs of a namespace with the same key; they share one version and one lease. A client cannot write a
+set that another client holds. Each operation that writes a set raises its version by one. A new set starts at
 ``DocStore.first_version``, which is above the versions of all deleted sets, so that no set repeats a version. After the
 operation, the set is held for the longest lease that a part asks for, or else released.
 

@@ -24,7 +24,7 @@ def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
     """Expire overdue tasks at the start of an entry that has these segments.
 
     Each insert of the entry raises the limit by one. Otherwise producers could outpace expiry, and keep a queue closed
-    to claims. The queues get equal parts of the limit, so that a large backlog holds back no other queue.
+    to claims. The queues get equal shares of the limit, so that a large backlog holds back no other queue.
     """
     inserts = [len(op.inserts_and_changes(one)[0]) for segment in segments for one in segment]
     limit = MAX_EXPIRED_TASKS + sum(inserts)
@@ -47,5 +47,5 @@ def _expire(state: State, task: Task) -> None:
         modification.commit_change(state, change, claimant="")
     else:
         state.delete(task, "")
-    # Both ways have appended one event. Give it the reason, and name no client.
+    # Both branches have appended one event. Give it the reason, and name no client.
     state.events[-1] = Event(*state.events[-1])._replace(by="", error=REASON)

@@ -4,12 +4,12 @@ Each group has a token bucket (``tables/rates``), which is stored in ``State.rat
 ``empty_at_us``: the tokens that were generated up to that time are used. It is 0 if no used token is remembered.
 
 A group without a token is throttled: its tasks cannot be claimed until the next token is available. ``reevaluate``
-decides whether a group is throttled, from its ``empty_at_us``, the settings and the log time. A group's *key* is "QUEUE
-GROUP"; the names contain no spaces.
+decides whether a group is throttled, from its ``empty_at_us``, the settings and the log time. A group's key is
+``group_key(queue, group)``.
 
 A group is reevaluated when it uses a token (``consume``), when its next token is due (``wake_due``), and when its rate
-has changed (``apply_changed_rates``). The last two can hit very many groups at once, so each log entry reevaluates only
-some of them. The others keep their previous state.
+has changed (``apply_changed_rates``). The last two can affect very many groups at once, so each log entry reevaluates
+only some of them. The others keep their previous state.
 """
 
 from collections.abc import Iterable
@@ -72,7 +72,7 @@ def _set_throttled(state: State, key: str, due_ms: int) -> None:
 
 
 def mark_rate_changed(state: State, pattern: str) -> None:
-    """Note for ``apply_changed_rates`` that the groups of the queues that match a pattern have another rate."""
+    """Record for ``apply_changed_rates`` that the groups of the queues that match a pattern have a new rate."""
     prefix = pattern[:-1] if pattern.endswith("*") else group_key(pattern, "")
     changed = [key for key in state.rate_limits.groups() if key.startswith(prefix)]
     state.rate_limits.rate_changed |= dict.fromkeys(changed)

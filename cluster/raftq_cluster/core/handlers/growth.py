@@ -1,6 +1,6 @@
 """Calculate by how many bytes a modification would make the stored data larger.
 
-A full node accepts only modifications without growth. So a worker can still finish a task and insert a smaller one for
+A full store accepts only modifications without growth. So a worker can still finish a task and insert a smaller one for
 the next step. The state machine decides, because only it knows how large the existing tasks are.
 """
 
@@ -23,8 +23,7 @@ CHANGE_BYTES_FREE: Final = 400
 def growth_bytes(state: State, operation: Any) -> int:
     """Return by how many bytes a ``Modify`` or ``Transact`` would grow the stored data; negative if it would shrink.
 
-    The error texts of changed tasks do not count, so that a failed task can move to its dead-letter queue in a full
-    store.
+    The error texts of changed tasks do not count, so that a failed task can be dead-lettered in a full store.
     """
     inserts, changes, deletes = operation[4:7]  # the same positions in both operations
     tasks = state.tasks

@@ -1,7 +1,7 @@
 """Run an operation at most once for its idempotency key.
 
-A client that gets no response sends its request again, with the same key. So the first outcome is stored under the key,
-with a fingerprint, which is a hash of the request. A later request with that key is not run:
+A client that gets no response retries its request with the same key. So the first outcome is stored under the key, with
+a fingerprint, which is a hash of the request. A later request with that key is not run:
 
 - If it has the same fingerprint, it gets the stored outcome. A retried claim gets only those tasks or docs that the
   caller still holds.
@@ -34,7 +34,7 @@ from raftq_cluster.core.tables.stored_outcomes import CLAIMED
 
 
 def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: Any) -> Outcome:
-    """Run an operation and store its outcome, or answer from the record if its key is already in use."""
+    """Run an operation and store its outcome, or replay the stored outcome if its key is already in use."""
     full_key, fingerprint = operation[1], operation[2]
     if full_key[0] == " ":
         # The client sent no key. A claim of docs names its token anyway, because each token has a quota of locks.
@@ -105,7 +105,7 @@ def _still_held(state: State, claimed: Claimed) -> ClaimReplayed:
     """Return those tasks of an earlier claim that are unchanged, and whose lease has not expired.
 
     The rows come from the current tasks, because stored outcomes have no values. ``modified`` is set to now, because
-    callers take ``at - modified`` for the time that is left of the lease.
+    callers use ``at - modified`` as the remaining lease time.
     """
     tasks = [state.tasks.get(row.id) for row in claimed.tasks]
     pairs = zip(tasks, claimed.tasks, strict=True)

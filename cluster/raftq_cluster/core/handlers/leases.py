@@ -134,7 +134,7 @@ def _reason_lost(state: State, id_: str, version: int, claimant: str) -> str:
         return CLAIMED
     if task.is_held():
         return ""
-    # The lease has expired, so a renewal needs capacity within ``max_running`` and ``max_running_per_group``.
+    # The lease has expired, so a renewal needs a free slot within ``max_running`` and ``max_running_per_group``.
     free_slots = min(task.queue.free_slots(), task.queue.group_free_slots(task.traits.group))
     return "" if free_slots > 0 else CLAIMED
 

@@ -8,8 +8,8 @@ Only its holder may change or delete a *held* task: one that has a claimant, is 
 a version above 0. The version matters because EntroQ's protocol shows the inserting client as the claimant of a new
 task. ``transaction`` stores such a claimant at version 0, where it holds nothing.
 
-The operation's ``claimant`` is one name or two. With "worker-1 alice", Alice acts in the name of worker-1, for example
-to cancel its task. The first name is the ``caller``, which is compared with a task's holder. The last name is ``by``,
+The operation's ``claimant`` is one name or two. With "worker-1 alice", Alice acts on behalf of worker-1, for example to
+cancel its task. The first name is the ``caller``, which is compared with a task's holder. The last name is ``by``,
 which events show. The service sends two names only in a modification that has changes or deletes.
 
 A task whose field ``after`` has ids is blocked: it waits for those tasks to end, with an arrival time of at least

@@ -43,7 +43,7 @@ def _release(state: State, task: Task, delay_ms: int) -> TaskRow:
     work = task.work
     state.events.append((RELEASED, task.queue.name, task.id, task.version, work.claimant, task.at))
     work.claimant = ""
-    work.expired_leases = 0  # the worker has answered, so the task has not crashed it
+    work.expired_leases = 0  # the worker has responded, so the task has not crashed it
     state.set_modified(task)
     state.place(task)
     return task.row()

@@ -53,7 +53,7 @@ def collect_docs(state: State, operation: op.CollectDocs) -> Collected:
 
 
 def collectable(state: State, query: Collectable, now_ms: int) -> Collectables:
-    """Return what can be deleted now. If there are very many names or sets, ``query.query_number`` selects a part of them."""
+    """Return what can be deleted now. With very many names or sets, ``query_number`` selects a slice of them."""
     now_ms = max(state.now_ms, now_ms)
     queues = _collectable_queues(state, now_ms, query.query_number, query.limit)
     remaining = query.limit - sum([count for _, count in queues])

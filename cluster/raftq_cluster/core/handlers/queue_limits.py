@@ -1,7 +1,7 @@
 """Refuse modifications that would exceed the limits in a queue's settings.
 
 ``max_running`` limits how many tasks of a queue are held at once. ``rate`` limits how often they are handed out: each
-time uses one *rate token*, and the queue gets new ones at even intervals. Both limits also exist per group. A claim
+time uses one rate token, and the queue gets new ones at even intervals. Both limits also exist per group. A claim
 checks them itself. But a change can make a task *newly held* in a queue too, by setting a lease or by moving a held
 task there. Such changes must fit into the same limits, or a client could bypass them.
 
@@ -39,9 +39,8 @@ class _Budget:
 def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[FailedPart]:
     """Return the changes that do not fit into the limits on held tasks and rates. All changed tasks must exist.
 
-    The budgets are those from before the modification, so its own releases and deletes make no capacity here. No reason
-    in the API means "limit reached", so a failure has the closest one, ``CLAIMED``: the caller cannot hold the task
-    now.
+    The budgets are those from before the modification, so its own releases and deletes free no capacity here. No reason
+    in the API means "limit reached", so a failure has the closest one, ``CLAIMED``.
     """
     queue_budgets: dict[str, _Budget] = {}
     group_budgets: dict[tuple[str, str], _Budget] = {}
@@ -61,7 +60,7 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
 
 
 def max_tasks_refusal(state: State, operation: op.Modify) -> Refused | None:
-    """Return a refusal if the inserts exceed ``max_tasks``. The modification's own deletes and moves make capacity."""
+    """Return a refusal if the inserts exceed ``max_tasks``. The modification's own deletes and moves free capacity."""
     _, _, _, _, inserts, changes, deletes, _ = operation
     if not inserts or not state.settings.has_max_tasks:
         return None

@@ -22,8 +22,7 @@ from raftq_cluster.core.tables.settings import LEASES, MAX_PATTERNS, SettingsRow
 MAX_UPDATED: Final = 500  # queues that one entry updates at most (a few milliseconds of work)
 _SETTINGS_IN_STATS: Final = [name for name in SettingsRow._fields if name in QueueStats._fields]
 _FROM_THE_START: Final = ""  # sorts before the name of every queue
-# The key in ``State.pending_patterns`` for the walk after an import. It is no pattern, and as a prefix matches all
-# queues.
+# The key in ``State.pending_patterns`` for the walk after an import. As a prefix, it matches all queues.
 _NOTIFY_ALL: Final = ""
 _DONE: Final = Done()
 _TOO_MANY: Final = store_full("max_settings", MAX_PATTERNS)

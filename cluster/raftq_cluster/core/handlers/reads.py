@@ -3,7 +3,7 @@
 ``_HANDLERS``, at the end, has a function for each query in ``core.queries``. It gets the state, the query and the
 current time, and returns the response. If the response is long or needs a scan of all queues, the function is a
 generator that yields after each batch, so that it does not block the node. Entries can be applied between two batches,
-so such an answer shows each queue or task as it was when it was read.
+so such a response shows each queue or task as it was when it was read.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -185,7 +185,7 @@ def _matches(task: Task, query: queries.Tasks) -> bool:
 
 
 def _docs(state: State, query: queries.Docs, _: int) -> Generator[None, None, list[DocRow]]:
-    """List docs as of one moment. Docs and locks are immutable, so changes between batches do not affect the response."""
+    """List docs as of one moment. Docs and locks are immutable, so changes between batches have no effect."""
     docs = state.docs.find_docs(query)
     rows: list[DocRow] = []
     for begin in range(0, len(docs), MAX_ROWS):
@@ -300,7 +300,7 @@ def _time(state: State, _query: queries.Time, now_ms: int) -> int:
 
 
 def _digest(state: State, _query: queries.Digest, _: int) -> str:
-    """Hash the whole state in one piece. That blocks the node, so only tests send this query."""
+    """Hash the whole state in one step. That blocks the node, so only tests send this query."""
     return digest(state)
 
 

@@ -5,10 +5,10 @@ meant: a dependent with a lower number than the task "a" waits for an earlier "a
 get a higher number than the tasks that it waits for.
 
 A newly inserted task has the highest number anyway. But if a change makes task 3 wait for task 8, then task 3 is
-*renumbered* to the next free number, say 9. Now its own dependents have too low numbers, so they are renumbered too,
-and so are theirs.
+renumbered to the next free number, say 9. Now the numbers of its own dependents are too low, so they are renumbered
+too, and so are theirs.
 
-One log entry must not take long. So a transaction is refused if the *cost* of renumbering is above ``MAX_COST``. A task
+One log entry must not take long. So a transaction is refused if the cost of renumbering is above ``MAX_COST``. A task
 costs 1, plus 1 for each of its links.
 """
 
@@ -65,15 +65,14 @@ def is_too_costly(
 ) -> bool:
     """Return whether a transaction renumbers too much.
 
-    An *item* of ``links`` is a task's position among the inserts followed by the changes, and the ids that it awaits.
+    An item of ``links`` is a task's position among the inserts followed by the changes, and the ids that it awaits.
     Each changed task counts together with the dependents that it has now. But the transaction itself can add
     dependents: if one item makes B wait for C, and a later item makes C wait for D, then B is renumbered with C. So if
     an earlier item waits for a task that is renumbered, the tasks of all earlier items count too, which is simple and
     safe.
 
     The real work can exceed the cost: above, B's dependents are renumbered twice but counted once. But each item of
-    such a chain adds the cost of all earlier ones, so n items cost about n * n, and ``MAX_COST`` allows about 30 of
-    them.
+    such a chain adds the cost of all earlier ones, so n items cost about n * n, and ``MAX_COST`` allows about 30.
     """
     cost = 0
     cost_of_earlier_items = 0

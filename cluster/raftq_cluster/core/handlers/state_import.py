@@ -165,7 +165,7 @@ def _end(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
     state.import_progress = None
     state.imported = id_
     unblocking.find_ended(state)
-    # The next entries find out which groups have used up their rate.
+    # The next entries determine which groups are throttled.
     group_rates.mark_rate_changed(state, "*")
     queue_settings.notify_all(state)
     return Imported(number)
@@ -174,7 +174,7 @@ def _end(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
 def _end_paused(state: State, id_: str, number: int, records: Sequence[Record]) -> Outcome:
     """End the import with all queues paused. Queues that were paused in the file stay paused when ``*`` is resumed.
 
-    The file's exceptions from a pause are lost: if ``/a/*`` was paused and ``/a/b`` was not, ``/a/b`` stays paused too.
+    The file's exemptions from a pause are lost: if ``/a/*`` was paused and ``/a/b`` was not, ``/a/b`` stays paused too.
     """
     if state.import_progress is None:  # a retry must not pause what an operator has resumed since
         return _end(state, id_, number, records)

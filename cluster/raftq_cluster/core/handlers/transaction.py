@@ -4,13 +4,13 @@ A ``Transact`` has the fields of a ``Modify``, and four more:
 
     queues    pairs of a task's id and a queue; the task counts as missing if it is in another queue
     resets    the ids of changed tasks whose counts of claims and of expired leases start again at 0
-    docs      the parts about docs, for ``doc_modification``
+    docs      the parts that concern docs, for ``doc_modification``
     links     which inserted or changed tasks wait for which others, for ``job_links``
 
 Everything is checked before anything changes, so a transaction is applied as a whole or not at all.
 
-``hidden`` has the ids of the tasks that the caller's access token may not read (``authorization``). To change, delete
-or depend on such a task fails as if it were missing. A task can wait for it, but the response does not show that.
+``hidden`` has the ids of the tasks that the caller's access token may not read (``authorization``). Changing, deleting
+or depending on such a task fails as if it were missing. A task can wait for it, but the response does not show that.
 """
 
 from collections.abc import Sequence

@@ -2,7 +2,7 @@
 
 A link says that one task, the dependent, waits for another task to end; ``handlers/job_links`` adds links. A task has
 *ended* when it is deleted, or is in a queue with ``gc=0``, such as ``/shop/report/done/gc=0``. Every other task is
-*live*, also one in a dead-letter queue. A dependent is blocked until its last link is removed: its arrival time is
+live, even one in a dead-letter queue. A dependent is blocked until its last link is removed: its arrival time is
 ``BLOCKED_FROM_MS``, in the year 9900, plus the delay that begins once it is unblocked.
 
 One log entry removes only a limited number of links, so a new task can get the id of an ended task that still has
@@ -101,7 +101,7 @@ def find_ended(state: State) -> None:
 def delete_abandoned_signals(state: State) -> None:
     """Delete the signals that have lost their last dependent, because the job was cancelled or no longer waits.
 
-    A *signal* is a task in a queue with ``/ask=`` in its name, on which a job waits for a response.
+    A signal is a task in a queue with ``/ask=`` in its name. The job that waits for it is its dependent.
     """
     ids = state.links.lost_dependent
     while ids:  # deleting a signal can abandon the signals that it waits for

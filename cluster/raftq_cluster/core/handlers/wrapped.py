@@ -54,7 +54,7 @@ def run_when_full(state: State, wrapper: op.WhenFull) -> Outcome:
     modify = op.unwrap(operation)  # without the ``Restricted``, if there is one
     if not op.can_grow(modify) or growth_bytes(state, modify) <= 0:
         return _HANDLERS_WHEN_FULL[kind](state, operation)
-    # If the modification would be refused for another reason too, answer with that one, as a store with capacity would.
+    # Any other reason to refuse the modification takes precedence, as in a store that is not full.
     grants = operation[3] if kind == op.RESTRICTED else None  # Restricted.grants
     outcome = reads.dry_run(state, DryRun(modify, grants))
     return outcome if isinstance(outcome, Refused) else store_full(limit_name, limit)

@@ -86,7 +86,7 @@ class IncrementalDigest:
     def _hashed_form(self, record: Record) -> Record:
         """Return a record as it is hashed: with its position or set, and without fields that are not state.
 
-        These forms differ for no deeper reason, but must stay, because nodes of different releases compare digests.
+        Changing these forms requires a new log format, because nodes compare their digests.
         """
         kind, *fields = record
         if kind in (snapshot.READY, snapshot.UNSORTED):

@@ -89,7 +89,7 @@ class ExportDigest:
         kind = record[0]
         if kind in _NOT_EXPORTED or kind in _NOT_HASHED:
             return
-        # Hash all tasks as ready, because it depends on the clock which ones are.
+        # Hash all tasks as ready, because readiness depends on the clock.
         if kind in _TASKS:
             record = (READY, *record[1:])
         elif kind == DOC_SET:

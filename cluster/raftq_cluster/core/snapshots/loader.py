@@ -6,8 +6,8 @@ record of their queue, docs after that of their set. After an exception, some re
 A ``Queue`` object exists only while the queue has tasks. So a ``QUEUE`` record first goes into ``numbered_queues``, the
 table of empty queues. If a task follows, ``State.queue_for`` takes the queue from there and creates the object.
 
-The message of a failed import becomes part of the state. So the messages here must be the same in every version of
-raftq and of Python: they are never reworded, and they format names with ``!a``.
+The message of a failed import becomes part of the state. So the messages here must be the same on every node: rewording
+one requires a new log format, and they format names with ``!a``, which does not depend on the version of Python.
 """
 
 from collections.abc import Callable, Iterable

@@ -1,12 +1,12 @@
 """Take a snapshot of the whole state as of one log index, while the machine keeps applying entries.
 
-A snapshot is a sequence of *records*, which are tuples of plain values. Their order matters: ready tasks come in the
+A snapshot is a sequence of records, which are tuples of plain values. Their order matters: ready tasks come in the
 order of their list positions, so that a restored machine makes the same random choices.
 
 At the start, only the lists of queues, sets of docs and blocks of idempotency keys are copied, as references. If a
 queue, set, block or task changes before the snapshot has read it, its old version is copied first (copy on write). The
 task lists of a queue can have a million members, so they are not copied: a ``ListView`` records only the positions that
-change. So a snapshot neither doubles the memory nor causes a long pause. For *epochs*, see ``copy_on_write``.
+change. So a snapshot neither doubles the memory nor causes a long pause. For epochs, see ``copy_on_write``.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -42,7 +42,7 @@ END: Final = 6
 DOC_SET: Final = 7  # the doc records that follow belong to this set
 DOC: Final = 8
 IMPORT: Final = 9  # only if an import is in progress or has finished
-FIRST_VERSIONS: Final = 10  # where versions and serials start if a name is used again
+FIRST_VERSIONS: Final = 10  # where versions and serials start if a name is reused
 TOKEN_BUCKET: Final = 11  # the used rate tokens of a queue or group; see ``tables/rate_tokens``
 LOCKED_BY: Final = 16  # after a ``DOC_SET``: the name of the access token that last locked the set
 GRACE: Final = 17  # only while leases are extended because of an outage; see ``tables/lease_grace``
@@ -71,7 +71,7 @@ RECORDS: Final[Mapping[int, Any]] = {
     # ``VERSION``, log index, log time, last insertion number, applied hash
     HEAD: tuple[int, Count, Count, Count, _AppliedHash],
     SETTING: _Setting,
-    QUEUE: tuple[str, Positive, bool],  # name, next serial, whether TaskQ's protocol made it
+    QUEUE: tuple[str, Positive, bool],  # name, next serial, whether TaskQ's protocol created it
     READY: _Task,
     WAITING: _Task,
     KEY: tuple[str, bytes, Moment, _SizeBytes, int, tuple[Any, ...]],  # key, *IdempotencyRecord
@@ -81,7 +81,7 @@ RECORDS: Final[Mapping[int, Any]] = {
     IMPORT: tuple[str, Count, str, bool],  # file id, parts imported, failure, whether finished
     # the first version of new sets of docs, first versions by task id, first serials by queue name
     FIRST_VERSIONS: tuple[Count, _BySlot, _BySlot],
-    # queue or group, time up to which its tokens are used, time at which it has all of them again
+    # queue or group, time up to which its tokens are used, time at which its bucket is full again
     TOKEN_BUCKET: tuple[str, _EmptyAtUs, Moment],
     LOCKED_BY: tuple[str],
     # end of the last outage, time until which leases are extended, whether a new outage was noted after the last entry

@@ -1,4 +1,4 @@
-"""Find queues, namespaces and sets of docs by name, and list them in the order of their names from any name on."""
+"""Find queues, namespaces and sets of docs by name, and list them in sorted order, starting at any name."""
 
 from collections.abc import Iterator, Sequence
 from heapq import merge
@@ -14,7 +14,7 @@ class ByName(dict[str, T]):
     """A dict that also keeps its keys sorted, which costs about a microsecond per insertion or deletion.
 
     Assign only to new keys, because an existing key would be indexed twice. Only ``[]=`` and ``del`` update the
-    index. Use other changing methods, such as ``pop`` or ``clear``, only on a dict that is being discarded.
+    index. Use other mutating methods, such as ``pop`` or ``clear``, only on a dict that is being discarded.
     """
 
     __slots__ = ("_names",)

@@ -1,6 +1,6 @@
 """Copy on write for snapshots: keep the old version of a task, queue, set of docs or block of keys when it changes.
 
-Snapshots are numbered by *epoch*. Each item has an epoch too, and only snapshots with a higher number need a copy when
+Snapshots are numbered by epoch. Each item has an epoch too, and only snapshots with a higher number need a copy when
 the item changes. The others have already read the item, have a copy of it, or began before it existed.
 
 For example, snapshots 4 and 5 are in progress, and a task has epoch 3. Before the task changes, both snapshots get a

@@ -1,6 +1,6 @@
 """Store docs: values that are kept beside the tasks, and that a transaction can change atomically with tasks.
 
-A *set* consists of all docs of a namespace that have the same key. The set's *lock* has the version, the claimant and
+A doc set consists of all docs of a namespace that have the same key. The set's lock has the version, the claimant and
 the end of the lease for all of its docs. A set without docs can have a lock too. Docs are immutable, so a snapshot
 copies only references. The model is that of EntroQ's protocol 2.
 """
@@ -351,7 +351,7 @@ class DocStore:
 
 
 def _selected_sets(space: Namespace, query: Docs) -> Iterator[DocSet]:
-    """Yield the set with the query's ``key``, or else the sets in ``[key_start, key_end)`` in the order of their keys."""
+    """Yield the set with the query's ``key``, or else the sets in ``[key_start, key_end)``, sorted by key."""
     if query.key is not None:
         if query.key in space.sets:
             yield space.sets[query.key]

@@ -40,7 +40,7 @@ class FailureTable:
         tasks.add(task)
 
     def remove(self, task: Task) -> None:
-        """Remove a task. Call this before its queue, error or time of change is altered."""
+        """Remove a task. Call this before its queue, error or ``modified`` changes."""
         key = _key_of(task)
         tasks = self.tasks[key]
         tasks.remove(task)

@@ -1,12 +1,11 @@
 """Find queues and namespaces by the time from which their contents can be deleted (``gc=`` in their names).
 
-Names are in buckets of about 17 minutes, so adding and removing one takes the same time among a million others. The
-order within a bucket can differ between nodes. That is safe, because only the leader reads the index, and
-then logs the names that it has found.
+Names are in buckets of about 17 minutes, so adding and removing one takes constant time. The order within a bucket can
+differ between nodes. That is safe, because only the leader reads the index, and then logs the names that it has found.
 
 One query must not block the node, so it examines only one window of ``MAX_SCANNED`` names. The next query examines
-the next window, and after the last window a new *pass* begins. Queries cannot always begin at the start, because a
-queue whose tasks are all held stays in the index. Enough such queues would fill the first window and hide the others.
+the next window, and after the last window a new pass begins. Queries cannot always begin at the start, because a queue
+whose tasks are all held stays in the index. Enough such queues would fill the first window and hide the others.
 
 A window of namespaces can have too many sets of docs for one query. So ``handlers/queue_gc`` divides those into windows
 too, and moves on to the next window of sets only with each pass. With two windows of each kind:

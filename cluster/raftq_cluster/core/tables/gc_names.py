@@ -77,7 +77,7 @@ def _time_ms(match: re.Match[str]) -> int:
 
 
 def _days_since_epoch(year: int, month: int, day: int) -> int | None:
-    """Return the days from 1 January 1970 to a date, or None if it is invalid. Unlike ``datetime``, allow the year 0."""
+    """Return a date's days since the epoch, or None if it is invalid. Unlike ``datetime``, allow the year 0."""
     is_leap = year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
     month_lengths = [31, 29 if is_leap else 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]
     if not (1 <= month <= 12 and 1 <= day <= month_lengths[month - 1]):

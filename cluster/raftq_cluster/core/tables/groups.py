@@ -1,7 +1,7 @@
 """Round robin among the groups of a queue's ready tasks. Within a group, the queue's order applies.
 
-A *group* is the tasks of a queue that have the same value in their field ``group``, such as "customer-7". The tasks
-without a value form the *unnamed group*. It is scheduled like the others, but it has no limit and is never throttled.
+A group is the tasks of a queue that have the same value in their field ``group``, such as "customer-7". The tasks
+without a value form the unnamed group. It is scheduled like the others, but it has no limit and is never throttled.
 
 Each group with ready tasks is in a run queue: a list of groups, sorted by sequence number. The lowest is next. There is
 one run queue for each number of held (claimed) tasks. An example with three groups and ``max_running_per_group`` = 2:
@@ -11,8 +11,8 @@ one run queue for each number of held (claimed) tasks. An example with three gro
 
 A claim compares only the first groups of the run queues that are below the limit. So it takes a task of a, which then
 gets sequence number 10 (``take``) and moves to the run queue "1 held" (``add_held``). With a limit of 3, it would have
-taken a task of c. Each step takes about the same time for any number of groups and tasks. A new limit moves no group;
-it only changes which run queues are compared.
+taken a task of c. Each step takes about constant time. A new limit moves no group; it only changes which run queues are
+compared.
 
 A group that has used up its ``rate_per_group`` is throttled: it is in no run queue until it gets its next token.
 """
@@ -205,7 +205,7 @@ class GroupedReady(Generic[T]):
         return firsts[0] if len(firsts) == 1 else min(firsts, key=_by_seq)
 
     def _reposition(self, group: Group[T], *, is_taken: bool = False) -> None:
-        """Move a group that has changed to the right run queue, and update the totals.
+        """Move a group that has changed to the correct run queue, and update the totals.
 
         ``is_taken`` says that the change was a claim of one of its tasks.
         """
@@ -231,8 +231,8 @@ class GroupedReady(Generic[T]):
         """Return whether a group that belongs in a run queue gets a new sequence number, behind all other groups.
 
         It does if it has just been served, was in no run queue, or has dropped below its limit. While a group is at its
-        limit, claims skip it and its sequence number grows old. With that sequence number, it would overtake the groups
-        that are waiting.
+        limit, claims skip it and its sequence number falls behind. With that number, it would overtake the waiting
+        groups.
         """
         if is_taken or not group.is_scheduled:
             return True

@@ -47,7 +47,7 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
 def record_key(full_key: str) -> str:
-    """Return the key of a request's record. It has no "*", so that a retry finds it after the token's permissions changed."""
+    """Return the key of a request's record. It omits the "*", so that it survives a change of permissions."""
     return full_key.replace(" " + UNLIMITED, " ", 1)
 
 
@@ -150,7 +150,7 @@ class IdempotencyTable:
         block.records[key] = block.records[key]._replace(outcome_kind=REPLAYED_CLAIM)
 
     def forget(self, key: str) -> None:
-        """Delete the record under a key, which must be in use."""
+        """Delete the record under a key, if there is one."""
         block = self._block_of.pop(key, None)
         if block is None:
             return

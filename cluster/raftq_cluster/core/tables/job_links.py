@@ -11,8 +11,7 @@ from typing import Final
 
 from raftq_cluster.core.tables.queue import Task
 
-# 1 January 9900. The arrival time of a blocked task is this time plus the delay that applies once the task is
-# unblocked.
+# 1 January 9900. A blocked task's arrival time is this plus the delay that applies once it is unblocked.
 BLOCKED_FROM_MS: Final = 250_246_627_200_000
 LINK_BYTES: Final = 250  # bytes that one link counts toward the store's size limit
 
@@ -55,7 +54,7 @@ class JobLinks:
             heappush(self._ended_heap, id_)
 
     def first_ended(self) -> str | None:
-        """Return the smallest id of an ended task that still has dependents, or None. All nodes choose alike."""
+        """Return the smallest id of an ended task that still has dependents, or None. The choice is deterministic."""
         while self._ended_heap:
             if self._ended_heap[0] in self.ended:
                 return self._ended_heap[0]

@@ -4,9 +4,9 @@ While the log cannot be written, clients cannot renew their leases. So after an 
 grace period that is as long as the outage, but at most 30 seconds. That gives workers time to renew, while the tasks of
 a dead worker still become ready soon.
 
-The log shows only that there may have been an outage, not when it began. So the outage is taken to begin at the
-previous entry. The backend calls ``interrupt`` at a new leader or a stalled log, and ``State.begin`` extends the
-leases.
+The log shows only that there may have been an outage, not when it began. So the outage is assumed to begin at the
+previous entry. The backend calls ``interrupt`` after a leader change or a stall of the log, and ``State.begin`` extends
+the leases.
 """
 
 from typing import Final

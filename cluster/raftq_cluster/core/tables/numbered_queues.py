@@ -1,6 +1,6 @@
 """Remember the next serial of queues without tasks, so that a queue never assigns the same serial twice.
 
-A *serial* is the integer id that a task has in TaskQ's protocol. Each queue counts its serials from 1.
+A serial is the integer id that a task has in TaskQ's protocol. Each queue counts its serials from 1.
 
 The queues that became empty most recently are *kept* exactly. To limit the memory, all others are *folded*: names are
 hashed to slots, and a slot has the highest next serial of its queues. So a folded queue may skip some serials.
@@ -25,8 +25,8 @@ class NumberedQueues:
 
     def __init__(self) -> None:
         self.kept: OrderedDict[str, tuple[int, bool]] = OrderedDict()
-        # The folded queues. ``FirstVersions`` stores a number that only grows for each slot of a string. Here the
-        # string is a queue's name instead of a task's id, and the number is a serial instead of a version.
+        # The folded queues. ``FirstVersions`` stores a monotonic number for each slot of a string. Here the string is a
+        # queue's name instead of a task's id, and the number is a serial instead of a version.
         self.first_serials = FirstVersions()
 
     def __len__(self) -> int:

@@ -1,7 +1,7 @@
 """A queue and its tasks: ready and waiting ones, integer ids, settings, counts.
 
-A *waiting* task is one that is not ready: it is delayed, or a client holds it. A *serial* is an integer id within a
-queue, which only TaskQ's protocol uses. The *effective* settings are those that apply to the queue.
+A *waiting* task is one that is not ready: it is delayed, or a client holds it. A serial is an integer id within a
+queue, which only TaskQ's protocol uses. The effective settings are those that apply to the queue.
 
 A task is one mutable object. With immutable objects, which would have to be replaced at each change, the most frequent
 operations would take ten times as long (``scripts/bench``, core). A task leaves the machine as an immutable
@@ -387,7 +387,7 @@ class Queue(Owner):
             self.empty_at_us = self.rate.consume(self.empty_at_us, now_ms)
 
     def claimable_count(self, now_ms: int) -> int:
-        """Return how many tasks can be claimed now. Every claim asks this method first.
+        """Return how many tasks can be claimed now. Every claim calls this method first.
 
         While the queue has an overdue task that ``handlers/expiry`` has not removed yet, none can be claimed.
         """

@@ -54,16 +54,15 @@ class RateLimits:
     __slots__ = ("_buckets", "rate_changed", "throttled", "waiting")
 
     def __init__(self) -> None:
-        # Empty queue or group -> the time at which all its tokens are available again. Its ``empty_at_us`` is the extra
-        # number of ``Deadlines``, which the other two tables do not use.
+        # Empty queue or group -> the time at which its bucket is full again. Its ``empty_at_us`` is the extra number of
+        # ``Deadlines``, which the other two tables do not use.
         self._buckets = Deadlines()
         # Queue with ready tasks but no token -> time of its next token. See ``update_waiting``.
         self.waiting = Deadlines()
 
         # ``handlers/group_rates`` fills and empties these two.
         self.throttled = Deadlines()  # group without a token -> time of its next token
-        # An ordered set of the groups whose rate has changed, and for which it is not decided yet whether they are
-        # throttled.
+        # An ordered set of the groups that have not been reevaluated since their rate changed.
         self.rate_changed: dict[str, None] = {}
 
     def update_waiting(self, queue: Queue, now_ms: int) -> None:
@@ -123,7 +122,7 @@ class RateLimits:
             groups.set_throttled(group, group_key(queue.name, group) in self.throttled)
 
     def resume_queue(self, queue: Queue) -> None:
-        """Move the remembered ``empty_at_us`` into a queue that has just been created, or drop it if there is no rate."""
+        """Move the stored ``empty_at_us`` into a new queue, or drop it if the queue has no rate."""
         if queue.rate is not None:
             queue.empty_at_us = self._buckets.number_of(queue.name)
         self._buckets.remove(queue.name)

@@ -12,7 +12,7 @@ _SECOND_MS: Final = 1_000
 
 
 class Rate(NamedTuple):
-    """One token every ``spacing_us``. The bucket holds up to ``capacity`` tokens: one second's worth, but at least one."""
+    """One token every ``spacing_us``. The bucket holds ``capacity`` tokens: one second's worth, but at least one."""
 
     spacing_us: int
     capacity: int

@@ -1,10 +1,9 @@
-"""The settings of queues, by pattern. For each field, the most specific pattern that sets it counts.
+"""The settings of queues, by pattern. For each field, the most specific pattern that sets it applies.
 
 A pattern is a queue's name, or a prefix followed by ``*``. A name is more specific than a prefix, and a long prefix
 more specific than a short one.
 
-``min_lease_ms`` and ``max_lease_ms`` can come from different patterns. If they contradict each other,
-``max_lease_ms`` counts.
+``min_lease_ms`` and ``max_lease_ms`` can come from different patterns. If they conflict, ``max_lease_ms`` wins.
 """
 
 from collections.abc import Iterator

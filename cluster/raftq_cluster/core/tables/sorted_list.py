@@ -1,8 +1,8 @@
 """Sorted collections: ``SortedList`` orders any items by a key, and ``Deadlines`` orders names by a time.
 
-The items are kept in a list of short sorted lists (*parts*), so adding, removing and taking the first item take about
-the same time for any size. Unlike a heap, this leaves no stale entry behind when an item is removed. Cleaning up many
-stale entries at once would stall the node.
+The items are kept in a list of short sorted lists (parts), so adding, removing and taking the first item take about
+constant time. Unlike a heap, this leaves no stale entry behind when an item is removed. Cleaning up many stale entries
+at once would stall the node.
 """
 
 from bisect import bisect, bisect_left, insort

@@ -1,8 +1,8 @@
 """Store the outcome for an idempotency key in little memory, so that a retry gets the same response.
 
-An outcome is stored as its *kind*, a number for its class, and a tuple of its fields, also in snapshots. Most fields
-are lists of rows. A large request gets a thousand rows that are almost equal, so they are stored by columns, and a
-column with equal items is stored as one item. That takes some 60 bytes for each row instead of 350:
+An outcome is stored as its kind, a number for its class, and a tuple of its fields, also in snapshots. Most fields are
+lists of rows. A large request gets a thousand rows that are almost equal, so they are stored by columns, and a column
+with equal items is stored as one item. That takes about 60 bytes for each row instead of 350:
 
     no row          ()
     one row         ("a", 1, "/mail")
@@ -51,8 +51,8 @@ CLAIMED: Final = 1
 MODIFIED: Final = 2
 REFUSED: Final = 6
 REPLAYED_CLAIM: Final = 9
-# Kind -> the outcome's class and the shape of the rows in each of its fields. Never reassign a kind, because existing
-# snapshots and exports contain it.
+# Kind -> the outcome's class and the shape of the rows in each of its fields. Never reassign a kind, because snapshots
+# and exports contain it.
 OUTCOMES: Final[dict[int, tuple[type, tuple[_Shape, ...]]]] = {
     CLAIMED: (outcomes.Claimed, (_TASKS,)),
     MODIFIED: (outcomes.Modified, (_TASKS, _TASKS)),
