@@ -258,6 +258,7 @@ class GuaranteeChecker:
         machine = self._machine
         self._handler_calls += 1
         was_behind = operation[0] == op.CLAIM and machine.has_work_due(machine.now_ms)
+        held = self._held()
         outcome: Outcome = handler(machine, operation)
         inner = op.unwrap(operation)
         if inner[0] == op.IMPORT:
@@ -277,7 +278,7 @@ class GuaranteeChecker:
                 key: old for key, old in self._buckets.items() if old[0] == self._rate(*key)
             }
         if before != after:
-            self._check_limits(before, after)
+            self._check_limits(held, self._held())
         return outcome
 
     def _check_modify(self, modify: op.Modify, outcome: Outcome, before: Rows, after: Rows) -> None:
@@ -358,18 +359,14 @@ class GuaranteeChecker:
                 require(rate.tokens(empty_at_us, now_ms) > 0, "a claim exceeds a rate", row, text)
                 self._buckets[row.queue, group] = (text, rate.consume(empty_at_us, now_ms))
 
-    def _check_limits(self, before: Rows, after: Rows) -> None:
+    def _held(self) -> list[tuple[str, str]]:
+        """Return the queue and group of each held task. A lease counts until an entry has processed its expiry."""
+        held = [task for task in self._machine.tasks.values() if task.is_held()]
+        return [(task.queue.name, group) for task in held for group in {"", task.traits.group}]
+
+    def _check_limits(self, before: list[tuple[str, str]], after: list[tuple[str, str]]) -> None:
         """Check that no operation raises a number of held tasks above its limit."""
-        now_ms = self._machine.now_ms
-        old, new = (
-            Counter(
-                (row.queue, group)
-                for row in rows.values()
-                if _is_held(row, now_ms)
-                for group in {"", row.group}
-            )
-            for rows in (before, after)
-        )
+        old, new = Counter(before), Counter(after)
         for (queue, group), count in (new - old).items():
             settings = self._machine.settings.resolve(queue)
             limit = settings.max_running_per_group if group else settings.max_running

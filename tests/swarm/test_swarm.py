@@ -22,6 +22,7 @@ from tests.swarm.generator import OPERATIONS, SETTINGS
 from tests.swarm.search import Failure, run_seed, shrink
 
 pytestmark = pytest.mark.slow
+SAMPLE = 1_000  # episodes
 
 
 def declared_fields(declared: Any) -> Iterator[str]:
@@ -55,7 +56,7 @@ def used_fields(value: Any) -> Iterator[str]:
 
 def test_swarm_sample_passes_and_exercises_every_declaration() -> None:
     fields, event_kinds, record_kinds = set[str](), set[int](), set[int]()
-    for seed in range(1_000):
+    for seed in range(SAMPLE):
         episode = Episode()
         failure = run_seed(seed, episode)
         assert failure is None, f"seed {seed}\n{shrink(failure).report()}"
@@ -80,67 +81,77 @@ def test_swarm_sample_passes_and_exercises_every_declaration() -> None:
     assert event_kinds == set(range(events.RESUMED + 1))
 
 
-# Name -> a function, a part of its source, the bug to put there, and the check that must catch it.
-MUTANTS: dict[str, tuple[Any, str, str, str]] = {
+# Name -> a function, a part of its source, the bug to put there, the check that must catch it, and the first seed
+# that does. The search starts there to save time, and continues if the generator has changed.
+MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     "a new queue without a rate leaves its old tokens behind": (
         RateLimits.resume_queue,
         "    self._buckets.remove(",
         "    if queue.rate is not None: self._buckets.remove(",
         "recount differs: empty queues",
+        1485,
     ),
     "the fast path of a claim ignores throttled groups": (
         leases.claim,
-        "not queue.claimable_count(state.now_ms):\n            return",
-        "not (queue.claimable_count(state.now_ms) or (queue.groups and not queue.effective.has_limits and not queue.paused and not queue.deadlines)):\n            return",
+        "is None or not queue.claimable_count(state.now_ms)",
+        "is None or queue.paused or not queue.ready or (queue.deadlines and not queue.claimable_count(state.now_ms))",
         "_next_group raises ValueError",
+        1904,
     ),
     "an import forgets refusals by blocks": (
         IdempotencyTable.forget_refusals,
         "in self._blocks]",
         "in list(self._blocks)[: MAX_EXPIRED // BLOCK_RECORDS]]",
         "a restored machine has",
+        663,
     ),
     "abandoned signals are left for the next entry": (
         unblocking.delete_abandoned_signals,
         "while ids:",
         "for _ in list(ids):",
-        "work is left over",
+        "a restored machine has",
+        285,
     ),
     "a claim ignores deadlines": (
         Queue.claimable_count,
         "self.deadlines.is_due(now_ms)",
         "False",
         "an expired task is delivered",
+        172,
     ),
     "max_running is off by one": (
         Queue.free_slots,
         "- self.held",
         "- self.held + 1",
         "too many tasks are held",
+        122,
     ),
     "a claim uses no rate token": (
         Queue.consume_token,
         "self.rate is not None",
         "False",
         "a claim exceeds a rate",
+        33,
     ),
     "an outage extends no lease": (
         State._has_grace,
         "return ",
         "return False and ",
         "a lease expires early",
+        492,
     ),
     "a retry runs again": (
         idempotency.run_once,
         "> state.now_ms",
         "< 0",
         "a retry is executed",
+        1,
     ),
 }
 
 
-def first_failure(check: str) -> Failure:
-    failures = filter(None, map(run_seed, range(20_000)))
+def first_failure(check: str, seed: int) -> Failure:
+    failures = filter(None, map(run_seed, range(seed, seed + 20_000)))
     return next(failure for failure in failures if failure.check.startswith(check))
 
 
@@ -154,17 +165,17 @@ def mutate(monkeypatch: pytest.MonkeyPatch, function: Any, old: str, new: str) -
 
 @pytest.mark.parametrize("name", MUTANTS)
 def test_swarm_catches_mutant(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    *mutation, check = MUTANTS[name]
+    *mutation, check, seed = MUTANTS[name]
     mutate(monkeypatch, *mutation)
-    assert first_failure(check).steps
+    assert first_failure(check, seed).steps
 
 
 def test_shrink_leaves_only_the_operations_that_a_failure_needs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    *mutation, check = MUTANTS["a retry runs again"]
+    *mutation, check, seed = MUTANTS["a retry runs again"]
     mutate(monkeypatch, *mutation)
-    small = shrink(first_failure(check))
+    small = shrink(first_failure(check, seed))
     operations = [
         one for step in small.steps for segment in getattr(step, "segments", ()) for one in segment
     ]

@@ -1,4 +1,4 @@
-"""Whoever comes to the ports of a cluster without being a member or a client does nothing that lasts."""
+"""Connections that come from neither a member nor a client do not harm a cluster."""
 
 import os
 import pickle

@@ -84,7 +84,7 @@ def test_image_requirements_pin_all_server_dependencies():
         *extras["sso"],
     ]
     for requirement in map(Requirement, needed):
-        assert locked[requirement.name] in requirement.specifier, "make the file anew"
+        assert locked[requirement.name] in requirement.specifier, "regenerate the file"
 
 
 # --- the file for Kubernetes ---------------------------------------------------------------------
