@@ -99,7 +99,7 @@ class Generator:
         special = [name for name in _SPECIAL_QUEUES if name in enabled]
         self._queues = special + pick((["/a"], ["/a"], ["/a", "/b"], [])) or ["/a"]
         self._patterns = pick((self._queues, self._queues, ["*"], [*self._queues, "/a*", "*"]))
-        self._ids = "abcdefgh"[: pick((1, 2, 4, 4, 8, 8))]
+        self._ids = "abcdefgh"[: pick((4, 8) if "links" in enabled else (1, 2, 4, 4, 8, 8))]
         self._groups = pick((["g"], ["g", "h"], list("ghij"), list("ghij")))
         self._keys = [f"k{number}" for number in range(pick((2, 5, 30)))]
         self._used_keys = [self._keys[0]]
@@ -184,7 +184,7 @@ class Generator:
             "queues": [(id_, self._pick(self._queues)) for id_ in ids if self._uses("queues", 0.5)],
             "resets": [id_ for id_ in changed if self._uses("resets")],
             "docs": self._draw(op.DocParts) if self._uses("docs") else op.DocParts(),
-            "links": [(at, self._some(self._task_id)) for at in written if self._uses("links")],
+            "links": [(at, self._some(self._awaited_id)) for at in written if self._uses("links")],
         }
         if kind is op.Modify and not any(
             [*extras["docs"], *[extras[name] for name in extras if name != "docs"]]
@@ -234,6 +234,10 @@ class Generator:
     def _task_id(self, *, exists: bool = True) -> str:
         fitting = [id_ for id_ in self._ids if (id_ in self._machine.tasks) == exists]
         return str(self._pick(fitting if fitting and self._random.random() < 0.95 else self._ids))
+
+    def _awaited_id(self) -> str:
+        """Prefer the oldest task, so that it gets more dependents than one entry unblocks."""
+        return str(self._pick([self._task_id(), *list(self._machine.tasks)[:1] * 2]))
 
     def _claimant(self) -> str:
         return str(self._pick(("", "w1", "w2")) if self._uses("conflicts", 0.4) else HOLDER)
