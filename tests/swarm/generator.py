@@ -317,7 +317,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "sets": lambda g, _: list(g._some(lambda: g._draw(op.SetClaim))),
     "omit_docs": _one_of(False, True),
     "task": lambda g, _: g._pick((("", 0, ""), ("", 0, ""), (g._task_id(), 0, ""))),
-    "ids": _one_of(("x",), ("x", "y")),
+    "ids": _one_of(("x",), ("x", "y", "x")),
     "DocParts.inserts": lambda g, earlier: g._doc_parts(op.DocInsert, earlier),
     "DocParts.changes": lambda g, earlier: g._doc_parts(op.DocChange, earlier),
     "DocParts.deletes": lambda g, earlier: g._doc_parts(op.DocTarget, earlier),

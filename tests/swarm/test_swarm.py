@@ -89,7 +89,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "    self._buckets.remove(",
         "    if queue.rate is not None: self._buckets.remove(",
         "recount differs: empty queues",
-        1485,
+        157,
     ),
     "the fast path of a claim ignores throttled groups": (
         leases.claim,
@@ -103,14 +103,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "in self._blocks]",
         "in list(self._blocks)[: MAX_EXPIRED // BLOCK_RECORDS]]",
         "a restored machine has",
-        663,
+        1333,
     ),
     "abandoned signals are left for the next entry": (
         unblocking.delete_abandoned_signals,
         "while ids:",
         "for _ in list(ids):",
         "a restored machine has",
-        285,
+        1088,
     ),
     "a claim ignores deadlines": (
         Queue.claimable_count,
@@ -138,7 +138,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "return ",
         "return False and ",
         "a lease expires early",
-        492,
+        219,
     ),
     "a retry runs again": (
         idempotency.run_once,

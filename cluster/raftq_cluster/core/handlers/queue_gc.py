@@ -41,8 +41,8 @@ def collect_docs(state: State, operation: op.CollectDocs) -> Collected:
     doc_set = state.docs.set_of(namespace, key)
     if doc_set is None or not _is_due(doc_set.namespace.deletable_from_ms, now_ms):
         return _NOTHING
-    existing = [] if doc_set.lock.is_held(now_ms) else [id_ for id_ in ids if id_ in doc_set.docs]
-    if not existing:
+    existing = [id_ for id_ in dict.fromkeys(ids) if id_ in doc_set.docs]
+    if not existing or doc_set.lock.is_held(now_ms):
         return _NOTHING
     for id_ in existing:
         state.docs.delete_doc(doc_set, id_)
