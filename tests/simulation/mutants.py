@@ -301,7 +301,7 @@ def forget_followers(patch: Any) -> None:
 
 
 def pass_over_limits_of_queues(patch: Any) -> None:
-    patch(Queue, "room", lambda self: sys.maxsize)
+    patch(Queue, "free_slots", lambda self: sys.maxsize)
 
 
 def let_tasks_end_workers_again_and_again(patch: Any) -> None:

@@ -371,7 +371,7 @@ async def test_import_rejects_counters_that_would_reuse_numbers(
 ) -> None:
     state = Cut([[(QUEUE, "/a", next_serial, False), (READY, seq, (*ROW[:-1], serial))]])
     state.seq = 1
-    with pytest.raises(BackendError, match="cannot have") as refused:
+    with pytest.raises(BackendError, match=r"invalid (insertion number|integer id)") as refused:
         await subject.backend.import_state(state)
     assert refused.value.code == "import_refused"
     await leaves_nothing_that_looks_whole(subject)

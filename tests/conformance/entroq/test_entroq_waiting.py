@@ -84,7 +84,7 @@ async def test_claim_wait_releases_task_racing_disconnect(path: str) -> None:
 class ScriptedService:
     """Returns outcomes in turn."""
 
-    owner = ""
+    tenant = ""
 
     def __init__(self, *outcomes: Any) -> None:
         self.outcomes = list(outcomes)
@@ -129,7 +129,7 @@ async def test_claim_wait_continues_if_task_of_lost_response_is_gone(
         service, lost = node.service, [True]
 
         class Losing:
-            owner = ""
+            tenant = ""
 
             async def wait_claim(self, claim: Any, wait_ms: int) -> tuple[int, Any]:
                 if not lost:

@@ -31,7 +31,9 @@ KILL_AT: Final = (1, 5_000)  # imported rows
 def programs(folder: Path) -> dict[str, dict[str, Any]]:
     """Write the programs of the manual into a directory, and return what they define."""
     page = re.search(
-        r"^```python\n(.*?)^```", (DOCS / "workflows.md").read_text("utf-8"), re.MULTILINE | re.DOTALL
+        r"^```python\n(.*?)^```",
+        (DOCS / "workflows.md").read_text("utf-8"),
+        re.MULTILINE | re.DOTALL,
     )
     assert page is not None
     found = {}

@@ -26,7 +26,7 @@ def test_import_taskmaster_dead_letters_rejected_jobs() -> None:
             rows, _ = run_import(cluster, "taskmaster", url)
         finally:
             connection.execute("DROP TABLE taskmaster_jobs")
-    assert [(row["queue"], row["moved"]) for row in rows] == [("mails", 1), ("mails/err", 1)]
+    assert [(row["queue"], row["imported"]) for row in rows] == [("mails", 1), ("mails/err", 1)]
     with cluster.client() as client:
         assert client.requeue("mails/err") == 1
         assert {task.value["to"] for task in client.tasks("mails")} == {"ada", "bob"}

@@ -183,3 +183,12 @@ def test_expiry_spares_a_queue_that_a_pause_has_not_reached_yet(
     table.configure("*", paused=True)
     table.pass_ms(5_000)
     assert ids(table, "/b") == ["/b"]
+
+
+def test_expiry_keeps_up_with_inserts_from_sql_and_spares_later_deadlines(table: TaskTable) -> None:
+    table.do(modify(inserts=[op.Insert("/a", str(number), optional=SOON) for number in range(601)]))
+    table.insert("/a", "later", optional=OptionalFields(expires_ms=2_000))
+    table.now_ms += 1_000
+    inserts = [op.Insert("/a", "x"), op.Insert("/a", "y")]
+    table.do(op.InsertCommitted(op.INSERT_COMMITTED, inserts))
+    assert ids(table, "/a") == ["later", "x", "y"]

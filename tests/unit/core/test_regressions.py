@@ -176,3 +176,23 @@ def test_failures_query_is_equal_after_a_restore() -> None:
     table.delete(table.task("a"))
     table.claim_one("/q/err")
     assert restored(table).ask(Failures((), 9)) == table.ask(Failures((), 9))
+
+
+def test_import_unblocks_a_task_whose_dependency_is_not_in_the_file() -> None:
+    source, table = TaskTable(), TaskTable()
+    source.insert("/q", "first")
+    source.do(transact(inserts=[op.Insert("/q", "second")], links=[(0, ("first",))]))
+    part = [(snapshot.QUEUE, "/q", 1, False), (snapshot.WAITING, 2, source.task("second"))]
+    table.do(op.Import(op.IMPORT, "begin", "file", 2))
+    table.do(op.Import(op.IMPORT, "part", "file", 0, part))
+    assert (
+        table.machine.next_due_ms() is None
+    )  # no entry would make a task arrive during the import
+    table.do(op.Import(op.IMPORT, "end", "file", 1))
+    assert table.claim_one("/q").id == "second"
+
+
+def test_still_claimable_omits_a_queue_that_the_entry_has_emptied() -> None:
+    table = TaskTable()
+    table.entry(modify(inserts=[op.Insert("/a", "a"), op.Insert("/b", "b")]), claim("/a"))
+    assert table.machine.still_claimable(table.ready) == {"/b": 1}

@@ -79,7 +79,7 @@ async def test_incompatible_job_fails_permanently_after_an_hour(old, new, client
     async with serving(old.worker(client=client)):
         await clock.advance(HOUR_MS + 60_000)
         status = await job.astatus()
-        assert (status.state, status.attempt) == ("failed", 0)
+        assert (status.state, status.attempt) == ("failed", 1)
         await job.arequeue()
         await clock.advance(HOUR_MS - 60_000)
         assert (await job.astatus()).state == "scheduled"

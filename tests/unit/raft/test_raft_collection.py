@@ -7,7 +7,7 @@ from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.core.queries import Queues
-from raftq_cluster.service.queue_gc import PIECE, Collector
+from raftq_cluster.service.queue_gc import BATCH_SIZE, Collector
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
 
@@ -21,12 +21,12 @@ async def fill(cluster: RaftCluster, count: int) -> None:
 
 
 async def test_collector_runs_only_on_leader_and_replicates(three):
-    await fill(three, PIECE + 10)
+    await fill(three, BATCH_SIZE + 10)
     collecting = {node_id: Collector(backend) for node_id, backend in three.backends.items()}
     await asyncio.gather(*[one.sweep() for one in collecting.values()])
     leader = three.backends["n1"].status().leader
     ended = {node_id: one.tasks for node_id, one in collecting.items()}
-    assert ended == dict.fromkeys(ended, 0) | {leader: 3 * (PIECE + 10)}
+    assert ended == dict.fromkeys(ended, 0) | {leader: 3 * (BATCH_SIZE + 10)}
     assert collecting[leader].malformed == 1
     assert len(await three.digests()) == 1
     for backend in three.backends.values():
