@@ -42,7 +42,7 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "jobs": Entry("jobs", "Count waiting, running and failed jobs"),
         "schedules": Entry("schedules", "List, add and pause the schedules of jobs"),
         "queues": Entry("queues", "List, pause and configure queues"),
-        "doc": Entry("doc", "List and change docs"),
+        "doc": Entry("doc", "List and change docs (stored values)"),
         "failures": Entry("failures", "Count failed tasks by error, and explain an error"),
         "workers": Entry("workers", "List the workers and their queues"),
         "top": Entry("top", "Show a live view of the queues"),

@@ -183,7 +183,7 @@ def health(ctx: click.Context, /, *, live: bool, **options: Any) -> int:
 @settings_flags
 @click.pass_context
 def force_new_cluster(ctx: click.Context, /, *, new_dir: str, yes: bool, **options: Any) -> None:
-    """Make a single-node cluster from a node whose cluster has permanently lost its quorum.
+    """Make a single-node cluster after a permanent loss of quorum.
 
     Stop the node first. Its tasks are copied from its --data-dir to NEW_DIR. Then start it on NEW_DIR.
     The old directory is left unchanged.
@@ -241,7 +241,7 @@ def recover(
 @click.option("--peer", metavar="HOST:PORT", default="127.0.0.1:7678", show_default=True)
 @click.pass_context
 def dev(ctx: click.Context, /, **options: Any) -> int:
-    """Start a node or a cluster, with a worker and three sample tasks, to try raftq.
+    """Try raftq: start nodes, a worker and sample tasks.
 
     The nodes and the worker are real processes on this machine, so you can kill them to see what happens.
     kill -USR1 with the process id of raftqd dev starts them again. Ctrl-C stops everything. The ports below

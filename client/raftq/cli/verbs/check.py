@@ -128,8 +128,8 @@ def command(
     Critical: no node responds within 2 s (--timeout), writes are impossible, the last worker of a queue has exited
     while tasks wait, the URL names nodes of different clusters, or a --max limit is exceeded. Warning: everything else
     that the dashboard shows as needing attention, or a --warn limit is exceeded. The following lines suggest next
-    steps. Dead-letter queues (QUEUE/err) count only if --queue names them. If the nodes wait for 'raftq cluster
-    upgrade', the line says so, but without a warning.
+    steps. The limits apply to a dead-letter queue (QUEUE/err) only if --queue names it. If the nodes wait for 'raftq
+    cluster upgrade', the line says so, but without a warning.
     """
     if modules and (queues or any(limit is not None for limit in thresholds.values())):
         mistake = Finding(UNKNOWN, "--against checks only code: leave out --queue and the limits")
