@@ -123,6 +123,24 @@ def test_expiry_is_batched_and_deterministic_across_restore(
     assert len(copy.events) == 1
 
 
+@pytest.mark.parametrize("action", ["delete", "move", "delay"])
+def test_modify_of_last_overdue_task_wakes_waiting_claims(
+    table: TaskTable, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    monkeypatch.setattr(expiry, "MAX_EXPIRED_TASKS", 1)
+    last = [table.insert("/a", str(number), optional=SOON) for number in range(3)][-1]
+    table.insert("/a", "fresh")
+    table.pass_ms(1_000)
+    assert "/a" not in table.ready
+    if action == "delete":
+        table.delete(last)
+    elif action == "move":
+        table.change(last, queue="/b")
+    else:
+        table.change(last, arrival=op.DELAY, ms=60_000)
+    assert table.ready["/a"] == 1
+
+
 def test_claim_never_delivers_a_task_that_is_overdue_but_not_deleted_yet() -> None:
     table = TaskTable()
     table.do(
