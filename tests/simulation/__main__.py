@@ -56,13 +56,6 @@ def say(line: str) -> None:
     sys.stdout.flush()
 
 
-def interrupt(_number: int, _frame: object) -> None:
-    """End the series, and tell what was run. A second signal waits for that too."""
-    for number in ENDING:
-        signal.signal(number, signal.SIG_IGN)
-    raise KeyboardInterrupt
-
-
 def broken_lines(result: Result) -> list[str]:
     lines = [f"VIOLATION by seed {result.options.seed} ({result.profile}):"]
     lines += [f"  {sentence}" for sentence in result.broken[:10]]
@@ -124,11 +117,8 @@ def run(options: argparse.Namespace) -> int:
     gc.freeze()  # what is loaded stays: processes of runs need not look at it
     for number in ENDING:
         if signal.getsignal(number) is not signal.SIG_IGN:  # as it is under nohup
-            signal.signal(number, interrupt)
-    try:
-        is_whole = series.carry_out(todo, is_stopping_at_first=options.stop)
-    except KeyboardInterrupt:
-        is_whole = False
+            signal.signal(number, lambda _number, _frame: series.interrupt())
+    is_whole = series.carry_out(todo, is_stopping_at_first=options.stop)
     total = Total(series.summaries)
     for line in total.lines():
         say(line)

@@ -119,7 +119,16 @@ class Series:
         self._say = say
         self._jobs = jobs
         self._running: list[_Job] = []
+        self._interrupted, self._interrupt = multiprocessing.Pipe(duplex=False)
         self.summaries: list[Summary] = []
+
+    def interrupt(self) -> None:
+        """Make ``carry_out`` kill its runs and return. Safe to call from a signal handler.
+
+        A handler must not raise instead: an exception during a fork is either ignored by an at-fork hook, or leaves a
+        process that nothing kills.
+        """
+        self._interrupt.send_bytes(b"")
 
     def carry_out(self, todo: Sequence[Options], *, is_stopping_at_first: bool = False) -> bool:
         """Run all that the file does not have. Whether all were run; ``summaries`` has what came of them."""
@@ -134,6 +143,8 @@ class Series:
             self._fill(waiting)
             while self._running:
                 ended = self._wait()
+                if ended is None:
+                    break
                 for summary in ended:
                     self._take(summary)
                 if is_stopping_at_first and any(summary.broken for summary in ended):
@@ -169,9 +180,11 @@ class Series:
         there.close()
         return _Job(options, process, here, time.monotonic())
 
-    def _wait(self) -> list[Summary]:
-        """What has ended, perhaps nothing yet."""
-        ready = wait([job.result for job in self._running], timeout=PROGRESS_S)
+    def _wait(self) -> list[Summary] | None:
+        """Return the runs that have ended, perhaps none yet, or None if the series was interrupted."""
+        ready = wait([self._interrupted, *(job.result for job in self._running)], PROGRESS_S)
+        if self._interrupted in ready:
+            return None
         ended: list[Summary] = []
         for job in list(self._running):
             late = time.monotonic() - job.began_s > RUN_WALL_S

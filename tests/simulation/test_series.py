@@ -45,6 +45,13 @@ sys.argv[1:] = ["--seeds", "4", "--results", os.devnull]
 sys.exit(main.main())
 """
 
+# The signal arrives in an at-fork hook of the second run, where Python ignores exceptions.
+DURING_FORK = """
+import itertools, os, signal
+forks = itertools.count(1)
+os.register_at_fork(after_in_parent=lambda: next(forks) == 2 and signal.raise_signal(signal.SIGTERM))
+"""
+
 
 def series(*options: str | Path) -> "subprocess.CompletedProcess[str]":
     words = map(str, options)
@@ -80,14 +87,16 @@ def test_results_count_seed_of_two_series_once(tmp_path: Path) -> None:
     assert [(one.seed, one.broken) for one in whole.summaries] == [(1, ["lost"]), (2, [])]
 
 
-def test_terminated_series_reports_progress() -> None:
+@pytest.mark.parametrize("prelude", ["", DURING_FORK], ids=["during a run", "during a fork"])
+def test_terminated_series_reports_progress(prelude: str) -> None:
     told = subprocess.run(
-        [sys.executable, "-c", ENDED],
+        [sys.executable, "-c", prelude + ENDED],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
         check=False,
         capture_output=True,
         text=True,
         start_new_session=True,
+        timeout=RUN_S,
     )
     assert told.returncode == 2, told.stdout + told.stderr
     assert [line.split() for line in told.stdout.splitlines() if "seeds  " in line] == [
