@@ -151,7 +151,7 @@ class RequestGenerator:
                 target["id"], key = chance.choice(list(self._docs.items()))
         target["version"] = self._sets.get(key, 0)
 
-    def _value(self, name: str, declared: inspect.Type) -> Any:  # noqa: PLR0911 - one for each type
+    def _value(self, name: str, declared: inspect.Type) -> Any:  # noqa: C901, PLR0911 - one for each type
         chance = self._chance
         match declared:
             case inspect.Metadata():
@@ -163,6 +163,8 @@ class RequestGenerator:
                     self._value(name, declared.item_type)
                     for _ in range(chance.choice((1, 1, 1, 2)))
                 ]
+            case inspect.DictType():
+                return {self._string(name): self._value(name, declared.value_type)}
             case inspect.LiteralType():
                 return chance.choice(declared.values)
             case inspect.BoolType():

@@ -287,6 +287,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "group": lambda g, _: g._pick(g._groups),
     "optional": lambda g, _: g._draw(OptionalFields),
     "expires_ms": lambda g, _: g._pick(g._durations_ms),
+    "headers": lambda _, earlier: b'{"a":"b"}' * (earlier["keep_ms"] % 3 != 1),
     "keep_ms": lambda g, _: g._pick((0, *g._durations_ms)),
     "lease_ms": lambda g, _: g._pick(g._durations_ms),
     "Claim.claimant": _one_of("w1", "w1", "w2", ""),

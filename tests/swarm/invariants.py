@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from sys import maxsize
 
 from raftq_cluster.core.events import first_line
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.queries import Failures
 from raftq_cluster.core.tables.docs import SET_BYTES
@@ -38,6 +39,7 @@ def check_invariants(machine: Machine) -> None:
 def _check_tasks(machine: Machine, tasks: list[Task]) -> None:
     rows = [task.row() for task in tasks]
     size = sum(len(row.value) + len(row.err) + LINK_BYTES * len(row.after.split()) for row in rows)
+    size += sum(len(OptionalFields(*row.optional).headers) for row in rows)
     _equal("bytes of tasks", machine.value_bytes, size)
     _equal("queues", set(machine.queues.values()), {task.queue for task in tasks})
     _equal("names of queues", list(machine.queues.since("")), sorted(machine.queues))

@@ -58,6 +58,8 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     yield from _progress_fields(header, now_ms, is_running=is_held(task, task.queue, now_ms))
     yield "created", f"{local_clock(task.created)}, {format_duration(now_ms - task.created)} ago"
     yield "changed", f"{local_clock(task.modified)}, {format_duration(now_ms - task.modified)} ago"
+    for name, text in task.headers.items():
+        yield "header", printable(f"{name}: {text}")
     yield "value", _indent(_format_value(without_steps(task.value)))
     if task.err:
         yield "error", _indent(task.err)

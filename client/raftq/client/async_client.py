@@ -5,7 +5,7 @@ reset the error and ``attempt``, and move each task to the queue ``to`` or, if t
 """
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Self, TypeVar, Unpack
 
 from msgspec import UNSET
@@ -691,6 +691,7 @@ class AsyncClient:
         priority: int = 0,
         group: str = "",
         expires: Duration | None = None,
+        headers: Mapping[str, str] | None = None,
         idempotency_key: str = "",
     ) -> Task:
         """Insert a task, and return it. :class:`~raftq.Insert` explains the arguments.
@@ -699,8 +700,9 @@ class AsyncClient:
             DependencyError: a task with this ``id`` exists.
         """
         insert = Insert(
-            queue, value, id=id, at=at, delay=delay, priority=priority, group=group, expires=expires
-        )
+            queue, value, id=id, at=at, delay=delay, priority=priority, group=group, expires=expires,
+            headers=headers,
+        )  # fmt: skip
         modified = await self.modify(inserts=(insert,), idempotency_key=idempotency_key)
         return modified.inserted[0]
 

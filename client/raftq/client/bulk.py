@@ -19,15 +19,17 @@ MAX_BATCH_ITEMS: Final = 500
 MAX_BATCH_BYTES: Final = 1 << 20
 
 
-def batches(items: Iterable[T], value_of: Callable[[T], object]) -> Iterator[list[T]]:
+def batches(
+    items: Iterable[T], value_of: Callable[[T], object], extra_bytes: int = 0
+) -> Iterator[list[T]]:
     """Yield the items in lists, one for each request. An item above ``MAX_BATCH_BYTES`` gets a list of its own.
 
-    ``value_of`` must return bytes, or a value that ``json.dumps`` accepts.
+    ``value_of`` must return bytes, or a value that ``json.dumps`` accepts. ``extra_bytes`` is added for each item.
     """
     batch: list[T] = []
     size_bytes = 0
     for item in items:
-        value_bytes = _size_bytes(value_of(item))
+        value_bytes = _size_bytes(value_of(item)) + extra_bytes
         if batch and (len(batch) == MAX_BATCH_ITEMS or size_bytes + value_bytes > MAX_BATCH_BYTES):
             yield batch
             batch, size_bytes = [], 0

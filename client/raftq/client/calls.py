@@ -384,6 +384,7 @@ def insert_document(insert: Insert, max_value_bytes: int) -> documents.Insert:
         group="" if insert.group is None else insert.group,
         expires_ms=UNSET if expires_ms is None else expires_ms,
         keep_ms=UNSET if keep_ms is None else keep_ms,
+        headers=dict(insert.headers) if insert.headers else {},
     )
 
 

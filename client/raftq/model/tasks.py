@@ -5,7 +5,7 @@ To save bytes, the response to a change leaves out what the client already knows
 :func:`complete_reply` puts that back, so that callers always get complete tasks.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -41,7 +41,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     ``claims`` counts claims, and ``attempt`` failures. ``expired_leases`` counts the leases that expired consecutively
     without a result; a high number suggests that the task crashes its workers. ``err`` is the last error, and ``error``
     its short form in ``raftq failures``. In a dead-letter queue, ``origin`` is the queue in which the task failed.
-    ``after``, ``group``, ``expires_ms`` and ``keep_ms`` are explained in :class:`Insert`.
+    ``after``, ``group``, ``expires_ms``, ``keep_ms`` and ``headers`` are explained in :class:`Insert`.
 
     Two tasks are equal if their values and all fields except ``claimed_at`` are equal.
     """
@@ -65,6 +65,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     group: str = ""
     expires_ms: int = 0
     keep_ms: int = 0
+    headers: Mapping[str, str] = msgspec.field(default_factory=dict)
     value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
     value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")
 
@@ -179,6 +180,9 @@ class Insert:
     With ``expires``, the cluster deletes the task if no client has claimed it within that time after it became ready.
     With ``keep``, the expired task is first kept for that long in the queue ``QUEUE/done/gc=0``. The cluster deletes
     the ready tasks of any queue whose name ends in ``/gc=0``.
+
+    ``headers`` is metadata beside the value, such as a trace context: up to 64 strings by name. They never change, and
+    a listing without values omits them.
     """
 
     queue: str
@@ -194,6 +198,7 @@ class Insert:
     group: str = ""
     expires: Duration | None = None
     keep: Duration | None = None
+    headers: Mapping[str, str] | None = None
 
     @property
     def delay_ms(self) -> int | None:
@@ -294,7 +299,9 @@ class ClaimedTasks(TaskList, kw_only=True):
 
 
 def with_value(task: Task, source: documents.Insert | documents.Change | Task) -> Task:
-    """Return ``task`` with the value of ``source``, if that has one. Needed because replies leave values out."""
+    """Return ``task`` with the value and headers of ``source``, if that has them, because replies leave them out."""
+    if not isinstance(source, documents.Change) and source.headers:
+        task = msgspec.structs.replace(task, headers=source.headers)
     if isinstance(source, Task):
         value_json, value_bytes = source.value_json, source.value_bytes
     else:

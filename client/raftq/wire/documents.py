@@ -24,6 +24,7 @@ Namespace = Annotated[str, Meta(min_length=1, max_length=1_024)]
 DocKey = Annotated[str, Meta(max_length=256, pattern=r"^[^\x00]*$")]
 DocLeaseMs = Annotated[int, Meta(ge=0, le=7 * 86_400_000)]  # a lease; 0 releases the lock
 IdempotencyKey = Annotated[str, Meta(max_length=128)]
+Headers = Annotated[dict[str, str], Meta(max_length=64)]
 # Limited to 100, because the node compares every name with every prefix.
 Prefixes = Annotated[list[str], Meta(max_length=100)]
 ExactNames = Annotated[list[str], Meta(max_length=1_000)]
@@ -54,7 +55,7 @@ class TopLevelReply(Reply):
 
 
 class Task(TopLevelReply, kw_only=True):
-    """A task as of the response's log index. The value is missing if you did not ask for it.
+    """A task as of the response's log index. ``value`` and ``headers`` are missing if you did not ask for values.
 
     ``claimant`` holds the task until ``at``. At version 0 no client holds it; ``claimant`` is then empty, or names the
     client that inserted the task through EntroQ's protocol. A listing says in ``claimed_at`` since when the claimant
@@ -80,6 +81,7 @@ class Task(TopLevelReply, kw_only=True):
     group: str | UnsetType = UNSET  # groups are served round-robin
     expires_ms: int | UnsetType = UNSET  # how long the task stays ready if no client claims it
     keep_ms: int | UnsetType = UNSET  # how long the task is kept after it has expired
+    headers: dict[str, str] | UnsetType = UNSET  # metadata beside the value
     value: Raw | UnsetType = UNSET
     value_b64: bytes | UnsetType = UNSET
 
@@ -126,6 +128,8 @@ class Insert(Document):
 
     With ``expires_ms``, the task is deleted if no client has claimed it within that time after it became ready. With
     ``keep_ms`` too, an expired task is first kept in ``QUEUE/done/gc=0`` for that time.
+
+    ``headers`` is metadata beside the value, such as a trace context: up to 64 strings by name. They never change.
     """
 
     queue: QueueName
@@ -141,6 +145,7 @@ class Insert(Document):
     group: Annotated[str, Meta(max_length=64)] = ""
     expires_ms: DurationMs | UnsetType = UNSET
     keep_ms: DurationMs | UnsetType = UNSET
+    headers: Headers = {}
 
 
 class Change(Document):

@@ -5,7 +5,7 @@ treats them as plain ``int`` and ``str``. ``OptionalFields`` is here because bot
 """
 
 from collections.abc import Sequence
-from typing import Annotated, Final, NamedTuple, TypeAlias
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 
 class Bounds(NamedTuple):
@@ -30,7 +30,7 @@ Rate: TypeAlias = Annotated[str, RATE_MARKER]
 
 
 class OptionalFields(NamedTuple):
-    """Fields that few tasks have, with their defaults. To add one, declare it here and in ``raftq.wire.documents``.
+    """Fields that few tasks have, with their defaults. ``cluster/DESIGN.md`` says how to add one.
 
     They form one tuple at the end of an insert and of a task, so that tasks without them need no extra space.
     """
@@ -38,8 +38,14 @@ class OptionalFields(NamedTuple):
     # The task expires if no client has claimed it this long after its arrival time; 0 means never.
     expires_ms: Count = 0
     keep_ms: Count = 0  # how long an expired task is kept among the finished ones
+    headers: bytes = b""  # metadata beside the value: a JSON object whose values are strings
 
 
-OPTIONAL_FIELDS: Final[Sequence[str]] = OptionalFields._fields
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
 """The optional fields of a task, or (). Once decoded, they are a plain tuple that may be shorter."""
+_HEADERS: Final = OptionalFields._fields.index("headers")
+
+
+def headers_of(optional: Sequence[Any]) -> bytes:
+    """Return the headers among the optional fields of a task; b"" if it has none."""
+    return optional[_HEADERS] if len(optional) > _HEADERS else b""

@@ -20,6 +20,7 @@ from typing import Final
 
 from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED, INSERTED, Raw
 from raftq_cluster.core.events import DELETED as DELETED_EVENT
+from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.tables.by_name import ByName
@@ -71,7 +72,7 @@ class State:
         # Tasks, and the indexes of them that the methods of this class keep up to date.
         self.tasks: dict[str, Task] = {}
         self.seq = 0  # insertion number of the last inserted task
-        self.value_bytes = 0  # the size of all tasks' values, errors and links
+        self.value_bytes = 0  # the size of all tasks' values, headers, errors and links
         self.first_versions = FirstVersions()  # where versions start if a task id is reused
         self.timers = Timers()  # all waiting tasks
         self.expiring = Deadlines()  # queue -> its earliest deadline; see ``expiry``
@@ -198,6 +199,8 @@ class State:
             task.traits = traits_with(kind, attempt, priority, group, err, optional)
             if group:
                 self.rate_limits.prepare_group(queue, group)
+            if optional:
+                self.value_bytes += len(headers_of(optional))
             if err:
                 self.value_bytes += len(err)
                 self.retried_failures.add(task)
@@ -363,14 +366,18 @@ class State:
         self.value_bytes -= LINK_BYTES * len(after)
 
     def count_contents(self, task: Task) -> None:
-        """Add a task's value and error to the size of the store, and the task to its failure table."""
+        """Add a task's value, headers and error to the size of the store, and the task to its failure table."""
         self.value_bytes += len(task.value) + len(task.traits.err)
+        if task.traits.optional:
+            self.value_bytes += len(headers_of(task.traits.optional))
         if task.traits.err or task.traits.origin:
             self._failure_table_for(task).add(task)
 
     def uncount_contents(self, task: Task) -> None:
         """Undo ``count_contents``. Call this before the task's value, error, queue or ``modified`` changes."""
         self.value_bytes -= len(task.value) + len(task.traits.err)
+        if task.traits.optional:
+            self.value_bytes -= len(headers_of(task.traits.optional))
         if task.traits.err or task.traits.origin:
             self._failure_table_for(task).remove(task)
 

@@ -25,11 +25,13 @@ from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.codec.checks import check_export
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
+from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import ExportParts
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.service import names
+from raftq_cluster.service.protocol.responses import decode_headers
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.version import VERSION as RAFTQ_VERSION
 
@@ -205,6 +207,7 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         _check_name(task.claimant, "a claimant", names.MAX_CLAIMANT_BYTES, is_optional=True)
         _check_name(task.group, "a group's name", names.MAX_GROUP_BYTES, is_optional=True)
         _check_counters(insertion_number, task.version, task.claims)
+        _check_headers(headers_of(task.optional))
     elif kind == snapshot.QUEUE:
         _, queue, next_serial, *_ = record
         _check_name(queue, "a queue's name", names.MAX_QUEUE_BYTES)
@@ -242,6 +245,13 @@ def _check_name(name: str, what: str, max_bytes: int, *, is_optional: bool = Fal
         raise Refusal("invalid", f"{what} has a space or a control character")
     if (size := len(name.encode())) > max_bytes:
         raise Refusal("invalid", f"{what} has {size} bytes, and the limit is {max_bytes}")
+
+
+def _check_headers(headers: bytes) -> None:
+    try:
+        decode_headers(headers or b"{}")
+    except ValueError:
+        raise Refusal("invalid", "the headers of a task are malformed") from None
 
 
 def _check_counters(*counters: int) -> None:

@@ -33,6 +33,7 @@ from raftq_cluster.backends.api import (
     TransferLeadership,
 )
 from raftq_cluster.core import queries
+from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, Outcome, TaskRow
 from raftq_cluster.service.api import ServiceApi
@@ -183,7 +184,11 @@ def check_listing(rows: Iterable[TaskRow | DocRow], limits: Limits) -> int:
     Raises:
         Refusal: ``too_large``, naming the limit.
     """
-    size_bytes = sum(len(row.value) for row in rows)
+    size_bytes = 0
+    for row in rows:
+        size_bytes += len(row.value)
+        if isinstance(row, TaskRow) and row.optional:
+            size_bytes += len(headers_of(row.optional))
     if size_bytes > limits.max_listing_bytes:
         what = f"the listed values have {size_bytes} bytes; ask for fewer, or omit_values"
         raise over_limit("too_large", what, "max_listing_bytes", limits.max_listing_bytes)

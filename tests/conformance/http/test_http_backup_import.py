@@ -122,6 +122,7 @@ async def test_backup_head_has_no_body() -> None:
         (file_of([(QUEUE, "/a", MAX_COUNT + 1, False)]), 400, "part 0 of the file: a counter is too large"),
         (file_of([(QUEUE, "/a", 1, False), (READY, 1, ("x", MAX_COUNT + 1, *ROW[2:]))]), 400, "a counter is too large"),
         (file_of([(QUEUE, "/a", 1, False), (READY, 1, (*ROW[:7], MAX_COUNT + 1, *ROW[8:]))]), 400, "a counter is too large"),
+        (file_of([(QUEUE, "/a", 1, False), (READY, 1, (*ROW, (0, 0, b'{"a":1}')))]), 400, "the headers of a task are malformed"),
         (file_of([(DOC_SET, "/ns", "k", MAX_COUNT + 1, "", 0, 0)]), 400, "a counter is too large"),
         (file_of([(QUEUE, "/a", 1, False)] * (MAX_RECORDS + 1)), 400, "part 0 of the file: 4097 records are too many"),
         (file_of([(99,)]), 400, "part 0 of the file: malformed records"),

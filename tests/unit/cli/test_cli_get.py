@@ -119,3 +119,18 @@ def test_get_lists_dependents():
     assert listed.out.split() == ["a", "b"]
     assert client.asked("page")[-1]["after"] == "t1"
     assert invoke(client, "tasks", "--after", "t1", "--id", "a").code == 2
+
+
+def test_get_shows_headers():
+    client = RecordingClient(
+        tasks=[task(headers={"trace": "a\x1b"})], reason=Reason(code="failed", text="")
+    )
+    assert "header    trace: a\\u001b\n" in invoke(client, "get", "t1", "-o", "table").out
+    assert '"trace"' in invoke(client, "get", "t1", "-o", "json").out
+
+
+def test_put_sends_headers():
+    client = RecordingClient()
+    assert invoke(client, "put", "q", "1", "--header", "trace").code == 2
+    invoke(client, "put", "q", "1", "--header", "trace=a=b", "--header", "empty=")
+    assert client.calls[0][2]["inserts"][0].headers == {"trace": "a=b", "empty": ""}

@@ -8,6 +8,7 @@ from tests.support.state_machine.task_table import TaskTable, change, modify, ta
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.outcomes import Modified, Refused, Transacted
 
 LIMIT = ("max_stored_bytes", 7)
@@ -36,8 +37,9 @@ def test_when_full_accepts_replacing_task_with_smaller_result() -> None:
 
 @pytest.mark.parametrize(
     "inserts",
-    [[op.Insert("/sums", "a", value=b"x" * 51)], [op.Insert("/sums", "a"), op.Insert("/sums", "b")]],
-    ids=["larger", "more"],
+    [[op.Insert("/sums", "a", value=b"x" * 51)], [op.Insert("/sums", "a"), op.Insert("/sums", "b")],
+     [op.Insert("/sums", "a", optional=OptionalFields(headers=b'{"a":"%b"}' % (b"x" * 50)))]],
+    ids=["larger", "more", "headers"],
 )  # fmt: skip
 def test_when_full_rejects_replacing_task_with_larger_result(inserts: list[op.Insert]) -> None:
     table = TaskTable()

@@ -33,6 +33,7 @@ class TaskOptions(TypedDict):
     expires: float | None
     priority: int
     group: str
+    headers: tuple[str, ...]
 
 
 class _Line(NamedTuple):
@@ -72,6 +73,13 @@ class _Line(NamedTuple):
     default=0,
     help="Higher values are claimed first, in queues with priority order.",
 )
+@click.option(
+    "--header",
+    "headers",
+    metavar="NAME=VALUE",
+    multiple=True,
+    help="Metadata beside the value, such as a trace context. Can be repeated.",
+)
 @claimant_option
 @mutation_options
 @table_options
@@ -90,7 +98,7 @@ def command(
     stream = _input_stream(value, options)
     if options["lines"]:
         assert stream is not None
-        _put_lines(invocation, queue, _parse_lines(queue, stream, options))
+        _put_lines(invocation, queue, _parse_lines(queue, stream, options), options["headers"])
         return
     body = stream.read() if stream is not None else (value or "").encode()
     insert = _make_insert(queue, body, options)
@@ -103,16 +111,21 @@ def command(
         report_rows(invocation, client, result.inserted, "put")
 
 
-def _put_lines(invocation: Invocation, queue: str, lines: Iterator[_Line]) -> None:
+def _put_lines(
+    invocation: Invocation, queue: str, lines: Iterator[_Line], headers: tuple[str, ...]
+) -> None:
     """Insert the tasks of the lines in batches. If a batch fails, print how to insert the rest."""
     from raftq.cli.reports import report_rows
     from raftq.client.bulk import batches
 
     key = invocation.idempotency_key
     count = last_line = 0
+    extra_bytes = len(json.dumps(headers))
     with invocation.client() as client:
         try:
-            for number, batch in enumerate(batches(lines, lambda line: line.insert.value), 1):
+            for number, batch in enumerate(
+                batches(lines, lambda line: line.insert.value, extra_bytes), 1
+            ):
                 result = client.modify(
                     inserts=[line.insert for line in batch],
                     dry_run=invocation.dry_run,
@@ -162,6 +175,8 @@ def _check_options(value: str | None, options: TaskOptions) -> None:
         raise click.UsageError("--lines inserts many tasks, so --id is not allowed.")
     if options["at"] is not None and options["delay"] is not None:
         raise click.UsageError("--at and --delay are mutually exclusive.")
+    if not all("=" in header for header in options["headers"]):
+        raise click.UsageError("--header takes NAME=VALUE.")
 
 
 def _input_stream(value: str | None, options: TaskOptions) -> BinaryIO | None:
@@ -207,6 +222,7 @@ def _make_insert(queue: str, body: bytes, options: TaskOptions) -> "Insert":
         expires=options["expires"],
         priority=options["priority"],
         group=options["group"],
+        headers=dict(header.split("=", 1) for header in options["headers"]) or None,
     )
 
 

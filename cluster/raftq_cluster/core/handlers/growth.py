@@ -8,6 +8,7 @@ from itertools import starmap
 from typing import Any, Final
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import DOC_BYTES
 from raftq_cluster.core.tables.job_links import LINK_BYTES
@@ -30,6 +31,7 @@ def growth_bytes(state: State, operation: Any) -> int:
     growth = 0
     for insert in starmap(op.Insert, inserts):
         growth += TASK_BYTES + len(insert.value) + len(insert.err)
+        growth += len(headers_of(insert.optional))
     for change in starmap(op.Change, changes):
         task = tasks.get(change.id)
         if task is not None and change.value is not None:
@@ -38,6 +40,7 @@ def growth_bytes(state: State, operation: Any) -> int:
         task = tasks.get(id_)
         if task is not None:
             growth -= TASK_BYTES + len(task.value) + len(task.traits.err)
+            growth -= len(headers_of(task.traits.optional))
     if operation[0] == op.TRANSACT:
         transact = op.Transact(*operation)
         growth += sum([LINK_BYTES * len(ids) for _, ids in transact.links])

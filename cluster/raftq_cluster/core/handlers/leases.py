@@ -5,6 +5,7 @@ from typing import Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import RENEWED
+from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.handlers import group_rates, modification
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import (
@@ -55,7 +56,7 @@ def claim(state: State, operation: op.Claim) -> Outcome:
         if queue.is_limited:
             queue.consume_token(state.now_ms)
             group_rates.consume(state, queue, row.group)
-        bytes_left -= len(row.value) + len(row.err)
+        bytes_left -= len(row.value) + len(row.err) + len(headers_of(row.optional))
         if not queue.claimable_count(state.now_ms):
             queues.remove(queue)
     return Claimed(tuple(taken)) if taken else NOTHING

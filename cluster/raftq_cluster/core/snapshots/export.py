@@ -12,7 +12,8 @@ be ``CHANGED_PATTERN`` records.
 from hashlib import blake2b
 from typing import Final
 
-from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.outcomes import OPTIONAL_POSITION, TaskRow
 from raftq_cluster.core.snapshots.digest import canonical_bytes
 from raftq_cluster.core.snapshots.snapshot import (
     DOC,
@@ -155,7 +156,8 @@ def _size(record: Record) -> int:
     kind = record[0]
     if kind in _TASKS:
         _, _seq, row = record
-        return RECORD_BYTES + len(row[_TASK_VALUE]) + len(row[_TASK_ERROR])
+        headers = headers_of(row[OPTIONAL_POSITION]) if len(row) > OPTIONAL_POSITION else b""
+        return RECORD_BYTES + len(row[_TASK_VALUE]) + len(row[_TASK_ERROR]) + len(headers)
     if kind == DOC:
         _, _id, _secondary_key, value = record[:4]
         return RECORD_BYTES + len(value)

@@ -9,7 +9,7 @@ with equal items is stored as one item. That takes about 60 bytes for each row i
     several rows    (("a", "b"), 1, "/mail")    for ("a", 1, "/mail") and ("b", 1, "/mail")
 
 The first column always stays a tuple, which tells the last two forms apart. So no field can be a tuple, and those of
-``TaskRow.optional`` are appended to the row one by one. Values and error texts are not stored; see ``idempotency``.
+``TaskRow.optional`` are appended to the row one by one. Values, headers and error texts are not stored.
 """
 
 from collections.abc import Sequence
@@ -111,13 +111,15 @@ def _pack_refusal(refused: outcomes.Refused) -> tuple[int, Fields, int]:
 
 
 def _stored_task(row: TaskRow, optional_count: int) -> Fields:
-    """Return a task's row without its value and error, and with ``optional_count`` fields in place of ``optional``."""
+    """Return a task's row without value, headers and error, with ``optional_count`` fields for ``optional``."""
     if row.err:
         row = row._replace(err="")
     stored: Fields = (
         row[:_TASK_VALUE] + _NO_VALUE + row[_TASK_VALUE + 1 : outcomes.OPTIONAL_POSITION]
     )
-    return (*stored, *OptionalFields(*row.optional)[:optional_count]) if optional_count else stored
+    if not optional_count:
+        return stored
+    return (*stored, *OptionalFields(*row.optional)._replace(headers=b"")[:optional_count])
 
 
 def unpack_outcome(kind: int, fields: Fields) -> Outcome:

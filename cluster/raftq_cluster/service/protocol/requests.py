@@ -11,18 +11,18 @@ only names the sender for events. Two requests with one key that differ only in 
 """
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Final, Protocol, TypeVar
 
-from msgspec import UNSET, Raw, UnsetType, msgpack
+from msgspec import UNSET, Raw, UnsetType, json, msgpack
 
 from raftq.wire import docs
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, MalformedError, value_to_json
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN, RATES, ConfigureRequest
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import OPTIONAL_FIELDS, OptionalFields, OptionalTuple
+from raftq_cluster.core.field_types import OptionalFields, OptionalTuple
 from raftq_cluster.core.tables.settings import SettingsRow, contradiction_in
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import (
@@ -291,15 +291,25 @@ def _insert_of(
         False,  # serial: the task gets no integer id
         bool(generated_id),  # is_new_id
         document.group,
-        _optional_fields_of(document),
+        _optional_fields_of(document, limits, path),
     )
     return _new(op.Insert, fields)
 
 
-def _optional_fields_of(document: wire.Insert) -> OptionalTuple:
+def _optional_fields_of(document: wire.Insert, limits: Limits, path: str) -> OptionalTuple:
     """Return the fields that few inserts set, or ``()`` if none of them is set."""
-    values = [getattr(document, name) or 0 for name in OPTIONAL_FIELDS]
+    headers = encode_headers(document.headers, limits, path) if document.headers else b""
+    values = (document.expires_ms or 0, document.keep_ms or 0, headers)
     return OptionalFields(*values) if any(values) else ()
+
+
+def encode_headers(headers: Mapping[str, str], limits: Limits, path: str = "") -> bytes:
+    """Return the headers of a task in their stored form. Raises as :func:`check_value`."""
+    encoded = json.encode(headers, order="sorted")  # so that a retry has the same fingerprint
+    if len(encoded) > limits.max_header_bytes:
+        what, field = f"the headers have {len(encoded)} bytes", f"{path}.headers".removeprefix(".")
+        raise over_limit("too_large", what, "max_header_bytes", limits.max_header_bytes, field)
+    return encoded
 
 
 def _links_of(inserts: Sequence[wire.Insert]) -> list[tuple[int, tuple[str, ...]]]:

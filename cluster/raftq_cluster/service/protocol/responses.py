@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar
 
-from msgspec import UNSET, Raw, convert
+from msgspec import UNSET, Raw, convert, json
 
 from raftq.wire import diagnosis, docs, membership
 from raftq.wire import documents as wire
@@ -13,7 +13,7 @@ from raftq.wire.queues import Queue
 from raftq.wire.verification import MemberDigest, VerifyReply
 from raftq_cluster.backends.api import Status, Verification
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import OPTIONAL_FIELDS
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import (
     Claimed,
@@ -39,6 +39,7 @@ from raftq_cluster.service.refusals import refusal_of
 T = TypeVar("T")
 
 _NULL = b"null"
+decode_headers = json.Decoder(wire.Headers).decode
 
 
 def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: int = 0) -> wire.Task:
@@ -63,9 +64,11 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
         error=mask_error(first_line(row.err)) if row.err else UNSET,
         group=row.group or UNSET,
     )
-    optional: Sequence[Any] = row.optional  # in the order of ``OPTIONAL_FIELDS``; can be shorter
-    for position, value in enumerate(optional):
-        setattr(task, OPTIONAL_FIELDS[position], value or UNSET)
+    if row.optional:
+        optional = OptionalFields(*row.optional)
+        task.expires_ms, task.keep_ms = optional.expires_ms or UNSET, optional.keep_ms or UNSET
+        if with_value and optional.headers:
+            task.headers = decode_headers(optional.headers)
     if with_value:
         _embed_value(task, row.value, row.kind, fmt)
     return task

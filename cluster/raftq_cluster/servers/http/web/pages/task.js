@@ -306,11 +306,11 @@ class Task extends Page {
   }
 
   rerun() {
-    const { task: { value, value_b64 }, base } = this.data
+    const { task: { value, value_b64, headers }, base } = this.data
     const named = value_b64 === undefined && argumentsOf(value)
     const plain = named ? Object.fromEntries(named) : value
     const insert = value_b64 === undefined ? { queue: base, value: plain } : { queue: base, value_b64 }
-    const put = () => modify({ inserts: [insert] })
+    const put = () => modify({ inserts: [{ ...insert, headers }] })
     return this.perform(runAction(put, ({ inserted: [task] }) => `${task.id} enqueued with the same value`,
       line('raftq put', [base, JSON.stringify(plain ?? value_b64)])))
   }
@@ -375,7 +375,10 @@ const details = (task, base) => {
     ['Priority', task.priority !== 0 && exact(task.priority)],
     ['Version', exact(task.version)],
   ]
-  return html`<dl class="details">${all.map(([name, value]) => value && html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`
+  const headers = Object.entries(task.headers ?? {})
+  return html`<dl class="details">${all.map(([name, value]) => value && html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>
+    ${headers.length > 0 && html`<h3>Headers</h3><dl class="details headers">${
+      headers.map(([name, value]) => html`<dt><code>${name}</code></dt><dd><code>${value}</code></dd>`)}</dl>`}`
 }
 
 customElements.define('rq-task', Task)
