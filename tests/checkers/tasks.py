@@ -27,7 +27,7 @@ SLEW: Final = 0.05
 
 
 def tag_of(row: TaskRow) -> str:
-    return values.tag_of(row.value)
+    return values.tag_of(row.data)
 
 
 def made(call: Call) -> tuple[TaskRow, ...]:
@@ -68,7 +68,7 @@ def total_queue(history: History) -> Iterator[str]:
     seen = [row for call in history.done("claim") for row in made(call)]
     for row in (*history.left.values(), *seen):
         if not is_of_a_group(row) and tag_of(row) not in attempted:
-            yield f"unexpected: {row.id} with value {row.value[:20]!r} was never inserted"
+            yield f"unexpected: {row.id} with value {row.data[:20]!r} was never inserted"
 
 
 def _lost(history: History, gone: set[str]) -> Iterator[str]:

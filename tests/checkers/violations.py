@@ -94,14 +94,14 @@ def whole(history: History) -> Iterator[str]:
             if not is_whole(value):
                 yield f"corrupt value: {call.client} was given {value[:60]!r}"
     for row in history.left.values():
-        if not (tasks.is_of_a_group(row) or is_whole(row.value)):
-            yield f"corrupt value: {row.id} has {row.value[:60]!r}"
+        if not (tasks.is_of_a_group(row) or is_whole(row.data)):
+            yield f"corrupt value: {row.id} has {row.data[:60]!r}"
 
 
 def _values(call: Call) -> Iterator[bytes]:
     """Those that an answer has: answers to insertions have none, or as they were sent."""
     if isinstance(call.outcome, Claimed):
-        yield from (row.value for row in call.outcome.tasks)
+        yield from (row.data for row in call.outcome.tasks)
     elif call.kind == "deq" and isinstance(call.outcome, Numbered):
         yield call.outcome.body
     elif call.kind == "read" and call.status == DONE:

@@ -10,7 +10,7 @@ task for it, which saves a second entry: a direct handoff.
 """
 
 import sys
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
@@ -80,6 +80,7 @@ class Load(NamedTuple):
     key_bytes: int
     # Disk space left for new tasks, updated once a second. Unlimited for a backend without a local disk.
     disk_free_bytes: int = sys.maxsize
+    stored_bytes: int = 0  # the part of ``value_bytes`` that is on disk and not in memory
 
 
 class WorkerStatus(NamedTuple):
@@ -343,6 +344,14 @@ class Backend(Protocol):
 
         Raises:
             BackendError: ``unavailable``: no leader could confirm that the result is current.
+        """
+        ...
+
+    def load_values(self, rows: Sequence[TaskRow]) -> Awaitable[list[TaskRow | None]]:
+        """Return the rows with their values in memory, and None for each row whose value is damaged.
+
+        Outcomes, query results and exports need no such call. It is for rows that an event listener gets, which must
+        call this before it returns, because the values of deleted tasks do not stay on disk.
         """
         ...
 

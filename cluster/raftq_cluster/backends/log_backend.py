@@ -35,7 +35,7 @@ from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.backends.waiting_claims import WaitingClaims
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Claim, Operation, Tick
-from raftq_cluster.core.outcomes import NotDone, Outcome
+from raftq_cluster.core.outcomes import NotDone, Outcome, TaskRow
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
 
@@ -141,6 +141,9 @@ class LogBackend(ABC):
         _, (outcome,) = await submitted(self.submit, [Tick()])
         if isinstance(outcome, NotDone):
             raise BackendError(UNAVAILABLE, outcome.detail)
+
+    async def load_values(self, rows: Sequence[TaskRow]) -> list[TaskRow | None]:
+        return list(rows)  # all values are in memory
 
     def task_claims(self, id_: str) -> int | None:
         return self._machine.task_claims(id_)

@@ -42,6 +42,7 @@ from raftq_cluster.core.field_types import RATE_MARKER, Bounds, OptionalFields, 
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import EXPORTED
+from raftq_cluster.core.stored_value import Value
 from raftq_cluster.core.tables.stored_outcomes import unpack_outcome
 
 # Position of the outcome's number in a ``KEY`` record; the outcome's fields follow it.
@@ -62,6 +63,8 @@ def type_of(declared: Any) -> Any:
         return _array_type(
             "OptionalFields", required=(), optional=_layout_of(OptionalFields).fields
         )
+    if declared == Value:
+        return bytes  # a reference from outside could name the value of another task
     if _is_named_tuple(declared):
         return _named_tuple_type(declared)
     build = _TYPE_BUILDERS.get(get_origin(declared))

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq_cluster.core.field_types import Count, Moment, Number, OptionalTuple, ValueKind
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
+from raftq_cluster.core.stored_value import Stored, UnloadedValueError, Value
 
 # The values of ``FailedPart.part`` and ``FailedDoc.part``. A doc set is the docs of a namespace with the same key.
 INSERT: Final = "insert"
@@ -45,13 +46,15 @@ class TaskRow(NamedTuple):
 
     ``after`` has the ids of the tasks that this task waits for, separated by spaces. Until they have ended, the task's
     arrival time is in the year 9900. For ``optional``, see ``field_types.OptionalFields``.
+
+    ``value`` may be a reference to the disk, which only has a length. Use ``data`` for the bytes.
     """
 
     id: str
     version: Count
     queue: str
     at: Moment
-    value: bytes
+    value: Value
     kind: ValueKind
     claimant: str
     claims: Count
@@ -66,6 +69,14 @@ class TaskRow(NamedTuple):
     after: str = ""
     group: str = ""
     optional: OptionalTuple = ()
+
+    @property
+    def data(self) -> bytes:
+        """The bytes of the value. Raises ``UnloadedValueError`` if the backend has not loaded them."""
+        value = self.value
+        if isinstance(value, Stored):
+            raise UnloadedValueError(f"the value of task {self.id!a} is on disk")
+        return value
 
     def stored(self) -> tuple[Any, ...]:
         """Return the fields as a snapshot stores them: without ``optional`` if it is empty."""

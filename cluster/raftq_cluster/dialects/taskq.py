@@ -52,7 +52,7 @@ async def dequeue(context: Context, request: web.BaseRequest) -> web.StreamRespo
     rows = checked(outcome, index, Claimed).tasks
     if not rows:
         return _error_response(context, 500, numbered_tasks.NO_TASK, index)
-    body = b64encode(rows[0].value).decode()
+    body = b64encode(rows[0].data).decode()
     document = {"id": rows[0].serial, "queue": queue, "body": body}
     return _text_response(context, msgspec.json.encode(document).decode() + "\n", index)
 

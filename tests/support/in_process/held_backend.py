@@ -32,7 +32,7 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.operations import Operation
-from raftq_cluster.core.outcomes import NotDone, Outcome
+from raftq_cluster.core.outcomes import NotDone, Outcome, TaskRow
 from raftq_cluster.core.snapshots.snapshot import Record
 
 START_MS = 1_700_000_000_000
@@ -119,6 +119,9 @@ class HeldBackend:
         if self.read_failure is not None and not stale:
             raise self.read_failure
         return await self._memory.read(query, stale=stale)
+
+    async def load_values(self, rows: Sequence[TaskRow]) -> list[TaskRow | None]:
+        return await self._memory.load_values(rows)
 
     def task_claims(self, id_: str) -> int | None:
         return self._memory.task_claims(id_)

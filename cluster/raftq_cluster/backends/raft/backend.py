@@ -43,7 +43,7 @@ from raftq_cluster.backends.state_import import abandon, import_state, refuse_wh
 from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import CLAIM, RENEW, RESTRICTED, Claim, Operation, Tick, Verify
-from raftq_cluster.core.outcomes import Done, NotDone, Outcome
+from raftq_cluster.core.outcomes import Done, NotDone, Outcome, TaskRow
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
 
@@ -231,6 +231,9 @@ class RaftBackend:
         _, (outcome,) = await submitted(self.submit, [Tick()])
         if not isinstance(outcome, Done):
             raise StoppedError(f"no entry could be logged: {outcome}")
+
+    async def load_values(self, rows: Sequence[TaskRow]) -> list[TaskRow | None]:
+        return list(rows)
 
     def task_claims(self, id_: str) -> int | None:
         return None if self._node is None else self._node.applier.machine.task_claims(id_)

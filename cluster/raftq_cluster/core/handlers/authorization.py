@@ -63,7 +63,7 @@ def check_modification(
         task = tasks.get(id_)
         return "" if task is None else task.queue.name
 
-    required = required_permissions(modify, queue_of, lambda id_: tasks[id_].value)
+    required = required_permissions(modify, queue_of, lambda id_: tasks[id_].row().data)
     for task_id, permission, queue, is_source in required:
         if allows(grants, permission, queue):
             continue

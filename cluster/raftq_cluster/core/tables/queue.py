@@ -18,6 +18,7 @@ from raftq_cluster.core.compiler_hints import mypyc_attr
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
+from raftq_cluster.core.stored_value import Value
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.groups import GroupedReady
 from raftq_cluster.core.tables.prng import Prng
@@ -58,7 +59,7 @@ class Task(Item):
     id: str
     version: int
     at: int
-    value: bytes
+    value: Value
     created: int
     serial: int
     work: Work

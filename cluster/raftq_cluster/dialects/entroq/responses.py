@@ -20,7 +20,7 @@ def task_json(row: TaskRow) -> Json:
         "version": row.version,
         "atMs": str(row.at),
         "claimantId": row.claimant,
-        "value": _value(row.value, row.kind),
+        "value": _value(row.data, row.kind),
         "createdMs": str(row.created),
         "modifiedMs": str(row.modified),
         "claims": row.claims,

@@ -110,7 +110,7 @@ def _traits(row: TaskRow) -> Iterator[Trait]:
     if row.group:
         yield Trait("group", "", row.group)
     try:
-        value = decode(row.value) if row.kind == op.JSON else None
+        value = decode(row.data) if row.kind == op.JSON else None
     except (MsgspecError, ValueError):  # for example, a number that msgspec cannot represent
         return
     if not isinstance(value, dict):

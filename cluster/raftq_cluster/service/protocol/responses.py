@@ -70,7 +70,7 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
         if with_value and optional.headers:
             task.headers = decode_headers(optional.headers)
     if with_value:
-        _embed_value(task, row.value, row.kind, fmt)
+        _embed_value(task, row.data, row.kind, fmt)
     return task
 
 

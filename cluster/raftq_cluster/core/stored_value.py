@@ -1,0 +1,58 @@
+"""A reference to a task's value that this node keeps on disk; see ``backends/raft/values``.
+
+Which values are on disk differs between nodes. So the state machine may use only the length of a task's value, and the
+backend replaces references by bytes before they reach the service.
+"""
+
+from typing import Final, NamedTuple, TypeAlias
+
+_BITS: Final = 32
+_MASK: Final = 2**_BITS - 1
+
+
+class UnloadedValueError(TypeError):
+    """Code needs the bytes of a value that the backend has not loaded. This is a bug."""
+
+
+class ValueLocation(NamedTuple):
+    """Where a value is, and its CRC-32. Each field has 32 bits."""
+
+    file: int
+    offset: int
+    crc: int
+    size: int
+
+
+class Stored:
+    """Stands for the bytes of a value, of which it knows only the length. Immutable.
+
+    It is no subclass of ``bytes``, so that code which forgets to load the value fails, and mypy reports it.
+    """
+
+    __slots__ = ("packed",)
+
+    def __init__(self, packed: int) -> None:
+        self.packed = (
+            packed  # a ``ValueLocation`` as one integer, which needs a third of the memory
+        )
+
+    @classmethod
+    def at(cls, file: int, offset: int, crc: int, size: int) -> "Stored":
+        """Return the reference with these fields of ``ValueLocation``."""
+        return cls(((file << _BITS | offset) << _BITS | crc) << _BITS | size)
+
+    def __len__(self) -> int:
+        return self.packed & _MASK
+
+    @property
+    def file(self) -> int:
+        return self.packed >> 3 * _BITS
+
+    def location(self) -> ValueLocation:
+        packed = self.packed
+        return ValueLocation(
+            self.file, packed >> 2 * _BITS & _MASK, packed >> _BITS & _MASK, packed & _MASK
+        )
+
+
+Value: TypeAlias = bytes | Stored
