@@ -51,7 +51,7 @@ _TIME_FIELDS: Final = frozenset(
     }
 )  # fmt: skip
 # Times in which 0 means unknown or not applicable. It is printed as null.
-_OPTIONAL_TIME_FIELDS: Final = frozenset({"ended_at", "claimed_at", "first", "last"})
+_OPTIONAL_TIME_FIELDS: Final = frozenset({"since", "ended_at", "claimed_at", "first", "last"})
 
 
 def task_document(task: "Task", *, with_value: bool = True) -> Document:

@@ -119,3 +119,8 @@ def test_failures_retrying_hint_keeps_filters():
     assert ran.err.startswith(
         "7 more tasks have an error and will be retried: raftq failures mail --retrying --err boom\n"
     )
+
+
+def test_failures_why_prints_unknown_start_of_events_as_null():
+    ran = invoke(RecordingClient(failure=TOLD), "failures", "mail", "--why", "--err", "order")
+    assert json.loads(ran.out)["since"] is None
