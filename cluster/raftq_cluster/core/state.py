@@ -451,8 +451,8 @@ class State:
         if (effective := self.settings.resolve(queue.name)) == queue.effective:
             return
         self.save_queue(queue)
-        # A queue that waits for a rate token may have it already, although waiting claims have not been woken yet.
-        before = 0 if queue.name in self.rate_limits.waiting else queue.claimable_count(self.now_ms)
+        # A queue with limits may have a free slot or a rate token for which waiting claims have not been woken yet.
+        before = 0 if queue.is_limited else queue.claimable_count(self.now_ms)
         queue.apply_settings(effective)
         if (count := queue.claimable_count(self.now_ms)) > before:
             self.claims_to_wake[queue.name] = count

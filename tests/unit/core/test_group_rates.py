@@ -156,3 +156,15 @@ def test_import_begin_clears_pending_group_unthrottling(
     assert table.machine.is_behind()
     assert table.do(op.Import(op.IMPORT, "begin", "file", 9)) == Imported(0)
     assert not table.machine.is_behind()
+
+
+def test_throttled_group_wakes_at_the_same_time_with_and_without_an_entry() -> None:
+    table = table_of(*"xx", rate="1/h")
+    table.pass_ms(1)  # the next token is due between two wake-up times
+    assert taken(table) == ["x0"]
+    table.delete(table.task("x0"))
+    table.now_ms += 3_600_000
+    assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
+    assert taken(table) == []
+    table.pass_ms(rate_tokens.WAKE_MS - 1)
+    assert taken(table) == ["x1"]

@@ -1,7 +1,15 @@
 """How many tasks of a queue can be held at once, by whatever way they come to be held."""
 
 import pytest
-from tests.support.state_machine.task_table import TaskTable, change, claim, modify, renew, target
+from tests.support.state_machine.task_table import (
+    TaskTable,
+    change,
+    claim,
+    configure,
+    modify,
+    renew,
+    target,
+)
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
@@ -35,6 +43,15 @@ def test_max_running_announces_freed_slot(table: TaskTable) -> None:
     assert table.ready == {"/a": 1}
     table.pass_ms(30_000)
     assert table.ready == {"/a": 2}
+
+
+def test_max_running_announces_slot_freed_in_the_entry_that_removes_it(table: TaskTable) -> None:
+    table.do(op.Configure(op.CONFIGURE, "", b"", "/b", "fifo", None, None, max_running=1))
+    table.insert("/b", "held")
+    held = table.claim_one("/b")
+    table.insert("/b", "waiting")
+    table.entry(modify(deletes=[target(held)], claimant="w1"), configure("/b"))
+    assert table.ready == {"/b": 1}
 
 
 def test_max_running_suppresses_wakeups_at_limit(table: TaskTable) -> None:

@@ -93,7 +93,7 @@ class RateLimits:
                 buckets.put(name, rate.full_ms(empty_at_us), empty_at_us)
                 continue
             buckets.remove(name)
-            if name in self.throttled:  # it has all its tokens now
+            if is_overfull and name in self.throttled:  # it has all its tokens now
                 self.throttled.put(name, now_ms)
         return self.waiting.take_due(now_ms, _MAX_STEPS)
 
