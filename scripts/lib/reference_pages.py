@@ -22,7 +22,6 @@ from raftq_cluster.config.settings import OPTIONS, Option
 from raftq_cluster.core.handlers.leases import MAX_CLAIM_BYTES
 from raftq_cluster.core.tables.docs import MAX_EMPTY_SETS
 from raftq_cluster.core.tables.idempotency import MAX_KEY_BYTES as MAX_STORED_KEY_BYTES
-from raftq_cluster.core.tables.idempotency import MAX_KEYS
 from raftq_cluster.servers.http.limits import MAX_HEADER_BYTES
 from raftq_cluster.servers.http.openapi import openapi_document, openapi_text
 from raftq_cluster.servers.http.requests import MAX_PARAMETERS
@@ -71,8 +70,7 @@ _FIXED: Final = {
     "max_doc_key_bytes": (names.MAX_DOC_KEY_BYTES, "the key of a doc; any text without NUL"),
     "max_claim_bytes": (MAX_CLAIM_BYTES, "the docs in the response to a claim of docs: their values, and 350 bytes for each"),
     "max_empty_sets": (MAX_EMPTY_SETS, "sets without docs that are locked, or were locked recently"),
-    "max_stored_keys": (MAX_KEYS, "idempotency keys that the cluster remembers. Above it, only inserts are refused, and everything at twice as many"),
-    "max_stored_key_bytes": (MAX_STORED_KEY_BYTES, "memory for these keys and their stored responses; likewise"),
+    "max_stored_key_bytes": (MAX_STORED_KEY_BYTES, "memory for idempotency keys and their stored responses. Above it, only inserts are refused, and everything at twice as much"),
     "max_header_bytes": (MAX_HEADER_BYTES, "one header of a request"),
     "max_parameters": (MAX_PARAMETERS, "query parameters of a request"),
 }  # fmt: skip

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from tests.swarm.steps import Retry
@@ -54,6 +55,9 @@ class Binder:
         bound = self._bind(operation)
         if hasattr(bound, "fingerprint") and bound.key:
             fingerprint = blake2b(repr(bound).encode(), digest_size=FINGERPRINT_BYTES).digest()
+            # Derived from the hash, so that shrinking an episode keeps the choice.
+            if type(bound) is op.Modify and fingerprint[0] % 3 == 0:
+                fingerprint = DEDUPLICATE
             bound = self._sent[bound.key] = bound._replace(fingerprint=fingerprint)
         return bound
 

@@ -10,11 +10,14 @@ from functools import partial
 from typing import Any, ClassVar, Final
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.outcomes import (
     Claimed,
     DocsClaimed,
+    Done,
+    Modified,
     Outcome,
     Refused,
     Renewed,
@@ -219,6 +222,8 @@ class GuaranteeChecker:
                 require(isinstance(outcome, Refused), "a key is used for two requests", outcome)
         elif calls != self._handler_calls and _is_stored(outcome):
             self._responses[key] = (fingerprint, now_ms, outcome)
+            if fingerprint == DEDUPLICATE and isinstance(outcome, Modified):
+                self._responses[key] = (fingerprint, now_ms - now_ms % 1_000, Done())
         return outcome
 
     def _check_replay(self, operation: Any, first: Any, replay: Any) -> None:

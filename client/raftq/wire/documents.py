@@ -401,7 +401,7 @@ class ForgetRequest(Document):
     """Delete idempotency keys whose responses you have received, and end claims that wait under them.
 
     This is optional, because a key expires five minutes after its use. Use it if you send thousands of keyed requests
-    per second, because a node stores at most a million keys.
+    per second, because the memory for keys is limited (``max_stored_key_bytes``).
     """
 
     keys: Annotated[list[IdempotencyKey], Meta(min_length=1, max_length=1_000)]

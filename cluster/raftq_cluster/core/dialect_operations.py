@@ -1,4 +1,4 @@
-"""Operations and values that only the dialects need: TaskQ's integer ids, and EntroQ's ways to hold a task.
+"""Operations and values that only the dialects need: TaskQ's integer ids, EntroQ's holds, SQS's deduplication.
 
 A *dialect* is the protocol of another task queue that a node also speaks. Some fields and arrival modes in
 ``operations`` also apply only to dialects:
@@ -10,6 +10,8 @@ A *dialect* is the protocol of another task queue that a node also speaks. Some 
 - ``queues`` of Transact: pairs ``(id, queue)``. A task that is not in the given queue is treated as missing.
 - ``arrival`` of an Insert in a Transact: HOLD_UNTIL and LEASE act like AT and DELAY, and the task shows the inserting
   client as its claimant until it is claimed or changed. The task is not held, because its version is 0 (EntroQ).
+- ``fingerprint`` is ``DEDUPLICATE``: of a successful modification only the key is stored, and a retry gets ``Done``.
+  That takes a quarter of the memory, and suffices if the caller has chosen the ids (SQS).
 """
 
 from typing import Annotated, Final, NamedTuple
@@ -20,6 +22,8 @@ from raftq_cluster.core.field_types import Number
 SETTLE: Final = 4  # the ``kind`` of ``Settle``
 # An arrival mode. In a change, the caller holds the task until the time ``ms``; a past time releases the task now.
 HOLD_UNTIL: Final = 4
+
+DEDUPLICATE: Final = b"key only"  # a fingerprint; a hash of a request practically never equals it
 
 # What a settle operation does to a dequeued task.
 ACK: Final = "ack"

@@ -48,6 +48,7 @@ from raftq_cluster.service.waiters import Waiters
 
 FULL_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines that new tasks are refused
 MAX_QUICK_READ_IDS: Final = 16  # a query for more tasks counts as slow
+MIN_KEY_BYTES: Final = 256 * 2**20  # memory that idempotency keys may take on any node
 STOPPING: Final = NotDone("unavailable", "the node is stopping")
 
 # Timeout of the test write in ``can_commit``. A slow disk needs a tenth of this, and `raftq check` waits for 2 s.
@@ -436,6 +437,13 @@ class Service:
         load, limits = self._backend.load(), self.limits
         if load.value_bytes + load.tasks * TASK_BYTES >= limits.max_stored_bytes:
             return store_full("max_stored_bytes", limits.max_stored_bytes)
+        # The state machine's limit for keys is the same on all nodes, and too high for one with little memory.
+        if load.key_bytes > MIN_KEY_BYTES and load.key_bytes >= limits.max_stored_bytes:
+            return store_full(
+                "max_stored_bytes",
+                limits.max_stored_bytes,
+                ", and idempotency keys have reached it",
+            )
         if load.disk_free_bytes < limits.min_disk_free_bytes:
             full = store_full("min_disk_free_bytes", limits.min_disk_free_bytes)
             return full._replace(detail=f"the disk is nearly full: {full.detail}")

@@ -1,5 +1,6 @@
 """Idempotency keys: the same request gets the same answer, for a window of log time."""
 
+import tracemalloc
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from tests.unit.core.test_state_import import fresh, moved
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
+from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.handlers.state_import import discard
 from raftq_cluster.core.outcomes import Claimed, Done, Modified, Refused, Transacted
 from raftq_cluster.core.restore import restore
@@ -207,13 +209,18 @@ def test_forget_out_of_order_keeps_expiry_of_other_keys() -> None:
 def test_full_key_table_rejects_new_keys_and_serves_known_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
     table = TaskTable()
     first = table.do(INSERT)
+    limit = table.machine.keys.size_bytes
+    monkeypatch.setattr(idempotency, "MAX_KEY_BYTES", limit)
     other = modify(inserts=[op.Insert("/a", "y")], key="other")
     refused = table.do(other)
     assert refused == Refused(
-        "store_full", "the limit max_stored_keys is 1", (), "max_stored_keys", 1
+        "store_full",
+        f"the limit max_stored_key_bytes is {limit}",
+        (),
+        "max_stored_key_bytes",
+        limit,
     )
     assert table.do(INSERT) == first
     assert isinstance(table.do(other._replace(key="")), Modified)
@@ -225,7 +232,7 @@ def test_full_key_table_lets_running_work_finish(
     table = TaskTable()
     table.insert("/a", "x")
     table.do(configure("/b", paused=True, key="k1"))
-    monkeypatch.setattr(idempotency, "MAX_KEYS", 2)
+    monkeypatch.setattr(idempotency, "MAX_KEY_BYTES", 900)
     (held,) = table.do(claim("/a", key="k2")).tasks
     assert refusal_code(table.do(INSERT)) == "store_full"
     ((renewed,), _) = table.do(renew(target(held), key="k3"))
@@ -236,7 +243,7 @@ def test_full_key_table_lets_running_work_finish(
 def test_full_key_table_rejects_restricted_insert(monkeypatch: pytest.MonkeyPatch) -> None:
     table = TaskTable()
     table.do(configure("/b", paused=True, key="k1"))
-    monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
+    monkeypatch.setattr(idempotency, "MAX_KEY_BYTES", table.machine.keys.size_bytes)
     inner = INSERT._replace(key="", fingerprint=b"")
     guarded = op.Restricted(op.RESTRICTED, "k2", b"", (("/a", permissions.INSERT),), inner)
     assert refusal_code(table.do(guarded)) == "store_full"
@@ -248,7 +255,7 @@ def test_full_key_table_rejects_doc_insert_but_not_doc_delete(
     table = TaskTable()
     table.do(transact(doc_inserts=[doc("d", "k")]))
     table.do(configure("/b", paused=True, key="k1"))
-    monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
+    monkeypatch.setattr(idempotency, "MAX_KEY_BYTES", table.machine.keys.size_bytes)
     more = transact(key="k2", doc_inserts=[doc("e", "k")])
     assert refusal_code(table.do(more)) == "store_full"
     done = table.do(transact(key="k3", doc_deletes=[op.DocTarget("/ns", "d", 0)]))
@@ -270,7 +277,7 @@ def test_cached_outcome_of_large_batch_is_compact_and_complete() -> None:
 def test_full_key_table_rejection_is_not_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     table = TaskTable()
     table.do(configure("/a", paused=True, key="first"))
-    monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
+    monkeypatch.setattr(idempotency, "MAX_KEY_BYTES", table.machine.keys.size_bytes)
     assert refusal_code(table.do(INSERT)) == "store_full"
     table.do(op.Forget(op.FORGET, ("first",)))
     assert isinstance(table.do(INSERT), Modified)
@@ -419,3 +426,26 @@ def test_snapshot_keeps_keys_of_discarded_state(
     for _ in range(20):
         table.pass_ms(1)
     assert restore(snapshot).digest() == then
+
+
+def test_deduplicated_insert_stores_only_its_key() -> None:
+    table = TaskTable()
+    insert = INSERT._replace(fingerprint=DEDUPLICATE)
+    assert isinstance(table.do(insert), Modified)
+    table.pass_ms(idempotency.WINDOW_MS - 1_000)
+    assert table.do(insert._replace(inserts=[op.Insert("/a", "y")])) == Done()
+    assert len(table.machine.tasks) == 1
+
+
+def test_key_table_sustains_sqs_rate_within_its_memory_estimate() -> None:
+    table, sends, fingerprint = idempotency.IdempotencyTable(), 6_000, DEDUPLICATE
+    tracemalloc.start()
+    try:
+        for number in range(sends):
+            table.add(f"{number:032x}", fingerprint, 10**12 + number, Modified((), ()))
+        used_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert used_bytes <= table.size_bytes
+    keys = idempotency.MAX_KEY_BYTES // (table.size_bytes // sends)
+    assert keys // (idempotency.WINDOW_MS // 1_000) >= 22_000

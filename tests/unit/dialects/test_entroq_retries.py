@@ -11,6 +11,7 @@ from raftq_cluster.backends.api import ReadResult
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused
+from raftq_cluster.dialects.attempts import SPENT_KEYS_BATCH
 from raftq_cluster.dialects.entroq import retries
 from raftq_cluster.dialects.entroq.handlers import METHODS, Call
 from raftq_cluster.dialects.entroq.retries import RetryingCaller
@@ -199,7 +200,7 @@ async def test_retrying_caller_gives_up_at_timeout(monkeypatch: pytest.MonkeyPat
 async def test_retrying_caller_forgets_spent_keys_in_batches() -> None:
     service = Troubled()
     caller = RetryingCaller()
-    for _ in range(retries.SPENT_KEYS_BATCH + 1):
+    for _ in range(SPENT_KEYS_BATCH + 1):
         await do(service, caller, "Modify", inserts=[{"queue": "/q"}])
     assert [asked[0][0] for asked in service.asked].count(op.FORGET) == 1
     assert service.load().keys == 1
@@ -208,7 +209,7 @@ async def test_retrying_caller_forgets_spent_keys_in_batches() -> None:
 async def test_retrying_caller_forgets_keys_with_their_token() -> None:
     services, caller = [Troubled(), Troubled()], RetryingCaller()
     services[0].tenant = "ada"
-    for service in services * (retries.SPENT_KEYS_BATCH + 1):
+    for service in services * (SPENT_KEYS_BATCH + 1):
         await do(service, caller, "Modify", inserts=[{"queue": "/q"}])
     assert [service.load().keys for service in services] == [1, 1]
 

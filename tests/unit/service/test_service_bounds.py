@@ -73,6 +73,15 @@ class NearlyFullDisk(HeldBackend):
         return super().load()._replace(disk_free_bytes=99)
 
 
+async def test_keys_above_memory_limit_reject_inserts(monkeypatch):
+    monkeypatch.setattr("raftq_cluster.service.service.MIN_KEY_BYTES", 0)
+    service = Service(HeldBackend(), Limits(max_stored_bytes=TASK_BYTES + 100))
+    await service.run([insert("a")._replace(key="k")])
+    _, (outcome,) = await service.run([insert("b")])
+    assert outcome.code == "store_full"
+    assert "idempotency keys" in outcome.detail
+
+
 async def test_low_disk_rejects_inserts_and_allows_claims():
     service = Service(NearlyFullDisk(), Limits(min_disk_free_bytes=100))
     _, (inserted, claimed) = await service.run([insert("x"), claim("/a")])

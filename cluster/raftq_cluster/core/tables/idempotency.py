@@ -2,13 +2,16 @@
 
 A record is deleted after ``WINDOW_MS`` of log time, or when the caller acknowledges the response. It is never
 evicted earlier, because a retry would then be executed twice. So if the table is full, new tasks are refused.
-Existing tasks can still be claimed, renewed and finished, until the table reaches twice its limits.
+Existing tasks can still be claimed, renewed and finished, until the table reaches twice its limit.
 
 Each access token has its own keys. So an operation carries a *full key*: the client's key, a space, and the token's
 name, as in "order-7 shop". Without a token, it is only the client's key.
 
 A "*" (``UNLIMITED``) before the name marks a token that has all permissions. Every other token has a quota:
 half of ``MAX_KEY_BYTES`` for requests that only insert, and three quarters for other requests.
+
+SQS clients send a key with every message and never acknowledge it. So a record with the fingerprint ``DEDUPLICATE`` has
+no outcome, and expires at a full second. Those of one token and second are then equal, and share one object.
 
 Records are grouped into blocks. A snapshot copies only the list of blocks at its start, because copying a million keys
 would take too long.
@@ -19,8 +22,9 @@ from collections.abc import MutableMapping
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
+from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.operations import UNLIMITED, Operation, is_new_work
-from raftq_cluster.core.outcomes import Outcome, Refused, store_full
+from raftq_cluster.core.outcomes import Done, Modified, Outcome, Refused, store_full
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
 from raftq_cluster.core.tables.stored_outcomes import (
     REPLAYED_CLAIM,
@@ -30,8 +34,8 @@ from raftq_cluster.core.tables.stored_outcomes import (
 )
 
 WINDOW_MS: Final = 300_000  # retries come within seconds; five minutes outlast a failover by far
-MAX_KEYS: Final = 1_000_000
-MAX_KEY_BYTES: Final = 256 * 2**20
+# Enough for 22,000 SQS sends a second, which is more than a node can serve (``scripts/bench http-cpu``).
+MAX_KEY_BYTES: Final = 2**30
 # Expired records that one entry deletes at most. This is more than an entry adds; a limit is needed because all records
 # can expire at once after an import.
 MAX_EXPIRED: Final = 5_000
@@ -43,6 +47,7 @@ FINGERPRINT_BYTES: Final = 8
 
 _STAR: Final = ord(UNLIMITED)
 _RECORD_BYTES: Final = 300  # estimated memory of a record without its key and outcome
+_SHARED_RECORD_BYTES: Final = 130  # the same for a record that keys share
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
@@ -82,7 +87,15 @@ class Block:
 class IdempotencyTable:
     """All keys, the oldest first."""
 
-    __slots__ = ("_block_of", "_blocks", "_bytes_by_token", "_last", "copies", "size_bytes")
+    __slots__ = (
+        "_block_of",
+        "_blocks",
+        "_bytes_by_token",
+        "_last",
+        "_shared",
+        "copies",
+        "size_bytes",
+    )
 
     def __init__(self, copies: CopyOnWrite | None = None) -> None:
         self.copies = copies  # for the newest snapshot in progress
@@ -90,10 +103,10 @@ class IdempotencyTable:
         # Not a plain dict, because getting a dict's first item is slow after many deletions from its front.
         self._blocks: OrderedDict[Block, None] = OrderedDict()
         self._last = self._add_block()
+        # The distinct ``DEDUPLICATE`` records of the last block.
+        self._shared: dict[IdempotencyRecord, IdempotencyRecord] = {}
         self.size_bytes = 0
-        # Bytes used by each token that has a quota. This also limits its number of keys, because each record counts at
-        # least ``_RECORD_BYTES``.
-        self._bytes_by_token: dict[bytes, int] = {}
+        self._bytes_by_token: dict[bytes, int] = {}  # of the tokens that have a quota
 
     def __len__(self) -> int:
         return len(self._block_of)
@@ -104,14 +117,12 @@ class IdempotencyTable:
 
     def refusal(self, operation: Operation) -> Refused | None:
         """Return a refusal if there is no capacity for an operation's key. New work is refused before other work."""
-        if len(self) < MAX_KEYS and self.size_bytes < MAX_KEY_BYTES // 2:
+        if self.size_bytes < MAX_KEY_BYTES // 2:
             return None  # below all of the limits and quotas that follow
         if is_new_work(operation):
-            max_keys, max_bytes, quota = MAX_KEYS, MAX_KEY_BYTES, MAX_KEY_BYTES // 2
+            max_bytes, quota = MAX_KEY_BYTES, MAX_KEY_BYTES // 2
         else:
-            max_keys, max_bytes, quota = 2 * MAX_KEYS, 2 * MAX_KEY_BYTES, 3 * MAX_KEY_BYTES // 4
-        if len(self) >= max_keys:
-            return store_full("max_stored_keys", max_keys)
+            max_bytes, quota = 2 * MAX_KEY_BYTES, 3 * MAX_KEY_BYTES // 4
         if self.size_bytes >= max_bytes:
             return store_full("max_stored_key_bytes", max_bytes)
         full_key: str = operation[1]  # type: ignore[assignment,misc] # only operations with a key get here
@@ -123,8 +134,11 @@ class IdempotencyTable:
 
     def add(self, key: str, fingerprint_and_token: bytes, now_ms: int, outcome: Outcome) -> None:
         """Store an outcome under an unused key from ``record_key``."""
+        own_bytes = _RECORD_BYTES
+        if type(outcome) is Modified and fingerprint_and_token.startswith(DEDUPLICATE):
+            outcome, own_bytes, now_ms = Done(), _SHARED_RECORD_BYTES, now_ms - now_ms % 1_000
         kind, fields, size_bytes = pack_outcome(outcome)
-        size_bytes += _RECORD_BYTES + len(key)
+        size_bytes += own_bytes + len(key)
         record = (fingerprint_and_token, now_ms + WINDOW_MS, size_bytes, kind, fields)
         self.restore(key, _new(IdempotencyRecord, record))
 
@@ -133,11 +147,14 @@ class IdempotencyTable:
         block = self._last
         if len(block.records) >= BLOCK_RECORDS:
             block = self._last = self._add_block()
+            self._shared.clear()
+        stored = record.fingerprint_and_token
+        if stored.startswith(DEDUPLICATE):
+            record = self._shared.setdefault(record, record)
         save_before_change(self.copies, block)
         block.records[key] = record
         self._block_of[key] = block
         self.size_bytes += record.size_bytes
-        stored = record.fingerprint_and_token
         token_has_quota = len(stored) > FINGERPRINT_BYTES and stored[FINGERPRINT_BYTES] != _STAR
         if token_has_quota:
             token = stored[FINGERPRINT_BYTES:]

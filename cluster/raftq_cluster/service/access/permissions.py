@@ -210,6 +210,8 @@ def _with_token_key(caller: Caller, operation: Any) -> Operation:
 
 def _token_key_and_fingerprint(caller: Caller, operation: Any) -> tuple[str, bytes]:
     """Bind the key and the fingerprint to the token, so that another token cannot use that key to get a replay."""
+    if operation.fingerprint == dialect.DEDUPLICATE:  # the state machine must recognize it
+        return operation.key + caller.key_suffix, dialect.DEDUPLICATE
     fingerprint = blake2b(
         operation.fingerprint, digest_size=_FINGERPRINT_BYTES, key=caller.name.encode()
     ).digest()
