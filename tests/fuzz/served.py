@@ -23,7 +23,6 @@ from raftq_cluster.servers.http.application import Application
 from raftq_cluster.servers.http.connection import Connection as HttpConnection
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.servers.http.limits import Timeouts as HttpTimeouts
-from raftq_cluster.servers.http.requests import BodyReader
 from raftq_cluster.servers.http.responses import Responses
 from raftq_cluster.servers.text.connection import AckTerminator, Connection
 from raftq_cluster.servers.text.limits import Timeouts
@@ -83,12 +82,12 @@ class Served:
 
     def open_http(self) -> None:
         """Make the HTTP server."""
-        timeouts, limits = HttpTimeouts(), self.service.limits
+        timeouts = HttpTimeouts()
         self._responses = responses = Responses("n1", lambda: self.service.status().index)
         self._http_guard = ConnectionLimits(10, timeouts)
         context = Context(
             service=self.service, authenticator=self.authenticator, responses=responses,
-            bodies=BodyReader(limits.max_body_bytes, timeouts.body_s), limits=self._http_guard,
+            limits=self._http_guard,
             metrics=Metrics("0"),
         )  # fmt: skip
         application = Application(context, dialects.ALL.over_http)

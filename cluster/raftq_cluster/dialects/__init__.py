@@ -7,18 +7,26 @@ from typing import Final
 from raftq_cluster.dialects import taskq
 from raftq_cluster.dialects.entroq import routes as entroq
 from raftq_cluster.dialects.entroq.retries import RetryingCaller
-from raftq_cluster.servers.http.context import Context, Dialects
+from raftq_cluster.observability.metrics import Metrics
+from raftq_cluster.servers.admission import AdmissionControl
+from raftq_cluster.servers.connection_limits import ConnectionLimits
+from raftq_cluster.servers.http.context import Dialect, Dialects
+from raftq_cluster.servers.http.limits import Timeouts
 
 
-def _entroq_over_grpc(context: Context) -> Callable[[], asyncio.Protocol]:
+def _entroq_over_grpc(
+    admission: AdmissionControl, limits: ConnectionLimits[Timeouts], metrics: Metrics
+) -> Callable[[], asyncio.Protocol]:
     caller = RetryingCaller()
 
     def connect() -> asyncio.Protocol:
         from raftq_cluster.dialects.entroq.grpc_connection import GrpcConnection  # noqa: PLC0415 - h2 is optional
 
-        return GrpcConnection(context, caller)
+        return GrpcConnection(admission, limits, metrics, caller)
 
     return connect
 
 
-ALL: Final = Dialects((taskq.handlers, entroq.handlers), _entroq_over_grpc)
+ALL: Final = Dialects(
+    (Dialect("taskq", taskq.routes), Dialect("entroq", entroq.routes)), _entroq_over_grpc
+)

@@ -73,7 +73,8 @@ class ConnectionLimits(Generic[T]):
         self.is_draining = False
         self.all_closed = asyncio.Event()  # set while no connection is open
         self.all_closed.set()
-        self._requires_token = requires_token
+        self.initial_tenant: Final = None if requires_token else NO_TOKEN
+        """The tenant of a new connection."""
         self._slots = Quota("max_connections", max_connections, "too many connections")
         self._unauthenticated: PendingConnections[LimitedConnection] = PendingConnections()
         self._served: set[LimitedConnection] = set()
@@ -159,7 +160,7 @@ class ConnectionLimits(Generic[T]):
 
     def _take_slot(self, connection: LimitedConnection) -> Refused | None:
         """Count a new connection against the limit, closing an unauthenticated one if necessary."""
-        if not self._requires_token:
+        if self.initial_tenant is not None:
             connection.tenant = NO_TOKEN
             return self._slots.acquire(NO_TOKEN)
         if self._slots.used + len(self._unauthenticated) >= self._slots.total:

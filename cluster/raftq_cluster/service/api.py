@@ -11,6 +11,7 @@ called before they return. The text server uses them, because they need no corou
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol
 
 from raftq.wire.export_file import AbandonReply, ImportReply
@@ -67,6 +68,14 @@ class ServiceApi(Protocol):
 
     def new_id(self) -> str:
         """Return a new task id."""
+        ...
+
+    def check_token(self) -> None:
+        """Raise the ``Refusal`` ``unauthenticated`` if the client has no valid token, or no longer has one."""
+        ...
+
+    def while_authorized(self) -> AbstractAsyncContextManager[None]:
+        """Return a context for a wait. It ends the wait with a ``Refusal`` if the token expires or loses a permission."""
         ...
 
     def status(self) -> Status:

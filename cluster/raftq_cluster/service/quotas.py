@@ -11,12 +11,13 @@ from typing import Final
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import refusal_of
-from raftq_cluster.service.slow_requests import FairScheduler
+from raftq_cluster.service.slow_requests import FairScheduler, ThreadScheduler
 
 NO_TOKEN: Final = ""  # the tenant of everything on a node without tokens
 MOST: Final = (7, 8)  # 7/8: for resources that normal clients may use heavily
 HALF: Final = (1, 2)  # 1/2: for resources that normal clients use little of
-MAX_UNAUTHENTICATED_BYTES: Final = 16 * 2**20  # total size of requests from clients without a token
+# The total size of the requests of clients without a token, and that of their responses.
+MAX_UNAUTHENTICATED_BYTES: Final = 16 * 2**20
 # Slow queries that one tenant can run at the same time. Each can block the event loop for some milliseconds.
 MAX_SLOW_READS: Final = 4
 
@@ -130,11 +131,11 @@ class Reservation:
             self._limit.count(self.tenant, amount - self.amount)
             self.amount = amount
 
-    def transfer_to(self, tenant: str) -> None:
-        """Transfer the amount held to another tenant."""
+    def transfer_to(self, limit: Quota, tenant: str) -> None:
+        """Transfer the amount held to another quota or tenant."""
         amount = self.amount
         self.release()
-        self.tenant = tenant
+        self._limit, self.tenant = limit, tenant
         self.set(amount)
 
     def release(self) -> None:
@@ -170,6 +171,11 @@ class Quotas:
             "too many responses have not been read yet",
             HALF,
         )
+        self.unread_unauthenticated = Quota(
+            "max_sending_bytes",
+            min(MAX_UNAUTHENTICATED_BYTES, limits.max_sending_bytes),
+            "too many responses without a token have not been read yet",
+        )
         self.exports = Quota("max_exports", limits.max_exports, "other exports are running")
         self.slow_reads: dict[str, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(MAX_SLOW_READS)
@@ -179,3 +185,13 @@ class Quotas:
         """Lets one slow query or dry run start in each iteration of the event loop."""
         self.write_scheduler = FairScheduler()
         """The same for modifications with many parts, and for long batches of the text protocol."""
+        self.thread_scheduler = ThreadScheduler()
+        """Runs the translation of large messages in threads."""
+
+    def received_by(self, tenant: str | None) -> Quota:
+        """Return the quota for the requests of a connection. ``tenant`` is None while it is unauthenticated."""
+        return self.received_unauthenticated if tenant is None else self.received
+
+    def unread_by(self, tenant: str | None) -> Quota:
+        """Return the quota for the responses of a connection. ``tenant`` is None while it is unauthenticated."""
+        return self.unread_unauthenticated if tenant is None else self.unread

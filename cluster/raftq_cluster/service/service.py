@@ -12,6 +12,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
@@ -117,6 +118,13 @@ class Service:
         self.drain()
         await self.collector.stop()
         await self._backend.stop()
+
+    def check_token(self) -> None:
+        """Do nothing, because the clients of this class need no token."""
+
+    def while_authorized(self) -> AbstractAsyncContextManager[None]:
+        """Return a context that does nothing, because the clients of this class need no token."""
+        return nullcontext()
 
     # --- operations ---------------------------------------------------------------------------
 

@@ -10,11 +10,16 @@ requests of all other clients. On a node without tokens, the only tenant is "", 
 import asyncio
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
+from weakref import WeakValueDictionary
 
 MAX_IN_PROGRESS: Final = 4  # requests of one tenant between ``began`` and ``ended``
+# Threads that all tenants can use together. The rest of the event loop's pool is for snapshots and identity providers.
+MAX_THREADS: Final = 2
+
+T = TypeVar("T")
 
 
 class FairScheduler:
@@ -88,6 +93,32 @@ class FairScheduler:
         finally:
             # After ``start``, so that a coroutine that it wakes calls ``began`` before the next slot is granted.
             self._close_slot()
+
+
+class ThreadScheduler:
+    """Runs work that is too long for the event loop in threads: one call per tenant at a time, round-robin."""
+
+    def __init__(self) -> None:
+        self._threads = asyncio.Semaphore(MAX_THREADS)
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def run(self, tenant: str, function: Callable[[], T]) -> T:
+        """Call ``function`` in a thread, and return its result.
+
+        A thread cannot be stopped, so a cancellation takes effect only when the thread has ended. Until then the caller
+        keeps its quotas, and a client gains nothing by cancelling its requests.
+        """
+        async with self._locks.setdefault(tenant, asyncio.Lock()), self._threads:
+            result = asyncio.get_running_loop().run_in_executor(None, function)
+            try:
+                await asyncio.wait([result])
+            except asyncio.CancelledError:
+                while not result.done():
+                    with suppress(asyncio.CancelledError):
+                        await asyncio.wait([result])
+                result.exception()  # retrieve it, or asyncio logs it
+                raise
+            return result.result()
 
 
 def _grant(slot: asyncio.Future[None]) -> None:

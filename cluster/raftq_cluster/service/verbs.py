@@ -94,10 +94,10 @@ async def call(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> R
         Refusal: the request was refused or has failed, or its outcome is unknown.
     """
     if isinstance(verb, QueryVerb) or not verb.is_operation(document):
-        if service.shards is not None:
-            return await service.shards.ask(service, verb, document, fmt)
-        run = verb.run if isinstance(verb, QueryVerb) else _dry_run
-        return await run(service, document, fmt)
+        if not verb.wait_ms(document):
+            return await _query(service, verb, document, fmt)
+        async with service.while_authorized():
+            return await _query(service, verb, document, fmt)
     operation = verb.build(service, document, fmt)
     wait_ms = verb.wait_ms(document)
     if wait_ms and isinstance(operation, Claim):
@@ -105,6 +105,14 @@ async def call(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> R
     else:
         index, (outcome,) = await service.run([operation])
     return index, verb.render(index, outcome, fmt)
+
+
+async def _query(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> Result:
+    service.check_token()  # also updates the permissions that are forwarded to other shards
+    if service.shards is not None:
+        return await service.shards.ask(service, verb, document, fmt)
+    run = verb.run if isinstance(verb, QueryVerb) else _dry_run
+    return await run(service, document, fmt)
 
 
 async def _dry_run(service: ServiceApi, document: wire.ModifyRequest, fmt: Format) -> Result:

@@ -12,14 +12,18 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
+import grpc
 import pytest
+from google.protobuf import json_format
 from tests.support.auth import permissions_matrix
 from tests.support.auth.permissions_matrix import ALL, Requirement, Rule
 from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process import http_node, text_node
 from tests.support.in_process.node import ELSEWHERE
+from tests.support.protocols import grpc_peer
 
 from raftq.wire.formats import decode, encode
+from raftq_cluster import dialects
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.core.permissions import Grants, covers
@@ -101,17 +105,35 @@ async def over_text(tokens: Tokens, how: Any) -> AsyncIterator[tuple[Any, Ask]]:
         yield node, ask
 
 
+@asynccontextmanager
+async def over_grpc(tokens: Tokens, _how: Any) -> AsyncIterator[tuple[Any, Ask]]:
+    async with http_node.serving(tokens=tokens.store) as node, grpc_peer.connected(node) as channel:
+
+        async def ask(name: str, request: Any) -> str:
+            message = grpc_peer.message(grpc_peer.SERVICE.methods_by_name[name].input_type.name)
+            json_format.ParseDict(request, message)
+            metadata = ((BEARER[0].lower(), BEARER[1]),)
+            try:
+                reply = await grpc_peer.call(channel, name, message, metadata=metadata)
+            except grpc.aio.AioRpcError as error:
+                return f"{error.code().name.lower()} {error.details()}"
+            return str(json_format.MessageToJson(reply))
+
+        yield node, ask
+
+
 def called(name: str, document: Any) -> str:
     body = json.dumps(document)
     return f"call {name} {len(body)} {body}"
 
 
-# How to serve and ask it, its rules, and the table of its verbs.
+# Each name begins with that of its ``Dialect``. How to serve and ask it, its rules, and the table of its verbs.
 PROTOCOLS: Final[dict[str, tuple[Any, Any, dict[str, tuple[Rule, ...]], Iterable[str]]]] = {
     "http": (over_http, ask_verb, permissions_matrix.VERBS, VERBS),
     "text": (over_text, called, permissions_matrix.VERBS, VERBS),
     "entroq-rest": (over_http, ask_rest, permissions_matrix.ENTROQ, METHODS),
     "entroq-connect": (over_http, ask_connect, permissions_matrix.ENTROQ, METHODS),
+    "entroq-grpc": (over_grpc, None, permissions_matrix.ENTROQ_OVER_GRPC, METHODS),
     "taskq": (
         over_http,
         ask_path,
@@ -144,6 +166,12 @@ PERMISSIONS: Final = [(frozenset({permission}), False) for permission in sorted(
     (ALL - {permission}, True) for permission in sorted(ALL)
 ]
 UNAUTHENTICATED: Final = {"ping", "help"}
+
+
+async def test_permission_rules_cover_every_protocol() -> None:
+    assert dialects.ALL._fields == ("over_http", "over_http2")  # the second is "entroq-grpc"
+    served = {dialect.name for dialect in dialects.ALL.over_http}
+    assert served <= {name.partition("-")[0] for name in PROTOCOLS}, "add the dialect to PROTOCOLS"
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)

@@ -16,12 +16,15 @@ from tests.support.client.recording_client import RecordingClient
 from raftq.cli.suggestions import warn_if_unknown_path, warn_if_unknown_queue
 from raftq.wire.formats import decode, encode
 from raftq_cluster.auth.policy_agent import PolicyAgent
+from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
+from raftq_cluster.core import queries
 from raftq_cluster.core.queries import Queues
 from raftq_cluster.service.access import opa
 from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.access.opa import PolicyService
 from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.refusals import Refusal
@@ -61,6 +64,59 @@ async def room_with(folder: Path, url: str) -> AsyncIterator[Room]:
     yield room
     await room.service.stop()
     await room.agent.close()
+
+
+class MailAgent(PolicyAgent):
+    """Allows all namespaces, and the queues below /mail/ except /mail/secret."""
+
+    async def allows(self, principal: Any, claimant: str, requirements: Any) -> bool:
+        return all(
+            is_namespace or (name.startswith("/mail/") and name != "/mail/secret")
+            for _, name, is_namespace in requirements
+        )
+
+
+SECRET = {"id": "S", "version": 0}
+ANY_DOC = {"namespace": "/*", "id": "d", "version": 0}
+
+
+@pytest.mark.parametrize(
+    ("verb", "fields"),
+    [
+        ("claim", {"queues": ["/mail/secret", "/mail/*"]}),
+        ("claim", {"queues": ["/mail/secret", "/mail/*"], "wait_ms": 1}),
+        ("modify", {"inserts": [{"queue": "/mail/secret"}, {"queue": "/mail/*"}]}),
+        (
+            "modify",
+            {"inserts": [{"queue": "/bank"}], "doc_inserts": [{"namespace": "/*", "key": "k"}]},
+        ),
+        ("modify", {"changes": [SECRET], "doc_changes": [ANY_DOC]}),
+        ("modify", {"deletes": [SECRET], "doc_deletes": [ANY_DOC]}),
+        ("modify", {"depends": [SECRET], "doc_depends": [ANY_DOC]}),
+        ("claim_docs", {"sets": [{"namespace": "/*", "key": "k"}]}),
+        ("tasks", {"queue": "/mail/*"}),
+    ],
+)
+async def test_policy_agent_never_grants_name_as_pattern(
+    tmp_path: Path, verb: str, fields: dict[str, Any]
+) -> None:
+    room = Room(tmp_path, MailAgent(""))
+    await room.service.start()
+    assert await room.ask("ops", "modify", inserts=[{"queue": "/mail/secret", "id": "S"}]) == "ok"
+    assert (await room.ask("bob", verb, **fields)).startswith("403")
+    await room.service.stop()
+
+
+async def test_listing_takes_name_with_star_literally(tmp_path: Path) -> None:
+    room = Room(tmp_path, MailAgent(""))
+    await room.service.start()
+    await room.ask("ops", "modify", inserts=[{"queue": "/mail/secret"}, {"queue": "/mail/*"}])
+    query = queries.Queues((), ("/mail/secret", "/mail/*"), 10)
+    assert (await room.enter("bob").read(query)).value == []
+    reader = AuthorizedService(room.service, Principal("r", parse_grants(["read:/mail/*"])))
+    rows = (await reader.read(query._replace(names=("/mail/*",)))).value
+    assert [row.name for row in rows] == ["/mail/*"]
+    await room.service.stop()
 
 
 async def test_policy_agent_applies_entroq_policies(tmp_path: Path) -> None:

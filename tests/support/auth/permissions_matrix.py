@@ -147,6 +147,13 @@ ENTROQ: Final[dict[str, tuple[Rule, ...]]] = {
     "NamespaceStats": (sees({}),),
 }
 
+# gRPC has the same handlers, so one rule for each shows that they get the token's service. It serves protocol 1.
+ENTROQ_OVER_GRPC: Final = {name: rules[:1] for name, rules in ENTROQ.items()} | {
+    "ClaimDocs": (
+        requires({"claimQuery": {"claimant": "me", "durationMs": 9_000, **SET}}, "claim"),
+    )
+}
+
 # dialects/taskq.py: by the handler's name
 TASKQ: Final[dict[str, tuple[Rule, ...]]] = {
     "enqueue": (requires(("POST", "/apps/taskq/{}/tasks", "Q"), "insert"),),

@@ -8,6 +8,8 @@ import asyncio
 import re
 import time
 from contextlib import suppress
+from functools import partial
+from itertools import chain
 from typing import Final, cast
 
 from h2.config import H2Configuration
@@ -26,6 +28,7 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 from hyperframe.frame import GoAwayFrame
 
+from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.dialects.entroq.grpc_methods import (
     HEALTH,
     SERVICE,
@@ -38,15 +41,21 @@ from raftq_cluster.dialects.entroq.handlers import Call
 from raftq_cluster.dialects.entroq.protobuf import rpcs
 from raftq_cluster.dialects.entroq.requests import UnsupportedError
 from raftq_cluster.dialects.entroq.retries import RetryingCaller
-from raftq_cluster.servers.http.authentication import HEADER, service_of_token
-from raftq_cluster.servers.http.context import Context
+from raftq_cluster.observability.metrics import Metrics
+from raftq_cluster.servers.admission import AdmissionControl
+from raftq_cluster.servers.connection_limits import ConnectionLimits
+from raftq_cluster.servers.http.admission import HEADER, parse_authorization
+from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.quotas import NO_TOKEN, Reservation
-from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of
+from raftq_cluster.service.refusals import Refusal, over_limit
 
 # The most concurrent streams on one connection. It is high, so that waiting claims leave capacity for the calls that
 # finish tasks. It is not higher, because h2 counts all open streams whenever a new one opens.
 MAX_STREAMS: Final = 2_000
+MAX_ANONYMOUS_STREAMS: Final = 8  # concurrent health checks without a token on one connection
+# The memory of a call without its headers and its message. If it were not charged, calls would cost their token nothing.
+STREAM_BYTES: Final = 4 * 2**10
 WINDOW_BYTES: Final = 2**20  # the flow-control window for data from the client
 MAX_HEADERS_BYTES: Final = 16 * 2**10
 # The interval between pings while calls are open, because proxies end a call that is silent for a minute.
@@ -74,14 +83,21 @@ _CONFIG: Final = H2Configuration(
 class _Stream:
     """The state of one gRPC call."""
 
-    def __init__(self, headers: dict[str, str], service: ServiceApi, context: Context) -> None:
-        quotas = context.service.quotas
+    def __init__(
+        self, headers: dict[str, str], service: ServiceApi, admission: AdmissionControl
+    ) -> None:
+        """Raise the ``Refusal`` ``too_busy`` if the token has no request memory left for the call."""
+        quotas = admission.quotas
         self.headers = headers
         self.service = service
-        self.body = bytearray()
+        self.is_anonymous = service is admission.anonymous
         # This call's part of the node's limits: request bytes in memory, and response bytes that are not sent yet.
         self.body_memory = Reservation(quotas.received, service.tenant)
-        self.response_memory = Reservation(quotas.unread, service.tenant)
+        unread = quotas.unread_by(None if self.is_anonymous else service.tenant)
+        self.response_memory = Reservation(unread, service.tenant)
+        self.body = admission.new_body(service, self.body_memory)
+        if not self.is_anonymous:
+            self.body_memory.grow(STREAM_BYTES + sum(map(len, chain(headers, headers.values()))))
         self.is_complete = False  # the whole request has arrived
         self.refusal: Refusal | None = None
         self.request_done = asyncio.Event()  # set when the request is complete or refused
@@ -92,17 +108,26 @@ class _Stream:
 class GrpcConnection(asyncio.Protocol):
     """Serves the gRPC calls of one HTTP/2 connection."""
 
-    # Set by ``ConnectionLimits``. The owner is the name of the client's token; None until the client has sent one.
+    # Set by ``ConnectionLimits``. The tenant is the name of the client's token; None until the client has sent one.
     address: str
     tenant: str | None
 
-    def __init__(self, context: Context, caller: RetryingCaller) -> None:
-        self._context = context
+    def __init__(
+        self,
+        admission: AdmissionControl,
+        limits: ConnectionLimits[Timeouts],
+        metrics: Metrics,
+        caller: RetryingCaller,
+    ) -> None:
+        self._admission = admission
+        self._limits = limits
+        self._metrics = metrics
         self._caller = caller
-        self._limits = context.limits
         self._loop = asyncio.get_running_loop()
         # The bytes in the transport's write buffer while writing is paused.
-        self._buffer_memory = Reservation(context.service.quotas.unread, NO_TOKEN)
+        self._buffer_memory = Reservation(
+            admission.quotas.unread_by(limits.initial_tenant), NO_TOKEN
+        )
         self._h2 = H2Connection(_CONFIG)
         self._h2.local_settings = Settings(
             client=False,
@@ -113,6 +138,7 @@ class GrpcConnection(asyncio.Protocol):
             },
         )
         self._streams: dict[int, _Stream] = {}
+        self._anonymous_streams = 0
         self._is_closing = False
         self._is_flush_scheduled = False
         self._can_write = True
@@ -245,27 +271,32 @@ class GrpcConnection(asyncio.Protocol):
             self._end_stream(id_, [(":status", "415")])
             return
         try:
-            service = self._authenticate(headers)
+            stream = _Stream(headers, self._admit(headers), self._admission)
         except Refusal as refusal:
             self._end_stream(id_, _RESPONSE_HEADERS + status_of(refusal).trailers())
             return
-        stream = self._streams[id_] = _Stream(headers, service, self._context)
+        self._streams[id_] = stream
+        self._anonymous_streams += stream.is_anonymous
         stream.task = self._loop.create_task(self._serve(id_, stream))
         stream.task.add_done_callback(lambda _: self._on_call_done(id_, stream))
 
-    def _authenticate(self, headers: dict[str, str]) -> ServiceApi:
-        """Return the service for a call's token, and charge the connection to that token. Raises Refusal."""
-        authenticator = self._context.authenticator
-        authorization = headers.get(HEADER.lower(), "")
-        if authenticator.is_open or (headers[":path"] == HEALTH and not authorization):
-            return authenticator.without_token
-        service = service_of_token(authenticator, authorization)
-        refused = self._limits.assign_tenant(self, service.tenant)
-        if refused is not None:
-            raise refusal_of(refused)
-        self._buffer_memory.transfer_to(service.tenant)
-        self._token_deadline_s = _NEVER
-        return service
+    def _admit(self, headers: dict[str, str]) -> ServiceApi:
+        """Return the service for a call's token. Only a health check needs none. Raises Refusal."""
+        admission, authorization = self._admission, headers.get(HEADER.lower(), "")
+        if headers.get(":path") == HEALTH and not authorization:
+            if self._anonymous_streams >= MAX_ANONYMOUS_STREAMS:
+                what = "too many health checks on this connection"
+                raise over_limit("too_busy", what, "max_anonymous_streams", MAX_ANONYMOUS_STREAMS)
+            return admission.anonymous
+        secret = "" if admission.is_open else parse_authorization(authorization)
+        return admission.admit(secret, self._assign_tenant).service
+
+    def _assign_tenant(self, tenant: str) -> Refused | None:
+        refused = self._limits.assign_tenant(self, tenant)
+        if refused is None:
+            self._buffer_memory.transfer_to(self._admission.quotas.unread, tenant)
+            self._token_deadline_s = _NEVER
+        return refused
 
     def _on_data(self, event: DataReceived) -> None:
         """Add data to a call's request. If that exceeds a limit, wake the call with a refusal."""
@@ -273,12 +304,8 @@ class GrpcConnection(asyncio.Protocol):
         stream = self._streams.get(event.stream_id)
         if stream is None or stream.refusal is not None:
             return
-        stream.body += event.data
-        maximum = self._context.service.limits.max_body_bytes
         try:
-            if len(stream.body) > maximum:
-                raise over_limit("too_large", "the message is too long", "max_body_bytes", maximum)
-            stream.body_memory.grow(len(event.data))
+            stream.body.append(event.data)
         except Refusal as refusal:
             stream.refusal = refusal
             stream.request_done.set()
@@ -302,11 +329,12 @@ class GrpcConnection(asyncio.Protocol):
         self._end_stream(id_, headers, reset=None if stream.is_complete else ErrorCodes.NO_ERROR)
         self._flush_soon()
         route = f"POST {path}" if path.removeprefix(SERVICE) in rpcs() else "unmatched"
-        self._context.metrics.request(route, status.code.status, time.perf_counter() - started_s)
+        self._metrics.request(route, status.code.status, time.perf_counter() - started_s)
 
     def _on_call_done(self, id_: int, stream: _Stream) -> None:
         """Release the resources of a call whose task has ended, even if it was cancelled before it started."""
         del self._streams[id_]
+        self._anonymous_streams -= stream.is_anonymous
         stream.body_memory.release()
         stream.response_memory.release()
         if self._is_closing:
@@ -321,7 +349,7 @@ class GrpcConnection(asyncio.Protocol):
             raise stream.refusal
         path, body = stream.headers[":path"], bytes(stream.body)
         if path == HEALTH:
-            is_ready = self._context.service.status().ready and not self._limits.is_draining
+            is_ready = stream.service.status().ready and not self._limits.is_draining
             await self._send(id_, stream, health_response(body, is_ready=is_ready))
             return
         if not path.startswith(SERVICE):
@@ -334,7 +362,8 @@ class GrpcConnection(asyncio.Protocol):
         call = Call(
             self._caller, stream.service, protocol=1, response_memory=stream.response_memory
         )
-        async for chunk in run_method(call, path.removeprefix(SERVICE), body):
+        in_thread = partial(self._admission.quotas.thread_scheduler.run, stream.service.tenant)
+        async for chunk in run_method(call, path.removeprefix(SERVICE), body, in_thread):
             # Write the previous chunk now, so that a full write buffer pauses this stream.
             if stream.headers_sent:
                 self._flush()

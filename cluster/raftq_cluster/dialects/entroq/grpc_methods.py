@@ -9,8 +9,9 @@ import json
 import logging
 import struct
 from base64 import b64encode
-from collections.abc import AsyncIterator, Callable
-from typing import Final, NamedTuple, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 from urllib.parse import quote
 
 from raftq.wire.formats import encode
@@ -38,6 +39,8 @@ _SAFE_CHARS: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"  # not percent-encoded in 
 _LOG: Final = logging.getLogger(__name__)
 
 T = TypeVar("T")
+InThread: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Calls a function in a thread, within the client's quota (``ThreadScheduler``)."""
 
 
 class Status(NamedTuple):
@@ -57,18 +60,23 @@ class Status(NamedTuple):
         return fields
 
 
-async def run_method(call: Call, name: str, body: bytes) -> AsyncIterator[bytes]:
+async def run_method(
+    call: Call, name: str, body: bytes, in_thread: InThread
+) -> AsyncIterator[bytes]:
     """Run the method ``name``, and yield its framed response messages in pieces."""
     rpc = protobuf.rpcs().get(name)
     if rpc is None:
         raise UnsupportedError(f"there is no method {name[:80]!r}")
-    request = await _offload_if_large(protobuf.read, rpc.request, _unframe(body))
+    request = await _offload_if_large(in_thread, protobuf.read, rpc.request, _unframe(body))
     if rpc.is_stream:  # ``StreamTasks`` is the only such method
         rows = await list_task_rows(call, protojson.TASKS.read(request))
         for start in range(0, len(rows), ROWS_PER_CHUNK):
             tasks = tasks_json(rows[start : start + ROWS_PER_CHUNK])
             yield b"".join(
-                [_frame(await _encode_response(rpc.response, {"tasks": [task]})) for task in tasks]
+                [
+                    _frame(await _encode_response(in_thread, rpc.response, {"tasks": [task]}))
+                    for task in tasks
+                ]
             )
             await asyncio.sleep(0)
         return
@@ -80,7 +88,7 @@ async def run_method(call: Call, name: str, body: bytes) -> AsyncIterator[bytes]
             # Report DEADLINE_EXCEEDED, because EntroQ's client retries after it. Any other error ends its workers.
             raise TimeoutError from None
         raise
-    yield _frame(await _encode_response(rpc.response, document))
+    yield _frame(await _encode_response(in_thread, rpc.response, document))
 
 
 def health_response(body: bytes, *, is_ready: bool) -> bytes:
@@ -126,7 +134,7 @@ def _status_with_details(
     return Status(code, message, details=status)
 
 
-async def _encode_response(type_name: str, document: Json) -> bytes:
+async def _encode_response(in_thread: InThread, type_name: str, document: Json) -> bytes:
     """Encode a response a few rows at a time, so that other requests can run in between.
 
     The parts can be concatenated, because protobuf merges the repeated fields of concatenated messages.
@@ -135,14 +143,16 @@ async def _encode_response(type_name: str, document: Json) -> bytes:
     for name, item in document.items():
         if not isinstance(item, list):
             packed.append(
-                await _offload_if_large(_json_to_protobuf, type_name, encode({name: item}, "json"))
+                await _offload_if_large(
+                    in_thread, _json_to_protobuf, type_name, encode({name: item}, "json")
+                )
             )
             continue
         for start in range(0, len(item), ROWS_PER_CHUNK):
             if start:
                 await asyncio.sleep(0)
             text = encode({name: item[start : start + ROWS_PER_CHUNK]}, "json")
-            packed.append(await _offload_if_large(_json_to_protobuf, type_name, text))
+            packed.append(await _offload_if_large(in_thread, _json_to_protobuf, type_name, text))
     return b"".join(packed)
 
 
@@ -151,10 +161,13 @@ def _json_to_protobuf(type_name: str, text: bytes) -> bytes:
     return protobuf.write(type_name, json.loads(text, parse_int=float))
 
 
-async def _offload_if_large(function: Callable[[str, bytes], T], type_name: str, data: bytes) -> T:
+async def _offload_if_large(
+    in_thread: InThread, function: Callable[[str, bytes], T], type_name: str, data: bytes
+) -> T:
     """Call ``function``, in a thread if ``data`` is large, so that it does not block the event loop."""
     if len(data) > THREAD_THRESHOLD_BYTES:
-        return await asyncio.to_thread(function, type_name, data)
+        result: T = await in_thread(partial(function, type_name, data))
+        return result
     return function(type_name, data)
 
 

@@ -17,7 +17,8 @@ from google.protobuf.message import DecodeError
 from msgspec import Raw
 
 from raftq.wire.formats import encode
-from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.dialects.entroq.protojson import MAX_MESSAGES, MAX_TEXTS
+from raftq_cluster.service.refusals import Refusal, over_limit
 
 Json: TypeAlias = dict[str, Any]
 
@@ -25,6 +26,12 @@ DESCRIPTOR_SET: Final = Path(__file__).with_name("api.binpb")
 _VALUE: Final = "google.protobuf.Value"
 # Whole numbers below this one are written without an exponent, as in JavaScript.
 _MAX_PLAIN_NOTATION: Final = 1e21
+# The most top-level fields of a request, counting each item of a list. The largest valid request is a Modify with eight
+# full lists.
+MAX_FIELDS: Final = 8 * MAX_MESSAGES + 1
+_VARINT: Final = 0  # the two wire types that the top-level fields of requests have
+_LENGTH_DELIMITED: Final = 2
+_MAX_VARINT_BYTES: Final = 10
 
 
 class Rpc(NamedTuple):
@@ -64,9 +71,11 @@ def read(message: str, data: bytes) -> Json:
     Integers and booleans become strings, as in a query string, because that method takes only strings and raw JSON.
 
     Raises:
-        Refusal: ``bad_request``: the data is malformed, has an unknown field, or nests more than 100 messages.
+        Refusal: ``bad_request``: the data is malformed, has an unknown field, or nests more than 100 messages;
+            ``too_large``: it has too many items.
     """
     try:
+        _count_fields(data)
         parsed = _class_of(message).FromString(data)
         size = parsed.ByteSize()
         parsed.DiscardUnknownFields()
@@ -81,13 +90,50 @@ def read(message: str, data: bytes) -> Json:
     raise Refusal("bad_request", f"this is not a valid api.{message}: {reason}")
 
 
+def _count_fields(data: bytes) -> None:
+    """Refuse a message with too many fields before it is parsed, because two bytes of it can take 100 in memory.
+
+    Raises:
+        Refusal: ``too_large``.
+        ValueError: a field has a wire type that no request uses.
+        DecodeError: a varint is malformed.
+    """
+    position = 0
+    for _ in range(MAX_FIELDS + 1):
+        if position >= len(data):
+            return
+        tag, position = _read_varint(data, position)
+        if tag & 7 not in (_VARINT, _LENGTH_DELIMITED):
+            raise ValueError("a field is unknown in protocol 1, or has another type")
+        number, position = _read_varint(data, position)
+        if tag & 7 == _LENGTH_DELIMITED:
+            position += number
+    raise over_limit("too_large", "the message has too many items", "max_items", MAX_FIELDS)
+
+
+def _read_varint(data: bytes, start: int) -> tuple[int, int]:
+    """Return the varint at ``start``, and the position after it."""
+    number = 0
+    for count, byte in enumerate(data[start : start + _MAX_VARINT_BYTES]):
+        number |= (byte & 0x7F) << 7 * count
+        if byte < 0x80:
+            return number, start + count + 1
+    raise DecodeError
+
+
 def _read_message(message: Any) -> Json:
     return {
-        field.json_name: [_read_item(item) for item in content]
+        field.json_name: _read_list(field.json_name, content)
         if field.is_repeated
         else _read_item(content)
         for field, content in message.ListFields()
     }
+
+
+def _read_list(name: str, items: Any) -> list[Any]:
+    if len(items) > MAX_TEXTS:
+        raise over_limit("too_large", f"{name}: {len(items)} items", "max_items", MAX_TEXTS)
+    return [_read_item(item) for item in items]
 
 
 def _read_item(item: Any) -> Any:

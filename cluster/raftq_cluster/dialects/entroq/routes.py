@@ -8,7 +8,7 @@ versions in the header ``entroq-protocol``.
 """
 
 import struct
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -29,11 +29,10 @@ from raftq_cluster.dialects.entroq.protojson import Message
 from raftq_cluster.dialects.entroq.requests import UnsupportedError
 from raftq_cluster.dialects.entroq.responses import Json, task_json
 from raftq_cluster.dialects.entroq.retries import RetryingCaller
-from raftq_cluster.servers.http.authentication import authenticate
-from raftq_cluster.servers.http.connection import connection_of
-from raftq_cluster.servers.http.context import Context, Handler
+from raftq_cluster.servers.http.admission import Client
+from raftq_cluster.servers.http.context import Handler, Route
 from raftq_cluster.servers.http.requests import query_parameters
-from raftq_cluster.servers.http.responses import CHALLENGE
+from raftq_cluster.servers.http.responses import CHALLENGE, Responses
 from raftq_cluster.service.refusals import Refusal
 
 REST: Final = "/api/v0"
@@ -52,7 +51,7 @@ _LIST_FIELDS: Final = frozenset(("task_id", "match_prefix", "match_exact", "ids"
 ErrorFormat: TypeAlias = Callable[[errors.Code, str, list[Json]], Json]
 
 
-class Route(NamedTuple):
+class RestRoute(NamedTuple):
     """A REST route and the EntroQ method that it calls. The message is the query of a GET, or the body of a POST."""
 
     http_method: str
@@ -61,62 +60,61 @@ class Route(NamedTuple):
 
 
 ROUTES: Final = (
-    Route("GET", "/time", "Time"),
-    Route("POST", "/claim", "TryClaim"),
-    Route("POST", "/claim/wait", "Claim"),
-    Route("POST", "/modify", "Modify"),
-    Route("GET", "/tasks", "Tasks"),
-    Route("GET", "/queues", "Queues"),
-    Route("GET", "/queues/stats", "QueueStats"),
-    Route("GET", "/docs", "Docs"),
-    Route("POST", "/docs/claim", "ClaimDocs"),
-    Route("GET", "/namespaces/stats", "NamespaceStats"),
+    RestRoute("GET", "/time", "Time"),
+    RestRoute("POST", "/claim", "TryClaim"),
+    RestRoute("POST", "/claim/wait", "Claim"),
+    RestRoute("POST", "/modify", "Modify"),
+    RestRoute("GET", "/tasks", "Tasks"),
+    RestRoute("GET", "/queues", "Queues"),
+    RestRoute("GET", "/queues/stats", "QueueStats"),
+    RestRoute("GET", "/docs", "Docs"),
+    RestRoute("POST", "/docs/claim", "ClaimDocs"),
+    RestRoute("GET", "/namespaces/stats", "NamespaceStats"),
 )
 
 
-def handlers(context: Context) -> list[tuple[str, str, Handler]]:
+def routes(responses: Responses) -> list[Route]:
     """Return the dialect's routes, followed by a catch-all route for each of its prefixes."""
-    server = _Server(context, RetryingCaller())
-    as_rest = partial(server.with_error_responses, error_format=errors.status_json)
-    as_connect = partial(server.with_error_responses, error_format=errors.connect_json)
-    rest_routes = [
-        (route.http_method, REST + route.path, as_rest(server.rest(METHODS[route.method])))
-        for route in ROUTES
+    server = _Server(responses, RetryingCaller())
+    as_rest = partial(server.route, error_format=errors.status_json)
+    as_connect = partial(server.route, error_format=errors.connect_json)
+    stream = as_connect("POST", f"{CONNECT}/StreamTasks", server.stream_envelopes)
+    served = [
+        *(
+            as_rest(route.http_method, REST + route.path, server.rest(METHODS[route.method]))
+            for route in ROUTES
+        ),
+        as_rest("GET", f"{REST}/tasks/stream", server.stream_lines),
+        *(
+            as_connect("POST", f"{CONNECT}/{name}", server.connect(method))
+            for name, method in METHODS.items()
+        ),
+        stream._replace(refusal_response=server.stream_error),
     ]
-    connect_routes = [
-        ("POST", f"{CONNECT}/{name}", as_connect(server.connect(method)))
-        for name, method in METHODS.items()
-    ]
-    routes = [
-        *rest_routes,
-        ("GET", f"{REST}/tasks/stream", as_rest(server.stream_lines)),
-        *connect_routes,
-        ("POST", f"{CONNECT}/StreamTasks", as_connect(server.stream_envelopes)),
-    ]
-    refuse = partial(_refuse_route, {path for _, path, _ in routes})
+    refuse = partial(_refuse_route, {route.path for route in served})
     return [
-        *routes,
-        ("*", REST + _ANY_SUFFIX, as_rest(refuse)),
-        ("*", CONNECT + _ANY_SUFFIX, as_connect(refuse)),
+        *served,
+        as_rest("*", REST + _ANY_SUFFIX, refuse)._replace(is_public=True),
+        as_connect("*", CONNECT + _ANY_SUFFIX, refuse)._replace(is_public=True),
     ]
 
 
 class _Server:
     """The handlers of one node."""
 
-    def __init__(self, context: Context, caller: RetryingCaller) -> None:
-        self._context = context
+    def __init__(self, responses: Responses, caller: RetryingCaller) -> None:
+        self._responses = responses
         self._caller = caller
 
     def rest(self, method: Method) -> Handler:
         """Make the handler of a REST route."""
 
-        async def handle(request: web.BaseRequest) -> web.StreamResponse:
-            call = self._start_call(request)
+        async def handle(request: web.BaseRequest, client: Client) -> web.StreamResponse:
+            call = self._start_call(request, client)
             if request.method == "GET":
                 message = method.message_type.read(_parse_query(request.rel_url.raw_query_string))
             else:
-                message = await self._read_message(request, method)
+                message = method.message_type.read(await client.body() or b"{}")
             return self._json_response(await method.handler(call, message))
 
         return handle
@@ -124,69 +122,72 @@ class _Server:
     def connect(self, method: Method) -> Handler:
         """Make the handler of a unary method of Connect."""
 
-        async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        async def handle(request: web.BaseRequest, client: Client) -> web.StreamResponse:
             _require_type(request, _JSON_TYPE)
-            call = self._start_call(request)
-            message = await self._read_message(request, method)
+            call = self._start_call(request, client)
+            message = method.message_type.read(await client.body() or b"{}")
             return self._json_response(await method.handler(call, message))
 
         return handle
 
-    async def stream_lines(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def stream_lines(self, request: web.BaseRequest, client: Client) -> web.StreamResponse:
         """``GET /tasks/stream``: respond with one line of JSON for each task.
 
         Despite their names, both streams are sent in one piece. They have the same size limit as any other listing.
         """
-        call = self._start_call(request)
+        call = self._start_call(request, client)
         message = protojson.TASKS.read(_parse_query(request.rel_url.raw_query_string))
         lines = [bytes(document) + b"\n" for document in await self._list_tasks(call, message)]
         return self._response(b"".join(lines), _LINES_TYPE)
 
-    async def stream_envelopes(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def stream_envelopes(
+        self, request: web.BaseRequest, client: Client
+    ) -> web.StreamResponse:
         """``StreamTasks``: respond with one Connect envelope for each task, followed by an end-of-stream message."""
         _require_type(request, STREAM_TYPE)
         try:
-            call = self._start_call(request)
-            body = await self._context.bodies.read(request)
-            message = protojson.TASKS.read(_unframe(body))
-            documents = await self._list_tasks(call, message)
-        except (Refusal, UnsupportedError) as error:
-            # Connect reports the error of a stream in its last envelope, and not in the HTTP status.
-            end = {"error": errors.connect_json(*_describe(error))}
-            return self._response(_frame_json(END_OF_STREAM, end), STREAM_TYPE)
+            call = self._start_call(request, client)
+        except UnsupportedError as error:
+            return self.stream_error(request, error)
+        documents = await self._list_tasks(
+            call, protojson.TASKS.read(_unframe(await client.body()))
+        )
         frames = [_frame(0, bytes(document)) for document in documents]
         return self._response(b"".join((*frames, _frame_json(END_OF_STREAM, {}))), STREAM_TYPE)
 
-    def with_error_responses(
-        self,
-        handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
-        error_format: ErrorFormat,
-    ) -> Handler:
-        """Wrap a handler, so that its refusals become error responses in the format of ``error_format``."""
+    def stream_error(
+        self, request: web.BaseRequest, error: Refusal | UnsupportedError
+    ) -> web.StreamResponse:
+        """Report the error of a stream in its last envelope, and not in the HTTP status, as Connect does."""
+        if request.content_type != STREAM_TYPE:
+            return self._error_response(errors.connect_json, request, error)
+        end = {"error": errors.connect_json(*_describe(error))}
+        return self._response(_frame_json(END_OF_STREAM, end), STREAM_TYPE)
 
-        async def handle(request: web.BaseRequest) -> web.StreamResponse:
+    def route(self, method: str, path: str, handler: Handler, error_format: ErrorFormat) -> Route:
+        """Return a route whose error responses have the format ``error_format``."""
+        error_response = partial(self._error_response, error_format)
+
+        async def handle(request: web.BaseRequest, client: Client) -> web.StreamResponse:
             try:
-                return await handler(request)
-            except (Refusal, DependencyRefused, UnsupportedError) as error:
-                code, message, details = _describe(error)
-                return self._json_response(error_format(code, message, details), code.status)
-            except web.RequestPayloadError:
-                code = errors.code_of(Refusal("bad_request", ""))
-                document = error_format(code, "the body is not framed as its headers say", [])
-                response = self._json_response(document, code.status)
-                response.force_close()  # the start of the next request is unknown
-                return response
+                return await handler(request, client)
+            except (DependencyRefused, UnsupportedError) as error:
+                return error_response(request, error)
 
-        return handle
+        return Route(method, path, handle, error_response)
 
-    def _start_call(self, request: web.BaseRequest) -> Call:
-        service = authenticate(self._context, request)
-        response_memory = connection_of(request).response_memory
-        return Call(self._caller, service, _protocol_version(request), response_memory)
+    def _error_response(
+        self,
+        error_format: ErrorFormat,
+        _: web.BaseRequest,
+        error: Refusal | DependencyRefused | UnsupportedError,
+    ) -> web.StreamResponse:
+        code, message, details = _describe(error)
+        return self._json_response(error_format(code, message, details), code.status)
 
-    async def _read_message(self, request: web.BaseRequest, method: Method) -> Message:
-        body = await self._context.bodies.read(request)
-        return method.message_type.read(body or b"{}")
+    def _start_call(self, request: web.BaseRequest, client: Client) -> Call:
+        version = _protocol_version(request)
+        return Call(self._caller, client.service, version, client.response_memory)
 
     async def _list_tasks(self, call: Call, message: Message) -> list[Raw]:
         rows = await list_task_rows(call, message)
@@ -199,7 +200,7 @@ class _Server:
     def _response(
         self, body: bytes, content_type: str, status: int = 200, headers: Mapping[str, str] = {}
     ) -> web.StreamResponse:
-        return self._context.responses.raw(
+        return self._responses.raw(
             body, content_type, status=status, headers={**_PROTOCOL_HEADERS, **headers}
         )
 
@@ -215,7 +216,9 @@ def _describe(
     return errors.code_of(error), error.detail, []
 
 
-async def _refuse_route(known_paths: set[str], request: web.BaseRequest) -> web.StreamResponse:
+async def _refuse_route(
+    known_paths: set[str], request: web.BaseRequest, _: Client
+) -> web.StreamResponse:
     """Refuse a request that matches no route: 501 if only its HTTP method is wrong, otherwise 404."""
     if request.path in known_paths:
         raise UnsupportedError(f"{request.path} does not take {request.method}")

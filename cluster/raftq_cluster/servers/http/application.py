@@ -1,25 +1,27 @@
 """Bind the route table to handlers, and dispatch each request to the handler for its path.
 
-A handler parses the request, calls the service and writes the response. ``Application.dispatch`` turns all errors into
-responses and counts requests. Unknown paths and methods have handlers too, so that aiohttp never writes a response of
-its own.
+A handler parses the request, calls the service and writes the response. ``Application.dispatch`` admits the request
+first, turns all errors into responses and counts requests. Unknown paths and methods have handlers too, so that aiohttp
+never writes a response of its own.
 """
 
 import asyncio
 import logging
 import time
 from collections.abc import Iterable
-from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple, cast
 
 from aiohttp import web
 
+from raftq.wire.codes import CODES
 from raftq.wire.events import EventsRequest
+from raftq_cluster.servers.admission import LARGE_BODY_BYTES, AdmissionControl
 from raftq_cluster.servers.http import dashboard
-from raftq_cluster.servers.http.authentication import authenticate, check_fetch_site
+from raftq_cluster.servers.http.admission import Client, check_fetch_site, check_host_and_origin
 from raftq_cluster.servers.http.batching import MAX_BATCHED_BODY_BYTES
-from raftq_cluster.servers.http.connection import connection_of
-from raftq_cluster.servers.http.context import Context, Handler, RoutesFactory
+from raftq_cluster.servers.http.connection import abort_response, connection_of
+from raftq_cluster.servers.http.context import Context, Dialect, Handler, Route
 from raftq_cluster.servers.http.events import stream_events, wants_stream
 from raftq_cluster.servers.http.listings import send_listing
 from raftq_cluster.servers.http.operator_endpoints import HANDLERS
@@ -41,8 +43,6 @@ from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute, VerbRoute
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import VERBS, OperationVerb, call
 
-# A larger body can take milliseconds to process, so its request is scheduled round-robin with other clients'.
-LARGE_BODY_BYTES: Final = 32 * 1024
 # How often a request checks whether it can respond, while its token has too many unread responses.
 UNREAD_POLL_S: Final = 0.05
 _LOG: Final = logging.getLogger(__name__)
@@ -51,9 +51,9 @@ _NO_ROUTE_LABEL: Final = "unmatched"
 
 
 class _Endpoint(NamedTuple):
-    """The handler for one method and path."""
+    """A route, and what else the server knows about it."""
 
-    handler: Handler
+    route: Route
     label: str  # the route's label in the metrics
     has_unlimited_body: bool = False  # whether it accepts bodies of any length
     is_dashboard: bool = False  # whether it is part of the dashboard, to which other sites may link
@@ -65,54 +65,56 @@ class Application:
     aiohttp's own ``web.Application`` would take another 10 µs for each request.
     """
 
-    def __init__(self, context: Context, dialects: Iterable[RoutesFactory] = ()) -> None:
+    def __init__(self, context: Context, dialects: Iterable[Dialect] = ()) -> None:
         self._context = context
+        self._admission = AdmissionControl(context.authenticator)
         self._router = web.UrlDispatcher()
         self._by_route: dict[web.AbstractRoute, _Endpoint] = {}
         # fast lookup for paths without variables
         self._by_path: dict[tuple[str, str], _Endpoint] = {}
         self._bind_own_routes()
         for dialect in dialects:
-            for method, path, handler in dialect(context):
-                self._bind(method, path, handler)
+            for route in dialect.routes(context.responses):
+                self._bind(route)
         for method, path, handler in dashboard.handlers(context):
-            self._bind(method, path, handler, is_dashboard=True)
-        self._bind("*", _CATCH_ALL, _not_found)
+            self._bind(Route(method, path, handler, is_public=True), is_dashboard=True)
+        self._bind(Route("*", _CATCH_ALL, _not_found, is_public=True))
         self._router.freeze()
 
     def _bind_own_routes(self) -> None:
         """Bind the route table. Each of its paths also gets a handler for all other methods."""
+        context = self._context
         methods: dict[str, list[str]] = {}  # by path, for the header ``Allow``
-        for route in ROUTES:
-            path = route.path.replace("{id}", "{id:[^/]+}")  # an id can contain braces too
+        for entry in ROUTES:
+            path = entry.path.replace("{id}", "{id:[^/]+}")  # an id can contain braces too
+            route = Route(entry.method, path, _handler(context, entry))
+            if isinstance(entry, OperatorRoute):
+                route = route._replace(is_public=not entry.needs_token)
+            elif entry.streams:
+                route = route._replace(refusal_response=partial(_stream_refusal, context))
             # Only an import has an unlimited body.
-            has_unlimited_body = isinstance(route, OperatorRoute) and bool(route.body_type)
-            handler = _handler(self._context, route)
-            for method in _methods(route):
+            has_unlimited_body = isinstance(entry, OperatorRoute) and bool(entry.body_type)
+            for method in _methods(entry):
                 methods.setdefault(path, []).append(method)
-                self._bind(method, path, handler, has_unlimited_body=has_unlimited_body)
+                self._bind(route._replace(method=method), has_unlimited_body=has_unlimited_body)
         for path, allowed in methods.items():
-            self._bind("*", path, _other_methods_handler(self._context, [*allowed, "OPTIONS"]))
+            handler = _other_methods_handler(context, [*allowed, "OPTIONS"])
+            self._bind(Route("*", path, handler, is_public=True))
 
     def _bind(
-        self,
-        method: str,
-        path: str,
-        handler: Handler,
-        *,
-        has_unlimited_body: bool = False,
-        is_dashboard: bool = False,
+        self, route: Route, *, has_unlimited_body: bool = False, is_dashboard: bool = False
     ) -> None:
-        route = self._router.add_route(method, path, handler)
-        address = "" if route.resource is None else route.resource.canonical
+        # The router only finds the endpoint. It never calls the handler that it is given.
+        bound = self._router.add_route(route.method, route.path, self.dispatch)
+        address = "" if bound.resource is None else bound.resource.canonical
         # All catch-all routes, including those of the dialects, share one label.
-        label = _NO_ROUTE_LABEL if address.endswith("{rest}") else f"{method} {address}"
-        self._by_route[route] = _Endpoint(handler, label, has_unlimited_body, is_dashboard)
-        if "{" not in path:
-            self._by_path[method, path] = self._by_route[route]
+        label = _NO_ROUTE_LABEL if address.endswith("{rest}") else f"{route.method} {address}"
+        self._by_route[bound] = _Endpoint(route, label, has_unlimited_body, is_dashboard)
+        if "{" not in route.path:
+            self._by_path[route.method, route.path] = self._by_route[bound]
 
     async def dispatch(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Handle a request, and turn every error into a response."""
+        """Admit and handle a request, and turn every error into a response."""
         context, connection = self._context, connection_of(request)
         connection.request_started(request.content)
         started_s = time.perf_counter()
@@ -122,16 +124,15 @@ class Application:
             match = await self._router.resolve(cast("web.Request", request))
             endpoint = self._by_route.get(match.route, _NO_ROUTE)
         try:
-            # Without tokens, nothing else blocks cross-site requests; see ``authentication``.
-            if context.authenticator.is_open and not endpoint.is_dashboard:
-                check_fetch_site(request)
+            client = self._admit(request, endpoint)
             if "Expect" in request.headers:
-                await self._send_continue(request, endpoint)
-            response = await endpoint.handler(request)
+                await _send_continue(request, client, endpoint)
+            response = await endpoint.route.handler(request, client)
         except (asyncio.CancelledError, ConnectionError):
             raise  # the client has disconnected, or the drain timeout has expired
         except Exception as error:  # noqa: BLE001 - every exception becomes a response here
-            response = context.responses.problem(_refusal_of(error), problem_format(request))
+            respond = endpoint.route.refusal_response or partial(_problem, context)
+            response = respond(request, _refusal_of(error))
             if isinstance(error, web.RequestPayloadError):
                 response.force_close()  # the start of the next request is unknown
         connection.request_ended()
@@ -140,14 +141,44 @@ class Application:
         context.metrics.request(endpoint.label, response.status, time.perf_counter() - started_s)
         return response
 
-    async def _send_continue(self, request: web.BaseRequest, endpoint: _Endpoint) -> None:
-        """Send ``100 Continue``, unless the request will be refused because it is too large or not authenticated."""
-        wanted = request.headers["Expect"].lower() == "100-continue"
-        fits = endpoint.has_unlimited_body or self._context.bodies.length_is_allowed(request)
-        if wanted and fits:
-            with suppress(Refusal):  # the handler reports it
-                authenticate(self._context, request)
-                await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+    def _admit(self, request: web.BaseRequest, endpoint: _Endpoint) -> Client:
+        """Return the request's client.
+
+        Raises:
+            Refusal: as ``AdmissionControl.admit``; ``forbidden``: a cross-site request to a node without tokens.
+        """
+        admission, route = self._admission, endpoint.route
+        # Without tokens, nothing else blocks cross-site requests; see ``admission``.
+        if admission.is_open and not endpoint.is_dashboard:
+            check_fetch_site(request)
+            if not route.is_public:
+                check_host_and_origin(request, any_host=self._context.authenticator.any_host)
+        service = admission.anonymous
+        if not route.is_public:
+            secret = "" if admission.is_open else route.secret_of(request)
+            service = admission.admit(secret, connection_of(request).assign_tenant).service
+        return Client(admission, request, service, self._context.limits.timeouts.body_s)
+
+
+async def _send_continue(request: web.BaseRequest, client: Client, endpoint: _Endpoint) -> None:
+    """Send ``100 Continue`` if the client waits for it. Raise ``too_large`` instead if the body would be refused."""
+    if request.headers["Expect"].lower() == "100-continue":
+        if not endpoint.has_unlimited_body:
+            client.check_length()
+        await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
+
+def _problem(context: Context, request: web.BaseRequest, refusal: Refusal) -> web.StreamResponse:
+    return context.responses.problem(refusal, problem_format(request))
+
+
+def _stream_refusal(
+    context: Context, request: web.BaseRequest, refusal: Refusal
+) -> web.StreamResponse:
+    """Close the connection of an event stream after a temporary refusal, because only then does a browser reconnect."""
+    if wants_stream(request) and CODES[refusal.code].retryable:
+        raise abort_response(request)
+    return _problem(context, request, refusal)
 
 
 def _methods(route: VerbRoute | OperatorRoute) -> tuple[str, ...]:
@@ -177,15 +208,15 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
     # Claims are not batched, because outside a batch a claim that finds nothing needs no log entry.
     batched_verb = verb if isinstance(verb, OperationVerb) and verb.name != "claim" else None
 
-    async def handle(request: web.BaseRequest) -> web.StreamResponse:
-        service = authenticate(context, request)
+    async def handle(request: web.BaseRequest, client: Client) -> web.StreamResponse:
+        service = client.service
         fmt = require_format(request)
         response_fmt = require_response_format(request, fmt)
         parameters = query_parameters(request.rel_url.raw_query_string)
         if parameters:
             name, _ = parameters[0]
             raise unknown_parameter(name, "the fields of this request belong in its body")
-        body = await context.bodies.read(request)
+        body = await client.body()
         document = read_document(body, verb.request, fmt)
         if has_key:
             take_key_header(request, document)
@@ -229,11 +260,11 @@ def _query_handler(context: Context, route: VerbRoute) -> Handler:
     # For each field in the path, such as ``{id}``, the index of its segment.
     positions = {name: template.index(f"{{{name}}}") for name in route.path_fields}
 
-    async def handle(request: web.BaseRequest) -> web.StreamResponse:
-        service = authenticate(context, request)
+    async def handle(request: web.BaseRequest, client: Client) -> web.StreamResponse:
+        service = client.service
         if route.streams and wants_stream(request):
             events_request = read_query(request.rel_url.raw_query_string, EventsRequest, fields, {})
-            return await stream_events(context, request, events_request)
+            return await stream_events(context, request, service, events_request)
         fmt = require_response_format(request, "json")
         segments = path_segments(request) if positions else []
         fixed = {name: segments[position] for name, position in positions.items()}
@@ -250,8 +281,9 @@ def _operator_handler(context: Context, route: OperatorRoute) -> Handler:
     handler = HANDLERS[route.endpoint]
     known = {name for name, _ in route.parameters}
 
-    async def handle(request: web.BaseRequest) -> web.StreamResponse:
-        return await handler(context, request, read_flags(request.rel_url.raw_query_string, known))
+    async def handle(request: web.BaseRequest, client: Client) -> web.StreamResponse:
+        flags = read_flags(request.rel_url.raw_query_string, known)
+        return await handler(context, request, client.service, flags)
 
     return handle
 
@@ -259,7 +291,7 @@ def _operator_handler(context: Context, route: OperatorRoute) -> Handler:
 def _other_methods_handler(context: Context, allowed: Iterable[str]) -> Handler:
     allow = {"Allow": ", ".join(dict.fromkeys(allowed))}
 
-    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+    async def handle(request: web.BaseRequest, _: Client) -> web.StreamResponse:
         if request.method == "OPTIONS":
             return context.responses.empty(204, allow)
         refusal = Refusal("method_not_allowed", f"this address takes {allow['Allow']}")
@@ -268,20 +300,20 @@ def _other_methods_handler(context: Context, allowed: Iterable[str]) -> Handler:
     return handle
 
 
-async def _not_found(request: web.BaseRequest) -> web.StreamResponse:
+async def _not_found(request: web.BaseRequest, _: Client) -> web.StreamResponse:
     raise Refusal(
         "not_found",
         f"there is nothing at {request.path[:100]!r}; /openapi.json lists all paths",
     )
 
 
-async def _not_a_path(request: web.BaseRequest) -> web.StreamResponse:
+async def _not_a_path(request: web.BaseRequest, _: Client) -> web.StreamResponse:
     """Reject a request whose target is not a path, such as ``OPTIONS *``."""
     del request
     raise Refusal("not_found", "there is nothing at this address")
 
 
-_NO_ROUTE: Final = _Endpoint(_not_a_path, _NO_ROUTE_LABEL)
+_NO_ROUTE: Final = _Endpoint(Route("*", "*", _not_a_path, is_public=True), _NO_ROUTE_LABEL)
 
 
 def _refusal_of(error: Exception) -> Refusal:

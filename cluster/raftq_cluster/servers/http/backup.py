@@ -13,10 +13,10 @@ from typing import Final
 from aiohttp import web
 
 from raftq.wire.export_file import MEDIA_TYPE
-from raftq_cluster.servers.http.authentication import authenticate
 from raftq_cluster.servers.http.connection import abort_response
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.servers.http.requests import require_response_format
+from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import Refusal
 
 _LOG: Final = logging.getLogger(__name__)
@@ -24,10 +24,10 @@ CHUNK_BYTES: Final = 256 * 1024  # how much of an imported file is read at a tim
 
 
 async def backup(
-    context: Context, request: web.BaseRequest, flags: frozenset[str]
+    context: Context, request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
     """Stream the whole state as a file."""
-    chunks = authenticate(context, request).export(stale="stale" in flags)
+    chunks = service.export(stale="stale" in flags)
     try:
         first = await anext(chunks)  # raises any refusal while the status can still be set
         response = context.responses.streaming(MEDIA_TYPE)
@@ -63,10 +63,9 @@ async def _write(
 
 
 async def import_state(
-    context: Context, request: web.BaseRequest, flags: frozenset[str]
+    context: Context, request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
     """Import the export file in the request body."""
-    service = authenticate(context, request)
     fmt = require_response_format(request, "json")
     if request.headers.get("Content-Encoding", "identity").lower() != "identity":
         raise Refusal("unsupported_media_type", "bodies must not have a Content-Encoding")
@@ -91,11 +90,10 @@ async def _read_body(context: Context, request: web.BaseRequest) -> AsyncIterato
 
 
 async def abandon_import(
-    context: Context, request: web.BaseRequest, flags: frozenset[str]
+    context: Context, request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
     """Delete the data that an unfinished import has left."""
     del flags
-    service = authenticate(context, request)
     fmt = require_response_format(request, "json")
     reply = await service.abandon_import()
     return context.responses.document(context.service.status().index, reply, fmt)

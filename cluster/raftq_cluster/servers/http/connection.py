@@ -13,6 +13,7 @@ from typing import Final, cast
 from aiohttp import StreamReader, http_exceptions, web
 from aiohttp.http import RawRequestMessage
 
+from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.servers.connection_limits import ConnectionLimits
 from raftq_cluster.servers.http.limits import (
     MAX_HEADER_BYTES,
@@ -59,6 +60,7 @@ class Connection(web.RequestHandler):
         "_buffer_memory",
         "_http2",
         "_limits",
+        "_quotas",
         "_responses",
         "_unsent_bytes",
         "address",
@@ -92,10 +94,11 @@ class Connection(web.RequestHandler):
             auto_decompress=False,  # a small compressed body could expand beyond the limit
         )
         self._limits = limits
+        self._quotas = quotas
         self._http2 = http2
         self._responses = responses
         # The bytes in the transport's write buffer while writing is paused.
-        self._buffer_memory = Reservation(quotas.unread, NO_TOKEN)
+        self._buffer_memory = Reservation(quotas.unread_by(limits.initial_tenant), NO_TOKEN)
         # The bytes of the current response and of its request's body. ``request_ended`` releases them.
         self.response_memory = Reservation(quotas.unread, NO_TOKEN)
         self.body_memory = Reservation(quotas.received, NO_TOKEN)
@@ -184,19 +187,16 @@ class Connection(web.RequestHandler):
         self._buffer_memory.release()
         super().resume_writing()
 
-    def assign_tenant(self, tenant: str) -> None:
-        """Assign the connection and its byte counts to the tenant of the token that the client has sent.
-
-        Raises:
-            Refusal: ``too_busy``: this token has too many connections.
-        """
+    def assign_tenant(self, tenant: str) -> Refused | None:
+        """Assign the connection and its byte counts to a tenant. Return a refusal if it has too many connections."""
         if tenant == self.tenant:  # nearly always
-            return
+            return None
         refused = self._limits.assign_tenant(self, tenant)
-        if refused is not None:
-            raise refusal_of(refused)
-        for holding in (self.body_memory, self.response_memory, self._buffer_memory):
-            holding.transfer_to(tenant)
+        if refused is None:
+            self.body_memory.transfer_to(self._quotas.received, tenant)
+            self.response_memory.transfer_to(self._quotas.unread, tenant)
+            self._buffer_memory.transfer_to(self._quotas.unread, tenant)
+        return refused
 
     def request_started(self, body: StreamReader) -> None:
         """Remove the deadline, because from now on the peer waits for the node."""

@@ -1,4 +1,7 @@
-"""The objects that every handler needs, and the types with which a dialect adds its own handlers to the server."""
+"""The objects that raftq's own handlers need, and the types with which a dialect adds its routes to the server.
+
+A dialect gets no :class:`Context`. It reaches the service only through the ``Client`` of an admitted request.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
@@ -8,12 +11,14 @@ from typing import NamedTuple, TypeAlias
 from aiohttp import web
 
 from raftq_cluster.observability.metrics import Metrics
+from raftq_cluster.servers.admission import AdmissionControl
 from raftq_cluster.servers.connection_limits import ConnectionLimits
+from raftq_cluster.servers.http.admission import Client, bearer_token
 from raftq_cluster.servers.http.batching import OperationBatcher
 from raftq_cluster.servers.http.limits import Timeouts
-from raftq_cluster.servers.http.requests import BodyReader
 from raftq_cluster.servers.http.responses import Responses
 from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 
 
@@ -24,16 +29,39 @@ class Context:
     service: Service
     authenticator: Authenticator
     responses: Responses
-    bodies: BodyReader
     limits: ConnectionLimits[Timeouts]
     metrics: Metrics
     operations: OperationBatcher = field(default_factory=OperationBatcher)
 
 
-Handler: TypeAlias = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
-RoutesFactory: TypeAlias = Callable[[Context], Iterable[tuple[str, str, Handler]]]
-"""A function that returns the routes of a dialect, as ``(method, path, handler)``."""
-Http2Factory: TypeAlias = Callable[[Context], Callable[[], asyncio.Protocol]]
+Handler: TypeAlias = Callable[[web.BaseRequest, Client], Awaitable[web.StreamResponse]]
+RefusalResponse: TypeAlias = Callable[[web.BaseRequest, Refusal], web.StreamResponse]
+
+
+class Route(NamedTuple):
+    """The handler for one method and path. The server admits a request before it calls the handler."""
+
+    method: str  # or "*" for all methods
+    path: str  # in aiohttp's syntax
+    handler: Handler
+    refusal_response: RefusalResponse | None = None
+    """Formats the refusals of the admission path and of the handler. The default is a problem document."""
+    secret_of: Callable[[web.BaseRequest], str] = bearer_token
+    """Returns the request's token, or raises ``Refusal``. It is not called on a node without tokens."""
+    is_public: bool = False
+    """Whether the route needs no token. Its client's service then refuses everything."""
+
+
+class Dialect(NamedTuple):
+    """The HTTP/1.1 protocol of another queue. The tests of permissions and quotas find it by ``name``."""
+
+    name: str
+    routes: Callable[[Responses], Iterable[Route]]
+
+
+Http2Factory: TypeAlias = Callable[
+    [AdmissionControl, ConnectionLimits[Timeouts], Metrics], Callable[[], asyncio.Protocol]
+]
 """A function that returns the protocol factory for HTTP/2 connections.
 
 That protocol factory raises ImportError if an optional dependency is missing.
@@ -43,5 +71,5 @@ That protocol factory raises ImportError if an optional dependency is missing.
 class Dialects(NamedTuple):
     """The protocols of other queues that a server serves besides raftq's own."""
 
-    over_http: tuple[RoutesFactory, ...] = ()
+    over_http: tuple[Dialect, ...] = ()
     over_http2: Http2Factory | None = None

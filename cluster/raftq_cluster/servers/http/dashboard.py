@@ -15,6 +15,7 @@ from msgspec.json import encode
 
 from raftq.wire.queue_settings import SETTINGS
 from raftq_cluster.auth.sign_in import SignInRequest
+from raftq_cluster.servers.http.admission import Client
 from raftq_cluster.servers.http.context import Context, Handler
 from raftq_cluster.servers.http.requests import read_document
 from raftq_cluster.service.refusals import Refusal
@@ -82,7 +83,7 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
     """Return the dashboard's routes. A browser that requests ``/`` is redirected to it."""
     responses, by_path = context.responses, assets()
 
-    async def send_file(request: web.BaseRequest) -> web.StreamResponse:
+    async def send_file(request: web.BaseRequest, _: Client) -> web.StreamResponse:
         name = request.path.removeprefix(PREFIX) or INDEX
         # A page such as ``queues.html`` has no file of its own: the index loads its script from ``pages/``.
         is_page = f"pages/{name.removesuffix('.html')}.js" in by_path
@@ -94,7 +95,7 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
             return responses.empty(304, headers)
         return responses.raw(asset.body, asset.content_type, headers=headers)
 
-    async def redirect_to_dashboard(request: web.BaseRequest) -> web.StreamResponse:
+    async def redirect_to_dashboard(request: web.BaseRequest, _: Client) -> web.StreamResponse:
         if request.path == "/" and "text/html" not in request.headers.get("Accept", ""):
             raise Refusal(
                 "not_found",
@@ -102,13 +103,13 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
             )
         return responses.empty(302, {"Location": PREFIX})
 
-    async def providers(request: web.BaseRequest) -> web.StreamResponse:
+    async def providers(request: web.BaseRequest, _: Client) -> web.StreamResponse:
         """List the identity providers available for single sign-on."""
         del request
         return responses.raw(encode(context.authenticator.providers()), _JSON)
 
-    async def sign_in(request: web.BaseRequest) -> web.StreamResponse:
-        document = read_document(await context.bodies.read(request), SignInRequest, "json")
+    async def sign_in(_: web.BaseRequest, client: Client) -> web.StreamResponse:
+        document = read_document(await client.body(), SignInRequest, "json")
         return responses.raw(encode(await context.authenticator.sign_in(document)), _JSON)
 
     get_routes = (

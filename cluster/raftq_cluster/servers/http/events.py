@@ -15,12 +15,11 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from raftq.wire.codes import CODES
 from raftq.wire.events import Event, EventsRequest
 from raftq.wire.formats import encode
-from raftq_cluster.servers.http.authentication import authenticate
 from raftq_cluster.servers.http.connection import abort_response
 from raftq_cluster.servers.http.context import Context
+from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.events.view import EVENTS_GONE, EventView, cursor_text
 from raftq_cluster.service.refusals import Refusal
 
@@ -45,18 +44,13 @@ def wants_stream(request: web.BaseRequest) -> bool:
 
 
 async def stream_events(
-    context: Context, request: web.BaseRequest, document: EventsRequest
+    context: Context, request: web.BaseRequest, service: ServiceApi, document: EventsRequest
 ) -> web.StreamResponse:
-    """Stream events until the client disconnects or the node stops."""
+    """Stream events until the client disconnects, its token expires or loses a permission, or the node stops."""
     last_id = request.headers.get("Last-Event-ID", "")
     if last_id and _CURSOR.fullmatch(last_id) is None:
         raise Refusal("invalid", "this is not an event id", field="Last-Event-ID")
-    try:
-        view = authenticate(context, request).events()
-    except Refusal as refusal:
-        if CODES[refusal.code].retryable:
-            raise abort_response(request) from None
-        raise
+    view = service.events()
     response = context.responses.streaming(MEDIA_TYPE)
     response.headers.update(_HEADERS)
     await response.prepare(request)
@@ -66,9 +60,9 @@ async def stream_events(
     try:
         await stream.begin()
         while not context.limits.is_draining:
-            text = await stream.next_text(view, document)
-            # Check the token again before writing, because it may have been revoked during the wait.
-            view = authenticate(context, request).events()
+            async with service.while_authorized():
+                text = await stream.next_text(view, document)
+            view = service.events()  # with any permissions that the token has gained
             await stream.write(text)
     except Refusal:
         pass  # the client reconnects, and gets the error then

@@ -7,7 +7,7 @@ Kubernetes and rqlite.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, TypeAlias
 
 from aiohttp import web
 from msgspec import json
@@ -16,12 +16,12 @@ from raftq.wire.diagnosis import Problem
 from raftq_cluster.backends.api import ReadResult
 from raftq_cluster.core.queries import LargestQueues, Query, Time
 from raftq_cluster.observability.metrics import Reading, Sweeps
-from raftq_cluster.servers.http.authentication import authenticate
 from raftq_cluster.servers.http.backup import abandon_import, backup, import_state
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.servers.http.openapi import openapi_document
 from raftq_cluster.servers.http.requests import require_response_format
 from raftq_cluster.service.access.authentication import require_metrics_access, token_of
+from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.refusals import Refusal
 
@@ -31,23 +31,27 @@ MAX_QUEUES_READ: Final = 2_000
 METRICS_WAIT_S: Final = 3.0
 _TEXT: Final = "text/plain; charset=utf-8"
 
+_Handler: TypeAlias = Callable[
+    [Context, web.BaseRequest, ServiceApi, frozenset[str]], Awaitable[web.StreamResponse]
+]
+
 
 async def livez(
-    context: Context, request: web.BaseRequest, flags: frozenset[str]
+    context: Context, request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
     """Serve the liveness probe, always with status 200."""
-    del request, flags
+    del request, service, flags
     return context.responses.raw(b"ok\n", _TEXT)
 
 
 async def readyz(
-    context: Context, request: web.BaseRequest, flags: frozenset[str]
+    context: Context, request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
     """Serve the readiness probe: 200 if this node can serve requests, otherwise 503.
 
     With ``?noleader``, the status is 200 unless the node is stopping.
     """
-    del request
+    del request, service
     status = context.service.status()
     if context.limits.is_draining:
         raise Refusal("unavailable", "the node is stopping", index=status.index)
@@ -63,34 +67,34 @@ async def readyz(
 
 
 async def metrics(
-    context: Context, request: web.BaseRequest, flags: frozenset[str]
+    context: Context, request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
     """Return the metrics, if the client may see the whole node.
 
     The queue statistics are stale reads of this node's own state, so that a scrape works without a leader.
     """
     del flags
-    require_metrics_access(authenticate(context, request))
-    service = context.service
+    require_metrics_access(service)
+    node = context.service
     query = LargestQueues(prefixes=(), names=(), limit=MAX_QUEUES_READ)
     largest = await _read_or_default(context, query, default=(None, []))
     _totals, queues = largest.value
     await asyncio.sleep(0)  # let other requests run, because reading queues and durations is slow
-    durations = context.metrics.render_durations(*service.durations())
+    durations = context.metrics.render_durations(*node.durations())
     await asyncio.sleep(0)
-    gc = service.collector
+    gc = node.collector
     reading = Reading(
-        load=service.load(),
-        status=service.status(),
+        load=node.load(),
+        status=node.status(),
         queues=queues,
-        waiting=service.waiting(),
+        waiting=node.waiting(),
         connections=context.limits.served,
         now_ms=(await _read_or_default(context, Time(), 0)).value,
         unauthenticated=context.authenticator.refused,
         sweeps=Sweeps(gc.tasks, gc.docs, gc.malformed, gc.sweeps, gc.seconds),
-        work=service.event_counts(),
+        work=node.event_counts(),
         durations=durations,
-        is_full=service.is_full(),
+        is_full=node.is_full(),
         problems=await _read_problems(context),
     )
     body, content_type = context.metrics.render(reading, request.headers.get("Accept", ""))
@@ -115,27 +119,25 @@ async def _read_or_default(context: Context, query: Query, default: object) -> R
 
 
 async def token(
-    context: Context, request: web.BaseRequest, flags: frozenset[str]
+    context: Context, request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
     """Return the name and the permissions of the request's token."""
     del flags
-    reply = token_of(authenticate(context, request))
+    reply = token_of(service)
     fmt = require_response_format(request, "json")
     return context.responses.document(context.service.status().index, reply, fmt)
 
 
 async def openapi(
-    context: Context, request: web.BaseRequest, flags: frozenset[str]
+    context: Context, request: web.BaseRequest, service: ServiceApi, flags: frozenset[str]
 ) -> web.StreamResponse:
     """Return the OpenAPI document."""
-    del request, flags
+    del request, service, flags
     return context.responses.raw(json.encode(openapi_document()), "application/json")
 
 
 # The handler for each ``OperatorRoute.endpoint``. Its last argument is the set of query parameters that are true.
-HANDLERS: Final[
-    dict[str, Callable[[Context, web.BaseRequest, frozenset[str]], Awaitable[web.StreamResponse]]]
-] = {
+HANDLERS: Final[dict[str, _Handler]] = {
     "livez": livez,
     "readyz": readyz,
     "metrics": metrics,

@@ -3,7 +3,6 @@
 Invalid input raises a ``Refusal`` with a stable code. Source: RFC 9110 (body headers), RFC 3986 (percent-encoding).
 """
 
-import asyncio
 from collections.abc import Container, Mapping
 from functools import cache
 from typing import Any, Final, TypeVar
@@ -13,7 +12,6 @@ import msgspec
 from aiohttp import web
 
 from raftq.wire.formats import MEDIA_TYPES, Format, MalformedError, bad_field, decode
-from raftq_cluster.servers.http.connection import connection_of
 from raftq_cluster.servers.http.negotiation import body_format, response_format
 from raftq_cluster.service.names import check_key
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_document
@@ -29,65 +27,6 @@ BOOLEAN_VALUES: Final = {"true": True, "false": False, "": True}
 MAX_PARAMETERS: Final = 2_000
 
 
-class BodyReader:
-    """Reads request bodies, each of at most ``max_body_bytes`` bytes and within ``timeout_s`` seconds."""
-
-    def __init__(self, max_body_bytes: int, timeout_s: float) -> None:
-        self._max_body_bytes = max_body_bytes
-        self._timeout_s = timeout_s
-
-    async def read(self, request: web.BaseRequest) -> bytes:
-        """Return the whole body.
-
-        Raises:
-            Refusal: ``too_large``, ``too_busy``, ``request_timeout``, ``unsupported_media_type``
-                (a content encoding).
-        """
-        if request.headers.get("Content-Encoding", "identity").lower() != "identity":
-            raise Refusal("unsupported_media_type", "bodies must not have a Content-Encoding")
-        if not request.content.is_eof():
-            return await self._receive(request)
-        body = request.content.read_nowait()  # the common case: the body arrived with the headers
-        if len(body) > self._max_body_bytes:
-            raise self._too_large()
-        return body
-
-    def length_is_allowed(self, request: web.BaseRequest) -> bool:
-        """Return whether the request's ``Content-Length``, if any, is within the limit."""
-        length = request.content_length
-        return length is None or length <= self._max_body_bytes
-
-    async def _receive(self, request: web.BaseRequest) -> bytes:
-        """Read a body that is still arriving. Raise ``too_busy`` if the node's memory for such bodies is used up.
-
-        A body with a ``Content-Length`` is counted in advance, any other as its chunks arrive. The connection releases the
-        memory when the request ends.
-        """
-        if not self.length_is_allowed(request):
-            raise self._too_large()
-        memory = connection_of(request).body_memory
-        memory.grow(request.content_length or 0)
-        body = bytearray()
-        try:
-            async with asyncio.timeout(self._timeout_s):
-                async for chunk in request.content.iter_any():
-                    body += chunk
-                    if len(body) > self._max_body_bytes:
-                        raise self._too_large()
-                    if request.content_length is None:
-                        memory.grow(len(chunk))
-        except TimeoutError:
-            raise Refusal(
-                "request_timeout", f"the body did not arrive within {self._timeout_s:g} s"
-            ) from None
-        return bytes(body)
-
-    def _too_large(self) -> Refusal:
-        return over_limit(
-            "too_large", "the body is too long", "max_body_bytes", self._max_body_bytes
-        )
-
-
 def require_format(request: web.BaseRequest) -> Format:
     """Return the format of the request body, according to ``Content-Type``.
 
@@ -101,7 +40,7 @@ def require_format(request: web.BaseRequest) -> Format:
         raise Refusal(
             "unsupported_media_type",
             f"Content-Type must be {known}"
-            + (f", not {content_type[:100]}" if content_type else ""),
+            + (f", not {content_type[:100]!a}" if content_type else ""),
         )
     return fmt
 

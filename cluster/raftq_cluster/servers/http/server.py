@@ -7,12 +7,12 @@ from ssl import SSLContext
 from aiohttp import web
 
 from raftq_cluster.observability.metrics import Metrics
+from raftq_cluster.servers.admission import AdmissionControl
 from raftq_cluster.servers.connection_limits import ConnectionLimits
 from raftq_cluster.servers.http.application import Application
 from raftq_cluster.servers.http.connection import Connection
 from raftq_cluster.servers.http.context import Context, Dialects
 from raftq_cluster.servers.http.limits import Timeouts
-from raftq_cluster.servers.http.requests import BodyReader
 from raftq_cluster.servers.http.responses import Responses
 from raftq_cluster.servers.server import Server
 from raftq_cluster.service.access.authentication import Authenticator
@@ -53,11 +53,11 @@ class HttpServer(Server):
             service=service,
             authenticator=authenticator,
             responses=responses,
-            bodies=BodyReader(service.limits.max_body_bytes, timeouts.body_s),
             limits=limits,
             metrics=metrics,
         )
-        http2 = dialects.over_http2(context) if dialects.over_http2 else None
+        over_http2 = dialects.over_http2
+        http2 = over_http2(AdmissionControl(authenticator), limits, metrics) if over_http2 else None
         application = Application(context, dialects.over_http)
         # Cancel a handler when its client disconnects. Otherwise a waiting claim could take a task for that client.
         server = web.Server(application.dispatch, handler_cancellation=True)

@@ -203,6 +203,7 @@ def _call(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
     verb = VERBS.get(_decode_name(name))
     if verb is None:
         raise Refusal("not_found", f"there is no verb {_decode_name(name)[:40]!r}; see: RID help")
+    batch.service.check_token()  # an anonymous client's document is not even decoded
     fmt = sniff(rest)
     document = _decode_document(rest, verb.request, fmt)
     if isinstance(verb, QueryVerb) or not verb.is_operation(document):

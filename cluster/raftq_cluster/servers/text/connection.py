@@ -252,16 +252,9 @@ class Connection(asyncio.Protocol):
 
     def _transfer_counts_to_tenant(self) -> None:
         """Move the byte counts of this connection to its current tenant."""
-        quotas, tenant = self._quotas, self.tenant or NO_TOKEN
-        received_bytes, unread_bytes = self._received.amount, self._unread.amount
-        self._received.release()
-        self._unread.release()
-        is_unauthenticated = self.tenant is None
-        received = quotas.received_unauthenticated if is_unauthenticated else quotas.received
-        self._received = Reservation(received, tenant)
-        self._unread = Reservation(quotas.unread, tenant)
-        self._received.set(received_bytes)
-        self._unread.set(unread_bytes)
+        quotas, tenant = self._quotas, self.tenant
+        self._received.transfer_to(quotas.received_by(tenant), tenant or NO_TOKEN)
+        self._unread.transfer_to(quotas.unread_by(tenant), tenant or NO_TOKEN)
 
     def _start_pending(self) -> None:
         """Start as many pending requests as the batch size and the rate limit allow."""

@@ -16,6 +16,7 @@ from typing import Final
 import structlog
 
 from raftq_cluster.core.outcomes import Outcome, Refused
+from raftq_cluster.servers.admission import AdmissionControl
 from raftq_cluster.servers.text import replies
 from raftq_cluster.servers.text.batch import Batch, Query, ReplySpec, Wait
 from raftq_cluster.servers.text.limits import MAX_CONCURRENT_QUERIES
@@ -24,7 +25,7 @@ from raftq_cluster.servers.text.replies import AckEnding
 from raftq_cluster.service.access.authentication import Admission, Authenticator
 from raftq_cluster.service.protocol.long_replies import drain_chunks
 from raftq_cluster.service.quotas import Reservation
-from raftq_cluster.service.refusals import INTERNAL, Refusal, refusal_of
+from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.service import noop_cancel
 from raftq_cluster.service.waiters import NO_TASKS
 
@@ -57,6 +58,7 @@ class Session:
         self.is_paused = False  # True while the client is not reading; no queries start then
         # The client's permissions. ``_switch_admission`` changes ``_service`` and ``_admission`` together.
         self._authenticator = authenticator
+        self._control = AdmissionControl(authenticator)
         self._service = authenticator.without_token
         self._admission: Admission | None = None  # None until the client has sent a valid token
         # The callbacks of the connection.
@@ -89,7 +91,10 @@ class Session:
         # If the tokens were reloaded since the client sent its token, look up its permissions again.
         admission = self._admission
         if admission is not None and admission.generation != self._authenticator.generation:
-            self._switch_admission(self._authenticator.refresh(admission))
+            refreshed = self._authenticator.refresh(admission)
+            if refreshed is not None and self._assign_tenant(refreshed.service.tenant) is not None:
+                refreshed = None  # the token was renamed, and its new name has too many connections
+            self._switch_admission(refreshed)
         # ``Batch.add`` stops after an ``auth`` request. The next batch continues with the same iterator.
         pending = iter(requests)
         while True:
@@ -125,26 +130,20 @@ class Session:
     def _authenticate(self, rid: bytes, secret: str) -> None:
         """Handle an ``auth`` request. After an invalid token, the client loses the permissions that it had."""
         try:
-            refused = self._switch_admission(self._authenticator.admit(secret))
+            self._switch_admission(self._control.admit(secret, self._assign_tenant))
         except Refusal as refusal:
             self._switch_admission(None)
             reply = replies.error(rid, refusal)
         else:
-            reply = (
-                replies.authed(rid) if refused is None else replies.error(rid, refusal_of(refused))
-            )
+            reply = replies.authed(rid)
         self._send(iter(([reply],)))
 
-    def _switch_admission(self, admission: Admission | None) -> Refused | None:
-        """Switch to the permissions of ``admission``. If its token has too many connections, grant none and return a refusal."""
-        if self._authenticator.is_open:  # no tokens file: full access
-            return None
-        refused = self._assign_tenant(None if admission is None else admission.service.tenant)
-        if admission is None or refused is not None:
-            self._admission, self._service = None, self._authenticator.without_token
-        else:
-            self._admission, self._service = admission, admission.service
-        return refused
+    def _switch_admission(self, admission: Admission | None) -> None:
+        """Switch to the permissions of ``admission``; with None, to those of an anonymous client."""
+        self._admission = admission
+        self._service = self._control.anonymous if admission is None else admission.service
+        if admission is None:
+            self._assign_tenant(None)
 
     def start_queries(self) -> None:
         """Start queued queries, up to ``MAX_CONCURRENT_QUERIES`` at a time."""

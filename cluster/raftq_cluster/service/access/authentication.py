@@ -6,7 +6,7 @@ sends none gets an object that refuses everything (:class:`Unauthenticated`).
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, NamedTuple, NoReturn
+from typing import Final, NamedTuple
 
 from raftq.wire.tokens import ALL_PERMISSIONS, TokenReply
 from raftq_cluster.auth import sign_in
@@ -14,21 +14,23 @@ from raftq_cluster.auth.issuer import ProviderUnavailableError
 from raftq_cluster.auth.signed_tokens import TokenRefusedError
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.auth.tokens import Principal, grant_texts
-from raftq_cluster.backends.api import ReadRequest
-from raftq_cluster.core.operations import Claim, Operation
+from raftq_cluster.core.operations import Claim
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE
-from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
+from raftq_cluster.service.access.authorization import (
+    TOKEN_REMOVED,
+    UNAUTHENTICATED,
+    AuthorizedService,
+    AuthorizedWaits,
+)
 from raftq_cluster.service.access.permissions import claim_refusal
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.quotas import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 
-UNAUTHENTICATED: Final = "unauthenticated"
 _MISSING_DETAIL: Final = "this node requires a token, and none was given"
 _UNKNOWN_DETAIL: Final = "this token is not known"
-_REMOVED_DETAIL: Final = "this token is not known any more"
 
 
 class Admission(NamedTuple):
@@ -45,7 +47,7 @@ class Authenticator:
     Args:
         service: the service with all permissions.
         tokens: the tokens file; None: every client has all permissions.
-        any_host: accept any ``Host`` header if there are no tokens; see ``servers/http/authentication``.
+        any_host: accept any ``Host`` header if there are no tokens; see ``servers/http/admission``.
         restricted: makes the service for a token, from the arguments of :class:`AuthorizedService`. A node with a
             policy agent passes a function that makes a ``PolicyService``.
     """
@@ -68,7 +70,7 @@ class Authenticator:
         """How many tokens were invalid."""
         self._tokens = tokens
         self._restricted = restricted
-        self._waits = AuthorizedWaits(service)
+        self._waits = AuthorizedWaits(service, tokens)
         self._admissions: dict[str, Admission] = {}  # a cache, by the hash of the token
         if tokens is not None:
             tokens.on_change(self._recheck)
@@ -138,7 +140,7 @@ class Authenticator:
             raise Refusal(UNAUTHENTICATED, str(error)) from None
 
     def _recheck(self) -> None:
-        """After a change of the tokens, end the waiting claims of those that have lost the claim permission."""
+        """After a change of the tokens, end the waits of those that have lost a permission."""
         self._admissions.clear()
         self._waits.recheck(self._refusal_for_claim)
 
@@ -146,7 +148,7 @@ class Authenticator:
         assert self._tokens is not None
         principal = self._tokens.find(digest)
         if principal is None:
-            return Refused(UNAUTHENTICATED, _REMOVED_DETAIL)
+            return TOKEN_REMOVED
         # With a policy agent, the permission may come from the agent, so ``PolicyService`` rechecks its own waiting
         # claims.
         has_agent = self._restricted is not AuthorizedService
@@ -161,36 +163,8 @@ class Unauthenticated(AuthorizedService):
         # Otherwise the shards would treat it as a token without permissions, and not refuse it as ``unauthenticated``.
         self.shards = None
 
-    def checked(self, operation: Operation) -> Refused:
-        del operation
+    def token_refusal(self) -> Refused:
         return Refused(UNAUTHENTICATED, _MISSING_DETAIL)
-
-    async def read(self, query: ReadRequest, *, stale: bool = False) -> NoReturn:
-        del query, stale
-        raise self._refusal()
-
-    def next_change(self, id_: str, *, any_change: bool = True) -> NoReturn:
-        del id_, any_change
-        raise self._refusal()
-
-    def events(self) -> NoReturn:
-        raise self._refusal()
-
-    def workers(self) -> NoReturn:
-        raise self._refusal()
-
-    async def can_commit(self) -> NoReturn:
-        raise self._refusal()
-
-    def cluster(self) -> NoReturn:
-        raise self._refusal()
-
-    def _require(self, permission: int, pattern: str) -> NoReturn:
-        del permission, pattern
-        raise self._refusal()
-
-    def _refusal(self) -> Refusal:
-        return Refusal(UNAUTHENTICATED, _MISSING_DETAIL, index=self._service.status().index)
 
 
 def require_metrics_access(service: ServiceApi) -> None:

@@ -2,14 +2,19 @@
 
 Grants are a token's permissions, as pairs of a queue pattern and a bit mask. ``access.permissions`` checks operations
 against them. Queries are checked here, and their results are filtered. Source: ``docs/security.md``.
+
+A request can outlive its token: it may wait, stream, or send its body slowly. So every method first checks whether the
+tokens have changed, and then uses the token's current permissions.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftq.wire.export_file import AbandonReply, ImportReply
+from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import (
     MemberChange,
@@ -32,6 +37,11 @@ from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.refusals import refusal_of
 from raftq_cluster.service.service import Service, noop_cancel
 
+UNAUTHENTICATED: Final = "unauthenticated"
+TOKEN_REMOVED: Final = Refused(UNAUTHENTICATED, "this token is not known any more")
+# Retryable, because the request may not need the permission. Its retry gets the result for the current permissions.
+_PERMISSION_LOST: Final = Refused("unavailable", "this token lost a permission during the request")
+
 
 class _Wait(NamedTuple):
     digest: str  # the hash of the token
@@ -41,12 +51,20 @@ class _Wait(NamedTuple):
 
 
 class AuthorizedWaits:
-    """Tracks the waiting claims of all tokens, to recheck their permissions when the tokens change."""
+    """Tracks the waiting claims and other waits of all tokens, to recheck their permissions when the tokens change.
 
-    def __init__(self, service: Service) -> None:
+    Without ``tokens``, permissions never change. That is so for requests from other shards: the node that has
+    authenticated the client ends them.
+    """
+
+    def __init__(self, service: Service, tokens: TokenStore | None = None) -> None:
+        self.generation = 0
+        """Grows whenever the tokens change."""
         self._service = service
+        self._tokens = tokens
         self._waits: dict[int, _Wait] = {}
         self._last_number = 0  # the number of the newest wait
+        self._interrupts: dict[asyncio.Timeout, tuple[str, Principal]] = {}
 
     def __len__(self) -> int:
         return len(self._waits)
@@ -75,8 +93,45 @@ class AuthorizedWaits:
 
         return cancel_and_forget
 
+    def current(self, digest: str, principal: Principal) -> Principal | None:
+        """Return ``principal`` with its token's current permissions; None if the token was removed or has expired."""
+        return principal if self._tokens is None else self._tokens.find(digest)
+
+    def loss(self, digest: str, principal: Principal) -> Refused | None:
+        """Return a refusal if a token is no longer valid, or no longer has all permissions of ``principal``."""
+        current = self.current(digest, principal)
+        if current is None:
+            return TOKEN_REMOVED
+        has_all = current.grants == principal.grants or all(
+            covers(current.grants, permission, pattern)
+            for pattern, granted in principal.grants
+            for permission in permissions.NAMES
+            if permission & granted
+        )
+        return None if has_all else _PERMISSION_LOST
+
+    @asynccontextmanager
+    async def until_loss(self, digest: str, principal: Principal) -> AsyncIterator[None]:
+        """Cancel the block, and raise a ``Refusal``, as soon as a change of the tokens causes a :meth:`loss`."""
+        try:
+            async with asyncio.timeout(None) as interrupt:
+                self._interrupts[interrupt] = digest, principal
+                try:
+                    yield
+                finally:
+                    self._interrupts.pop(interrupt, None)
+        except TimeoutError:
+            if not interrupt.expired():
+                raise
+            raise refusal_of(self.loss(digest, principal) or _PERMISSION_LOST) from None
+
     def recheck(self, refusal_for: Callable[[str, Claim], Refused | None]) -> None:
-        """Call ``refusal_for(digest, claim)`` for each waiting claim, and end the wait if it returns a refusal."""
+        """End the waits that a change of the tokens affects: a claim if ``refusal_for(digest, claim)`` refuses it."""
+        self.generation += 1
+        for interrupt, token in list(self._interrupts.items()):
+            if self.loss(*token) is not None:
+                del self._interrupts[interrupt]
+                interrupt.reschedule(0)
         index = self._service.status().index
         for number, (digest, claim, sink, cancel) in list(self._waits.items()):
             refused = refusal_for(digest, claim)
@@ -94,6 +149,7 @@ class AuthorizedService:
         principal: the token's name and permissions.
         digest: hash of the token; ``waits`` stores its waiting claims under it.
         waits: waiting claims of all tokens, so that they can end when their token loses its permissions.
+        granted: further permissions, which a policy agent has granted for one request.
     """
 
     def __init__(
@@ -103,25 +159,61 @@ class AuthorizedService:
         *,
         digest: str = "",
         waits: AuthorizedWaits | None = None,
+        granted: Grants = (),
     ) -> None:
         self.limits = service.limits
         self.new_id = service.new_id
         self.status = service.status
         self.shards = service.shards
-        self.principal = principal
         self.tenant = principal.name
         self.wait_for_slot = partial(service.quotas.read_scheduler.wait_for_slot, self.tenant)
         self._service = service
         self._read = partial(service.read, tenant=self.tenant)
-        self._grants = principal.grants
-        self._caller = Caller(principal.name, principal.grants, key_suffix_of(principal))
         self._digest = digest
         self._waits = AuthorizedWaits(service) if waits is None else waits
+        self._generation = self._waits.generation
+        self._granted = granted
+        self._set_principal(principal)
+
+    def _set_principal(self, principal: Principal) -> None:
+        self.principal = principal
+        self._grants: Grants = (*principal.grants, *self._granted)
+        self._caller = Caller(principal.name, self._grants, key_suffix_of(principal))
+
+    # --- the token ----------------------------------------------------------------------------
+
+    def token_refusal(self) -> Refused | None:
+        """Update the permissions if the tokens have changed. Return a refusal if this token is no longer valid."""
+        if self._generation != self._waits.generation:
+            principal = self._waits.current(self._digest, self.principal)
+            if principal is None:
+                return TOKEN_REMOVED
+            self._generation = self._waits.generation
+            self._set_principal(principal)
+        return None
+
+    def check_token(self) -> None:
+        if (refused := self.token_refusal()) is not None:
+            raise refusal_of(refused, self._service.status().index)
+
+    def while_authorized(self) -> AbstractAsyncContextManager[None]:
+        self.check_token()
+        return self._while_unchanged(self.principal)
+
+    @asynccontextmanager
+    async def _while_unchanged(self, principal: Principal) -> AsyncIterator[None]:
+        async with self._waits.until_loss(self._digest, principal):
+            yield
+        # The node may not have noticed yet that the token has expired, or the wait may have ended at the same moment.
+        if (refused := self._waits.loss(self._digest, principal)) is not None:
+            raise refusal_of(refused)
 
     # --- operations ---------------------------------------------------------------------------
 
     def checked(self, operation: Operation) -> Operation | Refused:
         """Check the token's permissions. Return the operation in its form for the log, or a refusal."""
+        if (refused := self.token_refusal()) is not None:
+            return refused
         kind = operation[0]
         authorize = AUTHORIZERS.get(kind)
         if authorize is None:
@@ -195,6 +287,7 @@ class AuthorizedService:
         Raises:
             Refusal: ``forbidden``, or what :meth:`Service.read` raises.
         """
+        self.check_token()
         match query:
             # The results of these queries are filtered.
             case queries.Tasks():
@@ -283,14 +376,17 @@ class AuthorizedService:
 
     def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:
         """Like :meth:`Service.next_change`. It needs no permission, because it carries no task data."""
+        self.check_token()
         return self._service.next_change(id_, self.tenant, any_change=any_change)
 
     def events(self) -> EventView:
         """Return a view of the recent events in the queues that the token may read."""
+        self.check_token()
         return self._service.events().restricted(self._grants, self.tenant)
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:
         """Return the workers of the queues that the token may read, without their other queues."""
+        self.check_token()
         visible = []
         for node, worker in self._service.workers():
             queues = [
@@ -304,13 +400,16 @@ class AuthorizedService:
 
     def cluster(self) -> Status:
         """Return the status of the cluster. Any valid token may see it."""
+        self.check_token()
         return self._service.cluster()
 
     async def can_commit(self) -> bool:
+        self.check_token()
         return await self._service.can_commit()
 
     def require_metrics_access(self) -> None:
         """Raise ``forbidden`` unless the token has read or admin everywhere, because metrics cover all queues."""
+        self.check_token()
         if not covers(self._grants, permissions.ADMIN, EVERYWHERE):
             self._require(permissions.READ, EVERYWHERE)
 
@@ -327,13 +426,14 @@ class AuthorizedService:
     def export(self, *, stale: bool = False) -> AsyncIterator[bytes]:
         """Export the whole state as a file. Raises ``forbidden`` without admin everywhere."""
         self._require(permissions.ADMIN, EVERYWHERE)
-        return self._service.export(stale=stale, tenant=self.tenant)
+        return self._while_admin(self._service.export(stale=stale, tenant=self.tenant))
 
     async def import_state(
         self, chunks: AsyncIterator[bytes], *, is_paused: bool = False, replaces: bool = False
     ) -> ImportReply:
         """Import the state from an export file. Raises ``forbidden`` without admin everywhere."""
         self._require(permissions.ADMIN, EVERYWHERE)
+        chunks = self._while_admin(chunks)
         return await self._service.import_state(chunks, is_paused=is_paused, replaces=replaces)
 
     async def abandon_import(self) -> AbandonReply:
@@ -341,7 +441,15 @@ class AuthorizedService:
         self._require(permissions.ADMIN, EVERYWHERE)
         return await self._service.abandon_import()
 
+    async def _while_admin(self, chunks: Any) -> AsyncIterator[bytes]:
+        """Yield the chunks of an async generator as long as the token has admin everywhere."""
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                self._require(permissions.ADMIN, EVERYWHERE)
+                yield chunk
+
     def _require(self, permission: int, pattern: str) -> None:
+        self.check_token()
         if not covers(self._grants, permission, pattern):
             raise refusal_of(forbidden(permission, pattern), self._service.status().index)
 
@@ -351,14 +459,14 @@ def readable(query: queries.Queues, grants: Grants) -> queries.Queues | None:
     if covers(grants, permissions.READ, EVERYWHERE):
         return query
     permitted = [pattern for pattern, granted in grants if granted & permissions.READ]
-    requested = [f"{prefix}*" for prefix in query.prefixes] + list(query.names)
-    overlap = {
-        _narrower(pattern, other) for pattern in permitted for other in requested or (EVERYWHERE,)
-    } - {""}
-    if not overlap:
-        return None
+    requested = [f"{prefix}*" for prefix in query.prefixes] or ([] if query.names else [EVERYWHERE])
+    overlap = {_narrower(pattern, other) for pattern in permitted for other in requested} - {""}
     prefixes = tuple(sorted(item[:-1] for item in overlap if item.endswith("*")))
-    names = tuple(sorted(item for item in overlap if not item.endswith("*")))
+    # A requested name is literal, even if it ends with "*".
+    exact = {name for name in query.names if allows(grants, permissions.READ, name)}
+    names = tuple(sorted(exact.union(item for item in overlap if not item.endswith("*"))))
+    if not prefixes and not names:
+        return None
     return queries.Queues(prefixes, names, query.limit)
 
 

@@ -13,6 +13,9 @@ lacks.
 An ``AuthorizedService`` then executes the request, with the token's permissions plus the granted ones. It and the state
 machine check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
 
+Grants are patterns, so the grant for a queue named "/mail/*" would cover all of "/mail/". The agent is therefore never
+asked about a name that ends with "*". Only the tokens file can allow one.
+
 The agent is not asked about ``admin``, nor about requests that name no queue and no task, such as one for all events.
 """
 
@@ -104,7 +107,12 @@ class PolicyService(AuthorizedService):
         while True:
             part_ms = min(wait_ms, WAIT_MS)
             service = await self._service_for(claim)
-            index, outcome = await service.wait_claim(claim, part_ms)
+            try:
+                async with self._waits.until_loss(self._digest, service.principal):
+                    index, outcome = await service.wait_claim(claim, part_ms)
+            except Refusal:  # the token has lost a permission; find out whether the claim needs it
+                wait_ms = 1
+                continue
             wait_ms -= part_ms
             if not wait_ms or outcome != NO_TASKS:
                 return index, outcome
@@ -150,10 +158,15 @@ class PolicyService(AuthorizedService):
         Raises:
             Refusal: ``unavailable``: the agent or the leader does not respond; ``forbidden``: a listing is too wide.
         """
+        self.check_token()
         requirements: set[Requirement] = set()
         for request in map(_unwrap, requests):
             queues = await self._queues_of(_tasks_in(request))
-            requirements.update(_requirements(request, queues))
+            requirements.update(
+                requirement
+                for requirement in _requirements(request, queues)
+                if isinstance(request, _Listing) or not requirement.pattern.endswith("*")
+            )
         missing = [
             requirement
             for requirement in requirements
@@ -166,8 +179,10 @@ class PolicyService(AuthorizedService):
             if missing
             else ()
         )
-        principal = self.principal._replace(grants=(*self._grants, *granted))
-        return AuthorizedService(self._service, principal, digest=self._digest, waits=self._waits)
+        self.check_token()
+        return AuthorizedService(
+            self._service, self.principal, digest=self._digest, waits=self._waits, granted=granted
+        )
 
     async def _granted_permissions(
         self, claimant: str, missing: Sequence[Requirement], *, is_listing: bool
@@ -189,18 +204,18 @@ class PolicyService(AuthorizedService):
         # Also ask about reading, because an error may give details only about queues that the client may read. The
         # request does not need these extra permissions, so they are no part of the combination that is checked below.
         reads = [requirement._replace(permission=READ) for requirement in missing]
-        allowed = [
-            requirement
-            for requirement in {*missing, *reads}
-            if await self._ask_agent(claimant, [requirement])
-        ]
-        refused = [requirement for requirement in missing if requirement not in allowed]
+        asked = {*missing, *reads}
+        allowed = [each for each in asked if await self._ask_agent(claimant, [each])]
         combination = [requirement for requirement in missing if requirement in allowed]
         if len(combination) > 1 and not await self._ask_agent(claimant, combination):
             return ()  # the agent objects to their combination, so granting each would evade it
-        # A grant for the queue "/a" also covers the namespace "/a". So drop it if the agent has refused either one.
-        refused_grants = _grants_of(refused)
-        return [grant for grant in _grants_of(allowed) if grant not in refused_grants]
+        # No grant may cover what the agent has refused: that for the queue "/a" also covers the namespace "/a".
+        refused = asked.difference(allowed)
+        return [
+            grant
+            for grant in _grants_of(allowed)
+            if not any(covers([grant], each.permission, each.pattern) for each in refused)
+        ]
 
     async def _ask_agent(self, claimant: str, requirements: Sequence[Requirement]) -> bool:
         answer = await self._agent.allows(self.principal, claimant, requirements)
@@ -297,5 +312,6 @@ def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requir
             # ask for "/shop/*" too: step 3 can grant it alone, and the listing then has the queues below "/shop/".
             patterns = [f"{prefix}*" for prefix in query.prefixes]
             patterns += [f"{prefix.removesuffix('/')}/*" for prefix in query.prefixes]
-            for pattern in (*query.names, *patterns):
+            patterns += [name for name in query.names if not name.endswith("*")]
+            for pattern in patterns:
                 yield Requirement(READ, pattern, is_namespace=isinstance(query, queries.Namespaces))

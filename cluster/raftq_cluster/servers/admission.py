@@ -1,0 +1,100 @@
+"""The admission path, which every request of every protocol takes to the service.
+
+1. *Authenticate* the token (:meth:`AdmissionControl.admit`).
+2. *Charge* the connection to the token's quota (the same call).
+3. *Bound* the request before it is decoded: its size, its memory and its CPU time (:class:`RequestBody`).
+4. *Authorize*: step 1 returns the service restricted to the token's permissions, and a protocol gets no other.
+
+The text protocol has no message boundary outside its parser, so its connection does step 3 for the whole stream.
+
+An anonymous request, such as a health check or a sign-in, uses no memory that clients with tokens need. Its body is
+small, and ``connection_limits`` bounds the number of anonymous connections.
+"""
+
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.service.access.authentication import Admission, Authenticator, Unauthenticated
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.quotas import Quotas, Reservation
+from raftq_cluster.service.refusals import over_limit, refusal_of
+
+MAX_ANONYMOUS_BODY_BYTES: Final = 16 * 2**10  # a sign-in with a long refresh token fits
+# A larger body can take milliseconds to decode, so its request is scheduled round-robin with other clients'.
+LARGE_BODY_BYTES: Final = 32 * 2**10
+
+Charge: TypeAlias = Callable[[str], Refused | None]
+"""Assigns a connection to a tenant. Returns a refusal if that tenant has too many connections."""
+
+
+class AdmissionControl:
+    """Admits the requests of one server."""
+
+    def __init__(self, authenticator: Authenticator) -> None:
+        self.is_open: Final = authenticator.is_open
+        """Whether clients need no token."""
+        self.anonymous: Final[ServiceApi] = Unauthenticated(authenticator.service)
+        """The service for requests that are not authenticated. It refuses everything, also on a node without tokens."""
+        self.quotas: Final[Quotas] = authenticator.service.quotas
+        self._authenticator = authenticator
+
+    def admit(self, secret: str, charge: Charge) -> Admission:
+        """Authenticate a token, charge the connection to it, and return the service with its permissions.
+
+        Raises:
+            Refusal: ``unauthenticated``; ``too_busy``: the token has too many connections; ``unavailable``: the
+                token's issuer has not responded yet.
+        """
+        admission = self._authenticator.admit(secret)
+        if not self.is_open and (refused := charge(admission.service.tenant)) is not None:
+            raise refusal_of(refused)
+        return admission
+
+    def new_body(self, service: ServiceApi, memory: Reservation) -> "RequestBody":
+        """Return the buffer for the body of a request that was admitted to ``service``, or is :attr:`anonymous`."""
+        if service is self.anonymous:
+            return RequestBody("max_anonymous_body_bytes", MAX_ANONYMOUS_BODY_BYTES, None)
+        return RequestBody("max_body_bytes", service.limits.max_body_bytes, memory)
+
+    async def wait_to_decode(self, service: ServiceApi, body: bytes) -> None:
+        """Wait until it is this client's turn to decode a large body. A small body does not wait."""
+        if len(body) > LARGE_BODY_BYTES:
+            await self.quotas.write_scheduler.wait_for_slot(service.tenant)
+
+
+class RequestBody:
+    """Collects the body of one request within a size limit, and charges it to ``memory``, which the caller releases."""
+
+    __slots__ = ("_charged_bytes", "_data", "_limit_name", "_max_bytes", "_memory")
+
+    def __init__(self, limit_name: str, max_bytes: int, memory: Reservation | None) -> None:
+        self._limit_name = limit_name
+        self._max_bytes = max_bytes
+        self._memory = memory
+        self._charged_bytes = 0
+        self._data = bytearray()
+
+    def __bytes__(self) -> bytes:
+        return bytes(self._data)
+
+    def check_size(self, size_bytes: int) -> None:
+        """Raise the ``Refusal`` ``too_large`` if a body of this size is not allowed."""
+        if size_bytes > self._max_bytes:
+            raise over_limit("too_large", "the body is too long", self._limit_name, self._max_bytes)
+
+    def reserve(self, size_bytes: int) -> None:
+        """Reserve memory for a body of this total size.
+
+        Raises:
+            Refusal: ``too_large``; ``too_busy``: the token has used its quota of request memory.
+        """
+        self.check_size(size_bytes)
+        if self._memory is not None and size_bytes > self._charged_bytes:
+            self._memory.grow(size_bytes - self._charged_bytes)
+            self._charged_bytes = size_bytes
+
+    def append(self, chunk: bytes) -> None:
+        """Add a chunk. Raises as :meth:`reserve`."""
+        self.reserve(len(self._data) + len(chunk))
+        self._data += chunk

@@ -1,0 +1,157 @@
+"""Take an HTTP request along the admission path (``servers.admission``), and refuse cross-site requests.
+
+``Application`` admits a request before its handler runs, so a client without a valid token cannot send a body.
+
+A browser on the node's machine can reach the node, and it runs the scripts of every site that you visit. So a node
+without tokens checks three headers that a script cannot set. :func:`check_host_and_origin` checks the first two:
+
+- ``Origin`` names the site of the page. If it is sent, it must be the address under which the node was called.
+- ``Host`` must not be a public domain name. A site can point its own name at this machine (DNS rebinding), and its page
+  would then have the right ``Origin``. This check refuses all clients, not only browsers.
+- ``Sec-Fetch-Site`` must not name another site. Browsers send it also without ``Origin``, for example for an image.
+  The other site could not read the response, but would learn that there is one. So the router calls
+  :func:`check_fetch_site` even for ``/livez``. It exempts only the dashboard, to which other sites may link.
+
+Source: RFC 6750; the Fetch standard; Fetch Metadata Request Headers; RFC 9110, section 7.2.
+"""
+
+import asyncio
+from functools import lru_cache
+from typing import Final
+
+from aiohttp import web
+
+from raftq_cluster.servers.admission import AdmissionControl, RequestBody
+from raftq_cluster.servers.http.connection import connection_of
+from raftq_cluster.service.access.authorization import UNAUTHENTICATED
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.quotas import Reservation
+from raftq_cluster.service.refusals import Refusal
+
+HEADER: Final = "Authorization"
+SCHEME: Final = "Bearer"
+_HOST_CACHE_SIZE: Final = 64
+# "same-site" is refused too, because browsers treat another port of this machine as the same site.
+_OTHER_SITES: Final = ("cross-site", "same-site")
+
+
+class Client:
+    """The sender of one admitted request.
+
+    Args:
+        admission: the server's admission control.
+        request: the request.
+        service: the service with the permissions of the request's token.
+        body_timeout_s: how long the whole body may take to arrive.
+    """
+
+    __slots__ = ("_admission", "_body_timeout_s", "_request", "service")
+
+    def __init__(
+        self,
+        admission: AdmissionControl,
+        request: web.BaseRequest,
+        service: ServiceApi,
+        body_timeout_s: float,
+    ) -> None:
+        self.service = service
+        self._admission = admission
+        self._request = request
+        self._body_timeout_s = body_timeout_s
+
+    @property
+    def response_memory(self) -> Reservation:
+        """The account for the bytes of a long response. The connection releases it when the request ends."""
+        return connection_of(self._request).response_memory
+
+    def check_length(self) -> None:
+        """Raise the ``Refusal`` ``too_large`` if the request's ``Content-Length`` exceeds the limit."""
+        self._new_body().check_size(self._request.content_length or 0)
+
+    async def body(self) -> bytes:
+        """Return the whole body, once it is this client's turn to decode it.
+
+        Raises:
+            Refusal: ``too_large``, ``too_busy``, ``request_timeout``, ``unsupported_media_type``
+                (a content encoding).
+        """
+        request, buffer = self._request, self._new_body()
+        if request.headers.get("Content-Encoding", "identity").lower() != "identity":
+            raise Refusal("unsupported_media_type", "bodies must not have a Content-Encoding")
+        if request.content.is_eof():  # the common case: the body arrived with the headers
+            body = request.content.read_nowait()
+            buffer.check_size(len(body))
+        else:
+            body = await self._receive(buffer)
+        await self._admission.wait_to_decode(self.service, body)
+        return body
+
+    def _new_body(self) -> RequestBody:
+        return self._admission.new_body(self.service, connection_of(self._request).body_memory)
+
+    async def _receive(self, buffer: RequestBody) -> bytes:
+        """Read a body that is still arriving. One with a ``Content-Length`` is charged in advance."""
+        buffer.reserve(self._request.content_length or 0)
+        try:
+            async with asyncio.timeout(self._body_timeout_s):
+                async for chunk in self._request.content.iter_any():
+                    buffer.append(chunk)
+        except TimeoutError:
+            detail = f"the body did not arrive within {self._body_timeout_s:g} s"
+            raise Refusal("request_timeout", detail) from None
+        return bytes(buffer)
+
+
+def bearer_token(request: web.BaseRequest) -> str:
+    """Return the token in a request's ``Authorization`` header. Raises as :func:`parse_authorization`."""
+    return parse_authorization(request.headers.get(HEADER, ""))
+
+
+def parse_authorization(authorization: str) -> str:
+    """Return the token in the value of an ``Authorization`` header; "" if the value is empty.
+
+    Raises:
+        Refusal: ``unauthenticated``: the header has another scheme.
+    """
+    scheme, _, secret = authorization.strip().partition(" ")
+    if scheme and scheme.lower() != SCHEME.lower():
+        raise Refusal(UNAUTHENTICATED, f"{HEADER} is not {SCHEME} TOKEN")
+    return secret.strip()
+
+
+def check_fetch_site(request: web.BaseRequest) -> None:
+    """Refuse a request whose ``Sec-Fetch-Site`` header says that another site has caused it.
+
+    Raises:
+        Refusal: ``forbidden``.
+    """
+    if request.headers.get("Sec-Fetch-Site") in _OTHER_SITES:
+        raise Refusal("forbidden", "another site may not use this node, which has no tokens")
+
+
+def check_host_and_origin(request: web.BaseRequest, *, any_host: bool) -> None:
+    """Raise ``forbidden`` if one of the two headers is wrong. ``any_host`` is true with the flag ``--insecure``."""
+    headers = request.headers
+    host = headers.get("Host", "")
+    if not any_host and _may_be_public_domain(host):
+        raise Refusal(
+            "forbidden",
+            f"this node has no tokens, and answers to IP addresses and localhost, not to {host[:100]!r};"
+            " start it with --tokens, or with --insecure if its network protects it",
+        )
+    origin = headers.get("Origin")
+    if origin is not None and origin.partition("://")[2] != host:
+        raise Refusal(
+            "forbidden",
+            f"a page of {origin[:100]!r} may not use this node, which was called {host[:100]!r};"
+            " a proxy in front of it must forward the Host header",
+        )
+
+
+@lru_cache(maxsize=_HOST_CACHE_SIZE)
+def _may_be_public_domain(host: str) -> bool:
+    """Return whether ``host`` is a name with a dot, other than an IP address or a name below ``localhost``."""
+    name = host.partition(":")[0].lower()
+    is_ipv6 = host.startswith("[")
+    is_ipv4 = not name.strip("0123456789.")
+    return "." in name and not (is_ipv4 or is_ipv6 or name.endswith(".localhost"))
