@@ -50,6 +50,7 @@ def _bounds(chance: Random) -> tuple[CompactionLimits, int]:
         entries_kept=chance.choice((0, 10, 60, 200)),
         bytes_kept=chance.choice((8, 64)) << 10,
         bytes_lagging=chance.choice((0, 0, 32 << 10, 64 << 20)),
+        lagging_ratio=chance.choice((0, 0, 2)),
     )
     return bounds, chance.choice((8, 32)) << 10
 

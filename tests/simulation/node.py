@@ -6,12 +6,14 @@ when it ends, as systemd would.
 
 from collections.abc import Callable
 from pathlib import Path
+from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from raftq_cluster.backends.raft.backend import RaftBackend
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, Plan
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment
+from raftq_cluster.backends.raft.storage.journal import PagingLimits
 from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.config import StartError
 from raftq_cluster.core.rules import NEWEST
@@ -34,6 +36,13 @@ RESTART_S: Final = 1.0
 DAMAGED_RESTART_S: Final = 5.0
 
 
+def _paging_limits(chance: Random) -> PagingLimits:
+    """Return limits under which anything from no entry to every entry leaves memory."""
+    applied_bytes = chance.choice((0, 0, 2 << 10, 1 << 20))
+    unapplied_bytes = applied_bytes + chance.choice((0, 4 << 10))
+    return PagingLimits(chance.choice((1, 1, 256)), applied_bytes, unapplied_bytes)
+
+
 class SimNode:
     """``name`` is its id and that of its machine. The parts of its process are there from ``start`` on."""
 
@@ -51,6 +60,7 @@ class SimNode:
         self.chance = world.random(f"node/{name}")
         self.disk = SimDisk(self.chance.getrandbits(32))
         self.clock = ProcessClock(world, offset_ns=self.chance.randrange(20_000_000))
+        self.paging_limits = _paging_limits(world.random(f"paging/{name}"))
         self.lives = 0
         self.probe: Any = None  # of the running process
         self.is_serving = False  # its start is complete
@@ -134,6 +144,7 @@ class SimNode:
                 network=network,
                 plan=self.plan,
                 compaction_limits=cluster.bounds,
+                paging_limits=self.paging_limits,
                 segment_bytes=cluster.segment_bytes,
                 formats=dict.fromkeys(range(NEWEST, reads + 1), FORMATS[NEWEST]),
                 new_log_format=cluster.new_log_format,
@@ -210,7 +221,7 @@ class SimNode:
         if running is None:
             return
         upkeep = running._compactor
-        bounds = upkeep._limits._replace(entries_kept=0, bytes_lagging=0)
+        bounds = upkeep._limits._replace(entries_kept=0, bytes_lagging=0, lagging_ratio=0)
 
         def take() -> None:
             upkeep._limits = bounds._replace(min_bytes_between=0)

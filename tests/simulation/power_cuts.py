@@ -28,7 +28,11 @@ from tests.simulation.simulation import Simulation, undisturbed
 from tests.support.virtual.disk import Loss
 
 BOUNDS: Final = CompactionLimits(
-    min_bytes_between=12 << 10, entries_kept=10, bytes_kept=8 << 10, bytes_lagging=0
+    min_bytes_between=12 << 10,
+    entries_kept=10,
+    bytes_kept=8 << 10,
+    bytes_lagging=0,
+    lagging_ratio=0,
 )
 SEGMENT_BYTES: Final = 8 << 10
 SCRIPT_S: Final = 6.1

@@ -15,6 +15,8 @@ from raftq_cluster.backends.raft import gc_scheduler
 from raftq_cluster.backends.raft.consensus import pysyncobj_overrides
 from raftq_cluster.backends.raft.node import RaftNode
 from raftq_cluster.backends.raft.snapshots import compaction, receiver, sender
+from raftq_cluster.backends.raft.storage import memory_log
+from raftq_cluster.backends.raft.storage.records import RECORD_HEADER_BYTES
 from raftq_cluster.core import state
 from raftq_cluster.core.snapshots import digest
 from tests.simulation.packing import Packing
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
 # arrive with several entries.
 PORTIONS: Final = (
     (state, "MAX_ARRIVALS", 9),
+    (memory_log, "MAX_RUN_BYTES", 2 << 10),
     (compaction, "SLICE_RECORDS", 9),
     (compaction, "SYNC_BYTES", 12 << 10),
     (receiver, "SYNC_BYTES", 12 << 10),
@@ -157,6 +160,13 @@ class Probe:
 
         raft.restored(self._life, replica.index, replica.members)
         replica.apply, replica.replace = watched_apply, watched_replace
+
+    def data_at(self, index: int) -> bytes:
+        """Return the data of an entry, without a call to the disk that a fault could hit."""
+        for paged in self.journal.memory.paged_run(index)[:1]:
+            segment = self.node.disk.content(self.journal._directory.path(paged.segment))
+            return segment[paged.offset + RECORD_HEADER_BYTES :][: paged.size]
+        return self.journal.memory.entry(index)[1]
 
     def look(self) -> None:
         """See what has changed in a turn of the process."""

@@ -105,7 +105,7 @@ class Raft:
         if commit < before:
             self._report(f"{life} takes back commits: {before} to {commit}")
         for index in range(max(before, log.base_index) + 1, min(commit, log.last_index) + 1):
-            term, data = log.entry(index)
+            term, data = log.term_at(index), probe.data_at(index)
             seen = (term, crc32(data))
             known = self.committed.setdefault(index, seen)
             if known != seen:

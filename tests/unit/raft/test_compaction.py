@@ -239,13 +239,37 @@ async def test_compaction_keeps_fewer_large_entries():
     ],
 )
 async def test_compaction_keeps_bounded_tail_for_lagging_peer(needed, bytes_lagging, first):
-    log = Log(VirtualDisk(), bounds=BOUNDS._replace(bytes_lagging=bytes_lagging))
+    log = Log(VirtualDisk(), bounds=BOUNDS._replace(bytes_lagging=bytes_lagging, lagging_ratio=0))
     log.needed = needed
     await log.snapshot()
     assert (log.store.journal.memory.first_index, log.store.journal.memory.last_index) == (
         first,
         10,
     )
+
+
+@pytest.mark.parametrize("reason", ["caught up", "disk low"])
+async def test_compaction_keeps_log_of_the_states_size_until_it_is_unneeded(reason):
+    log = Log(VirtualDisk(), bounds=BOUNDS._replace(bytes_kept=0, bytes_lagging=0))
+    log.needed = 1
+    await log.snapshot()
+    log.upkeep.tick(sys.maxsize)
+    assert log.store.journal.memory.first_index == 1
+    log.needed = 11 if reason == "caught up" else 1
+    log.upkeep.tick(sys.maxsize if reason == "caught up" else 0)
+    assert log.store.journal.memory.first_index == 11
+
+
+async def test_compaction_deletes_segments_while_snapshots_follow_each_other():
+    disk = VirtualDisk()
+    log = Log(disk, bounds=BOUNDS._replace(entries_kept=0))
+    for _ in range(8):  # without any ``tick``
+        for _ in range(11):
+            log.add()
+            log.do(drop(f"t{log.applier.index}", 0))
+        log.upkeep.consider()
+        await log.upkeep._task
+    assert len([path for path in disk.paths() if path.suffix == ".log"]) <= 5
 
 
 async def test_compaction_does_not_scan_each_entry(monkeypatch):

@@ -325,6 +325,10 @@ class Engine:
 
     # --- the round ----------------------------------------------------------------------------
 
+    def wake(self) -> None:
+        """Schedule a round, because something that the last one waited for has arrived."""
+        self._wake()
+
     def _wake(self) -> None:
         """Schedule a round, unless one is about to append and send anyway."""
         if not self._will_send_soon and not self._stop_reason:
@@ -376,7 +380,11 @@ class Engine:
         if not self._apply_delay.is_waiting(is_syncing=should_wait_for_sync):
             if not has_applied:
                 has_applied = self._apply()  # step 5, while the disk works
-            if self.core.last_applied < self.core.commit_index:
+            if (
+                self.core.last_applied < self.core.commit_index
+                and not self._stop_reason
+                and self._can_apply()
+            ):
                 self._wake()  # apply the rest after other callbacks have run
         self._end_round(has_applied=has_applied)
 
@@ -455,10 +463,14 @@ class Engine:
             for node in {proposal.forwarded_by for proposal in with_claims}:
                 self.consensus.replication.await_commit(node, index)
 
+    def _can_apply(self) -> bool:
+        """Return False while the next committed entry waits for the disk. The node then calls ``wake`` later."""
+        return self._disk.memory.request(self._applier.index + 1)
+
     def _apply(self) -> bool:
         """Apply committed entries for up to ``APPLY_S``, and return whether any were applied."""
         applied, commit = self.core.last_applied, self.core.commit_index
-        if applied >= commit:
+        if applied >= commit or not self._can_apply():
             return False
         deadline = self._monotonic() + APPLY_S
         while applied < commit and not self._stop_reason:
@@ -474,7 +486,7 @@ class Engine:
                 return False
             applied += 1
             self._applied_term = term
-            if self._monotonic() > deadline:
+            if applied < commit and (self._monotonic() > deadline or not self._can_apply()):
                 break
         self.core.last_applied = applied
         self._config_log.forget_before(applied)

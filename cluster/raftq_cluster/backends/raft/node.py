@@ -31,6 +31,7 @@ from raftq_cluster.backends.raft.engine_api import StoppedError
 from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
 from raftq_cluster.backends.raft.gc_scheduler import YoungCollector
 from raftq_cluster.backends.raft.log_entries import Member
+from raftq_cluster.backends.raft.log_reader import LogReader
 from raftq_cluster.backends.raft.member_status import MemberStatuses
 from raftq_cluster.backends.raft.membership.admin import ClusterAdmin
 from raftq_cluster.backends.raft.membership.admission import (
@@ -142,6 +143,9 @@ class RaftNode:
         self._disk = DurableLog(files.store, self._runner, env.monotonic)
         self.engine = self._make_engine(env)
         self._clocks.engine = self.engine
+        self._journal = journal
+        self._log_reader = LogReader(journal, env.in_thread, self.engine.wake, self.engine.fail)
+        journal.note_applied(self.applier.index)
 
         self._set_up_checks(files, env)
         self._set_up_membership(env)  # needs ``statuses``
@@ -281,6 +285,7 @@ class RaftNode:
         await self._receiver.close()
         self._sender.close()
         await self._compactor.close()
+        await self._log_reader.close()
         await self._network.stop()
         await self._rollback_detector.close()
         self._runner.close()
@@ -291,6 +296,7 @@ class RaftNode:
 
     def applied(self) -> None:
         """Collect garbage and take a snapshot if they are due, and compare the applied hash with other members."""
+        self._journal.note_applied(self.applier.index)
         if self.applier.index >= self._compactor.next_index:  # every few entries
             self._young_collector.consider(self.applier.machine.seq)
             self._compactor.consider()

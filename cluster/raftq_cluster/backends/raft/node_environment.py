@@ -11,9 +11,10 @@ from raftq_cluster.backends.raft.checks.clock_monitor import MAX_SKEW_MS
 from raftq_cluster.backends.raft.consensus.core_api import Timing
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.membership.plans import Plan, Standalone
-from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits, InThread
+from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.backends.raft.storage.files import DiskFiles, Files
-from raftq_cluster.backends.raft.storage.runners import Runner, best_runner
+from raftq_cluster.backends.raft.storage.journal import PagingLimits
+from raftq_cluster.backends.raft.storage.runners import InThread, Runner, best_runner
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES
 from raftq_cluster.backends.raft.transport.api import Network
 from raftq_cluster.backends.raft.transport.null import NullNetwork
@@ -56,6 +57,7 @@ class NodeEnvironment:
     # How a new node finds its cluster.
     plan: Plan = Standalone()  # noqa: RUF009 - an immutable tuple
     compaction_limits: CompactionLimits = CompactionLimits()  # noqa: RUF009 - an immutable tuple
+    paging_limits: PagingLimits = PagingLimits()  # noqa: RUF009 - an immutable tuple
     segment_bytes: int = SEGMENT_BYTES
     formats: Formats = field(default_factory=lambda: FORMATS)  # the log formats that it can read
     new_log_format: int = NEWEST  # the log format that a new cluster starts with

@@ -61,7 +61,13 @@ def _load(
     data_dir: DataDir, identity: NodeIdentity, env: NodeEnvironment, store_cleanup: ExitStack
 ) -> NodeFiles:
     """Open the store, leave its closing to ``store_cleanup``, and load the state. Blocks."""
-    store = Store.open(env.files, data_dir.path, identity.seed, segment_bytes=env.segment_bytes)
+    store = Store.open(
+        env.files,
+        data_dir.path,
+        identity.seed,
+        segment_bytes=env.segment_bytes,
+        paging=env.paging_limits,
+    )
     store_cleanup.callback(store.close)
     recovered = recover(store, initial_members_of(identity), env.formats)
     check_plan(env.plan, identity.node_id, recovered.members)

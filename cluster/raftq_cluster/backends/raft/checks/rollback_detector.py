@@ -14,9 +14,9 @@ from raftq_cluster.backends.raft.checks.peer_positions import LogPosition, PeerP
 from raftq_cluster.backends.raft.consensus.configuration import find
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.messages import MAX_NUMBER
-from raftq_cluster.backends.raft.snapshots.compaction import InThread
 from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
 from raftq_cluster.backends.raft.storage.peer_positions import PeerPositionsFile
+from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.transport.api import PeerIdentity
 
 _log: Final = logging.getLogger(__name__)

@@ -54,12 +54,11 @@ class ConfigLog:
         self._formats = [_FormatSwitch(log.memory.base_index, log_format)]
         self._lists = [Configuration.of(base, log.memory.base_index)]
         for index in range(log.memory.base_index + 1, log.memory.last_index + 1):
-            _, command = log.memory.entry(index)
-            kind = command[0]
+            kind = log.memory.kind_at(index)  # recovery has pinned these two kinds in memory
             if kind == CONFIG:
-                self._note_members(index, command)
+                self._note_members(index, log.memory.entry(index)[1])
             elif kind == FORMAT:
-                self._note_format(index, self._check_format(command))
+                self._note_format(index, self._check_format(log.memory.entry(index)[1]))
         # The rest of ``Log`` is passed through: these three, and the properties at the end of the class.
         self.memory = log.memory
         self.set_vote = log.set_vote

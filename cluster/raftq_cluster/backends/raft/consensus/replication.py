@@ -136,8 +136,11 @@ class Replication:
         """
         base = self._log.memory.base_index
         live = [progress for progress in self._peers.values() if progress.heard_s >= since_s]
-        served_from_log = [one for one in live if one.match >= base and one.next > base]
-        return min([progress.match + 1 for progress in served_from_log], default=None)
+        # Right after a snapshot was delivered, ``match`` is still the old one.
+        needed = [
+            one.match + 1 if one.match >= base else one.next for one in live if one.next > base
+        ]
+        return min(needed, default=None)
 
     def on_up(self, peer: str) -> None:
         """Probe a reconnected peer again, because messages on the old connection may have been lost."""
@@ -242,6 +245,8 @@ class Replication:
             progress.state = PROBE
         while progress.next <= log.memory.last_index and self._is_window_open(progress):
             rows, size = self._next_batch(progress.next)
+            if not rows:
+                break  # they are being read from disk, and another round follows
             if not self._send_append(peer, progress, leader_state, rows, wants_ack=True):
                 return
             progress.next += len(rows)
@@ -277,7 +282,7 @@ class Replication:
         return True
 
     def _next_batch(self, start: int) -> tuple[tuple[LogRow, ...], int]:
-        """Return the entries for one message, from ``start`` on, and their size. There is always at least one."""
+        """Return the entries for one message, from ``start`` on, and their size. None if ``start`` is paged out."""
         entries = self._log.memory.entries(start, start + MAX_APPEND_ENTRIES)
         size = 0
         for count, (_term, command) in enumerate(entries):

@@ -27,6 +27,7 @@ from raftq_cluster.backends.raft.snapshots.recovery import recover
 from raftq_cluster.backends.raft.storage.data_dir import IDENTITY_NAME, DataDir, NodeIdentity
 from raftq_cluster.backends.raft.storage.errors import StorageError
 from raftq_cluster.backends.raft.storage.files import Files
+from raftq_cluster.backends.raft.storage.journal import PagingLimits
 from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.config import StartError
@@ -67,7 +68,7 @@ def read_survivor(files: Files, directory: Path, recovery: Recovery | None = Non
             identity = data_dir.identity
             if identity is None or not identity.is_formed:
                 raise StartError(f"the node of {directory} was never a member of a cluster")
-            store = Store.open(files, directory, identity.seed)
+            store = Store.open(files, directory, identity.seed, paging=PagingLimits())
             opened.callback(store.close)
             while True:
                 state, _, members = recover(store, initial_members_of(identity))
@@ -86,7 +87,7 @@ def read_survivor(files: Files, directory: Path, recovery: Recovery | None = Non
 def _commands_after(store: Store, after: int) -> Iterator[tuple[int, bytes]]:
     log = store.journal.memory
     for index in range(after + 1, log.last_index + 1):
-        yield index, log.entry(index)[1]
+        yield index, store.journal.read(index)
 
 
 def _entries(store: Store, state: Applier) -> Iterator[Entry]:

@@ -18,6 +18,7 @@ from raftq_cluster.backends.garbage_collection import freeze_large_state, gc_pau
 from raftq_cluster.backends.raft.log_entries import encode_snapshot_meta
 from raftq_cluster.backends.raft.proposals.applier import Applier
 from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
+from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
 from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.core.snapshots.snapshot import Record, Snapshot
@@ -26,6 +27,8 @@ _log: Final = logging.getLogger(__name__)
 
 # A snapshot is due after this many entries, however small, because each takes about 200 extra bytes of memory.
 MAX_ENTRIES_BETWEEN: Final = 200_000
+# For the same reason, no more entries than this are kept for a lagging follower.
+MAX_ENTRIES_LAGGING: Final = 500_000
 # The number of entries between two checks whether a snapshot is due. An entry normally has at most 1 MiB, so the log
 # grows little in between.
 CONSIDER_EVERY: Final = 8
@@ -45,8 +48,6 @@ MIN_CALIBRATION_BYTES: Final = 1 << 20
 
 
 EncodeChunk: TypeAlias = Callable[[Sequence[Record]], bytes]
-InThread: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
-"""Runs a blocking function without blocking the event loop, like ``asyncio.to_thread``."""
 
 
 def _no_entries_needed() -> int | None:
@@ -63,8 +64,11 @@ class CompactionLimits(NamedTuple):
     # The least log between two snapshots: about 600,000 small operations, which replay in 2 to 3 s.
     min_bytes_between: int = 32 << 20
     entries_kept: int = 1_000  # entries that stay in the log although the snapshot covers them
-    bytes_kept: int = 8 << 20  # limit on the size of those entries, which are held in memory
+    bytes_kept: int = 8 << 20  # limit on the size of those entries
     bytes_lagging: int = 64 << 20  # the higher limit while a lagging follower needs the entries
+    # Unless the disk is nearly full, that limit is at least this multiple of the state's size. A follower that is
+    # faster than the writes needs less log than that during a transfer, so the transfer never has to start over.
+    lagging_ratio: int = 2
     # The least log between two snapshots on a nearly full disk. Less would not free a whole segment.
     min_early_bytes: int = 16 << 20
     # New tasks are refused when less space is left for them. Below twice this value the disk is nearly full, so that
@@ -131,7 +135,16 @@ class Compactor:
             self.task_capacity_bytes(disk_free_bytes) < 2 * self._limits.min_disk_free_bytes
         )
         self.consider()
+        if self._task is None and not self._is_suspended and self._is_kept_log_unneeded():
+            self._trim_log(self._last_index)
         self._delete_obsolete_segments()
+
+    def _is_kept_log_unneeded(self) -> bool:
+        """Return whether a long log was kept for a follower that has caught up or left, or the space is needed."""
+        if self._kept_bytes <= max(self._limits.bytes_kept, self._limits.bytes_lagging):
+            return False
+        needed = self._needed_from()
+        return self._is_disk_low or needed is None or needed > self._last_index
 
     def _delete_obsolete_segments(self) -> None:
         if self._task is None and not self._is_closing:
@@ -236,6 +249,9 @@ class Compactor:
 
     async def _take_snapshot(self) -> None:
         """Write a snapshot of the current state, then trim the log and delete older snapshots."""
+        # ``tick`` gets no turn to delete segments while snapshots follow each other.
+        if (delete_segments := self._journal.collect()) is not None:
+            await self._in_thread(delete_segments)
         applier = self._applier
         if applier.poison is not None:  # a restart would load the half changed state, and diverge
             return
@@ -298,18 +314,18 @@ class Compactor:
         journal, limits = self._journal, self._limits
         needed = self._needed_from()
         # How many of the entries up to ``index`` the slowest follower still needs.
-        lagging = 0 if needed is None else max(0, index + 1 - needed)
+        lagging = 0 if needed is None else min(max(0, index + 1 - needed), MAX_ENTRIES_LAGGING)
         # The lowest log index that could be kept, if there were no limits on bytes.
         lowest = max(journal.memory.first_index, index + 1 - max(limits.entries_kept, lagging))
-        # ``totals[n]`` is the size of the newest n + 1 entries. They are fetched in one call, because there may be
-        # 200,000.
-        sizes = [len(data) for _term, data in reversed(journal.memory.entries(lowest, index + 1))]
-        totals = list(accumulate(sizes))
+        # ``totals[n]`` is the size of the newest n + 1 entries.
+        totals = list(accumulate(reversed(journal.memory.sizes(lowest, index + 1))))
+        state_bytes = 0 if self._is_disk_low else self._last_bytes
+        bytes_lagging = max(limits.bytes_lagging, limits.lagging_ratio * state_bytes)
         # ``bisect_right`` gives the number of newest entries that fit into a byte limit. Keep the usual number of
         # entries or those for the follower, whichever is more, each within its own byte limit.
         kept = max(
             min(limits.entries_kept, bisect_right(totals, limits.bytes_kept)),
-            min(lagging, bisect_right(totals, limits.bytes_lagging)),
+            min(lagging, bisect_right(totals, bytes_lagging)),
         )
         journal.compact_before(index + 1 - kept)
         self._kept_bytes = totals[kept - 1] if kept else 0

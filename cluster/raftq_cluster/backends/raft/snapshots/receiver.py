@@ -17,7 +17,7 @@ from raftq_cluster.backends.garbage_collection import freeze_large_state, gc_pau
 from raftq_cluster.backends.raft.log_entries import FormatTooNewError, Member
 from raftq_cluster.backends.raft.messages import Message, SnapshotAck, SnapshotChunk
 from raftq_cluster.backends.raft.proposals.applier import Applier
-from raftq_cluster.backends.raft.snapshots.compaction import SYNC_BYTES, InThread
+from raftq_cluster.backends.raft.snapshots.compaction import SYNC_BYTES
 from raftq_cluster.backends.raft.snapshots.recovery import read_snapshot_meta
 from raftq_cluster.backends.raft.storage.errors import (
     CorruptError,
@@ -25,6 +25,7 @@ from raftq_cluster.backends.raft.storage.errors import (
     StorageFullError,
     UnsupportedFormatError,
 )
+from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.storage.snapshots import (
     ReceivedSnapshot,
     SnapshotInfo,

@@ -55,6 +55,7 @@ def recover(
         assert reader is not None
     try:
         applier = _load(reader, formats)
+        _pin_config_entries(store)
         members = _current_members(store, applier)
         _check_formats(store, applier)
     except FormatTooNewError as error:
@@ -102,20 +103,30 @@ def read_snapshot_meta(meta: bytes, formats: Formats) -> tuple[tuple[Member, ...
     return members, log_format
 
 
+def _pin_config_entries(store: Store) -> None:
+    """Keep the member lists and formats of the log in memory, because they take effect before they are applied."""
+    log = store.journal.memory
+    for index in range(log.first_index, log.last_index + 1):
+        if log.kind_at(index) in {log_entries.CONFIG, log_entries.FORMAT}:
+            store.journal.pin(index)
+
+
 def _check_formats(store: Store, applier: Applier) -> None:
     """Refuse a log that switches to an unknown format, so that the start fails before the engine is built."""
     max_format = max(applier.formats)
-    for index in range(applier.index + 1, store.journal.memory.last_index + 1):
-        _, command = store.journal.memory.entry(index)
-        if command[0] == log_entries.FORMAT and log_entries.decode_format(command) > max_format:
-            raise FormatTooNewError(log_entries.decode_format(command), max_format)
+    log = store.journal.memory
+    for index in range(applier.index + 1, log.last_index + 1):
+        if log.kind_at(index) == log_entries.FORMAT:
+            log_format = log_entries.decode_format(log.entry(index)[1])
+            if log_format > max_format:
+                raise FormatTooNewError(log_format, max_format)
 
 
 def _current_members(store: Store, applier: Applier) -> tuple[Member, ...]:
     """Return the last member list, from the log or else from the snapshot, without the banned nodes."""
     journal = store.journal
     for index in range(journal.memory.last_index, applier.index, -1):
-        _, command = journal.memory.entry(index)
-        if command[0] == log_entries.CONFIG:
+        if journal.memory.kind_at(index) == log_entries.CONFIG:
+            _, command = journal.memory.entry(index)
             return Configuration.of(decode_members(command[1:]), index).members
     return Configuration.of(applier.members, applier.index).members

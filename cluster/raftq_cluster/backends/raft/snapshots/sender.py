@@ -24,6 +24,8 @@ RESEND_S: Final = 0.3  # the follower is probed after this long without progress
 # A transfer is stalled after this long without progress, for example because the peer's disk is full. It then no longer
 # holds back log compaction, and it switches to the newest snapshot, which may be smaller.
 STALLED_S: Final = 10.0
+# The last acknowledgement may take longer, because the follower first loads the snapshot: at this rate, at the least.
+MIN_LOAD_BYTES_PER_S: Final = 1 << 20
 
 
 class _Stream:
@@ -37,6 +39,11 @@ class _Stream:
         self.began_s = now_s
         self.last_activity_s = now_s  # when a chunk was last sent, or ``acked_offset`` last changed
         self.last_progress_s = now_s  # when ``acked_offset`` last changed
+
+    def is_stalled(self, now_s: float) -> bool:
+        is_sent = self.sent_offset >= self.reader.size
+        load_s = self.reader.size // MIN_LOAD_BYTES_PER_S if is_sent else 0
+        return now_s - self.last_progress_s >= STALLED_S + load_s
 
 
 class SnapshotSender:
@@ -70,8 +77,8 @@ class SnapshotSender:
 
         The log must keep the entries after that index, because the follower needs them next.
         """
-        since_s = self._monotonic() - STALLED_S
-        moving = [stream for stream in self._streams.values() if stream.last_progress_s >= since_s]
+        now_s = self._monotonic()
+        moving = [stream for stream in self._streams.values() if not stream.is_stalled(now_s)]
         return min((stream.reader.info.index for stream in moving), default=None)
 
     def begin_or_continue(self, peer: str, term: int) -> None:
@@ -96,7 +103,7 @@ class SnapshotSender:
             stream = self._streams[peer] = _Stream(self._open_newest(), now_s)
             self._fill_window(peer, stream, term)
         elif now_s - stream.last_activity_s >= RESEND_S:
-            if now_s - stream.last_progress_s >= STALLED_S:
+            if stream.is_stalled(now_s):
                 stream = self._switch_to_newest(peer, stream)
             # Either the peer is not accepting chunks, or they are still in transit on a slow connection. Probe with a
             # single byte, because resending whole chunks would congest such a connection permanently.

@@ -6,11 +6,16 @@ files are synced. The journal knows terms and log indexes, but does not interpre
 
 The log is stored in numbered files, the segments. Besides entries they hold MARK records, which say how far the log
 is synced and which segment is its lowest one (the *floor*). ``records`` has the format.
+
+Only the newest entries keep their data in memory. The others are paged out, and read from their segments on demand.
 """
 
+import sys
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final, NamedTuple
 
 from raftq_cluster.backends.raft.storage.errors import (
     CorruptError,
@@ -24,7 +29,7 @@ from raftq_cluster.backends.raft.storage.journal_recovery import (
     RecoveredLog,
     recover,
 )
-from raftq_cluster.backends.raft.storage.memory_log import SegmentedLog
+from raftq_cluster.backends.raft.storage.memory_log import Paged, SegmentedLog
 from raftq_cluster.backends.raft.storage.records import (
     END,
     ENTRY,
@@ -34,7 +39,9 @@ from raftq_cluster.backends.raft.storage.records import (
     RESET,
     SEGMENT_HEADER_BYTES,
     Position,
+    Record,
     SegmentHeader,
+    parse_record,
 )
 from raftq_cluster.backends.raft.storage.segments import (
     SEGMENT_BYTES,
@@ -43,6 +50,19 @@ from raftq_cluster.backends.raft.storage.segments import (
     SegmentWriter,
     create_segment,
 )
+
+
+class PagingLimits(NamedTuple):
+    """How much of the log stays in memory."""
+
+    min_entry_bytes: int = (
+        256  # a smaller entry always stays, because its location needs as much; at least 1
+    )
+    applied_bytes: int = 2 << 20  # above this, applied entries are paged out, oldest first
+    unapplied_bytes: int = 16 << 20  # above this, all durable entries are
+
+
+NO_PAGING: Final = PagingLimits(min_entry_bytes=sys.maxsize)
 
 
 class Journal:
@@ -58,8 +78,13 @@ class Journal:
         contents: SegmentedLog,
         writer: SegmentWriter,
         take_write_number: Callable[[], int],
+        paging: PagingLimits,
     ) -> None:
         self._directory = directory
+        self._paging = paging
+        self._resident: deque[Paged] = deque()  # entries that can be paged out, in that order
+        self._resident_bytes = 0
+        self._applied_index = 0
         self._contents = contents  # ``memory``, and which segment holds which entries
         self.memory = contents.log
         """The entries in memory. Other code may read them, but only the journal changes them."""
@@ -80,6 +105,7 @@ class Journal:
         *,
         may_create: bool,
         segment_bytes: int = SEGMENT_BYTES,
+        paging: PagingLimits = NO_PAGING,
     ) -> "Journal":
         """Load the log in a directory, or create an empty one. Everything loaded is durable on return.
 
@@ -91,7 +117,7 @@ class Journal:
             StorageFullError: there is no space to start a log.
             StorageFailedError: the disk has failed.
         """
-        recovered = recover(directory)
+        recovered = recover(directory, paging.min_entry_bytes)
         if recovered.end is None and not may_create:  # no ``end`` means that there is no log
             raise CorruptError(
                 directory.directory, 0, "the log is gone, although the node has voted"
@@ -108,7 +134,7 @@ class Journal:
             floor=recovered.floor,
             segment_bytes=segment_bytes,
         )
-        return cls(directory, contents, writer, take_write_number)
+        return cls(directory, contents, writer, take_write_number, paging)
 
     # --- changing ----------------------------------------------------------------------------
 
@@ -129,7 +155,11 @@ class Journal:
         self._writer.add(ENTRY, self.memory.last_index + 1, term, data)
         number = self.last_number = self._take_write_number()
         self._unsynced_numbers.append(number)
-        return self._contents.append(term, data)
+        index = self._contents.append(term, data)
+        if len(data) >= self._paging.min_entry_bytes:
+            segment, end = self._writer.end
+            self._add_resident(Paged(index, segment, end - len(data) - RECORD_HEADER_BYTES, data))
+        return index
 
     def truncate_from(self, index: int) -> None:
         """Remove the entries from ``index`` on. ``index`` is between ``first_index`` and ``last_index + 1``."""
@@ -137,6 +167,7 @@ class Journal:
         self._writer.add(END, index - 1, term, b"")
         self.last_number = self._take_write_number()
         self._contents.end_at(index - 1, term)
+        self._forget_resident_from(index)
         self.durable_index = min(self.durable_index, index - 1)
         unsynced_entries_left = index - 1 - self.durable_index
         del self._unsynced_numbers[unsynced_entries_left:]
@@ -146,6 +177,7 @@ class Journal:
         self._writer.add(RESET, index, term, b"")
         self.last_number = self._take_write_number()
         self._contents.reset(index, term)
+        self._forget_resident_from(0)
         self.durable_index = index
         self._unsynced_numbers.clear()
 
@@ -187,6 +219,77 @@ class Journal:
 
         return remove
 
+    # --- paging -----------------------------------------------------------------------------
+
+    def note_applied(self, index: int) -> None:
+        """Record that the entries up to ``index`` are applied, and page out what exceeds the limits."""
+        self._applied_index = index
+        self._page_out()
+
+    def _page_out(self) -> None:
+        resident, limits = self._resident, self._paging
+        while self._resident_bytes > limits.applied_bytes:
+            index = resident[0].index
+            is_needed = index > self._applied_index
+            if index > self.durable_index or (
+                is_needed and self._resident_bytes <= limits.unapplied_bytes
+            ):
+                return
+            paged = resident.popleft()
+            self._resident_bytes -= paged.size
+            if index == self._applied_index + 1:  # stays, so that applying always makes progress
+                self._add_resident(paged)
+                return
+            self.memory.page_out(paged)
+
+    def _add_resident(self, paged: Paged) -> None:
+        self._resident.append(paged)
+        self._resident_bytes += paged.size
+
+    def _forget_resident_from(self, index: int) -> None:
+        self._resident = deque([paged for paged in self._resident if paged.index < index])
+        self._resident_bytes = sum([paged.size for paged in self._resident])
+
+    def read_paged(self, run: list[Paged]) -> list[bytes]:
+        """Return the data of the entries of ``MemoryLog.paged_run``. Blocks, and may run in any thread.
+
+        Raises:
+            CorruptError: a record is damaged.
+            StorageFullError: there is no file descriptor left.
+            StorageFailedError: the segment cannot be read.
+        """
+        segment, start = run[0].segment, run[0].offset
+        file = self._directory.files.open(self._directory.path(segment))
+        try:
+            data = file.read(run[-1].offset + RECORD_HEADER_BYTES + run[-1].size - start, start)
+        finally:
+            file.close()
+        seed, bodies = self._directory.seed(segment), []
+        for paged in run:
+            # ``parse_record`` combines the seed with the offset in ``data``, and must get the offset in the file.
+            offset = paged.offset - start
+            record = parse_record(data, offset, seed ^ paged.offset ^ offset)
+            if not isinstance(record, Record):
+                raise CorruptError(file.path, paged.offset, f"entry {paged.index} is damaged")
+            bodies.append(record.body)
+        return bodies
+
+    def page_in(self, run: list[Paged], bodies: list[bytes]) -> None:
+        """Put the result of ``read_paged`` into memory, until newer entries displace it."""
+        for paged, body in zip(run, bodies, strict=True):
+            if self.memory.page_in(paged, body):
+                self._add_resident(paged)
+
+    def read(self, index: int) -> bytes:
+        """Return the data of an entry, from memory or from its segment. Blocks; raises as ``read_paged`` does."""
+        run = self.memory.paged_run(index)[:1]
+        return self.read_paged(run)[0] if run else self.memory.entry(index)[1]
+
+    def pin(self, index: int) -> None:
+        """Keep an entry in memory for as long as it is in the log. Blocks; raises as ``read_paged`` does."""
+        for paged in self.memory.paged_run(index)[:1]:
+            self.memory.page_in(paged, self.read(index))
+
     # --- making durable ----------------------------------------------------------------------
 
     @property
@@ -215,6 +318,7 @@ class Journal:
         synced_entries = bisect_right(self._unsynced_numbers, number)
         self.durable_index += synced_entries
         del self._unsynced_numbers[:synced_entries]
+        self._page_out()
 
     def fail(self, error: StorageFailedError) -> None:
         """Record that a sync has failed. Every later change raises ``error``."""

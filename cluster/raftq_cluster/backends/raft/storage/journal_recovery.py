@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftq_cluster.backends.raft.storage.errors import CorruptError, UnsupportedFormatError
-from raftq_cluster.backends.raft.storage.memory_log import SegmentedLog
+from raftq_cluster.backends.raft.storage.memory_log import Paged, SegmentedLog
 from raftq_cluster.backends.raft.storage.records import (
     END,
     ENTRY,
@@ -47,6 +47,7 @@ class SegmentScan(NamedTuple):
     end: int  # offset after the last intact record
     damage: Damage
     stray: list[Record]  # intact MARKs found after ``end``
+    paged: dict[int, Paged]  # by ``Record.end``: the entries whose ``body`` was dropped
 
 
 class ByteRange(NamedTuple):
@@ -69,15 +70,15 @@ class RecoveredLog(NamedTuple):
     garbage: list[int]  # numbers of segments that are not part of the log
 
 
-def recover(directory: LogDirectory) -> RecoveredLog:
-    """Read the log.
+def recover(directory: LogDirectory, min_paged_bytes: int) -> RecoveredLog:
+    """Read the log. Entries of at least ``min_paged_bytes`` are paged out, so that only one segment is in memory.
 
     Raises:
         CorruptError: bytes that were on disk are damaged or gone.
         UnsupportedFormatError: the log was written by a newer version.
     """
     names = directory.files.names(directory.directory)
-    scans = [_scan(directory, number) for number in segment_numbers(names)]
+    scans = [_scan(directory, number, min_paged_bytes) for number in segment_numbers(names)]
     marks = [mark for scan in scans for mark in (*_marks_of(scan), *scan.stray)]
     # In a MARK, the fields ``index`` and ``term`` hold a segment number and a byte offset.
     synced = max((Position(mark.index, mark.term) for mark in marks), default=Position(0, 0))
@@ -121,7 +122,7 @@ def _end_of(kept: list[SegmentScan]) -> Position | None:
     return Position(kept[-1].number, kept[-1].end) if kept else None
 
 
-def _scan(directory: LogDirectory, number: int) -> SegmentScan:
+def _scan(directory: LogDirectory, number: int, min_paged_bytes: int) -> SegmentScan:
     """Parse one segment, and classify whatever follows its last intact record."""
     path, seed = directory.path(number), directory.seed(number)  # of the checksums
     file = directory.files.open(path)
@@ -131,17 +132,24 @@ def _scan(directory: LogDirectory, number: int) -> SegmentScan:
         file.close()
     header = _read_header(data, seed, path)
     records: list[Record] = []
+    paged: dict[int, Paged] = {}
     if header is None:
         end, unreadable = 0, DamagedRange(0, SEGMENT_HEADER_BYTES)
     else:
-        records, unreadable = _read_records(data, seed)
-        end = records[-1].end if records else SEGMENT_HEADER_BYTES
+        end = SEGMENT_HEADER_BYTES
+        while isinstance(record := parse_record(data, end, seed), Record):
+            if record.kind == ENTRY and len(record.body) >= min_paged_bytes:
+                paged[record.end] = Paged(record.index, number, end, record.body)
+                record.body = b""
+            records.append(record)
+            end = record.end
+        unreadable = record
     damage: Damage = ""
     # Unused space is all zeros; anything else after the last record is damage.
-    if header is None or data[end:] != bytes(len(data) - end):
+    if header is None or not data.endswith(bytes(len(data) - end)):
         damage = "torn" if is_torn(data, unreadable) else "corrupt"
     stray = list(marks_after(data, end, seed))
-    return SegmentScan(number, path, header, records, end, damage, stray)
+    return SegmentScan(number, path, header, records, end, damage, stray, paged)
 
 
 def _marks_of(scan: SegmentScan) -> Iterator[Record]:
@@ -164,16 +172,6 @@ def _read_header(data: bytes, seed: int, path: Path) -> SegmentHeader | None:
             path, f"has format {version}, this node reads format {VERSION}"
         )
     return header
-
-
-def _read_records(data: bytes, seed: int) -> tuple[list[Record], DamagedRange]:
-    """Return the intact records from the start of a segment, and the unreadable range at which they stop."""
-    records: list[Record] = []
-    offset = SEGMENT_HEADER_BYTES
-    while isinstance(record := parse_record(data, offset, seed), Record):
-        records.append(record)
-        offset = record.end
-    return records, record
 
 
 def _newest_log(scans: list[SegmentScan], floors: set[int]) -> tuple[int, list[SegmentScan]]:
@@ -249,14 +247,15 @@ def _replay(scan: SegmentScan, contents: SegmentedLog) -> None:
         raise CorruptError(scan.path, 0, "the segment does not continue the one before")
     contents.begin_segment(scan.number)
     for record in scan.records:
-        replay = _REPLAYERS.get(record.kind)
-        if replay is None or not replay(contents, record):
+        if record.kind == ENTRY:
+            data = scan.paged.get(record.end, record.body)
+            fits = contents.append(record.term, data) == record.index
+        else:
+            replay = _REPLAYERS.get(record.kind)
+            fits = replay is not None and replay(contents, record)
+        if not fits:
             reason = f"record {record.kind} of index {record.index} does not fit the log"
             raise CorruptError(scan.path, record.end, reason)
-
-
-def _replay_entry(contents: SegmentedLog, record: Record) -> bool:
-    return contents.append(record.term, record.body) == record.index
 
 
 def _replay_end(contents: SegmentedLog, record: Record) -> bool:
@@ -276,7 +275,6 @@ def _replay_reset(contents: SegmentedLog, record: Record) -> bool:
 # Record kind -> function that applies such a record, and returns whether the record fits the log.
 _REPLAYERS: Final[dict[int, Callable[[SegmentedLog, Record], bool]]] = {
     MARK: lambda _contents, record: _has_floor(record),
-    ENTRY: _replay_entry,
     END: _replay_end,
     RESET: _replay_reset,
 }

@@ -2,18 +2,44 @@
 
 Entries are ``(term, data)`` at consecutive indexes. The *base* is the index and term of the entry before the first one.
 The log does not hold that entry: it is in a snapshot, or it is index 0 of term 0, before any entry.
+
+The data of an entry can be *paged out*: it is then only in its segment, and the log holds its location.
 """
 
-from typing import TypeAlias
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias
+
+# The most bytes of paged-out entries that are read at once, unless a single entry is larger.
+MAX_RUN_BYTES: Final = 1 << 20
 
 Entry: TypeAlias = tuple[int, bytes]
 """``(term, data)``"""
 
 
+class Paged:
+    """Where the record of entry ``index`` begins. ``size`` is that of the entry's data, and ``kind`` its first byte."""
+
+    __slots__ = ("index", "kind", "offset", "segment", "size")
+
+    def __init__(self, index: int, segment: int, offset: int, data: bytes) -> None:
+        self.index = index
+        self.segment = segment
+        self.offset = offset
+        self.size = len(data)
+        self.kind = data[0]
+
+    def __len__(self) -> int:
+        return self.size
+
+
+def _ignore_miss(_index: int) -> None:
+    """Read nothing: the default of ``MemoryLog.on_miss``."""
+
+
 class MemoryLog:
     """Consecutive entries after a base. Reading an index that is not held raises ``IndexError``."""
 
-    __slots__ = ("_entries", "base_index", "base_term", "data_bytes", "last_index")
+    __slots__ = ("_entries", "base_index", "base_term", "data_bytes", "last_index", "on_miss")
 
     def __init__(self) -> None:
         self.base_index = 0
@@ -21,8 +47,10 @@ class MemoryLog:
         self.last_index = 0
         """Index of the last entry, or of the base if the log is empty."""
         self.data_bytes = 0
-        """Sum of the sizes of the entries' data."""
-        self._entries: list[Entry] = []
+        """Sum of the sizes of the entries' data, in memory or paged out."""
+        self.on_miss: Callable[[int], None] = _ignore_miss
+        """Called with the index of a paged-out entry that a reader needs."""
+        self._entries: list[tuple[int, Any]] = []  # the data is ``bytes`` or ``Paged``
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -48,15 +76,81 @@ class MemoryLog:
         return self._entries[self._position(index)][0]
 
     def entry(self, index: int) -> Entry:
-        return self._entries[self._position(index)]
+        """Return an entry. Raises ``LookupError`` if it is paged out."""
+        entry = self._entries[self._position(index)]
+        if isinstance(entry[1], Paged):
+            raise LookupError(f"entry {index} is not in memory")  # noqa: TRY004 - no caller's mistake of type
+        return entry
+
+    def request(self, index: int) -> bool:
+        """Return whether an entry is in memory. If it is paged out, call ``on_miss``."""
+        if isinstance(self._entries[self._position(index)][1], Paged):
+            self.on_miss(index)
+            return False
+        return True
+
+    def kind_at(self, index: int) -> int:
+        """Return the first byte of an entry's data, even if it is paged out."""
+        data = self._entries[self._position(index)][1]
+        kind: int = data.kind if isinstance(data, Paged) else data[0]
+        return kind
 
     def entries(self, start: int, stop: int) -> list[Entry]:
-        """Return the entries with ``start <= index < stop``. ``stop`` may be past the end of the log."""
+        """Return the entries with ``start <= index < stop``. ``stop`` may be past the end of the log.
+
+        The result ends before the first entry that is paged out. If that is the entry ``start``, call ``on_miss``.
+        """
+        entries = self._slice(start, stop)
+        for count, entry in enumerate(entries):
+            if isinstance(entry[1], Paged):
+                if not count:
+                    self.on_miss(start)
+                return entries[:count]
+        return entries
+
+    def sizes(self, start: int, stop: int) -> list[int]:
+        """Return the size of the data of each entry with ``start <= index < stop``."""
+        return [len(entry[1]) for entry in self._slice(start, stop)]
+
+    def _slice(self, start: int, stop: int) -> list[tuple[int, Any]]:
         if start <= self.base_index:
             raise IndexError(start)
         return self._entries[start - self.first_index : max(stop - self.first_index, 0)]
 
-    def append(self, term: int, data: bytes) -> int:
+    def paged_run(self, start: int) -> list[Paged]:
+        """Return the paged-out entries from ``start`` on that one read can get; none unless ``start`` is paged out."""
+        if not self.base_index < start <= self.last_index:
+            return []
+        first = self._entries[self._position(start)][1]
+        if not isinstance(first, Paged):
+            return []
+        run, span_bytes = [first], first.size
+        for position in range(self._position(start) + 1, len(self._entries)):
+            data = self._entries[position][1]
+            span_bytes += len(data)
+            if span_bytes > MAX_RUN_BYTES:
+                break
+            if isinstance(data, Paged):
+                if data.segment != first.segment:
+                    break
+                run.append(data)
+        return run
+
+    def page_out(self, paged: Paged) -> None:
+        """Drop the data of an entry from memory, unless the entry has been compacted away."""
+        if paged.index > self.base_index:
+            position = self._position(paged.index)
+            self._entries[position] = (self._entries[position][0], paged)
+
+    def page_in(self, paged: Paged, data: bytes) -> bool:
+        """Put the data of an entry back. Return False, with no effect, if the entry is gone or has been replaced."""
+        position = paged.index - self.first_index
+        if not 0 <= position < len(self._entries) or self._entries[position][1] is not paged:
+            return False
+        self._entries[position] = (self._entries[position][0], data)
+        return True
+
+    def append(self, term: int, data: bytes | Paged) -> int:
         """Append an entry and return its index."""
         self._entries.append((term, data))
         self.data_bytes += len(data)
@@ -112,7 +206,7 @@ class SegmentedLog:
         """Record that further entries are written to segment ``number``."""
         self.segments.append(SegmentInfo(number))
 
-    def append(self, term: int, data: bytes) -> int:
+    def append(self, term: int, data: bytes | Paged) -> int:
         """Append an entry and return its index."""
         index = self.segments[-1].top_index = self.log.append(term, data)
         return index

@@ -13,7 +13,7 @@ import platform
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
@@ -39,6 +39,8 @@ _IOCB_CMD_FDSYNC: Final = 3  # the request is an ``fdatasync``
 _IOCB_FLAG_RESFD: Final = 1  # signal its completion on the eventfd ``result_fd``
 _MAX_IN_FLIGHT: Final = 4  # size of the kernel's AIO queue; only one sync runs at a time
 
+InThread: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Runs a blocking function without blocking the event loop, like ``asyncio.to_thread``."""
 Job: TypeAlias = Callable[[], None]
 Done: TypeAlias = Callable[[Exception | None], None]
 

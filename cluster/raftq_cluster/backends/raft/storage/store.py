@@ -25,7 +25,7 @@ from raftq_cluster.backends.raft.storage.errors import (
 )
 from raftq_cluster.backends.raft.storage.files import File, Files
 from raftq_cluster.backends.raft.storage.hard_state import HARD_STATE_NAME, HardStateFile
-from raftq_cluster.backends.raft.storage.journal import Journal
+from raftq_cluster.backends.raft.storage.journal import NO_PAGING, Journal, PagingLimits
 from raftq_cluster.backends.raft.storage.runners import Runner
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES, LogDirectory
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotStore
@@ -75,7 +75,13 @@ class Store:
 
     @classmethod
     def open(
-        cls, files: Files, directory: Path, identity: bytes, *, segment_bytes: int = SEGMENT_BYTES
+        cls,
+        files: Files,
+        directory: Path,
+        identity: bytes,
+        *,
+        segment_bytes: int = SEGMENT_BYTES,
+        paging: PagingLimits = NO_PAGING,
     ) -> "Store":
         """Load the store in ``directory``, or create an empty one. Everything is durable on return.
 
@@ -94,6 +100,7 @@ class Store:
             take_write_number,
             may_create=hard_state.term == 0,  # a node that has had a term has had a log
             segment_bytes=segment_bytes,
+            paging=paging,
         )
         snapshots = SnapshotStore(files, directory / SNAPSHOT_DIRECTORY)
         store = cls(files, hard_state, journal, snapshots)

@@ -1,0 +1,75 @@
+"""Read log entries that have left memory back from their segments, in a thread.
+
+The engine and replication ask ``MemoryLog`` for entries. If these are only on disk, they go on without them, and this
+module wakes the engine when the entries are back in memory.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
+from raftq_cluster.backends.raft.storage.journal import Journal
+from raftq_cluster.backends.raft.storage.runners import InThread
+
+_log: Final = logging.getLogger(__name__)
+
+RETRY_S: Final = 0.1  # the delay after the process had no file descriptor left
+
+
+class LogReader:
+    """Serves the misses of ``journal.memory``, one at a time. Calls ``fail`` if an entry cannot be read."""
+
+    def __init__(
+        self,
+        journal: Journal,
+        in_thread: InThread,
+        wake: Callable[[], None],
+        fail: Callable[[str], None],
+    ) -> None:
+        self._journal = journal
+        self._in_thread = in_thread
+        self._wake = wake
+        self._fail = fail
+        self._wanted: dict[int, None] = {}  # log indexes, in the order of the requests
+        self._task: asyncio.Task[None] | None = None
+        journal.memory.on_miss = self._request
+
+    def _request(self, index: int) -> None:
+        self._wanted[index] = None
+        if self._task is None:
+            self._task = asyncio.create_task(self._work(), name="raft log reader")
+
+    async def close(self) -> None:
+        """Wait for the running read. The engine must have stopped."""
+        self._wanted.clear()
+        if self._task is not None:
+            await asyncio.wait([self._task])
+
+    async def _work(self) -> None:
+        try:
+            while self._wanted:
+                index = next(iter(self._wanted))
+                await self._read_from(index)
+                self._wanted.pop(index, None)
+                self._wake()
+        finally:
+            self._task = None
+
+    async def _read_from(self, index: int) -> None:
+        journal = self._journal
+        run = journal.memory.paged_run(index)
+        if not run:
+            return
+        try:
+            bodies = await self._in_thread(lambda: journal.read_paged(run))
+        except StorageFullError as error:
+            _log.warning("reading the log is delayed: %s", error)
+            await asyncio.sleep(RETRY_S)
+        except StorageError as error:
+            # A snapshot may have made the entry obsolete meanwhile, and its segment may be deleted.
+            if journal.memory.paged_run(index)[:1] == run[:1]:
+                self._fail(str(error))
+        else:
+            journal.page_in(run, bodies)
