@@ -14,6 +14,8 @@ This works only if the nodes keep their log in the same database. You own the co
 driver's errors reach you unchanged. See ``docs/postgres.md``.
 """
 
+import json
+from collections.abc import Mapping
 from inspect import isawaitable
 from typing import Any, Final, NamedTuple
 
@@ -33,6 +35,9 @@ _PARAMETER_TYPES: Final = {
     "attempt": "integer",
     "wake": "boolean",
     "task_group": "text",
+    "expires_ms": "bigint",
+    "keep_ms": "bigint",
+    "headers": "json",
 }
 _SCHEMA: Final = "raftq"
 
@@ -48,6 +53,9 @@ def insert(  # noqa: PLR0913 - the fields of a task
     priority: int = 0,
     attempt: int = 0,
     group: str = "",
+    expires: Duration | None = None,
+    keep: Duration | None = None,
+    headers: Mapping[str, str] | None = None,
     wake: bool = False,
     schema: str = _SCHEMA,
     max_value_bytes: int = MAX_VALUE_BYTES,
@@ -65,6 +73,9 @@ def insert(  # noqa: PLR0913 - the fields of a task
         priority: higher values are claimed first, in queues with the order ``priority``.
         attempt: the number of earlier failed attempts.
         group: for example a customer. Groups are served round-robin.
+        expires: delete the task if no client has claimed it within this time after it became ready.
+        keep: how long to keep an expired task in ``QUEUE/done/gc=0``.
+        headers: metadata beside the value: up to 64 strings by name.
         wake: notify waiting workers at the commit; otherwise they find the task within a second. PostgreSQL commits
             only one notifying transaction at a time, so use this only in programs that insert rarely.
         schema: the database schema that has raftq's tables.
@@ -90,6 +101,9 @@ def insert(  # noqa: PLR0913 - the fields of a task
         "attempt": attempt,
         "wake": wake,
         "task_group": group,
+        "expires_ms": None if expires is None else duration_ms(expires),
+        "keep_ms": None if keep is None else duration_ms(keep),
+        "headers": json.dumps(dict(headers)) if headers else None,
     }
     if value_bytes is not UNSET:
         call = _FunctionCall(f"{schema}.insert_bytes", arguments, value_type="bytea")
@@ -124,6 +138,7 @@ def _insert_with_asyncpg(conn: Any, call: _FunctionCall) -> Any:
     if call.value_type == "json":
         # Send the value as text, because the connection may have a custom codec for JSON.
         placeholders["value"] += "::text::json"
+    placeholders["headers"] += "::text::json"
     return conn.fetchval(call.sql(placeholders), *call.arguments.values())
 
 
@@ -144,6 +159,7 @@ async def _scalar_async(result: Any) -> Any:
 def _insert_with_psycopg(conn: Any, call: _FunctionCall) -> Any:
     placeholders = dict.fromkeys(call.arguments, "%s")
     placeholders["value"] += f"::{call.value_type}"
+    placeholders["headers"] += "::json"
     cursor = _tuple_cursor(conn)
     result = cursor.execute(call.sql(placeholders), tuple(call.arguments.values()))
     if isawaitable(result):

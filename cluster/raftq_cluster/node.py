@@ -51,6 +51,7 @@ from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.servers.tls import ServerTls, TlsFiles
 from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.access.authorization import AuthorizedService
+from raftq_cluster.service.inbox_admission import InboxAdmission
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.service import Service
 from raftq_cluster.version import VERSION
@@ -243,7 +244,8 @@ class Node:
         database = Database(
             settings.postgres_dsn, settings.postgres_schema, listens=not settings.postgres_poll
         )
-        return PostgresBackend(database, node_id=settings.node_id, on_fatal=self.fail)
+        admission = InboxAdmission(_limits(settings))
+        return PostgresBackend(database, admission, node_id=settings.node_id, on_fatal=self.fail)
 
     async def _stop_service(self, service: Service) -> None:
         try:

@@ -235,6 +235,9 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             delay=insert.delay or 0,
             priority=insert.priority,
             group=insert.group,
+            expires=insert.expires,
+            keep=insert.keep,
+            headers=insert.headers,
         )
 
     # --- the task of a new job ------------------------------------------------------------------

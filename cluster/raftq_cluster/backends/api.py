@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raftq_cluster.core.events import Raw
-from raftq_cluster.core.operations import Claim, Operation
+from raftq_cluster.core.operations import Claim, Insert, Operation
 from raftq_cluster.core.outcomes import Outcome, TaskRow
 from raftq_cluster.core.queries import Query, Tasks
 from raftq_cluster.core.snapshots.snapshot import Record
@@ -146,8 +146,38 @@ class Status:
     notes: tuple[str, ...] = ()  # like warnings, but less urgent
     banned: tuple[str, ...] = ()  # nodes that must not join
     slow_sync_ms: int = 0  # how long a majority needs for a disk sync, if that is slow; otherwise 0
+    outage: str = ""  # why the node cannot use its database; "" if it can, or has none
     shard: str = ""  # this node's shard; "" without sharding
     shards: dict[str, str] | None = None  # which queues each shard owns
+
+
+# --- tasks that are inserted by SQL -----------------------------------------------------------
+
+
+class InboxTask(NamedTuple):
+    """A task that an application has committed to the database, and that no node has validated yet."""
+
+    may_change: (
+        bool  # the application has the permission ``change`` on the queue, besides ``insert``
+    )
+    is_new_id: bool  # the database has generated the id
+    is_json: bool  # ``value`` is JSON text
+    fields: str  # all but the value, as the JSON of a ``wire.Insert``
+    value: bytes
+
+
+class Admission(Protocol):
+    """Applies a node's validation and limits to the tasks that do not pass through its service."""
+
+    max_value_bytes: int
+
+    def admit(self, task: InboxTask) -> Insert | str:
+        """Return the insert for a task, or the reason to reject it. Never raises."""
+        ...
+
+    def free_bytes(self, load: Load) -> int:
+        """Return how much more the store may hold; 0 or less if it is full."""
+        ...
 
 
 # --- comparing the members' states ------------------------------------------------------------

@@ -18,6 +18,8 @@ _STATUS_QUERIES: Final = {
     "bytes of the log": "SELECT pg_total_relation_size('{schema}.log')",
     "log index of the snapshot": "SELECT max(index) FROM {schema}.snapshot",
     "bytes of the snapshot": "SELECT pg_total_relation_size('{schema}.snapshot')",
+    "tasks in the inbox": "SELECT count(*) FROM {schema}.inbox",
+    "rejected tasks": "SELECT count(*) FROM {schema}.rejected",
     "nodes": "SELECT coalesce(string_agg(name, ', '), 'none') FROM {schema}.member"
     " WHERE seen_at > now() - interval '60 s'",
     "oldest open transaction, s": "SELECT max(extract(epoch FROM now() - xact_start))::bigint"
@@ -31,7 +33,10 @@ def run(settings: Settings, action: str) -> str:
     Raises:
         StartError: the database cannot be reached, or the action fails.
     """
-    database = Database(settings.postgres_dsn, settings.postgres_schema, statement_s=None)
+    # Without ``listens``, the commands leave no prepared statements in the connections of a pooler.
+    database = Database(
+        settings.postgres_dsn, settings.postgres_schema, listens=False, statement_s=None
+    )
     return asyncio.run(_with_connection(database, _ACTIONS[action]))
 
 

@@ -28,6 +28,8 @@ from raftq_cluster.config.settings import Settings
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation, unwrap
 from raftq_cluster.service.backup import export_file
+from raftq_cluster.service.inbox_admission import InboxAdmission
+from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 
 _MAX_DESCRIPTION_CHARS: Final = 500
@@ -103,7 +105,9 @@ async def _recover_postgres(
     recovery = Recovery(index, builds_rows=True)
     connection = await log_connection.connect(database)
     try:
-        replayed = await log.replay(connection, database, recovery, with_inbox=export is not None)
+        # An export includes the tasks of the inbox. Otherwise they stay there for the nodes.
+        admission = InboxAdmission(Limits(max_value_bytes=settings.max_value_bytes))
+        replayed = await log.replay(connection, database, recovery, admission if export else None)
         _report(recovery, replayed.machine)
         if export is not None:
             store = await log_connection.read_store_info(database)

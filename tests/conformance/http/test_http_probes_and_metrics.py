@@ -29,7 +29,7 @@ async def test_probes_report_serving_node_live_and_ready() -> None:
     [
         ("", "raft", "no leader is known"),
         ("n2", "raft", "caught up"),
-        ("", "postgres", "the database does not answer"),
+        ("", "postgres", "it cannot use the database"),
     ],
 )
 @pytest.mark.asyncio

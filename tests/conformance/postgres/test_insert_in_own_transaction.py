@@ -23,6 +23,7 @@ from psycopg2.extras import RealDictCursor
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from tests.support.in_process.backend_subjects import ANSWER_S, START_MS, NodeOverPostgres, Subject
+from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.server import shared_server
 from tests.support.state_machine.task_table import claim, modify
 
@@ -41,7 +42,7 @@ pytestmark = pytest.mark.asyncio
 
 @pytest_asyncio.fixture
 async def backend(database: Database) -> AsyncIterator[PostgresBackend]:
-    backend = PostgresBackend(database)
+    backend = postgres_backend(database)
     await backend.start()
     yield backend
     await backend.stop()
@@ -183,7 +184,15 @@ async def test_insert_is_counted_within_a_second(person, database, backend):
         ("q" * 257, {}),
         ("/a", {"id": "i" * 65}),
         ("/a", {"id": "a\nb"}),
+        ("/a", {"id": "a\u00a0b"}),
+        ("/a", {"id": "a\u200db"}),
+        ("/blog/x", {"id": "/shop/nightly:schedule"}),
         ("/a", {"at": 1, "delay": 1}),
+        ("/a", {"at": 1_700_000_000_000_000_000}),  # in nanoseconds
+        ("/a", {"delay": 11 * 365 * 86_400}),
+        ("/a", {"attempt": -1}),
+        ("/a", {"headers": {"a": 1}}),
+        ("/a", {"headers": {str(number): "" for number in range(65)}}),
     ],
 )
 async def test_insert_rejects_what_node_would_reject(person, database, queue, fields):
@@ -229,19 +238,12 @@ async def test_insert_with_existing_id_drops_only_that_task(person, database, ba
     assert await claimed(backend) == [("x", b"1", op.JSON), ("y", b"3", op.JSON)]
 
 
-async def test_insert_needs_only_schema_usage_privilege(person, database, backend):
-    role = f"{database.schema}_app"
-    person.execute(f"CREATE ROLE {role}")
-    person.execute(f"GRANT USAGE ON SCHEMA {database.schema} TO {role}")
-    person.execute(f"SET LOCAL ROLE {role}")
-    insert(person, "/a", 1, id="x", schema=database.schema)
-    with pytest.raises(psycopg.errors.InsufficientPrivilege), person.transaction():
-        person.execute(f"SELECT * FROM {database.schema}.inbox")
-    person.execute("RESET ROLE")
-    person.execute(f"REVOKE ALL ON SCHEMA {database.schema} FROM {role}")
-    person.execute(f"DROP ROLE {role}")
+async def test_insert_stores_expiry_and_headers(person, database, backend):
+    fields = {"expires": 3_600, "keep": 60, "headers": {"trace": "é"}}
+    insert(person, "/a", 1, schema=database.schema, **fields)
     person.commit()
-    assert [id_ for id_, _, _ in await claimed(backend)] == ["x"]
+    (row,) = (await backend.read(queries.Tasks("/a", "", (), 5, omit_values=False))).value
+    assert tuple(row.optional[:3]) == (3_600_000, 60_000, '{"trace":"é"}'.encode())
 
 
 # --- every driver: the same test, in its own words -------------------------------------------------------
@@ -376,6 +378,15 @@ async def test_enqueue_can_join_transaction(person, database, backend, monkeypat
         charge.options(connection=person).enqueue(9, after=charge.job("7"))
 
 
+async def test_enqueue_in_transaction_keeps_expiry(person, database, backend, monkeypatch):
+    monkeypatch.setattr(functions, "insert_in_transaction", partial(insert, schema=database.schema))
+    ship = App("/shop").job(name="ship", expires="1h")(lambda order: None)
+    ship.options(connection=person).enqueue(7)
+    person.commit()
+    (row,) = (await backend.read(queries.Tasks(ship.queue, "", (), 5, omit_values=True))).value
+    assert row.optional[0] == 3_600_000
+
+
 @pytest.mark.filterwarnings("ignore:coroutine 'AsyncCursor.execute' was never awaited")
 async def test_enqueue_rejects_async_connection(database, monkeypatch):
     monkeypatch.setattr(functions, "insert_in_transaction", partial(insert, schema=database.schema))
@@ -430,17 +441,6 @@ async def test_enqueue_with_taken_key_leaves_transaction_usable(
     assert await claimed(backend, ship.queue) == [(first.id, b'{"order":10}', op.JSON)]
 
 
-async def test_large_transaction_becomes_several_log_entries(person, database, backend):
-    tasks = 2_500
-    sql = f"SELECT count({database.schema}.insert('/a', '1', id => 't' || n)) FROM generate_series(1, {tasks}) n"
-    person.execute(sql)
-    person.commit()
-    assert len(await claimed(backend, limit=10_000)) == tasks
-    rows = person.execute(f"SELECT count(*) FROM {database.schema}.log WHERE kind = 1").fetchone()
-    assert rows is not None
-    assert rows[0] >= 3
-
-
 async def test_open_transaction_does_not_block_others(person, database, backend):
     insert(person, "/a", 1, id="late", schema=database.schema)
     with psycopg.connect(database.dsn) as other:
@@ -455,11 +455,11 @@ async def test_open_transaction_does_not_block_others(person, database, backend)
 @pytest.mark.parametrize(
     "argument",
     [
-        "kind => NULL",
+        "delay_ms => NULL",
         "attempt => NULL",
         "priority => NULL",
-        "at => 1700000000000000000",  # in nanoseconds
-        "id => U&'a\\00A0b\\200D'",
+        "at => 9007199254740991",
+        "id => 'größe-1'",
     ],
 )
 async def test_inserted_task_passes_import_checks(person, database, backend, argument):

@@ -114,7 +114,7 @@ async def test_append_that_cannot_be_looked_up_is_outcome_unknown(
         # A client that waited again with each try would run out of time, and not know whether anything was done.
         async with asyncio.timeout(ANSWER_S / 2):
             assert (await subject.do(insert("y"))).code == "unavailable"
-            with pytest.raises(BackendError, match="does not respond"):
+            with pytest.raises(BackendError, match="cannot use the database: "):
                 await subject.ask(ALL)
         assert not subject.backend.status().ready
         proxy.refuses = False

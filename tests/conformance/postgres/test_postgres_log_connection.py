@@ -16,17 +16,17 @@ from raftq_cluster.core.rules import NEWEST
 
 pytestmark = pytest.mark.asyncio
 COPY_FIRST_ENTRY = """
-INSERT INTO {0}.log SELECT n, at, timeline, server, kind, format, holds_inbox, gen_random_uuid(), taken, entry
+INSERT INTO {0}.log SELECT n, at, server, epoch, kind, format, is_import, gen_random_uuid(), entry
 FROM {0}.log, generate_series(3, $1) n WHERE index = 1
 """
 
 
 async def append_over_new_connection(database: Database) -> list[bytes]:
     """Append a batch as a node that has applied nothing, and return the entries before it."""
-    log, batch, after, entries = LogConnection(database), Batch([], [], 0), START, []
+    log, batch, after, entries = LogConnection(database, NEWEST), Batch([], [], 0), START, []
     await log.open()
     while after.id != batch.id:
-        rows = await log.append(after, batch, NEWEST, hold_inbox=False, test_ms=None)
+        rows = await log.append(after, batch, None, None)
         entries += [row.entry for row in rows]
         after = Position(rows[-1].log_index, rows[-1].id)
     log.close()

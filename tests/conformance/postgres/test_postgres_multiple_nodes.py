@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from tests.support.in_process.backend_subjects import ANSWER_S, Subject
+from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.nodes import node_over, person_at, until
 from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.moves import cut
@@ -150,7 +151,7 @@ async def test_log_format_stays_until_no_older_node_is_left(
 
 
 async def started(database: Database, name: str) -> backend.PostgresBackend:
-    node = backend.PostgresBackend(database, node_id=name)
+    node = postgres_backend(database, node_id=name)
     await node.start()
     return node
 

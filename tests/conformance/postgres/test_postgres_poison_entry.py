@@ -127,7 +127,7 @@ async def test_replace_log_refuses_a_log_that_has_grown_since_the_replay(
             await poison(database)
             index = await person.fetchval(f"SELECT max(index) FROM {database.schema}.log")
             decisions = Recovery(index, builds_rows=True)
-            replayed = await recovery.replay(person, database, decisions, with_inbox=False)
+            replayed = await recovery.replay(person, database, decisions, None)
         async with node_over(database) as node:
             await node.do(put("later"))
         with pytest.raises(StartError, match="the log has changed during the recovery"):

@@ -5,11 +5,12 @@ import os
 
 import asyncpg
 import pytest
+from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.server import fresh_schema, shared_server
 
 from raftq_cluster.backends.postgres import schema
-from raftq_cluster.backends.postgres.backend import PostgresBackend
 from raftq_cluster.backends.postgres.connections import Database, connect
+from raftq_cluster.backends.postgres.log_connection import fetch
 from raftq_cluster.config import StartError
 
 pytestmark = pytest.mark.asyncio
@@ -26,7 +27,7 @@ async def emptied() -> asyncpg.Connection:
 
 async def refusal(database: Database) -> str:
     with pytest.raises(StartError) as caught:
-        await PostgresBackend(database).start()
+        await postgres_backend(database).start()
     return str(caught.value)
 
 
@@ -94,7 +95,7 @@ async def test_schema_upgrade_keeps_data(next_version: int) -> None:
     done = await schema.migrate(connection, NAME, init=False)
     assert done == (next_version - 1, next_version)
     assert await connection.fetchval(f"SELECT added FROM {NAME}.store") == 7
-    assert await connection.fetchval(f"SELECT id FROM {NAME}.inbox") == "t"
+    assert await connection.fetchval(f"SELECT task::json->>'id' FROM {NAME}.inbox") == "t"
     await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
     await connection.close()
 
@@ -137,19 +138,24 @@ async def test_connect_error_hides_password() -> None:
     assert "s3cret" not in str(caught.value)
 
 
-@pytest.mark.parametrize(
-    ("setting", "says"),
-    [
-        ("statement_timeout=100", "statement_timeout of the database is below 5000 ms"),
-        ("lock_timeout=100", "lock_timeout of the database is below 5000 ms"),
-        ("default_transaction_isolation=serializable", "raftq needs 'read committed'"),
-    ],
-)
-async def test_start_rejects_unsafe_server_settings(
-    database: Database, setting: str, says: str
-) -> None:
+async def test_start_rejects_other_isolation_level(database: Database) -> None:
+    database = with_setting(database, "default_transaction_isolation=serializable")
+    assert "raftq needs 'read committed'" in await refusal(database)
+
+
+@pytest.mark.parametrize("listens", [True, False])
+async def test_fetch_overrides_the_timeouts_of_the_role(database: Database, listens: bool) -> None:
+    database = with_setting(database, "lock_timeout=9000&statement_timeout=60000")
+    database = database._replace(listens=listens)
+    connection = await connect(database)
+    sql = "SELECT current_setting('lock_timeout'), current_setting('statement_timeout')"
+    assert tuple((await fetch(connection, database, sql))[0]) == ("0", "5600ms")
+    await connection.close()
+
+
+def with_setting(database: Database, setting: str) -> Database:
     sign = "&" if "?" in database.dsn else "?"
-    assert says in await refusal(database._replace(dsn=f"{database.dsn}{sign}{setting}"))
+    return database._replace(dsn=f"{database.dsn}{sign}{setting}")
 
 
 async def test_functions_that_disable_seqscan_disable_jit(database: Database) -> None:
@@ -160,4 +166,4 @@ async def test_functions_that_disable_seqscan_disable_jit(database: Database) ->
         database.schema,
     )
     await connection.close()
-    assert dict(map(tuple, rows)) == {"read": True, "append": True}
+    assert dict(map(tuple, rows)) == dict.fromkeys(("read", "append", "peek", "compact"), True)

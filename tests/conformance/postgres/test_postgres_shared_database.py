@@ -5,12 +5,12 @@ import asyncio
 import asyncpg
 import pytest
 from tests.support.in_process.backend_subjects import ANSWER_S, Subject
+from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.nodes import node_over, person_at, until
 from tests.support.state_machine.task_table import claim, modify
 
 from raftq.postgres import insert as insert_in_own_transaction
 from raftq_cluster.backends.postgres import snapshots
-from raftq_cluster.backends.postgres.backend import PostgresBackend
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.config import StartError
 from raftq_cluster.core import operations as op
@@ -19,11 +19,10 @@ from raftq_cluster.core.outcomes import Modified, Refused
 
 pytestmark = pytest.mark.asyncio
 
-# Transaction ids of one server mean nothing on another.
+# Makes the tables look restored from a server whose transaction ids are in this one's future, or in its past.
 COPY = """
-UPDATE {0}.log SET server = 42, timeline = 7,
-    taken = CASE WHEN index < (SELECT max(index) FROM {0}.log) THEN taken ELSE '9000000000:9000000000:' END;
-UPDATE {0}.inbox SET server = 42, xid = CASE id WHEN 'not-taken' THEN '9000000007' ELSE '8999999999' END::xid8;
+UPDATE {0}.log SET server = 'another';
+UPDATE {0}.inbox SET xid = '{1}';
 """
 
 
@@ -53,7 +52,7 @@ async def test_node_tolerates_publication_for_all_tables(
             assert isinstance(await node.do(insert("x")), Modified)
             monkeypatch.setattr(snapshots, "REPLAY_S", 0.0)
             number = 0
-            while not await is_saved(person, database):  # which deletes entries and the inbox
+            while not await is_saved(person, database):  # which deletes entries
                 number += 1
                 assert isinstance(await node.do(insert(f"n{number}")), Modified)
             assert not await person.fetchval(f"SELECT count(*) FROM {database.schema}.inbox")
@@ -76,8 +75,9 @@ async def test_open_transaction_with_same_id_does_not_block_node(database: Datab
         assert [row.value for row in taken.tasks] == [b""]
 
 
+@pytest.mark.parametrize("xid", [3, 9_000_000_000])
 async def test_restored_database_continues_and_takes_each_insert_once(
-    database: Database,
+    database: Database, xid: int
 ) -> None:
     async with person_at(database) as person:
         async with node_over(database) as node:
@@ -85,7 +85,7 @@ async def test_restored_database_continues_and_takes_each_insert_once(
             assert [row.id for row in (await node.do(claim("/a"))).tasks] == ["taken"]
             await node.do(modify(deletes=[op.Target("taken", 1)]))
         await insert_in_own_transaction(person, "/a", 1, id="not-taken", schema=database.schema)
-        await person.execute(COPY.format(database.schema))
+        await person.execute(COPY.format(database.schema, xid))
         await insert_in_own_transaction(person, "/a", 1, id="new", schema=database.schema)
         async with node_over(database) as node:
             assert await ids_in(node) == ["new", "not-taken"]
@@ -126,7 +126,7 @@ async def test_start_rejects_log_with_gap(database: Database) -> None:
     async with person_at(database) as person:
         await person.execute(f"DELETE FROM {database.schema}.log WHERE index = {last - 1}")
     with pytest.raises(StartError, match=f"entry {last - 1} is missing in the table"):
-        await PostgresBackend(database).start()
+        await postgres_backend(database).start()
 
 
 async def test_truncated_tables_become_empty_store(database: Database) -> None:

@@ -4,10 +4,10 @@ import asyncio
 import time
 
 from tests.support.in_process.backend_subjects import NodeOverPostgres, Subject
+from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.server import PostgresServer, fresh_schema
 from tests.support.state_machine.task_table import modify
 
-from raftq_cluster.backends.postgres.backend import PostgresBackend
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
@@ -76,7 +76,7 @@ def restart(server: PostgresServer) -> None:
 
 
 async def go_through(server: PostgresServer, database: Database) -> tuple[Ledger, list[str], int]:
-    backend = PostgresBackend(database)
+    backend = postgres_backend(database)
     await backend.start()
     node = NodeOverPostgres(server, database)
     node.backend = backend

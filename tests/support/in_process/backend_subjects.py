@@ -12,11 +12,11 @@ from unittest.mock import patch
 
 from raftq_cluster.backends.api import Backend, ReadRequest
 from raftq_cluster.backends.memory import MemoryBackend
-from raftq_cluster.backends.postgres.backend import PostgresBackend
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Outcome
+from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.server import Server, fresh_schema, shared_server
 from tests.support.virtual.disk import Loss, VirtualDisk
 from tests.support.virtual.raft_node import RaftNode
@@ -126,7 +126,7 @@ class NodeOverPostgres:
         self._server = server
         self.database = database
         self.now_ms = now_ms
-        self.backend: Backend = PostgresBackend(database, clock=lambda: self.now_ms, seed=1)
+        self.backend: Backend = postgres_backend(database, clock=lambda: self.now_ms, seed=1)
 
     def pass_ms(self, ms: int) -> None:
         self.now_ms += ms

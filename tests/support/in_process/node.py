@@ -16,7 +16,6 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.backends.api import Backend, Sink
 from raftq_cluster.backends.memory import MemoryBackend
-from raftq_cluster.backends.postgres.backend import PostgresBackend
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment
@@ -29,6 +28,7 @@ from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.service import Service
 from tests.support.in_process.shard_pair import asked_elsewhere
+from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.server import fresh_schema, shared_server
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_cluster import RaftCluster
@@ -170,7 +170,7 @@ async def _opened_store(
     store = _current[-1]
     if store == POSTGRES:
         async with fresh_schema(shared_server()) as database:
-            yield PostgresBackend(database, node_id=NODE_ID, clock=clock, seed=1)
+            yield postgres_backend(database, node_id=NODE_ID, clock=clock, seed=1)
     elif store == RAFT:
         yield RaftNode(VirtualDisk(), clocks=_HandsOf(clock), node_id=NODE_ID).backend
     elif store == CLUSTER:

@@ -15,7 +15,7 @@ class CuttingProxy:
     """Listens on loopback; every connection goes to the server."""
 
     def __init__(self, server_port: int) -> None:
-        self._server_port = server_port
+        self.server_port = server_port
         self._word = b""
         self._is_permanent = False
         self._writers: set[asyncio.StreamWriter] = set()
@@ -66,7 +66,7 @@ class CuttingProxy:
             return
         try:
             server_reader, server_writer = await asyncio.open_connection(
-                "127.0.0.1", self._server_port
+                "127.0.0.1", self.server_port
             )
         except OSError:
             writer.transport.abort()

@@ -8,9 +8,9 @@ from typing import Any
 import asyncpg
 
 from raftq_cluster.backends.api import Backend
-from raftq_cluster.backends.postgres.backend import PostgresBackend
 from raftq_cluster.backends.postgres.connections import Database
 from tests.support.in_process.backend_subjects import ANSWER_S, Subject
+from tests.support.postgres.backends import postgres_backend
 
 
 class PlainNode:
@@ -31,8 +31,8 @@ class PlainNode:
 
 @asynccontextmanager
 async def node_over(database: Database, **options: Any) -> AsyncIterator[Subject]:
-    """One node. ``options`` are those of ``PostgresBackend``."""
-    backend = PostgresBackend(database, **options)
+    """One node. ``options`` are those of ``postgres_backend``."""
+    backend = postgres_backend(database, **options)
     await backend.start()
     try:
         yield Subject(PlainNode(backend))

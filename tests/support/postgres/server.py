@@ -43,6 +43,7 @@ FAST: Final = {"fsync": "off", "full_page_writes": "off", "shared_buffers": "64M
 _PR_SET_PDEATHSIG: Final = 1
 _EMPTY: Final = """
 DELETE FROM raftq.log; DELETE FROM raftq.snapshot; DELETE FROM raftq.inbox; DELETE FROM raftq.member;
+DELETE FROM raftq.rejected; DELETE FROM raftq.permission; UPDATE raftq.store SET max_value_bytes = DEFAULT, is_full = DEFAULT;
 """
 _FIRST_OWN_TYPE: Final = 16_384  # types below are PostgreSQL's, the same in each database
 _numbers = count(1)
@@ -115,7 +116,7 @@ class PostgresServer:
     def start(self) -> "PostgresServer":
         data = self.folder / "data"
         if not data.exists():
-            self._run(
+            self.run(
                 "initdb", "--pgdata", str(data), "--username", "raftq", "--auth", "trust", "--encoding", "UTF8",
                 "--no-locale", "--no-sync",
             )  # fmt: skip
@@ -164,7 +165,8 @@ class PostgresServer:
         self.crash()
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def _run(self, program: str, *words: str) -> None:
+    def run(self, program: str, *words: str) -> None:
+        """Run one of PostgreSQL's programs as the server's user, in the server's folder."""
         done = subprocess.run(
             [str(self._binaries / program), *words],
             stdin=subprocess.DEVNULL,
@@ -174,7 +176,7 @@ class PostgresServer:
             timeout=START_S,
             **self._as,
         )
-        assert done.returncode == 0, done.stderr.decode(errors="replace")
+        assert done.returncode == 0, (done.stdout + done.stderr).decode(errors="replace")
 
     def _wait(self) -> None:
         """Wait until it takes connections: its response to a client is the only sure sign."""
@@ -266,17 +268,20 @@ def _empty(dsn: str, name: str) -> None:
     _control[dsn].execute(sql)
 
 
+def server_user() -> str:
+    """Return the user as which root runs a server."""
+    for name in USERS:
+        with suppress(KeyError):
+            return pwd.getpwnam(name).pw_name
+    raise AssertionError("PostgreSQL does not run as root, and there is no other user")
+
+
 def _who() -> dict[str, Any]:
     """The user to run as: root drops its privileges."""
     if os.getuid() != 0:
         return {}
-    for name in USERS:
-        try:
-            entry = pwd.getpwnam(name)
-        except KeyError:
-            continue
-        return {"user": entry.pw_uid, "group": entry.pw_gid, "extra_groups": []}
-    raise AssertionError("PostgreSQL does not run as root, and there is no other user")
+    entry = pwd.getpwnam(server_user())
+    return {"user": entry.pw_uid, "group": entry.pw_gid, "extra_groups": []}
 
 
 def _die_with_parent() -> None:

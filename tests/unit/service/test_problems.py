@@ -401,11 +401,14 @@ async def test_problems_blame_database_for_stalled_writes_on_postgresql(
     backend = HeldBackend()
     service = Service(backend)
     await service.start()
-    status = replace(service.cluster(), backend="postgres", node="n1", leader=leader)
+    status = replace(
+        service.cluster(), backend="postgres", node="n1", leader=leader, outage="read-only"
+    )
     monkeypatch.setattr(service, "cluster", lambda: status)
     backend.hold_everything = bool(leader)
     (problem,) = (await find_problems(service))[1]
-    assert "PostgreSQL does not" in problem.what + problem.why
+    cause = "PostgreSQL does not finish a commit" if leader else "cannot use PostgreSQL: read-only"
+    assert cause in problem.what + problem.why
     assert "check the database" in problem.do
     backend.hold_everything = False
     await service.stop()

@@ -2,13 +2,10 @@
 
 A node passes a batch of operations to the SQL function ``append``, which takes a fair lock, assigns the next log index,
 and returns the entries that the node lacks. So a batch costs one round trip, and no node starves. Applications can also
-insert tasks by SQL. Those tasks wait in the table ``inbox`` until the next ``append`` moves them into the log.
+insert tasks by SQL. Those wait in the table ``inbox`` until a node has validated them and passes them to ``append``.
 
 One loop, ``_run``, makes all round trips. ``Peers`` wakes it through ``refresh`` at least once a second. So an
 idle node sees the entries of others, a node that is behind continues to read, and a database that is back is noticed.
-
-An import needs an empty state, and the state machine refuses
-other changes until it is complete. So the inbox is held meanwhile: each entry says whether its tasks must stay there.
 
 What may go wrong, and why nothing is lost or duplicated:
 
@@ -16,7 +13,7 @@ What may go wrong, and why nothing is lost or duplicated:
   id, so the entry is logged only once, whichever attempt arrives first.
 - *The log has lost entries that this node has applied* (a standby took over), *or was trimmed while the node lagged.*
   Each call names the node's last entry. If the log does not have that entry, the node reloads the snapshot.
-- *An old primary comes back.* The node refuses it, because each promotion increases PostgreSQL's timeline number.
+- *An old primary comes back.* The node refuses it, because each change of the server begins a higher epoch.
 - *The database does not respond for some seconds.* A batch that was sent may still commit, so its callers get
   ``outcome_unknown``. All other callers get ``unavailable``.
 """
@@ -33,6 +30,7 @@ import structlog
 
 from raftq_cluster.backends.api import (
     UNAVAILABLE,
+    Admission,
     BackendError,
     MemberChange,
     RaiseFormat,
@@ -49,8 +47,11 @@ from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.postgres import log_connection, snapshots
 from raftq_cluster.backends.postgres.batches import NO_RESPONSE, Batch, Proposal, next_batch
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
+from raftq_cluster.backends.postgres.inbox import Inbox, Portion
 from raftq_cluster.backends.postgres.log_connection import (
     INBOX,
+    NEW_EPOCH,
+    NEW_SERVER,
     START,
     LogConnection,
     NotInLogError,
@@ -64,12 +65,13 @@ from raftq_cluster.backends.postgres.notifications import Peers
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import without_password
-from raftq_cluster.core.operations import IMPORT, Operation, Tick
+from raftq_cluster.core.operations import Operation, Tick
 from raftq_cluster.core.rules import NEWEST
 
 REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a database that does not respond
 YIELD_AFTER_S: Final = 0.01  # yield to the event loop after applying entries for this long
 _RETRY_DELAY_S: Final = 0.05  # delay before a failed round trip is retried
+_OUTAGE_RETRY_DELAY_S: Final = 0.5  # the same after callers have timed out
 _TIMEOUT_CHECK_S: Final = 0.25  # interval of the check for callers that have timed out
 _NOT_RUNNING: Final = "the node is not running"
 
@@ -81,6 +83,7 @@ class PostgresBackend(LogBackend):
 
     Args:
         database: the database and the schema.
+        admission: validates the tasks that are inserted by SQL.
         node_id: this node's name; "" generates one.
         on_fatal: called with one sentence when the node cannot continue.
         clock: returns ms since the epoch and replaces the database's clock in tests.
@@ -90,6 +93,7 @@ class PostgresBackend(LogBackend):
     def __init__(
         self,
         database: Database,
+        admission: Admission,
         *,
         node_id: str = "",
         on_fatal: Callable[[str], None] | None = None,
@@ -99,12 +103,13 @@ class PostgresBackend(LogBackend):
         self._reads_format = NEWEST  # the newest log format that this node can read
         self._peers = Peers(database, node_id, NEWEST, self)
         super().__init__(clock or self._database_ms, self._peers.name, seed)
-        self._test_clock = clock
         # The database's clock minus the monotonic clock. This machine's clock stands in until the first append.
         self._clock_offset_ms = time.time_ns() // 1_000_000 - _monotonic_ms()
         self._database = database
         self._on_fatal = on_fatal
-        self._connection = LogConnection(database)
+        self._connection = LogConnection(database, NEWEST, clock)
+        self._admission = admission
+        self._inbox = Inbox(admission)
         self._snapshots = snapshots.SnapshotWriter(database)
         self._store = StoreInfo()  # read by ``start``
         self._position = START  # the last applied entry
@@ -122,7 +127,7 @@ class PostgresBackend(LogBackend):
         self._has_failed = False  # there was a fatal error
         self._is_connected = False  # the last round trip has succeeded
         self._is_unreachable = False  # the database has timed out, so new requests fail at once
-        self._last_failure = ""  # the last failure that was logged
+        self._last_failure = ""  # why the last round trip failed; "" if it succeeded
 
     async def start(self) -> None:
         """Load the snapshot, apply the log after it, and start serving. See ``Backend``."""
@@ -141,8 +146,7 @@ class PostgresBackend(LogBackend):
         self._is_running = True
         loops = (self._run(), self._enforce_timeouts(), self._peers.run())
         self._tasks = [asyncio.create_task(self._run_or_fail_node(loop)) for loop in loops]
-        # Append an entry now, because only ``append`` notices that the tables were copied to another server, or that a
-        # standby was promoted. It then repairs the inbox, or logs a ``PROMOTION``.
+        # Append an entry now, so that the leases get their grace period before any client is served.
         self.submit([Tick()], discard_outcomes)
 
     async def stop(self) -> None:
@@ -191,7 +195,7 @@ class PostgresBackend(LogBackend):
         if not self._is_running:
             proposal.fail(index, UNAVAILABLE, _NOT_RUNNING)
         elif self._is_unreachable:
-            proposal.fail(index, UNAVAILABLE, NO_RESPONSE)
+            proposal.fail(index, UNAVAILABLE, self._outage_detail())
         elif not operations:
             proposal.report(index, ())
         else:
@@ -202,7 +206,7 @@ class PostgresBackend(LogBackend):
         if not self._is_running:
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
         if not stale and (self._is_unreachable or not await self._wait_until_fresh()):
-            raise BackendError(UNAVAILABLE, NO_RESPONSE)
+            raise BackendError(UNAVAILABLE, self._outage_detail())
         answer = await super().read(query, stale=stale)
         if self._has_failed:  # a poison entry may have half changed the state between two steps
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
@@ -222,9 +226,10 @@ class PostgresBackend(LogBackend):
                 return await future
         return False
 
-    def _holds_inbox(self) -> bool:
-        """Return whether tasks must stay in the inbox because an import is unfinished."""
-        return self._machine.import_progress is not None
+    def _outage_detail(self) -> str:
+        """Return the error message for a caller that the database has not served."""
+        cause = self._last_failure
+        return f"the node cannot use the database: {cause}" if cause else NO_RESPONSE
 
     async def _enforce_timeouts(self) -> None:
         """Periodically fail the operations that have waited longer than ``REQUEST_TIMEOUT_S``."""
@@ -239,10 +244,10 @@ class PostgresBackend(LogBackend):
         index, batch = self._position.log_index, self._batch
         has_failed_any = False
         if batch is not None and not batch.has_failed and batch.proposals[0].submitted_s < before_s:
-            batch.fail_proposals(index)
+            batch.fail_proposals(index, self._outage_detail())
             has_failed_any = True
         while self._waiting and self._waiting[0].submitted_s < before_s:
-            self._waiting.popleft().fail(index, UNAVAILABLE, NO_RESPONSE)
+            self._waiting.popleft().fail(index, UNAVAILABLE, self._outage_detail())
             has_failed_any = True
         return has_failed_any
 
@@ -251,7 +256,8 @@ class PostgresBackend(LogBackend):
     async def _run(self) -> None:
         """Append submitted operations and apply the entries of all nodes, one round trip at a time."""
         while self._is_running or self._has_callers():
-            if not (self._waiting or self._readers or self._batch is not None):
+            has_tasks = self._inbox.may_have_tasks and self._accepts_inbox()
+            if not (self._waiting or self._readers or self._batch is not None or has_tasks):
                 await self._has_work.wait()
             self._has_work.clear()
             try:
@@ -261,8 +267,10 @@ class PostgresBackend(LogBackend):
                 reason = error_message(error)
                 if reason != self._last_failure:  # log each failure only once
                     self._last_failure = reason
-                    _log.warning("the database does not respond", reason=reason)
-                await asyncio.sleep(_RETRY_DELAY_S)
+                    _log.warning("the node cannot use the database", reason=reason)
+                await asyncio.sleep(
+                    _OUTAGE_RETRY_DELAY_S if self._is_unreachable else _RETRY_DELAY_S
+                )
         self._wake_readers(len(self._readers), is_fresh=False)
 
     def _has_callers(self) -> bool:
@@ -285,47 +293,70 @@ class PostgresBackend(LogBackend):
 
         Only the readers that waited before the round trip are woken, because later ones could miss newer entries.
         """
-        await self._connection.open()  # first, so that a failure to connect leaves the batch unsent
+        # Connect first, so that a failure to connect leaves the batch unsent.
+        if await self._connection.open():
+            self._inbox.restart()
         batch, reader_count = self._current_batch(), len(self._readers)
+        portion, inbox_seen = await self._check_inbox(batch)
+        if batch is not None and batch.has_failed:  # its callers have timed out meanwhile
+            return False
+        if portion is not None:
+            batch = self._force_append(batch)
         if batch is not None and self._needs_entry(batch):
-            rows = await self._append(batch)
-            await self._apply_rows(rows)
-            is_caught_up = not log_connection.is_full_reply(rows)
+            is_caught_up = await self._append_and_apply(batch, portion, inbox_seen)
         else:
-            is_caught_up = await self._read_and_answer(batch)
+            is_caught_up = await self._read_and_answer(batch, inbox_seen)
         if is_caught_up:
             self._wake_readers(reader_count, is_fresh=True)
-            self._snapshots.start_if_due(self._machine, self._position, self._connection.timeline)
+            self._snapshots.start_if_due(self._machine, self._position, self._connection.epoch)
         return is_caught_up
 
-    async def _read_and_answer(self, batch: Batch | None) -> bool:
+    def _accepts_inbox(self) -> bool:
+        """Return whether to take tasks from the inbox. They wait there during an import, and while the store is full."""
+        return self._is_running and self._machine.import_progress is None and not self._is_full()
+
+    def _is_full(self) -> bool:
+        return self._admission.free_bytes(self.load()) <= 0
+
+    async def _check_inbox(self, batch: Batch | None) -> tuple[Portion | None, str | None]:
+        """Return the tasks to log before the batch, and the argument ``inbox_seen`` for the next call.
+
+        A request must see the tasks that were committed before it arrived. So either the inbox is read here, after the
+        batch was formed, or the next call checks that it has no new tasks, which saves a round trip.
+        """
+        if not self._accepts_inbox() or (batch is not None and batch.is_import()):
+            return None, None
+        if self._inbox.is_due():
+            return await self._inbox.read(self._connection.peek, self.load()), None
+        return None, self._inbox.seen
+
+    async def _read_and_answer(self, batch: Batch | None, inbox_seen: str | None) -> bool:
         """Apply the new entries, then complete a batch that changes nothing. Return whether this node has caught up.
 
         The read comes first, because another node may have acknowledged a task that a claim in the batch must find.
         """
-        rows, has_inbox_tasks = await self._read_log()
+        rows = await self._connection.read(self._position, inbox_seen)
+        notice = rows.pop(0).kind if rows and rows[0].kind in {INBOX, NEW_SERVER} else None
         await self._apply_rows(rows)
-        if log_connection.is_full_reply(rows):
+        if notice == INBOX:
+            self._inbox.may_have_tasks = True
             return False
-        if has_inbox_tasks and self._is_running:
-            self._force_append(batch)  # only an append moves these tasks into the log
+        if notice == NEW_SERVER and self._is_running:
+            self._force_append(batch)  # the new epoch fences the old server
+            return False
+        if log_connection.is_full_reply(rows):
             return False
         if batch is not None:
             self._answer_without_entry(batch)
         return True
 
-    async def _read_log(self) -> tuple[Sequence[Row], bool]:
-        """Return the entries that this node has not applied yet, and whether tasks in the inbox can be logged now."""
-        rows = await self._connection.read(self._position)
-        if rows and rows[0].kind == INBOX:
-            return rows[1:], not self._holds_inbox()
-        return rows, False
-
-    def _force_append(self, batch: Batch | None) -> None:
+    def _force_append(self, batch: Batch | None) -> Batch:
+        """Mark a batch as one that must be logged, and return it. Without one, make a tick the current batch."""
         if batch is None:
-            self.submit([Tick()], discard_outcomes)
-        else:
-            batch.must_be_logged = True
+            tick = Proposal([Tick()], discard_outcomes, asyncio.get_running_loop().time())
+            batch = self._batch = next_batch(deque([tick]), self._random, self._take_waiting_claims)
+        batch.must_be_logged = True
+        return batch
 
     def _answer_without_entry(self, batch: Batch) -> None:
         """Report the outcomes of a batch if it changes nothing. Otherwise keep it for the next round trip."""
@@ -335,24 +366,31 @@ class PostgresBackend(LogBackend):
             for proposal, outcomes in zip(batch.proposals, answers, strict=True):
                 proposal.report(self._position.log_index, outcomes)
 
-    async def _append(self, batch: Batch) -> Sequence[Row]:
-        """Send a batch to the database, and return the entries that this node has not applied yet."""
-        after, was_sent = self._position, batch.sent_after is not None
+    async def _append_and_apply(
+        self, batch: Batch, portion: Portion | None, inbox_seen: str | None
+    ) -> bool:
+        """Send a batch to the database, and apply the entries that it returns. Return whether the batch was one."""
+        was_sent = batch.sent_after is not None
         if not was_sent:
-            batch.sent_after = after.log_index
-        is_import = batch.proposals[0].first_kind == IMPORT
-        test_ms = None if self._test_clock is None else self._test_clock()
-        hold_inbox = is_import or self._holds_inbox()
+            batch.sent_after = self._position.log_index
         try:
-            rows = await self._connection.append(
-                after, batch, self._reads_format, hold_inbox=hold_inbox, test_ms=test_ms
-            )
+            rows = await self._connection.append(self._position, batch, portion, inbox_seen)
         except NotInLogError:
             if not was_sent:
                 batch.sent_after = None  # it certainly is not in the log
             raise
         self._peers.note_appended()
-        return rows
+        is_logged = any(row.id == batch.id for row in rows)
+        if not is_logged and not was_sent and not log_connection.is_full_reply(rows):
+            batch.sent_after = None  # the database has appended nothing
+        if rows[-1].kind == INBOX:
+            rows.pop()
+            self._inbox.may_have_tasks = True
+        # If an earlier attempt has logged the batch, this one has not taken the portion.
+        if portion is not None and is_logged and not was_sent:
+            self._inbox.advance(portion)
+        await self._apply_rows(rows)
+        return is_logged and not log_connection.is_full_reply(rows)
 
     def _wake_readers(self, count: int, *, is_fresh: bool) -> None:
         for future in self._readers[:count]:
@@ -373,18 +411,16 @@ class PostgresBackend(LogBackend):
         return batch.outcomes_without_entry(self._machine, self._clock()) is None
 
     async def _apply_rows(self, rows: Sequence[Row]) -> None:
-        was_inbox_held, yielded_s = self._holds_inbox(), time.perf_counter()
+        yielded_s = time.perf_counter()
         for row in rows:
             began_s = time.perf_counter()
+            entry_bytes = len(self._batch.entry if self._batch and not row.entry else row.entry)
             self._apply_row(row)
             ended_s = time.perf_counter()
-            self._snapshots.note_applied(ended_s - began_s)
+            self._snapshots.note_applied(ended_s - began_s, entry_bytes)
             if ended_s - yielded_s > YIELD_AFTER_S:
                 await asyncio.sleep(0)
                 yielded_s = time.perf_counter()
-        if was_inbox_held and not self._holds_inbox():
-            # The import has ended, but its last entry still tells the database to hold the inbox. Append another.
-            self.submit([Tick()], discard_outcomes)
 
     def _apply_row(self, row: Row) -> None:
         """Apply one entry. If it is this node's current batch, also report the outcomes to its callers."""
@@ -399,11 +435,12 @@ class PostgresBackend(LogBackend):
         if batch is not None and is_own:
             seed, segments = batch.seed, [proposal.operations for proposal in batch.proposals]
             sinks = [] if batch.has_failed else [proposal.report for proposal in batch.proposals]
-            # Other entries may be old, or copied from another server. So only this one sets clock and timeline.
+            # Other entries may be old, or copied from another server. So only this one sets the clock.
             self._clock_offset_ms = row.at_ms - _monotonic_ms()
-            self._connection.timeline = row.timeline
         else:
             seed, segments = decode_row(row)
+        if row.kind == NEW_EPOCH:  # behind a pooler, the server can change without a new connection
+            self._inbox.restart()
         self._position = Position(row.log_index, row.id)
         prepare_machine(self._machine, row)
         self._apply(row.log_index, row.at_ms, seed, segments, sinks)
@@ -424,7 +461,7 @@ class PostgresBackend(LogBackend):
         """Load the latest snapshot: at startup, and when the log no longer has this node's last entry."""
         self._is_connected = False
         await self._snapshots.stop()
-        machine, position = await snapshots.load(self._database, self._connection.timeline)
+        machine, position = await snapshots.load(self._database, self._connection.epoch)
         old_position, batch, old_machine = self._position, self._batch, self._machine
         if old_position != START:
             is_lost = position.log_index <= old_position.log_index
@@ -437,7 +474,7 @@ class PostgresBackend(LogBackend):
         if batch is not None and batch.sent_after is not None:
             if batch.sent_after < position.log_index:
                 # The snapshot may contain the batch, so sending it again could apply it twice.
-                batch.fail_proposals(old_position.log_index)
+                batch.fail_proposals(old_position.log_index, "the node had to reload the snapshot")
             else:
                 batch.sent_after = position.log_index  # if logged, it comes after the snapshot
         self._position = position
@@ -450,6 +487,10 @@ class PostgresBackend(LogBackend):
     def applied(self) -> int:
         """Return the index of the last applied entry."""
         return self._position.log_index
+
+    def insert_limits(self) -> tuple[int, bool]:
+        """Return the largest size of a value, and whether the store is full."""
+        return self._admission.max_value_bytes, self._is_full()
 
     def _database_ms(self) -> int:
         return _monotonic_ms() + self._clock_offset_ms
@@ -476,6 +517,8 @@ class PostgresBackend(LogBackend):
             ready=is_ready,
             members=self._peers.members(),
             log_format=self._machine.rules,
+            warnings=self._peers.inbox_warnings(),
+            outage="" if is_ready else self._last_failure,
         )
 
     async def change_members(self, change: MemberChange) -> None:
@@ -492,7 +535,7 @@ class PostgresBackend(LogBackend):
             not await self._peers.raise_format(self._reads_format)
             or not await self._wait_until_fresh()
         ):
-            raise BackendError(UNAVAILABLE, NO_RESPONSE)
+            raise BackendError(UNAVAILABLE, self._outage_detail())
 
 
 def _monotonic_ms() -> int:

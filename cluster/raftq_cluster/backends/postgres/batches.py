@@ -11,7 +11,7 @@ from raftq_cluster.backends.api import UNAVAILABLE, UNKNOWN, Sink
 from raftq_cluster.backends.sinks import call_sink
 from raftq_cluster.codec.entries import encode_entry, encode_segment
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.operations import Operation
+from raftq_cluster.core.operations import IMPORT, Operation
 from raftq_cluster.core.outcomes import NotDone, Outcome
 
 NO_RESPONSE: Final = "the database does not respond"
@@ -26,16 +26,11 @@ class Proposal(NamedTuple):
     sink: Sink
     submitted_s: float  # event loop time of the call
 
-    @property
-    def first_kind(self) -> int:
-        """The kind of the first operation, such as ``IMPORT``."""
-        return self.operations[0][0]
-
     def report(self, index: int, outcomes: Sequence[Outcome]) -> None:
         """Give the outcomes to the sink. ``index`` is the last log index that this node has applied."""
         call_sink(self.sink, index, outcomes)
 
-    def fail(self, index: int, code: str, detail: str = NO_RESPONSE) -> None:
+    def fail(self, index: int, code: str, detail: str) -> None:
         """Report the error ``code`` to the sink as the outcome of every operation. ``index`` is as in ``report``."""
         self.report(index, [NotDone(code, detail)] * len(self.operations))
 
@@ -48,12 +43,16 @@ class Batch:
         self.seed = seed
         self.proposals = proposals
         self.has_failed = False  # the failure has been reported to its callers
-        self.must_be_logged = False  # set if tasks that were inserted by SQL wait for an append
+        self.must_be_logged = False  # set if the database needs an append, whatever the batch does
         self.entry = encode_entry(0, seed, segments)  # time 0: the database sets it
         # None while the batch is certainly not in the log. Otherwise it may be in the log, but only after this index.
         # ``backend.py`` sets it when it sends the batch, resets it if that first send certainly logged nothing, and
         # moves it to the index of a reloaded snapshot that cannot contain the batch.
         self.sent_after: int | None = None
+
+    def is_import(self) -> bool:
+        """Return whether the batch has a step of an import. Each step is a proposal of its own."""
+        return any(proposal.operations[0][0] == IMPORT for proposal in self.proposals)
 
     def outcomes_without_entry(self, machine: Machine, now_ms: int) -> list[list[Outcome]] | None:
         """Return the outcomes of all proposals if none of them changes the state.
@@ -70,14 +69,14 @@ class Batch:
             answers.append(outcomes)
         return answers
 
-    def fail_proposals(self, index: int) -> None:
+    def fail_proposals(self, index: int, detail: str) -> None:
         """Fail all proposals: with ``outcome_unknown`` if the batch may be in the log, otherwise with ``unavailable``.
 
         ``index`` is the last log index that this node has applied, not an index of the batch.
         """
         self.has_failed = True
         for proposal in self.proposals:
-            proposal.fail(index, UNAVAILABLE if self.sent_after is None else UNKNOWN)
+            proposal.fail(index, UNAVAILABLE if self.sent_after is None else UNKNOWN, detail)
 
 
 def next_batch(

@@ -1,6 +1,8 @@
 """Connect to the database, and translate the errors of its driver. No message contains a password."""
 
 import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple
 
 import asyncpg
@@ -11,6 +13,9 @@ from raftq_cluster.config.settings import without_password
 CONNECT_TIMEOUT_S: Final = 10.0
 # Timeout of a statement. A slower one has lost its connection, or its commit waits for a standby that is down.
 STATEMENT_S: Final = 7.0
+# The server ends a statement after this part of the node's timeout. A server process that waits does not notice a closed
+# socket, so each retry would otherwise leave one behind. This never cancels a commit that waits for a standby.
+_SERVER_SHARE: Final = 0.8
 _SESSION_ATTRIBUTES: Final = "target_session_attrs"
 _SESSION_ATTRIBUTES_VARIABLE: Final = "PGTARGETSESSIONATTRS"
 SCHEMA: Final = "raftq"
@@ -24,6 +29,16 @@ FAILURES: Final = (
     asyncpg.InternalClientError,
 )
 
+
+# These end the session of a node that is frozen or cut off, and so release its locks and its connection slot.
+_SET_SESSION: Final = """
+SET statement_timeout = {timeout_ms}; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = '60s';
+SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 4; SET tcp_user_timeout = '30s'
+"""
+_BEGIN: Final = """
+BEGIN {mode}; SET LOCAL statement_timeout = {timeout_ms}; SET LOCAL lock_timeout = 0;
+SET LOCAL idle_in_transaction_session_timeout = '{idle_s}s'
+"""
 
 _INVALID_DSN: Final = (
     "--postgres-dsn is not a database URL: use postgresql://USER@HOST:PORT/NAME, with percent-encoded"
@@ -44,6 +59,11 @@ class Database(NamedTuple):
     # A statement that takes longer raises TimeoutError. None means no timeout.
     statement_s: float | None = STATEMENT_S
 
+    @property
+    def server_timeout_ms(self) -> int:
+        """The time after which the server ends a statement; 0 means never."""
+        return int((self.statement_s or 0) * _SERVER_SHARE * 1000)
+
 
 async def connect(database: Database) -> asyncpg.Connection:
     """Open a connection.
@@ -59,7 +79,7 @@ async def connect(database: Database) -> asyncpg.Connection:
     if not database.listens:
         options["statement_cache_size"] = 0
     try:
-        return await _open(database.dsn, options)
+        return await _open(database, options)
     except (*FAILURES, ValueError) as error:
         if isinstance(error, asyncpg.TargetServerAttributeNotMatched):
             raise StartError(_NO_PRIMARY) from error
@@ -68,11 +88,13 @@ async def connect(database: Database) -> asyncpg.Connection:
         raise StartError(f"--postgres-dsn: cannot connect: {error_message(error)}") from error
 
 
-async def _open(dsn: str, options: dict[str, Any]) -> asyncpg.Connection:
-    connection = await asyncpg.connect(dsn, timeout=CONNECT_TIMEOUT_S, **options)
+async def _open(database: Database, options: dict[str, Any]) -> asyncpg.Connection:
+    connection = await asyncpg.connect(database.dsn, timeout=CONNECT_TIMEOUT_S, **options)
     # Servers before version 14 do not report the parameters by which asyncpg detects a read-only server, so ask them.
     needs_check = _SESSION_ATTRIBUTES in options and connection.get_server_version() < (14,)
     try:
+        if database.listens and database.statement_s is not None:
+            await connection.execute(_SET_SESSION.format(timeout_ms=database.server_timeout_ms))
         is_standby = needs_check and await connection.fetchval("SHOW transaction_read_only") == "on"
     except BaseException:
         connection.terminate()
@@ -83,7 +105,24 @@ async def _open(dsn: str, options: dict[str, Any]) -> asyncpg.Connection:
     return connection
 
 
+@asynccontextmanager
+async def transaction(
+    connection: asyncpg.Connection, database: Database, mode: str = "", idle_s: int = 60
+) -> AsyncIterator[None]:
+    """Run a transaction with the server-side timeouts, and without session state, so that it works behind a pooler.
+
+    ``mode`` follows ``BEGIN``. The server ends the session if the node pauses for ``idle_s``. After an error, close the
+    connection: nothing is rolled back, because that could wait for the database again.
+    """
+    timeout_ms = database.server_timeout_ms
+    await connection.execute(_BEGIN.format(mode=mode, timeout_ms=timeout_ms, idle_s=idle_s))
+    yield
+    await connection.execute("COMMIT")
+
+
 def error_message(error: BaseException) -> str:
     """Return an error's message on one line and without passwords, or its class name if it has no message."""
     text = without_password(" ".join(str(error).split()).rstrip("."))
+    if not text and isinstance(error, TimeoutError):
+        return "the server does not respond"
     return text or type(error).__name__

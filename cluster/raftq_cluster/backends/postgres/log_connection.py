@@ -2,13 +2,10 @@
 
 Before a connection is made, and during a slow append, clients may have been unable to renew their leases. So the next
 append first logs the marker entry ``AFTER_GAP``, which gives the leases a grace period (see ``LeaseGrace``).
-
-The inbox is the table of tasks that applications have inserted by SQL. An append first moves them into the log,
-unless the caller holds the inbox, as during an import.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
@@ -17,6 +14,7 @@ import asyncpg
 from raftq_cluster.backends.postgres import connections, schema
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.inbox import Portion
 from raftq_cluster.codec.entries import encode_entry, encode_segment
 from raftq_cluster.config import StartError
 from raftq_cluster.core.operations import Tick
@@ -24,13 +22,14 @@ from raftq_cluster.core.operations import Tick
 # The values of ``Row.kind``, which says what ``Row.entry`` contains.
 OPERATIONS: Final = 0  # a node's batch
 TASKS: Final = 1  # tasks from the inbox
-PROMOTION: Final = 2  # nothing: a standby has become the primary
-INBOX: Final = 3  # not an entry: the inbox has tasks that the next ``append`` will log
+NEW_EPOCH: Final = 2  # nothing: a standby was promoted, or the tables were upgraded or restored
 FORMAT: Final = 4  # nothing: an operator has raised the log format
+# Rows of these kinds are not entries, but notices for the caller.
+INBOX: Final = 3  # the inbox has new tasks
+NEW_SERVER: Final = 5  # the next ``append`` will log ``NEW_EPOCH``
 
 MAX_ROWS: Final = 500  # one call returns at most this many rows, and about MAX_BYTES bytes
 MAX_BYTES: Final = 16 * 2**20
-MIN_TIMEOUT_MS: Final = 5_000  # the database's own timeouts must allow a commit this much time
 SLOW_S: Final = 1.0  # an append slower than this may have kept clients from renewing leases
 # An encoded entry has a time, which this backend ignores in favour of ``Row.at_ms``. So that field serves as a tag: it
 # is 1 in the marker and 0 in every batch, and all nodes can recognize the marker by its bytes.
@@ -38,12 +37,16 @@ AFTER_GAP: Final = encode_entry(1, 0, [encode_segment([Tick()])])
 # The SQLSTATE codes that the SQL functions raise.
 _NOT_IN_LOG: Final = "RQ003"
 _FORMAT_TOO_NEW: Final = "RQ004"
-_SELECT_SETTINGS: Final = """
-SELECT current_setting('transaction_isolation'), {schema}.timeline(),
-    (SELECT array_agg(name ORDER BY name) FROM pg_settings
-        WHERE name IN ('lock_timeout', 'statement_timeout') AND setting::bigint BETWEEN 1 AND $1)
+_CHECK_SERVER: Final = """
+SELECT current_setting('transaction_isolation'),
+    (SELECT {schema}.check_server(server, epoch, $1) FROM {schema}.log ORDER BY index DESC LIMIT 1)
 """
-_BEGIN: Final = "BEGIN; SET LOCAL idle_in_transaction_session_timeout = 5000"
+# The server process that holds the lock of the log, if its transaction is older than the timeout of a statement.
+_STUCK_PROCESS: Final = """
+SELECT a.pid, coalesce(a.wait_event, a.state) FROM {schema}.lock k JOIN pg_stat_activity a ON a.backend_xid = k.xmax
+WHERE k.name = 'log' AND a.xact_start < clock_timestamp() - $1 * interval '1 ms'
+"""
+_IDLE_S: Final = 5  # how long a paused node can hold the lock of the log behind a pooler
 
 
 class NotInLogError(Exception):
@@ -70,7 +73,7 @@ class Row(NamedTuple):
     log_index: int
     id: UUID
     at_ms: int
-    timeline: int
+    epoch: int  # increases whenever another server continues the log
     kind: int
     format: int
     entry: bytes  # may be empty if it is the node's own
@@ -88,7 +91,7 @@ async def read_store_info(database: Database) -> StoreInfo:
     sql = f"SELECT cluster_id, current_setting('synchronous_commit') FROM {database.schema}.store"  # noqa: S608 - validated name
     connection = await connect(database)
     try:
-        cluster_id, commit = await connection.fetchrow(sql)
+        cluster_id, commit = (await fetch(connection, database, sql))[0]
     finally:
         connection.terminate()
     return StoreInfo(cluster_id, f"postgres (synchronous_commit = {commit})")
@@ -107,183 +110,163 @@ async def fetch(connection: asyncpg.Connection, database: Database, sql: str, *v
     """
     if database.listens:  # there is no pooler
         return await connection.fetch(sql, *values)
-    await connection.execute(_BEGIN)
-    rows = await connection.fetch(sql, *values)
-    await connection.execute("COMMIT")
-    return rows
+    async with connections.transaction(connection, database, idle_s=_IDLE_S):
+        return await connection.fetch(sql, *values)
 
 
-async def connect(database: Database, seen_timeline: int = 0) -> asyncpg.Connection:
-    """Connect, and check the schema, the server's settings and its timeline.
-
-    A timeline below ``seen_timeline`` means that the server is an old primary that a standby has replaced.
+async def connect(database: Database, seen_epoch: int = 0) -> asyncpg.Connection:
+    """Connect, and check the schema, the isolation level, and that the log is not in an epoch before ``seen_epoch``.
 
     Raises:
-        StartError: the connection or one of the checks failed.
+        FAILURES, StartError, TimeoutError: the connection or one of the checks failed.
     """
-    connection, _ = await _connect_and_check(database, seen_timeline)
-    return connection
-
-
-async def _connect_and_check(
-    database: Database, seen_timeline: int
-) -> tuple[asyncpg.Connection, int]:
-    """Return a checked connection and the server's timeline."""
     connection = await connections.connect(database)
     try:
-        async with connection.transaction():
+        async with connections.transaction(connection, database):
             await schema.check(connection, database)
-            sql = _SELECT_SETTINGS.format(schema=database.schema)
-            isolation, timeline, short_timeouts = await connection.fetchrow(sql, MIN_TIMEOUT_MS - 1)
-        _check_settings(isolation, short_timeouts)
-        _check_timeline(timeline, seen_timeline)
+            sql = _CHECK_SERVER.format(schema=database.schema)
+            _check_isolation(await connection.fetchval(sql, seen_epoch))
     except BaseException:  # including a cancellation by the caller's timeout
         connection.terminate()
         raise
-    return connection, timeline
+    return connection
 
 
-def _check_timeline(timeline: int, seen_timeline: int) -> None:
-    if timeline < seen_timeline:
-        raise StartError(
-            f"the server has timeline {timeline}, and this node has seen {seen_timeline}:"
-            " another server has taken over from it"
-        )
-
-
-def _check_settings(isolation: str, short_timeouts: list[str] | None) -> None:
+def _check_isolation(isolation: str) -> None:
     if isolation != "read committed":
         raise StartError(
             f"default_transaction_isolation of the database is {isolation!r}: raftq needs 'read committed',"
             " for example by ALTER ROLE … SET default_transaction_isolation"
         )
-    if short_timeouts:
-        raise StartError(
-            f"{short_timeouts[0]} of the database is below {MIN_TIMEOUT_MS} ms, and a commit can take longer:"
-            f" raise it for the role of the nodes, for example by ALTER ROLE … SET {short_timeouts[0]} = 0"
-        )
 
 
-class _AppendArguments(NamedTuple):
-    """The arguments of the SQL function ``append`` that follow the node's position, with their names in SQL."""
+class _NewEntry(NamedTuple):
+    """The last arguments of the SQL function ``append``, with their names in SQL."""
 
-    seen_timeline: int
-    reads_format: int
-    holds: bool  # keep new tasks in the inbox
-    # The first append over this connection. It checks whether the tables were copied to another server, and if so
-    # repairs the transaction ids in the inbox.
-    is_first: bool
     new_id: UUID
     new_entry: bytes
-    test_ms: int | None
+    is_import: bool = False
+    inbox_seen: str | None = None
+    task_keys: Sequence[bytes] | None = None
+    task_segments: Sequence[bytes | None] | None = None
+    task_reasons: Sequence[str | None] | None = None
 
 
 class LogConnection:
     """Reads the log and appends to it. Any error closes the connection, and the next ``open`` reconnects.
 
     Below, ``FAILURES`` stands for the driver's exceptions, which ``connections`` lists.
+
+    Args:
+        database: the database and the schema.
+        reads_format: the newest log format that this node can read.
+        test_clock: returns ms since 1970, and replaces the database's clock in tests.
     """
 
-    def __init__(self, database: Database) -> None:
+    def __init__(
+        self, database: Database, reads_format: int, test_clock: Callable[[], int] | None = None
+    ) -> None:
         self.database = database
-        self.timeline = 0  # PostgreSQL's timeline, which each promotion of a standby increases
+        self.epoch = 0  # the highest in any entry that this node has received
+        self._reads_format = reads_format
+        self._test_clock = test_clock
         self._connection: asyncpg.Connection | None = None
-        self._is_new = True  # no batch has been appended over this connection yet
-        self._was_slow = False  # the last append took longer than ``SLOW_S``
-        self._read_sql = f"SELECT * FROM {database.schema}.read($1, $2, $3)"  # noqa: S608 - validated name
-        self._append_sql = (
-            f"SELECT * FROM {database.schema}.append($1, $2, $3, $4, $5, $6, $7, $8, $9)"  # noqa: S608 - validated name
-        )
+        self._needs_marker = True  # the connection is new, or the last append was slow
+        select = f"SELECT * FROM {database.schema}"  # noqa: S608 - validated name
+        self._peek_sql = f"{select}.peek($1, $2, $3, $4, $5)"
+        self._read_sql = f"{select}.read($1, $2, $3, $4)"
+        self._append_sql = f"{select}.append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)"
 
-    async def open(self) -> None:
-        """Connect if there is no open connection. Call this before each ``read`` and ``append``.
+    async def open(self) -> bool:
+        """Connect if there is no open connection, and return whether it is new. Call this before the other methods.
 
         Raises:
             FAILURES, StartError, TimeoutError: try again.
         """
-        if self._connection is None or self._connection.is_closed():
-            self.close()
-            self._connection, self.timeline = await _connect_and_check(self.database, self.timeline)
+        if self._connection is not None and not self._connection.is_closed():
+            return False
+        self.close()
+        self._connection = await connect(self.database, self.epoch)
+        await self._check_lock()
+        return True
 
-    async def read(self, after: Position) -> list[Row]:
+    async def _check_lock(self) -> None:
+        """Raise ``StartError`` if no append can succeed, because a server process is stuck while it holds the lock."""
+        sql = _STUCK_PROCESS.format(schema=self.database.schema)
+        for pid, wait in await self._fetch(sql, self.database.server_timeout_ms):
+            self.close()
+            raise StartError(
+                "a commit is waiting for a synchronous standby that does not respond"
+                if wait == "SyncRep"
+                else f"server process {pid} holds the lock of the log, and is stuck at {wait}"
+            )
+
+    async def peek(self, *arguments: Any) -> Any:
+        """Return the rows of the SQL function ``peek``. Raises as :meth:`open`."""
+        return await self._fetch(self._peek_sql, *arguments)
+
+    async def read(self, after: Position, inbox_seen: str | None) -> list[Row]:
         """Return the entries after ``after``, up to ``MAX_ROWS`` and about ``MAX_BYTES``.
 
-        If the inbox has new tasks, the first row has the kind ``INBOX``.
+        The first row may be the notice ``NEW_SERVER``, or ``INBOX`` if there are tasks newer than ``inbox_seen``.
 
         Raises:
             NotInLogError: the log does not have ``after``.
             FAILURES, StartError, TimeoutError: try again.
         """
-        return await self._fetch(self._read_sql, *after, self.timeline)
+        return await self._fetch_log(self._read_sql, *after, self.epoch, inbox_seen)
 
     async def append(
-        self,
-        after: Position,
-        batch: Batch,
-        reads_format: int,
-        *,
-        hold_inbox: bool,
-        test_ms: int | None,
+        self, after: Position, batch: Batch, portion: Portion | None, inbox_seen: str | None
     ) -> list[Row]:
-        """Append a batch unless the log already has it, and return the entries after ``after``.
+        """Append a portion of the inbox and a batch, unless the log has the batch. Return the entries after ``after``.
 
         If the batch is not among them, apply them and call again: a reply has limited size, and the database appends
-        nothing for a node that is more than ``MAX_ROWS`` entries behind. ``test_ms`` replaces the database's clock.
+        nothing for a node that is too far behind. It also appends nothing if the inbox has tasks newer than
+        ``inbox_seen``; the last row is then the notice ``INBOX``.
 
         Raises:
             NotInLogError: the log does not have ``after``.
-            UnusableLogError: the log has a newer format than ``reads_format``.
+            UnusableLogError: the log has a newer format than this node can read.
             FAILURES, StartError, TimeoutError: the batch may have been appended; call again.
         """
         earlier: list[Row] = []
-        if self._is_new or self._was_slow:
-            marker_id = uuid4()
-            earlier = await self._append_marker(marker_id, after, reads_format, test_ms)
-            last = earlier[-1]
-            if last.id != marker_id:  # this node is far behind, and must apply these rows first
+        if self._needs_marker:
+            marker = _NewEntry(uuid4(), AFTER_GAP)
+            earlier = await self._append(after, marker)
+            if earlier[-1].id != marker.new_id:  # this node is far behind
                 return earlier
-            if any(row.id == batch.id for row in earlier):  # an attempt whose reply was lost
+            earlier[-1] = earlier[-1]._replace(entry=AFTER_GAP)  # it may come without its bytes
+            self._needs_marker = False
+            # ``append`` can only find an earlier attempt, or an import, among the entries that this node has not seen.
+            if portion is not None or any(row.id == batch.id for row in earlier):
                 return earlier
-            after = Position(last.log_index, last.id)
+            after = Position(earlier[-1].log_index, earlier[-1].id)
+        new = _NewEntry(batch.id, batch.entry, batch.is_import(), inbox_seen)
+        if portion is not None:
+            new = new._replace(
+                task_keys=portion.keys, task_segments=portion.segments, task_reasons=portion.reasons
+            )
         began_s = time.monotonic()
-        arguments = _AppendArguments(
-            seen_timeline=self.timeline,
-            reads_format=reads_format,
-            holds=hold_inbox,
-            is_first=False,
-            new_id=batch.id,
-            new_entry=batch.entry,
-            test_ms=test_ms,
-        )
-        rows = await self._fetch(self._append_sql, *after, *arguments)
-        self._is_new, self._was_slow = False, time.monotonic() - began_s > SLOW_S
+        rows = await self._append(after, new)
+        self._needs_marker = time.monotonic() - began_s > SLOW_S
         return earlier + rows
 
-    async def _append_marker(
-        self, id_: UUID, after: Position, reads_format: int, test_ms: int | None
-    ) -> list[Row]:
-        """Append ``AFTER_GAP``, and return the entries after ``after``, as ``append`` does for a batch.
-
-        The inbox is held back, because its entry would come before the marker and its time would expire the leases.
-        """
-        arguments = _AppendArguments(
-            seen_timeline=self.timeline,
-            reads_format=reads_format,
-            holds=True,
-            is_first=self._is_new,
-            new_id=id_,
-            new_entry=AFTER_GAP,
-            test_ms=test_ms,
+    async def _append(self, after: Position, new: _NewEntry) -> list[Row]:
+        test_ms = None if self._test_clock is None else self._test_clock()
+        return await self._fetch_log(
+            self._append_sql, *after, self.epoch, self._reads_format, test_ms, *new
         )
-        rows = await self._fetch(self._append_sql, *after, *arguments)
-        # If the marker is the only new entry, the database sends its row without the bytes.
-        return [row._replace(entry=AFTER_GAP) if row.id == id_ else row for row in rows]
 
-    async def _fetch(self, sql: str, *values: Any) -> list[Row]:
+    async def _fetch_log(self, sql: str, *values: Any) -> list[Row]:
+        rows = [Row._make(row) for row in await self._fetch(sql, *values)]
+        if rows:
+            self.epoch = max(self.epoch, rows[-1].epoch)
+        return rows
+
+    async def _fetch(self, sql: str, *values: Any) -> Any:
         try:
-            return [
-                Row._make(row) for row in await fetch(self._connection, self.database, sql, *values)
-            ]
+            return await fetch(self._connection, self.database, sql, *values)
         except asyncpg.PostgresError as error:
             self.close()
             if error.sqlstate == _NOT_IN_LOG:
@@ -297,6 +280,6 @@ class LogConnection:
 
     def close(self) -> None:
         """Close the connection. Idempotent."""
-        connection, self._connection, self._is_new = self._connection, None, True
+        connection, self._connection, self._needs_marker = self._connection, None, True
         if connection is not None:
             connection.terminate()

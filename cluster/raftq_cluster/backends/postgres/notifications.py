@@ -2,7 +2,7 @@
 
 One connection uses LISTEN. Notifications can be lost, so the node also polls the log once a second. Behind PgBouncer
 there are no notifications, and the node polls every 50 ms. Once a second the node also updates its row in the table
-``member`` and reads the rows of the other nodes.
+``member``, reads the rows of the other nodes, and publishes its limits for the SQL function ``insert``.
 
 The node sends its own notifications over the same connection, in a separate transaction after the append has committed.
 PostgreSQL commits transactions with a notification one at a time, which would slow down the appends.
@@ -27,15 +27,19 @@ from raftq_cluster.version import VERSION
 HEARTBEAT_S: Final = 1.0  # interval for updating the table ``member`` and polling the log
 POLL_S: Final = 0.05  # polling interval without notifications
 MEMBER_EXPIRY_S: Final = 60  # a node whose row has not been updated for this long counts as gone
-# A notification may be lost, so its commit need not wait for a disk or a standby.
-_NOTIFY: Final = "SELECT set_config('synchronous_commit', 'off', true), pg_notify($1, $2)"
+# Notifications and heartbeats may be lost, so their commits need not wait for a disk or a standby.
+_NO_WAIT: Final = "set_config('synchronous_commit', 'off', true)"
+_NOTIFY: Final = f"SELECT {_NO_WAIT}, pg_notify($1, $2)"
+_MAX_INDEX_DIGITS: Final = (
+    19  # any role can send a notification, and ``int`` raises for a very long one
+)
 # Deletes the rows of nodes that are gone, writes this node's row, and returns the others with the fields of Peer.
 _UPDATE_MEMBERS: Final = """
 WITH gone AS (
     DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{expiry_s} s' AND session <> $1),
 me AS (
     INSERT INTO {schema}.member (session, name, http, text, version, applied, reads_format, workers, warnings)
-    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)
+    SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9 FROM {no_wait}
     ON CONFLICT (session) DO UPDATE SET http = excluded.http, text = excluded.text, applied = excluded.applied,
         workers = excluded.workers, warnings = excluded.warnings, seen_at = excluded.seen_at)
 SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, m.workers, m.warnings,
@@ -43,6 +47,12 @@ SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, 
     greatest(extract(epoch FROM clock_timestamp() - m.started_at) * 1000, 0)::bigint
 FROM {schema}.member m
 WHERE m.session <> $1 AND m.seen_at >= clock_timestamp() - interval '{expiry_s} s' ORDER BY m.name, m.session
+"""
+# Publishes the limits if they have changed, and describes the rejected tasks.
+_UPDATE_LIMITS: Final = """
+WITH published AS (
+    UPDATE {schema}.store SET max_value_bytes = $1, is_full = $2 WHERE (max_value_bytes, is_full) <> ($1, $2))
+SELECT {no_wait}, (SELECT reason FROM {schema}.rejected ORDER BY key DESC LIMIT 1)
 """
 _decode_workers: Final = msgpack.Decoder(tuple[WorkerStatus, ...]).decode
 _log = structlog.get_logger(__name__)
@@ -87,6 +97,10 @@ class Reader(Protocol):
         """Return the index of the last applied entry."""
         ...
 
+    def insert_limits(self) -> tuple[int, bool]:
+        """Return the largest size of a value, and whether the store is full."""
+        ...
+
     async def refresh(self) -> None:
         """Apply the entries of other nodes, and move the tasks that were inserted by SQL into the log."""
         ...
@@ -115,6 +129,7 @@ class Peers:
         self._has_appended = asyncio.Event()
         self._was_notified = asyncio.Event()
         self._last_failure = ""  # the last failure that was logged
+        self._rejection: str | None = None  # the reason in the newest row of the table ``rejected``
         self.others: Sequence[Peer] = ()  # as of the last heartbeat
         # What this node publishes in its row. ``PostgresBackend.advertise`` sets these.
         self.http = self.text = ""
@@ -137,6 +152,14 @@ class Peers:
             up_ms=int((time.monotonic() - self._started_s) * 1000),
         )
         return tuple(node.status() for node in (this_node, *self.others))
+
+    def inbox_warnings(self) -> tuple[str, ...]:
+        """Return a warning if the table ``rejected`` had rows at the last heartbeat."""
+        if self._rejection is None:
+            return ()
+        table = f"{self._database.schema}.rejected"
+        advice = f"inspect and delete the rows of the table {table}"
+        return (f"tasks that were inserted by SQL are invalid ({self._rejection}): {advice}",)
 
     def note_appended(self) -> None:
         """Schedule a notification to the other nodes that there is a new entry."""
@@ -170,7 +193,8 @@ class Peers:
     async def _heartbeat_loop(self) -> None:
         while True:
             async with self._connection_lock:
-                await self._try_step(self._update_members)
+                if await self._try_step(self._update_members):
+                    await self._try_step(self._update_limits)
             _raise_if_cancelled()
             await asyncio.sleep(HEARTBEAT_S)
 
@@ -188,11 +212,18 @@ class Peers:
             msgpack.encode(tuple(self.workers())),
             list(self.warnings()),
         )
-        sql = _UPDATE_MEMBERS.format(schema=database.schema, expiry_s=MEMBER_EXPIRY_S)
+        sql = _UPDATE_MEMBERS.format(
+            schema=database.schema, expiry_s=MEMBER_EXPIRY_S, no_wait=_NO_WAIT
+        )
         rows = await fetch(connection, database, sql, *own_row)
         self.others = [
             Peer._make(row)._replace(workers=_workers_of(row["workers"])) for row in rows
         ]
+
+    async def _update_limits(self, connection: asyncpg.Connection) -> None:
+        sql = _UPDATE_LIMITS.format(schema=self._database.schema, no_wait=_NO_WAIT)
+        rows = await fetch(connection, self._database, sql, *self._reader.insert_limits())
+        _, self._rejection = rows[0]
 
     async def _refresh_loop(self) -> None:
         pause_s = HEARTBEAT_S if self._database.listens else POLL_S
@@ -239,8 +270,8 @@ class Peers:
 
     def _on_notification(self, _connection: Any, _pid: int, _channel: str, payload: Any) -> None:
         """Handle a notification. Its payload is a log index, or empty if an application has inserted tasks."""
-        is_applied = payload.isdecimal() and int(payload) <= self._reader.applied()
-        if not is_applied:
+        is_index = payload.isdecimal() and len(payload) <= _MAX_INDEX_DIGITS
+        if not is_index or int(payload) > self._reader.applied():
             self._was_notified.set()
 
     def _disconnect(self) -> None:

@@ -9,8 +9,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
+from raftq_cluster.backends.api import Admission
 from raftq_cluster.backends.poison_entry import Entry, Recovery
-from raftq_cluster.backends.postgres import snapshots
+from raftq_cluster.backends.postgres import inbox, snapshots
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.log_connection import TASKS, Position, Row
 from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
@@ -20,21 +21,16 @@ from raftq_cluster.core.rules import NEWEST
 
 RUNNING_S: Final = 5  # a node counts as running if its last heartbeat is more recent
 _ROWS: Final = (
-    "SELECT index, id, at, timeline, kind, format, entry FROM {schema}.log"
+    "SELECT index, id, at, epoch, kind, format, entry FROM {schema}.log"
     " WHERE index > $1 ORDER BY index"
 )
-# The complement of what ``append`` has logged. It also holds if the tables were copied from another server.
-_PENDING_TASKS: Final = """
-SELECT i.task FROM {schema}.inbox i, {schema}.log l
-WHERE l.index = $1 AND NOT (i.server = l.server AND pg_visible_in_snapshot(i.xid, l.taken)) ORDER BY i.at, i.id
-"""
+_INBOX: Final = (
+    "SELECT key, may_change, is_new_id, is_json, task, value FROM {schema}.inbox ORDER BY key"
+)
 _RUNNING_NODES: Final = """
 SELECT name FROM {schema}.member WHERE seen_at > clock_timestamp() - make_interval(secs => $1) ORDER BY name
 """
-_LOCK: Final = """
-SELECT pg_advisory_xact_lock(hashtextextended('{schema}.snapshot', 0)),
-    pg_advisory_xact_lock(hashtextextended('{schema}.log', 0))
-"""
+_LOCK: Final = "SELECT FROM {schema}.lock FOR UPDATE"
 _RENAME_LAST_ENTRY: Final = """
 UPDATE {schema}.log SET id = $3 WHERE index = $1 AND id = $2 AND index = (SELECT max(index) FROM {schema}.log)
 RETURNING index
@@ -49,9 +45,9 @@ class Replayed(NamedTuple):
 
 
 async def replay(
-    connection: Any, database: Database, recovery: Recovery, *, with_inbox: bool
+    connection: Any, database: Database, recovery: Recovery, admission: Admission | None
 ) -> Replayed:
-    """Load the snapshot and replay the log after it. ``with_inbox`` adds the SQL inserts that are not logged yet.
+    """Load the snapshot and replay the log after it. With ``admission``, add the valid tasks of the inbox.
 
     Raises:
         StartError: the log has a gap or a newer format, or see ``Recovery.replay``.
@@ -65,9 +61,11 @@ async def replay(
         _check_rows(rows, last.log_index)
         if rows:
             last = Position(rows[-1].log_index, rows[-1].id)
-        if rows and with_inbox:
-            pending = await connection.fetch(_PENDING_TASKS.format(schema=schema), last.log_index)
-            tasks = b"".join([task for (task,) in pending])
+        if rows and admission is not None:
+            pending = await connection.fetch(_INBOX.format(schema=schema))
+            tasks = b"".join(
+                filter(None, inbox.prepare(admission, pending, inbox.Cursor()).segments)
+            )
             rows.append(rows[-1]._replace(log_index=last.log_index + 1, kind=TASKS, entry=tasks))
         if recovery.replay(machine, _entries(machine, rows)):
             return Replayed(machine, last)
@@ -109,7 +107,7 @@ async def replace_log(connection: Any, database: Database, replayed: Replayed) -
                 "the log has changed during the recovery, so nothing was written:"
                 " stop all nodes, and run the command only once"
             )
-        await connection.execute(f"DELETE FROM {schema}.snapshot")  # noqa: S608 - validated name
         records = machine.snapshot(snapshots.RECORDS)
         await snapshots.store(connection, schema, records, machine.rules, position)
-        await connection.execute(f"SELECT {schema}.compact($1, 0)", position.log_index)
+        while await connection.fetchval(f"SELECT {schema}.compact(0, 0)"):
+            pass

@@ -69,9 +69,11 @@ async def version_of(connection: asyncpg.Connection, schema: str) -> int:
     """
     # Builds before 0.1 numbered their versions differently, in the table ``migration``. An application can have a table
     # of that name too, so raftq's function ``insert_bytes`` must exist as well.
+    # ``pg_tables`` is current, whereas ``to_regclass`` can remember a miss from before a wait for the lock.
     has_versions, is_development = await connection.fetchrow(
-        "SELECT to_regclass($1) IS NOT NULL, to_regclass($2) IS NOT NULL AND to_regproc($3) IS NOT NULL",
-        f"{schema}.schema_version",
+        "SELECT EXISTS (SELECT FROM pg_tables WHERE schemaname = $1 AND tablename = 'schema_version'),"
+        " to_regclass($2) IS NOT NULL AND to_regproc($3) IS NOT NULL",
+        schema,
         f"{schema}.migration",
         f"{schema}.insert_bytes",
     )
@@ -122,6 +124,9 @@ async def migrate(connection: asyncpg.Connection, schema: str, *, init: bool) ->
     """
     check_name(schema)
     await _check_server(connection)
+    # Any role can hold an advisory lock, which must not block a deployment that runs ``pg init`` at each start.
+    if await version_of(connection, schema) == latest_version():
+        return latest_version(), latest_version()
     async with connection.transaction():
         await connection.execute("SELECT pg_advisory_xact_lock($1, $2)", *_LOCK_KEY)
         before = await version_of(connection, schema)

@@ -1,22 +1,29 @@
 """Write a snapshot of the state to the database, and load it. All nodes share one snapshot.
 
-The parameter ``timeline`` is the highest PostgreSQL timeline that the node has seen; each failover increases it. The
-SQL functions that are called here are in ``sql/0001_log.sql``.
+The parameter ``epoch`` is the highest epoch that the node has seen; each failover increases it. The SQL functions that
+are called here are in ``sql/0001_log.sql``. No statement reads, writes or deletes more than some tens of megabytes.
 """
 
 import asyncio
 import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 import structlog
 
 from raftq_cluster.backends.garbage_collection import freeze_large_state, gc_paused
-from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
+from raftq_cluster.backends.postgres.connections import (
+    FAILURES,
+    Database,
+    error_message,
+    transaction,
+)
 from raftq_cluster.backends.postgres.log_connection import (
     START,
     Position,
     UnusableLogError,
     connect,
+    fetch,
 )
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import FORMATS
@@ -24,16 +31,28 @@ from raftq_cluster.config import StartError
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.restore import SnapshotRestore
 from raftq_cluster.core.rules import NEWEST
-from raftq_cluster.core.snapshots.snapshot import Snapshot
+from raftq_cluster.core.snapshots.snapshot import Record, Snapshot
 from raftq_cluster.core.state import MachineError
 
 RECORDS: Final = 500  # records in one row of a snapshot: a few milliseconds of work
+MAX_PART_BYTES: Final = 4 * 2**20  # of one row, unless a single record is larger
+_PARTS_PER_STATEMENT: Final = 8
 # A snapshot is due when replaying the log would take longer than this, and also three times as long as writing the last
 # snapshot took.
 REPLAY_S: Final = 2.0
-ENTRIES_KEPT: Final = 1_000  # entries kept before a snapshot, for nodes that lag a little
-_LOAD: Final = "SELECT index, id, format, records FROM {schema}.snapshot ORDER BY index, part"
-_LOCK: Final = "SELECT pg_try_advisory_xact_lock(hashtextextended('{schema}.snapshot', 0))"
+# It is also due when the log has grown by this much, and by twice the size of the stored values.
+LOG_BYTES: Final = 64 * 2**20
+# How much of the log is kept before a snapshot at most, for nodes that lag a little.
+ENTRIES_KEPT: Final = 1_000
+BYTES_KEPT: Final = 32 * 2**20
+_LOAD: Final = """
+SELECT index, id, format, records FROM {schema}.snapshot
+WHERE index = (SELECT max(index) FROM {schema}.snapshot) AND part >= $1 AND part < $1 + $2 ORDER BY part
+"""
+_DELETE: Final = """
+DELETE FROM {schema}.snapshot WHERE index = (SELECT max(index) FROM {schema}.snapshot) AND part >= $1 AND part < $1 + $2
+"""
+_LOCK: Final = "SELECT true FROM {schema}.lock WHERE name = 'snapshot' FOR UPDATE SKIP LOCKED"
 
 _log = structlog.get_logger(__name__)
 
@@ -45,20 +64,19 @@ class LoadedState(NamedTuple):
     position: Position
 
 
-async def load(database: Database, timeline: int) -> LoadedState:
+async def load(database: Database, epoch: int) -> LoadedState:
     """Load the latest snapshot, yielding to the event loop between parts. Without one, return an empty state.
 
     Raises:
         UnusableLogError: the snapshot is damaged, or was written by a newer version.
         FAILURES, StartError, TimeoutError: try again.
     """
-    connection = await connect(database, timeline)
+    connection = await connect(database, epoch)
     restore, position = SnapshotRestore(NEWEST), START
     try:
         with gc_paused():
-            async with connection.transaction(isolation="repeatable_read", readonly=True):
-                sql = _LOAD.format(schema=database.schema)
-                async for index, id_, log_format, records in connection.cursor(sql, prefetch=20):
+            async with transaction(connection, database, "ISOLATION LEVEL REPEATABLE READ"):
+                async for index, id_, log_format, records in _parts(connection, database.schema):
                     if log_format > NEWEST:
                         raise UnusableLogError(
                             f"the snapshot has format {log_format}, which is newer than this raftq: install a newer one"
@@ -77,6 +95,15 @@ async def load(database: Database, timeline: int) -> LoadedState:
     return LoadedState(restore.machine, position)
 
 
+async def _parts(connection: Any, schema: str) -> AsyncIterator[Any]:
+    """Yield the rows of the snapshot. A cursor of asyncpg would leave a prepared statement in a pooled connection."""
+    sql, first = _LOAD.format(schema=schema), 0
+    while rows := await connection.fetch(sql, first, _PARTS_PER_STATEMENT):
+        first += _PARTS_PER_STATEMENT
+        for row in rows:
+            yield row
+
+
 def _damaged_error(database: Database, reason: object) -> UnusableLogError:
     return UnusableLogError(
         f"the table {database.schema}.snapshot is damaged ({reason}): restore a backup of the schema"
@@ -89,26 +116,33 @@ class SnapshotWriter:
     def __init__(self, database: Database) -> None:
         self._database = database
         self._replay_s = self._last_write_s = 0.0
+        self._log_bytes = 0  # of the entries since the last snapshot
         self._latest_index = 0  # log index of the latest snapshot that this node knows
         self._task: asyncio.Task[None] | None = None
 
     def note_loaded(self, index: int) -> None:
         """Record that the snapshot at ``index`` was loaded, and reset the estimated replay time."""
-        self._latest_index, self._replay_s = index, 0.0
+        self._latest_index, self._replay_s, self._log_bytes = index, 0.0, 0
 
-    def note_applied(self, seconds: float) -> None:
-        """Add the time that applying one entry took to the estimated replay time."""
+    def note_applied(self, seconds: float, entry_bytes: int) -> None:
+        """Record the size of an entry, and how long it took to apply."""
         self._replay_s += seconds
+        self._log_bytes += entry_bytes
 
-    def start_if_due(self, machine: Machine, position: Position, timeline: int) -> None:
+    def start_if_due(self, machine: Machine, position: Position, epoch: int) -> None:
         """Start writing a snapshot of the current state, if one is due."""
-        if self._task is None and self._replay_s > max(REPLAY_S, 3 * self._last_write_s):
-            self._replay_s = 0.0
+        if self._task is None and self._is_due(machine):
+            self._replay_s, self._log_bytes = 0.0, 0
             with gc_paused():
                 snapshot = machine.snapshot(RECORDS)
                 freeze_large_state(len(machine.tasks))
-            writing = self._write(snapshot, machine.rules, position, timeline)
+            writing = self._write(snapshot, machine.rules, position, epoch)
             self._task = asyncio.create_task(writing)
+
+    def _is_due(self, machine: Machine) -> bool:
+        if self._replay_s > max(REPLAY_S, 3 * self._last_write_s):
+            return True
+        return self._log_bytes > LOG_BYTES and self._log_bytes > 2 * machine.value_bytes
 
     async def stop(self) -> None:
         """Cancel the snapshot that is being written, if any."""
@@ -118,26 +152,26 @@ class SnapshotWriter:
             self._task = None
 
     async def _write(
-        self, snapshot: Snapshot, log_format: int, position: Position, timeline: int
+        self, snapshot: Snapshot, log_format: int, position: Position, epoch: int
     ) -> None:
         began_s = time.monotonic()
         connection = None
         try:
-            connection = await connect(self._database, timeline)
+            connection = await connect(self._database, epoch)
             # Use one transaction, so that a crash leaves nothing behind and other nodes see the old snapshot until the
             # new one is complete.
-            async with connection.transaction():
-                if not await self._prepare_write(connection, position):
-                    return
-                schema = self._database.schema
-                await store(connection, schema, snapshot, log_format, position)
-                await connection.execute(
-                    f"SELECT {schema}.compact($1, $2)", position.log_index, ENTRIES_KEPT
-                )
+            async with transaction(connection, self._database):
+                is_writing = await self._prepare_write(connection, position)
+                if is_writing:
+                    await store(connection, self._database.schema, snapshot, log_format, position)
+            if is_writing:
                 self._latest_index = position.log_index
-            self._last_write_s = time.monotonic() - began_s
+                self._last_write_s = time.monotonic() - began_s
+            sql = f"SELECT {self._database.schema}.compact($1, $2)"
+            while (await fetch(connection, self._database, sql, ENTRIES_KEPT, BYTES_KEPT))[0][0]:
+                pass
         except (*FAILURES, StartError, TimeoutError) as error:
-            _log.warning("no snapshot was written", reason=error_message(error))
+            _log.warning("the log was not compacted", reason=error_message(error))
         finally:
             self._task = None
             snapshot.close()
@@ -145,7 +179,7 @@ class SnapshotWriter:
                 connection.terminate()
 
     async def _prepare_write(self, connection: Any, position: Position) -> bool:
-        """Take the snapshot lock, delete the old snapshot and return True.
+        """Take the snapshot lock and return True.
 
         Return False instead if another node is writing a snapshot, or has written one that this node did not know of.
         """
@@ -159,17 +193,32 @@ class SnapshotWriter:
         # Fail if the log no longer has this entry. Otherwise the snapshot would bring back commits that a failover has
         # lost.
         await connection.execute(f"SELECT {schema}.check_node($1, $2)", *position)
-        await connection.execute(f"DELETE FROM {schema}.snapshot")  # noqa: S608 - validated name
         return True
 
 
 async def store(
     connection: Any, schema: str, snapshot: Snapshot, log_format: int, position: Position
 ) -> None:
-    """Insert the parts of a snapshot. The caller has deleted the old one in the same transaction."""
+    """Replace the snapshot. The caller has begun a transaction, and holds the snapshot lock."""
+    count = await connection.fetchval(f"SELECT coalesce(max(part) + 1, 0) FROM {schema}.snapshot")  # noqa: S608 - validated name
+    for first in range(0, count, _PARTS_PER_STATEMENT):
+        await connection.execute(_DELETE.format(schema=schema), first, _PARTS_PER_STATEMENT)
     encode = FORMATS[log_format].encode_chunk
     sql = f"INSERT INTO {schema}.snapshot VALUES ($1, $2, $3, $4, $5)"  # noqa: S608 - validated name
-    for part, records in enumerate(snapshot):
-        await connection.execute(
-            sql, position.log_index, part, position.id, log_format, encode(records)
-        )
+    parts = (data for records in snapshot for data in _encode_parts(records, encode))
+    for part, data in enumerate(parts):
+        await connection.execute(sql, position.log_index, part, position.id, log_format, data)
+
+
+def _encode_parts(
+    records: Sequence[Record], encode: Callable[[Sequence[Record]], bytes]
+) -> Iterator[bytes]:
+    """Encode records as one part, or as several if that would exceed ``MAX_PART_BYTES``."""
+    data = encode(records)
+    if len(data) <= MAX_PART_BYTES or len(records) == 1:
+        yield data
+        return
+    count = max(1, len(records) * MAX_PART_BYTES // len(data))
+    del data
+    for first in range(0, len(records), count):
+        yield from _encode_parts(records[first : first + count], encode)

@@ -59,7 +59,7 @@ async def readyz(
         if status.leader:
             why = "it has not caught up with the leader"
         elif status.backend == "postgres":
-            why = "the database does not answer"
+            why = "it cannot use the database"
         else:
             why = "no leader is known"
         raise Refusal("unavailable", f"the node is not ready: {why}", index=status.index)

@@ -106,8 +106,8 @@ def _leader_problems(status: Status) -> Iterator[Problem]:
         yield Problem(
             kind="no_leader",
             severity="critical",
-            what=f"PostgreSQL does not respond to {status.node}",
-            why="Until it does, writes at this node fail.",
+            what=f"{status.node} cannot use PostgreSQL: {status.outage or 'it is reloading the snapshot'}",
+            why="Requests to this node fail until that is resolved.",
             do=f"check the database and the log of {status.node}",
             node=status.node,
         )

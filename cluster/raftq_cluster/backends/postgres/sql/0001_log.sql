@@ -1,4 +1,4 @@
--- The database keeps the log, and each node applies it to its own state machine.
+-- The database keeps the log, and each node applies it to its own state machine. DESIGN.md explains the protocol.
 -- "raftq." stands for the name of the schema, which is configurable.
 
 CREATE TABLE raftq.schema_version (  -- one row for each migration that was applied
@@ -7,22 +7,31 @@ CREATE TABLE raftq.schema_version (  -- one row for each migration that was appl
 );
 
 CREATE TABLE raftq.store (
-    cluster_id text PRIMARY KEY
+    cluster_id text PRIMARY KEY,
+    -- The nodes publish their limits here, so that "insert" can raise an error before the caller commits.
+    max_value_bytes bigint NOT NULL DEFAULT 1048576,
+    is_full boolean NOT NULL DEFAULT false
 );
 INSERT INTO raftq.store VALUES (md5(gen_random_uuid()::text));
+
+-- Nodes lock these rows, and never change them. Any role could take an advisory lock, and any role with USAGE on the
+-- schema can hold a weak table lock. A row lock needs the UPDATE privilege.
+CREATE TABLE raftq.lock (
+    name text PRIMARY KEY
+);
+INSERT INTO raftq.lock VALUES ('log'), ('snapshot');
 
 -- The entries, without gaps. The oldest are deleted once a snapshot covers them.
 CREATE TABLE raftq.log (
     index bigint PRIMARY KEY,
-    at bigint NOT NULL,                 -- ms since the epoch, by the database's clock: a fast node clock would expire all leases
-    timeline bigint NOT NULL,           -- of the server: each promotion begins a new one
-    server bigint NOT NULL,             -- its system identifier: transaction ids are valid only on that server
-    kind smallint NOT NULL,             -- what "entry" is: 0 operations of a node, 1 tasks from the inbox, 2 nothing: a promotion,
-                                        -- 4 nothing: "format" was raised
+    at bigint NOT NULL,                 -- ms since 1970, by the database's clock: a fast node clock would expire all leases
+    server text NOT NULL,               -- see the function "server"
+    epoch bigint NOT NULL,              -- increases whenever "server" changes
+    kind smallint NOT NULL,             -- what "entry" is: 0 operations of a node, 1 tasks from the inbox,
+                                        -- 2 nothing: a new epoch, 4 nothing: "format" was raised
     format smallint NOT NULL,           -- the log format of "entry"
-    holds_inbox boolean NOT NULL,       -- an import is unfinished, so that tasks stay in the inbox
+    is_import boolean NOT NULL,         -- "entry" has a step of an import
     id uuid NOT NULL,                   -- random
-    taken pg_snapshot NOT NULL,         -- the transactions whose tasks have left the inbox by now
     entry bytea NOT NULL
 );
 ALTER TABLE raftq.log ALTER entry SET STORAGE EXTERNAL;  -- compressing costs more than it saves
@@ -37,15 +46,35 @@ CREATE TABLE raftq.snapshot (
     PRIMARY KEY (index, part)
 );
 
--- Tasks that applications insert in their own transactions. They stay here until the next snapshot; "log.taken" says
--- which of them are in the log. So each is read once, without waiting for a transaction or updating a row.
+-- Tasks that applications have inserted in their own transactions. A row is deleted by the transaction that logs it.
 CREATE TABLE raftq.inbox (
-    xid xid8 NOT NULL DEFAULT pg_current_xact_id(),
-    at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    id text COLLATE "C" NOT NULL,
-    server bigint NOT NULL,
-    task bytea NOT NULL,                -- see insert_bytes
-    PRIMARY KEY (xid, at, id)
+    key bytea PRIMARY KEY,              -- the time of the insert in microseconds (8 bytes), then 8 random bytes
+    xid xid8 NOT NULL DEFAULT pg_current_xact_id(),  -- only a hint for finding new rows quickly
+    role name NOT NULL,                 -- the caller of "insert"
+    may_change boolean NOT NULL,        -- it has the permission "change" on the queue
+    is_new_id boolean NOT NULL,         -- the id was generated
+    is_json boolean NOT NULL,           -- "value" is JSON text
+    task text NOT NULL,                 -- the other fields, as an insert of the HTTP API
+    value bytea NOT NULL
+);
+CREATE INDEX ON raftq.inbox (xid);
+
+-- Tasks from the inbox that a node has found invalid. They stay until an operator deletes them.
+CREATE TABLE raftq.rejected (
+    key bytea PRIMARY KEY,
+    rejected_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    reason text NOT NULL,
+    role name NOT NULL,
+    task text NOT NULL,
+    value bytea NOT NULL
+);
+
+-- The queues into which a role and its members may insert. The owner of the schema needs no row.
+CREATE TABLE raftq.permission (
+    role name NOT NULL,
+    pattern text NOT NULL,              -- a queue name, or a prefix followed by "*"
+    may_change boolean NOT NULL DEFAULT false,  -- also allows the inserts that need the permission "change" in the API
+    PRIMARY KEY (role, pattern)
 );
 
 -- The running nodes, as of their last heartbeat. After a server crash the table is empty until the next heartbeats.
@@ -63,27 +92,42 @@ CREATE UNLOGGED TABLE raftq.member (
     started_at timestamptz NOT NULL DEFAULT clock_timestamp()
 ) WITH (fillfactor = 50);
 
--- Managed servers may deny access to either value. It is then always 0.
-CREATE FUNCTION raftq.timeline() RETURNS bigint LANGUAGE plpgsql VOLATILE AS $$
+-- Identifies this copy of the log. The result changes with each promotion, pg_upgrade and restore of a dump. Managed
+-- servers may deny access to some of its parts, which are then left out.
+CREATE FUNCTION raftq.server() RETURNS text LANGUAGE plpgsql VOLATILE AS $$
+DECLARE
+    v_system bigint;
+    v_timeline text;
 BEGIN
-    RETURN ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::bigint;
-EXCEPTION WHEN OTHERS THEN
-    RETURN 0;
+    IF pg_is_in_recovery() THEN  -- a pooler can switch servers without closing the node's connection
+        RAISE EXCEPTION 'the server is a standby' USING ERRCODE = 'read_only_sql_transaction';
+    END IF;
+    BEGIN
+        v_system := (pg_control_system()).system_identifier;
+    EXCEPTION WHEN OTHERS THEN
+        NULL;
+    END;
+    BEGIN
+        v_timeline := substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8);
+    EXCEPTION WHEN OTHERS THEN
+        NULL;
+    END;
+    RETURN concat(v_system, '/', v_timeline, '/', 'raftq.log'::regclass::oid);
 END $$;
 
-CREATE FUNCTION raftq.server() RETURNS bigint LANGUAGE plpgsql VOLATILE AS $$
+-- Returns the identity of the server if the last entry was written by another one, and otherwise NULL. Raises an error
+-- if the log is still in an epoch before the one that a node has seen: this is an old primary that came back.
+CREATE FUNCTION raftq.check_server(last_server text, last_epoch bigint, seen_epoch bigint) RETURNS text
+LANGUAGE plpgsql VOLATILE AS $$
+DECLARE
+    v_new text := nullif(raftq.server(), last_server);
 BEGIN
-    RETURN (SELECT system_identifier FROM pg_control_system());
-EXCEPTION WHEN OTHERS THEN
-    RETURN 0;
+    IF v_new IS NULL AND last_epoch < seen_epoch THEN
+        RAISE EXCEPTION 'another server has taken over from this one; if you went back to it on purpose, restart the node'
+            USING ERRCODE = 'RQ005';
+    END IF;
+    RETURN v_new;
 END $$;
-
--- Tasks committed after "taken". No row is read twice, so rows that vacuum cannot remove yet cost nothing.
-CREATE FUNCTION raftq.pending_tasks(taken pg_snapshot) RETURNS SETOF raftq.inbox LANGUAGE sql STABLE AS $$
-    SELECT i.* FROM raftq.inbox i WHERE i.xid >= pg_snapshot_xmax(taken)
-    UNION ALL
-    SELECT i.* FROM pg_snapshot_xip(taken) AS was_open (xid) JOIN raftq.inbox i ON i.xid = was_open.xid
-$$;
 
 -- Raises an error unless a node's last applied entry is in this log.
 CREATE FUNCTION raftq.check_node(after bigint, after_id uuid) RETURNS void LANGUAGE plpgsql STABLE AS $$
@@ -103,44 +147,111 @@ BEGIN
     RAISE EXCEPTION 'the log does not have entry %', after USING ERRCODE = 'RQ003';
 END $$;
 
--- Returns the timeline. Raises an error if a node has seen a newer one: this is an old primary that came back.
-CREATE FUNCTION raftq.check_timeline(seen bigint) RETURNS bigint LANGUAGE plpgsql VOLATILE AS $$
-DECLARE
-    found bigint := CASE WHEN seen = 0 THEN raftq.timeline()  -- otherwise access is known to be allowed
-        ELSE ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::bigint END;
-BEGIN
-    IF found < seen THEN
-        RAISE EXCEPTION 'another server has taken over from this one' USING ERRCODE = 'RQ005';
-    END IF;
-    RETURN found;
-END $$;
-
 -- The next entries: up to 500, and about 16 MiB.
 CREATE FUNCTION raftq.entries(after bigint)
-RETURNS TABLE (index bigint, id uuid, at bigint, timeline bigint, kind smallint, format smallint, entry bytea)
+RETURNS TABLE (index bigint, id uuid, at bigint, epoch bigint, kind smallint, format smallint, entry bytea)
 LANGUAGE sql STABLE AS $$
-    SELECT l.index, l.id, l.at, l.timeline, l.kind, l.format, l.entry
+    SELECT l.index, l.id, l.at, l.epoch, l.kind, l.format, l.entry
     FROM (
         SELECT n.*, sum(octet_length(n.entry)) OVER (ORDER BY n.index) - octet_length(n.entry) AS bytes_before
         FROM raftq.log n WHERE n.index > after ORDER BY n.index LIMIT 500) l
     WHERE l.bytes_before < 16777216 ORDER BY l.index
 $$;
 
--- Returns the entries after a node's last applied entry, preceded by a row of kind 3 if the inbox has new tasks.
--- Here and in "append", sequential scans are disabled: a plan cached while the log was small would keep scanning it.
--- That inflates the cost of plans that still need one, so JIT is disabled too, or it would compile trivial queries.
-CREATE FUNCTION raftq.read(after bigint, after_id uuid, seen_timeline bigint)
-RETURNS TABLE (index bigint, id uuid, at bigint, timeline bigint, kind smallint, format smallint, entry bytea)
-LANGUAGE plpgsql STABLE SET enable_seqscan = off SET jit = off AS $$
+-- Takes the lock that orders the entries, until the end of the transaction. A row lock writes WAL, so the commit waits
+-- for the synchronous standbys even if the transaction changes nothing.
+CREATE FUNCTION raftq.lock_log() RETURNS void LANGUAGE plpgsql VOLATILE AS $$
+BEGIN
+    PERFORM FROM raftq.lock k WHERE k.name = 'log' FOR UPDATE;
+    IF NOT FOUND THEN
+        RAISE EXCEPTION 'the row ''log'' of the table raftq.lock was deleted';
+    END IF;
+END $$;
+
+-- The keys of the inbox rows that were committed after the snapshot "seen". This reads none of the older rows, which
+-- are deleted but may not be vacuumed yet. It can miss rows that come from another server.
+CREATE FUNCTION raftq.committed_since(seen pg_snapshot) RETURNS SETOF bytea LANGUAGE sql STABLE AS $$
+    SELECT i.key FROM raftq.inbox i
+        WHERE i.xid >= pg_snapshot_xmax(seen) AND i.xid < pg_snapshot_xmax(pg_current_snapshot())
+    UNION ALL
+    SELECT i.key FROM raftq.inbox i WHERE i.xid = ANY (ARRAY(
+        SELECT x FROM pg_snapshot_xip(seen) x WHERE pg_visible_in_snapshot(x, pg_current_snapshot())))
+$$;
+
+-- Returns the next portion of the inbox, oldest first: up to "max_rows" rows, and about "max_bytes". Those are the rows
+-- committed since "seen", if it is given and they are few enough. Otherwise they are the rows with a key above
+-- "after_key" and up to "last_key". If there are more, the column "newest_key" has the highest key of the inbox.
+-- The result has at least one row, so that the caller always gets the current snapshot.
+--
+-- In this and the next functions, sequential and bitmap scans are disabled: a plan cached while a table was small would
+-- keep reading all of it. That inflates the cost of some plans, so JIT is disabled too, or it would compile them.
+CREATE FUNCTION raftq.peek(seen text, after_key bytea, last_key bytea, max_rows integer, max_bytes bigint)
+RETURNS TABLE (
+    snapshot text, newest_key bytea,
+    key bytea, may_change boolean, is_new_id boolean, is_json boolean, task text, value bytea)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+#variable_conflict use_column
+DECLARE
+    v_keys bytea[];
+    v_count integer;
+    v_newest bytea;
+BEGIN
+    IF seen IS NOT NULL THEN
+        v_keys := ARRAY(SELECT k FROM (SELECT k FROM raftq.committed_since(seen::pg_snapshot) k LIMIT max_rows + 1) n ORDER BY k);
+    END IF;
+    IF seen IS NULL OR cardinality(v_keys) > max_rows THEN
+        v_keys := ARRAY(
+            SELECT i.key FROM raftq.inbox i WHERE i.key > after_key AND i.key <= last_key ORDER BY i.key LIMIT max_rows + 1);
+    END IF;
+    SELECT count(*) INTO v_count FROM (
+        SELECT sum(octet_length(i.task) + octet_length(i.value))
+            OVER (ORDER BY i.key ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS bytes_before
+        FROM raftq.inbox i WHERE i.key = ANY (v_keys[:max_rows])) n
+    WHERE coalesce(n.bytes_before, 0) < max_bytes;
+    IF v_count < cardinality(v_keys) THEN
+        SELECT i.key INTO v_newest FROM raftq.inbox i WHERE i.key <= last_key ORDER BY i.key DESC LIMIT 1;
+    END IF;
+    RETURN QUERY SELECT pg_current_snapshot()::text, v_newest, i.key, i.may_change, i.is_new_id, i.is_json, i.task, i.value
+        FROM (SELECT) one LEFT JOIN raftq.inbox i ON i.key = ANY (v_keys[:v_count]) ORDER BY i.key;
+END $$;
+
+-- Deletes rows of the inbox, and returns the concatenated "segments" of those that were still there, or NULL if there
+-- are none. A row with a reason is moved to the table "rejected" instead. The caller has locked the log.
+CREATE FUNCTION raftq.take(keys bytea[], segments bytea[], reasons text[]) RETURNS bytea
+LANGUAGE plpgsql VOLATILE AS $$
+DECLARE
+    given record;
+    v_taken bytea[];
+BEGIN
+    FOR given IN SELECT * FROM unnest(keys, segments, reasons) AS u (key, segment, reason) LOOP
+        IF given.reason IS NOT NULL THEN
+            INSERT INTO raftq.rejected (key, reason, role, task, value)
+                SELECT i.key, given.reason, i.role, i.task, i.value FROM raftq.inbox i WHERE i.key = given.key
+                ON CONFLICT DO NOTHING;
+        END IF;
+        DELETE FROM raftq.inbox i WHERE i.key = given.key;
+        IF FOUND AND given.reason IS NULL THEN
+            v_taken := array_append(v_taken, given.segment);
+        END IF;
+    END LOOP;
+    RETURN (SELECT string_agg(u.segment, '' ORDER BY u.n) FROM unnest(v_taken) WITH ORDINALITY AS u (segment, n));
+END $$;
+
+-- Returns the entries after a node's last applied entry. They are preceded by a row of kind 5 if the server has changed
+-- since the last entry, or else by a row of kind 3 if the inbox has rows that were committed since "inbox_seen".
+CREATE FUNCTION raftq.read(after bigint, after_id uuid, seen_epoch bigint, inbox_seen text)
+RETURNS TABLE (index bigint, id uuid, at bigint, epoch bigint, kind smallint, format smallint, entry bytea)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 #variable_conflict use_column
 DECLARE
     last record;
 BEGIN
-    PERFORM raftq.check_timeline(seen_timeline);
-    SELECT l.index, l.id, l.taken, l.holds_inbox INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
-    IF last.holds_inbox IS NOT TRUE
-            AND EXISTS (SELECT FROM raftq.inbox i WHERE i.xid >= pg_snapshot_xmin(coalesce(last.taken, '1:1:')))
-            AND EXISTS (SELECT FROM raftq.pending_tasks(coalesce(last.taken, '1:1:'))) THEN
+    SELECT l.index, l.id, l.server, l.epoch INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
+    IF raftq.check_server(last.server, last.epoch, seen_epoch) <> last.server THEN
+        RETURN QUERY SELECT after, after_id, 0::bigint, 0::bigint, 5::smallint, 0::smallint, ''::bytea;
+    ELSIF inbox_seen IS NOT NULL AND EXISTS (SELECT FROM raftq.committed_since(inbox_seen::pg_snapshot)) THEN
         RETURN QUERY SELECT after, after_id, 0::bigint, 0::bigint, 3::smallint, 0::smallint, ''::bytea;
     END IF;
     IF (last.index, last.id) IS DISTINCT FROM (after, after_id) THEN
@@ -149,92 +260,72 @@ BEGIN
     END IF;
 END $$;
 
--- Appends an entry unless the log has it, and returns the entries after the node's last applied entry. Tasks that
--- applications have committed meanwhile are appended first. The lock is held until the commit. This needs the isolation
--- level READ COMMITTED, so that each statement after the lock sees the whole log.
+-- Appends an entry unless the log has it, and returns the entries after the node's last applied entry. The given tasks
+-- are moved from the inbox to the log first. If the inbox has rows that were committed since "inbox_seen", this only
+-- returns a row of kind 3, so that the node can call again with those tasks. This needs the isolation level
+-- READ COMMITTED, so that each statement after the lock sees the whole log.
 CREATE FUNCTION raftq.append(
-    after bigint, after_id uuid, seen_timeline bigint,
-    reads_format integer, holds boolean,     -- of the node: the newest format that it knows; whether an import is unfinished
-    is_first boolean,                        -- the first call on this connection, which may be to another server
-    new_id uuid, new_entry bytea, test_ms bigint
+    after bigint, after_id uuid, seen_epoch bigint, reads_format integer, test_ms bigint,
+    new_id uuid, new_entry bytea, is_import boolean,
+    inbox_seen text, task_keys bytea[], task_segments bytea[], task_reasons text[]  -- see "take"
 )
-RETURNS TABLE (index bigint, id uuid, at bigint, timeline bigint, kind smallint, format smallint, entry bytea)
-LANGUAGE plpgsql VOLATILE SET enable_seqscan = off SET jit = off AS $$
+RETURNS TABLE (index bigint, id uuid, at bigint, epoch bigint, kind smallint, format smallint, entry bytea)
+LANGUAGE plpgsql VOLATILE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 #variable_conflict use_column
 DECLARE
-    last raftq.log;
-    v_timeline bigint;
-    v_now pg_snapshot;
-    v_may_have_tasks boolean;
-    v_is_known boolean;
+    last record;
+    v_new_server text;
+    v_now_ms bigint;
+    v_tasks bytea;
 BEGIN
-    PERFORM pg_advisory_xact_lock(hashtextextended('raftq.log', 0));
-    v_timeline := raftq.check_timeline(seen_timeline);
-    SELECT l.* INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
+    IF inbox_seen IS NOT NULL AND EXISTS (SELECT FROM raftq.committed_since(inbox_seen::pg_snapshot)) THEN
+        RETURN QUERY SELECT after, after_id, 0::bigint, 0::bigint, 3::smallint, 0::smallint, ''::bytea;
+        RETURN;
+    END IF;
+    PERFORM raftq.lock_log();
+    SELECT l.index, l.id, l.server, l.epoch, l.format INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
+    v_new_server := raftq.check_server(last.server, last.epoch, seen_epoch);
     IF (last.index, last.id) IS DISTINCT FROM (after, after_id) THEN
         PERFORM raftq.check_node(after, after_id);
-        v_is_known := EXISTS (SELECT FROM raftq.log l WHERE l.index > after AND l.index <= after + 500 AND l.id = new_id);
-        IF v_is_known THEN
-            -- The process that committed the entry may have died while it waited for a standby. A transaction waits
-            -- until the standbys have its WAL, and all earlier WAL, only if it writes something.
-            PERFORM pg_logical_emit_message(true, 'raftq', '');
-        END IF;
-        -- A node that is far behind must not read while it holds the lock.
-        IF v_is_known OR last.index > after + 500 THEN
+        -- Append nothing if the node is far behind, because it must not read much while it holds the lock; if the log
+        -- has the entry; or if the node brings tasks and does not know of an import, which would refuse them.
+        IF last.index > after + 500 OR EXISTS (
+            SELECT FROM raftq.log l WHERE l.index > after AND (l.id = new_id OR (l.is_import AND task_keys IS NOT NULL))
+        ) THEN
             RETURN QUERY SELECT * FROM raftq.entries(after);
             RETURN;
         END IF;
     END IF;
-    IF last.index IS NULL THEN
-        last.index := after;
-        last.timeline := v_timeline;
-        last.server := raftq.server();
-        last.format := reads_format;
-        last.taken := '1:1:';
-    ELSIF last.format > reads_format THEN
+    IF last.format > reads_format THEN
         RAISE EXCEPTION 'the log has format %, and this node knows up to %', last.format, reads_format USING ERRCODE = 'RQ004';
-    ELSIF is_first AND last.server <> raftq.server() THEN  -- the tables were copied: their transaction ids are invalid here
-        DELETE FROM raftq.inbox i WHERE i.server = last.server AND pg_visible_in_snapshot(i.xid, last.taken);
-        UPDATE raftq.inbox i SET xid = '1', server = raftq.server() WHERE i.server = last.server;
-        last.server := raftq.server();
-        last.taken := '1:1:';
     END IF;
-    last.at := coalesce(test_ms, floor(extract(epoch FROM clock_timestamp()) * 1000));
-    IF holds OR last.index = after THEN  -- a node that is behind may not know yet that an import has begun
-        last.holds_inbox := holds;
-    END IF;
-    IF last.timeline <> v_timeline THEN
-        last.timeline := v_timeline;
-        last.index := last.index + 1;
-        last.kind := 2;
-        last.id := gen_random_uuid();
-        last.entry := '';
-        INSERT INTO raftq.log SELECT last.*;
-    END IF;
-    IF NOT last.holds_inbox THEN
-        -- A cheap check, which can also match rows that are already logged. It uses the snapshot that it returns.
-        SELECT EXISTS (SELECT FROM raftq.inbox i WHERE i.xid >= pg_snapshot_xmin(last.taken)), pg_current_snapshot()
-            INTO v_may_have_tasks, v_now;
-        IF v_may_have_tasks THEN  -- about 4 MB per entry, or 1,000 tasks
-            INSERT INTO raftq.log
-            SELECT last.index + row_number() OVER (ORDER BY p.part), last.at, last.timeline, last.server, 1, last.format, false,
-                gen_random_uuid(), pg_current_snapshot(), p.tasks
-            FROM (
-                SELECT n.part, string_agg(n.task, '' ORDER BY n.at, n.id) AS tasks
-                FROM (
-                    SELECT i.*, (sum(octet_length(i.task) + 4000) OVER (ORDER BY i.at, i.id) - octet_length(i.task) - 4000) / 4000000 AS part
-                    FROM raftq.pending_tasks(last.taken) i) n
-                GROUP BY n.part) p;
-            SELECT l.* INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
+    v_now_ms := floor(extract(epoch FROM clock_timestamp()) * 1000);
+    IF v_new_server IS NOT NULL THEN
+        -- The time makes the new epoch higher than those of a history that was abandoned by restoring an older dump.
+        last.epoch := greatest(v_now_ms, last.epoch + 1, seen_epoch + 1);
+        last.server := v_new_server;
+        IF last.index IS NULL THEN
+            last.index := after;
+            last.format := reads_format;
         ELSE
-            last.taken := v_now;
+            last.index := last.index + 1;
+            INSERT INTO raftq.log VALUES (
+                last.index, coalesce(test_ms, v_now_ms), last.server, last.epoch, 2, last.format, false, gen_random_uuid(), '');
         END IF;
     END IF;
+    v_now_ms := coalesce(test_ms, v_now_ms);
+    IF task_keys IS NOT NULL THEN
+        v_tasks := raftq.take(task_keys, task_segments, task_reasons);
+    END IF;
+    IF v_tasks IS NOT NULL THEN
+        last.index := last.index + 1;
+        INSERT INTO raftq.log VALUES (last.index, v_now_ms, last.server, last.epoch, 1, last.format, false, gen_random_uuid(), v_tasks);
+    END IF;
     last.index := last.index + 1;
-    INSERT INTO raftq.log VALUES (last.index, last.at, last.timeline, last.server, 0, last.format, last.holds_inbox,
-        new_id, last.taken, new_entry);
+    INSERT INTO raftq.log VALUES (last.index, v_now_ms, last.server, last.epoch, 0, last.format, append.is_import, new_id, new_entry);
     IF last.index = after + 1 THEN
-        RETURN QUERY SELECT last.index, new_id, last.at, last.timeline, 0::smallint, last.format, ''::bytea;
+        RETURN QUERY SELECT last.index, new_id, v_now_ms, last.epoch, 0::smallint, last.format, ''::bytea;
     ELSE
         RETURN QUERY SELECT * FROM raftq.entries(after);
     END IF;
@@ -242,89 +333,167 @@ END $$;
 
 -- Switches the log to a newer format.
 CREATE FUNCTION raftq.raise_format(new_format integer) RETURNS void LANGUAGE sql VOLATILE AS $$
-    SELECT pg_advisory_xact_lock(hashtextextended('raftq.log', 0));
+    SELECT raftq.lock_log();
     INSERT INTO raftq.log
-        SELECT l.index + 1, l.at, l.timeline, l.server, 4, new_format, l.holds_inbox, gen_random_uuid(), l.taken, ''
+        SELECT l.index + 1, l.at, l.server, l.epoch, 4, new_format, false, gen_random_uuid(), ''
         FROM (SELECT * FROM raftq.log ORDER BY index DESC LIMIT 1) l WHERE l.format < new_format;
 $$;
 
--- Deletes what a new snapshot covers, but keeps the last entries before it for nodes that lag slightly.
-CREATE FUNCTION raftq.compact(snapshot_index bigint, entries_kept bigint) RETURNS void LANGUAGE sql VOLATILE AS $$
-    DELETE FROM raftq.inbox i USING raftq.log l
-        WHERE l.index = snapshot_index AND i.server = l.server AND i.xid < pg_snapshot_xmin(l.taken);
-    DELETE FROM raftq.log l WHERE l.index < snapshot_index - entries_kept;
-$$;
-
--- Inserts a task in the caller's own transaction:
---
---     SELECT raftq.insert('/mail/out', '{"to": "ada@example.org"}');
---
--- The task is created if and only if that transaction commits and no task has its id by then. Nodes poll for such tasks
--- once a second. With wake => true they are notified at the commit. PostgreSQL serializes commits that notify, so use
--- that only at low insert rates. The caller needs USAGE on the schema, and no privileges on its tables.
-CREATE FUNCTION raftq.insert_bytes(
-    queue text, value bytea, id text DEFAULT NULL, at bigint DEFAULT NULL, delay_ms bigint DEFAULT 0,
-    priority integer DEFAULT 0, attempt integer DEFAULT 0, kind integer DEFAULT 1, wake boolean DEFAULT false,
-    task_group text DEFAULT ''
-) RETURNS text LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
-AS $$
+-- Deletes the oldest entries that the snapshot covers, up to 10,000 and about 32 MiB, and returns whether there were
+-- any. It keeps up to "entries_kept" and "bytes_kept" before the snapshot, for nodes that lag slightly.
+CREATE FUNCTION raftq.compact(entries_kept bigint, bytes_kept bigint) RETURNS boolean
+LANGUAGE plpgsql VOLATILE SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
 DECLARE
-    v_now bigint := floor(extract(epoch FROM clock_timestamp()) * 1000);
-    v_id text := coalesce(insert_bytes.id, replace(gen_random_uuid()::text, '-', ''));
-    v_head bytea;
-    v_backslash constant text := chr(92);
+    v_snapshot bigint := (SELECT max(s.index) FROM raftq.snapshot s);
+    v_first_kept bigint;
+    v_last_deleted bigint;
 BEGIN
-    IF insert_bytes.queue IS NULL OR insert_bytes.queue !~ '^[^[:space:][:cntrl:]]+$'
-            OR octet_length(insert_bytes.queue) > 256 THEN
-        RAISE EXCEPTION 'raftq: a queue''s name has 1 to 256 bytes, and no space or control character'
-            USING ERRCODE = '22023';
+    SELECT coalesce(min(n.index), v_snapshot) INTO v_first_kept FROM (
+        SELECT l.index, sum(octet_length(l.entry)) OVER (ORDER BY l.index DESC) AS bytes
+        FROM raftq.log l WHERE l.index < v_snapshot AND l.index >= v_snapshot - entries_kept) n
+    WHERE n.bytes <= bytes_kept;
+    SELECT max(n.index) INTO v_last_deleted FROM (
+        SELECT l.index, sum(octet_length(l.entry)) OVER (ORDER BY l.index) - octet_length(l.entry) AS bytes_before
+        FROM raftq.log l WHERE l.index < v_first_kept ORDER BY l.index LIMIT 10000) n
+    WHERE n.bytes_before < 33554432;
+    DELETE FROM raftq.log l WHERE l.index <= v_last_deleted;
+    RETURN FOUND;
+END $$;
+
+-- Raises an error unless a name has the form that the API requires. NULL passes.
+CREATE FUNCTION raftq.check_name(what text, name text, max_bytes integer) RETURNS void LANGUAGE plpgsql IMMUTABLE AS $$
+BEGIN
+    -- The second pattern has Unicode's separators, format characters and private use area.
+    IF octet_length(name) NOT BETWEEN 1 AND max_bytes OR name ~ E'[\\u0001-\\u0020\\u007f-\\u00a0]'
+            OR name ~ E'[\\u00ad\\u061c\\u1680\\u180e\\u2000-\\u200f\\u2028-\\u202f\\u205f-\\u206f\\u3000\\ue000-\\uf8ff\\ufeff]' THEN
+        RAISE EXCEPTION 'raftq: % has 1 to % bytes, and no space or control character', what, max_bytes
+            USING ERRCODE = 'invalid_parameter_value';
     END IF;
-    IF v_id !~ '^[^[:space:][:cntrl:]]+$' OR octet_length(v_id) > 64 THEN
-        RAISE EXCEPTION 'raftq: an id has 1 to 64 bytes, and no space or control character'
-            USING ERRCODE = '22023';
-    END IF;
-    IF insert_bytes.task_group !~ '^[^[:space:][:cntrl:]]*$' OR octet_length(insert_bytes.task_group) > 64 THEN
-        RAISE EXCEPTION 'raftq: the name of a group has up to 64 bytes, and no space or control character'
-            USING ERRCODE = '22023';
-    END IF;
-    IF insert_bytes.value IS NULL OR octet_length(insert_bytes.value) > 16777216 THEN
-        RAISE EXCEPTION 'raftq: a value has at most 16777216 bytes' USING ERRCODE = '22023';
-    END IF;
-    IF insert_bytes.kind NOT IN (0, 1) OR insert_bytes.delay_ms < 0 OR insert_bytes.attempt < 0
-            OR (insert_bytes.at IS NOT NULL AND insert_bytes.delay_ms > 0) THEN
-        RAISE EXCEPTION 'raftq: at most one of at and delay_ms may be given; delay_ms and attempt are 0 or more'
-            USING ERRCODE = '22023';
-    END IF;
-    -- Lone surrogates: the type json accepts them, but clients cannot read them. jsonb detects them, but rejects
-    -- \u0000.
-    IF insert_bytes.kind = 0 AND strpos(lower(convert_from(insert_bytes.value, 'UTF8')), v_backslash || 'ud') > 0 THEN
+END $$;
+
+-- Raises an error for the usual mistakes in the fields of a task, while the caller can still handle it. The node that
+-- takes the task from the inbox runs all checks of the API, so nothing depends on this function being complete.
+CREATE FUNCTION raftq.check_task(task jsonb, delay_ms bigint, json_text text) RETURNS void LANGUAGE plpgsql IMMUTABLE AS $$
+DECLARE
+    max_duration_ms constant bigint := 315360000000;  -- ten years
+    v_queue text := coalesce(task->>'queue', '');
+    v_id text := task->>'id';
+    v_mistake text;
+BEGIN
+    PERFORM raftq.check_name('a queue''s name', v_queue, 256), raftq.check_name('an id', v_id, 64),
+        raftq.check_name('the name of a group', task->>'group', 64);
+    v_mistake := CASE
+        WHEN task ? 'at' AND delay_ms <> 0 THEN 'at most one of at and delay_ms may be given'
+        WHEN (task->'at')::bigint NOT BETWEEN 0 AND 9007199254740991 THEN 'at is in milliseconds, from 0 to 2^53 - 1'
+        WHEN least(delay_ms, (task->'expires_ms')::bigint, (task->'keep_ms')::bigint) < 0
+            OR greatest(delay_ms, (task->'expires_ms')::bigint, (task->'keep_ms')::bigint) > max_duration_ms
+            THEN 'delay_ms, expires_ms and keep_ms are from 0 to ten years'
+        WHEN jsonb_typeof(task->'headers') <> 'object' THEN 'headers is a JSON object'
+        WHEN jsonb_array_length(jsonb_path_query_array(task->'headers', 'strict $.*')) > 64
+            OR jsonb_path_exists(task->'headers', 'strict $.* ? (@.type() != "string")')
+            OR octet_length(task->>'headers') > 262144 THEN 'headers has up to 64 strings, and 256 KiB'
+        WHEN (task->'attempt')::integer < 0 THEN 'attempt is 0 or more'
+        WHEN v_id LIKE '/%:%' AND NOT (starts_with(v_id, v_queue || ':') AND v_id <> v_queue || ':schedule')
+            AND NOT (v_id LIKE '%:schedule' AND v_queue LIKE '%/schedules' AND starts_with(v_id, left(v_queue, -9)))
+            THEN 'an id that begins with the name of a queue and a colon is reserved for that queue'
+    END;
+    -- Lone surrogates: the type json accepts them, but clients cannot read them. jsonb detects them, but rejects \u0000.
+    IF strpos(lower(json_text), E'\\ud') > 0 THEN
         BEGIN
-            PERFORM replace(convert_from(insert_bytes.value, 'UTF8'), v_backslash || 'u0000', v_backslash || 'u0001')::jsonb;
+            PERFORM replace(json_text, E'\\u0000', E'\\u0001')::jsonb;
         EXCEPTION WHEN invalid_text_representation THEN
-            RAISE EXCEPTION 'raftq: a text in the value has half of a surrogate pair' USING ERRCODE = '22023';
+            v_mistake := 'a text in the value has half of a surrogate pair';
         END;
     END IF;
-    -- Nodes apply the task unchecked. So NULL becomes the default, and the time is clamped to 2^53 - 1, which a backup
-    -- can hold.
-    v_head := convert_to(json_build_array(
-        insert_bytes.queue, v_id, least(greatest(coalesce(insert_bytes.at, v_now + insert_bytes.delay_ms), v_now), 9007199254740991),
-        coalesce(insert_bytes.kind, 1), coalesce(insert_bytes.attempt, 0), coalesce(insert_bytes.priority, 0),
-        insert_bytes.id IS NULL, coalesce(insert_bytes.task_group, ''))::text, 'UTF8');
-    -- The lengths of the head and of the value (4 bytes each), then the head and the value.
-    INSERT INTO raftq.inbox (id, server, task)
-        VALUES (v_id, raftq.server(), int4send(octet_length(v_head)) || int4send(octet_length(insert_bytes.value)) || v_head || insert_bytes.value)
-        ON CONFLICT DO NOTHING;
-    IF insert_bytes.wake THEN
+    IF v_mistake IS NOT NULL THEN
+        RAISE EXCEPTION 'raftq: %', v_mistake USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+END $$;
+
+-- Returns whether a role has the permission "change" on a queue. Raises an error if it may not insert the value there.
+CREATE FUNCTION raftq.authorize(caller name, queue text, json_text text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    v_may_change boolean;
+BEGIN
+    IF pg_has_role(caller, current_user, 'USAGE') THEN  -- "insert" runs as its owner
+        RETURN true;
+    END IF;
+    SELECT bool_or(p.may_change) INTO v_may_change FROM raftq.permission p
+    WHERE (p.pattern = queue OR (right(p.pattern, 1) = '*' AND starts_with(queue, left(p.pattern, -1))))
+        AND pg_has_role(caller, to_regrole(quote_ident(p.role)), 'USAGE');
+    IF v_may_change IS NULL THEN
+        RAISE EXCEPTION 'raftq: role % may not insert into queue %', caller, queue USING ERRCODE = 'insufficient_privilege',
+            HINT = format('To allow it, run: INSERT INTO raftq.permission VALUES (%L, %L)', caller, queue);
+    END IF;
+    IF NOT v_may_change AND (strpos(queue, '/ask=') > 0 OR json_text ~ '"#" *:.*"steps" *:.*"call" *:') THEN
+        RAISE EXCEPTION 'raftq: a signal or a value with recorded steps needs may_change in the table raftq.permission'
+            USING ERRCODE = 'insufficient_privilege';
+    END IF;
+    RETURN v_may_change;
+END $$;
+
+-- The common part of "insert" and "insert_bytes". A role that calls it directly lacks the privileges on the tables.
+CREATE FUNCTION raftq.add_to_inbox(fields jsonb, delay_ms bigint, value bytea, json_text text, wake boolean) RETURNS text
+LANGUAGE plpgsql VOLATILE AS $$
+DECLARE
+    v_now_us bigint := floor(extract(epoch FROM clock_timestamp()) * 1000000);
+    v_caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    v_task jsonb := jsonb_strip_nulls(fields);  -- NULL means the default
+    v_id text := coalesce(v_task->>'id', replace(gen_random_uuid()::text, '-', ''));
+    v_at bigint;
+    v_may_change boolean;
+    v_store record;
+BEGIN
+    PERFORM raftq.check_task(v_task, delay_ms, json_text);
+    v_may_change := raftq.authorize(v_caller, v_task->>'queue', json_text);
+    SELECT s.max_value_bytes, s.is_full INTO v_store FROM raftq.store s;
+    IF value IS NULL OR octet_length(value) > v_store.max_value_bytes THEN
+        RAISE EXCEPTION 'raftq: a value is not NULL, and has at most % bytes (max_value_bytes)', v_store.max_value_bytes
+            USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    IF v_store.is_full THEN
+        RAISE EXCEPTION 'raftq: the store is full (max_stored_bytes)' USING ERRCODE = 'configuration_limit_exceeded';
+    END IF;
+    v_at := greatest((v_task->'at')::bigint, v_now_us / 1000 + coalesce(delay_ms, 0));
+    INSERT INTO raftq.inbox (key, role, may_change, is_new_id, is_json, task, value) VALUES (
+        int8send(v_now_us) || substr(uuid_send(gen_random_uuid()), 9), v_caller, v_may_change, NOT v_task ? 'id',
+        json_text IS NOT NULL, (v_task || jsonb_build_object('id', v_id, 'at', v_at))::text, value);
+    IF wake THEN
         PERFORM pg_notify(split_part('raftq.', '.', 1) || '_log', '');
     END IF;
     RETURN v_id;
 END $$;
 
--- The same with a JSON value.
+-- Inserts a task in the caller's own transaction, and returns its id:
+--
+--     SELECT raftq.insert('/mail/out', '{"to": "ada@example.org"}');
+--
+-- The task is created if and only if that transaction commits and no task has its id by then. Nodes poll for such tasks
+-- once a second. With wake => true they are notified at the commit. PostgreSQL serializes commits that notify, so use
+-- that only at low insert rates. The caller needs USAGE on the schema and a row in the table "permission".
 CREATE FUNCTION raftq.insert(
     queue text, value json, id text DEFAULT NULL, at bigint DEFAULT NULL, delay_ms bigint DEFAULT 0,
-    priority integer DEFAULT 0, attempt integer DEFAULT 0, wake boolean DEFAULT false, task_group text DEFAULT ''
-) RETURNS text LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
-AS $$
-    SELECT raftq.insert_bytes(queue, convert_to(value::text, 'UTF8'), id, at, delay_ms, priority, attempt, 0, wake, task_group)
-$$;
+    priority integer DEFAULT 0, attempt integer DEFAULT 0, wake boolean DEFAULT false, task_group text DEFAULT '',
+    expires_ms bigint DEFAULT NULL, keep_ms bigint DEFAULT NULL, headers json DEFAULT NULL
+) RETURNS text LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN raftq.add_to_inbox(
+        jsonb_build_object(
+            'queue', queue, 'id', id, 'at', at, 'priority', priority, 'attempt', attempt, 'group', nullif(task_group, ''),
+            'expires_ms', expires_ms, 'keep_ms', keep_ms, 'headers', headers),
+        delay_ms, convert_to(value::text, 'UTF8'), value::text, wake);
+END $$;
+
+-- The same with a value of bytes.
+CREATE FUNCTION raftq.insert_bytes(
+    queue text, value bytea, id text DEFAULT NULL, at bigint DEFAULT NULL, delay_ms bigint DEFAULT 0,
+    priority integer DEFAULT 0, attempt integer DEFAULT 0, wake boolean DEFAULT false, task_group text DEFAULT '',
+    expires_ms bigint DEFAULT NULL, keep_ms bigint DEFAULT NULL, headers json DEFAULT NULL
+) RETURNS text LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN raftq.add_to_inbox(
+        jsonb_build_object(
+            'queue', queue, 'id', id, 'at', at, 'priority', priority, 'attempt', attempt, 'group', nullif(task_group, ''),
+            'expires_ms', expires_ms, 'keep_ms', keep_ms, 'headers', headers),
+        delay_ms, value, NULL, wake);
+END $$;

@@ -1,0 +1,133 @@
+"""Read the tasks that applications have inserted by SQL, in portions, and prepare them for the log.
+
+A task is logged exactly once, because ``append`` deletes its row in the transaction that logs it, and skips a row that
+another node has deleted. Everything in this module only decides which rows to look at, so a mistake here can delay a
+task, but cannot lose or duplicate it.
+
+A *pass* reads all rows that were committed before it began, oldest first. While any old transaction is open, PostgreSQL
+cannot remove the deleted rows, and a pass over the whole table must step over them. So most passes read only the rows
+of transactions that have committed since the previous pass. That uses transaction ids, which mean nothing on another
+server. Therefore a pass over the whole table, a *sweep*, follows each new connection and repeats every few seconds.
+"""
+
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from struct import Struct
+from typing import Any, Final, NamedTuple
+
+import structlog
+
+from raftq_cluster.backends.api import Admission, InboxTask, Load
+from raftq_cluster.codec.entries import decode_segment, encode_segment
+from raftq_cluster.core import operations as op
+
+MAX_TASKS: Final = 1_000  # in one portion: about 30 ms of work for the node
+MAX_BYTES: Final = 4 * 2**20  # a portion ends with the task that reaches this size
+# The interval of passes if nothing is inserted. A pass makes later checks skip the rows of open transactions.
+PASS_S: Final = 1.0
+SWEEP_S: Final = 5.0  # the interval of sweeps
+_SWEEP_COST_FACTOR: Final = 20  # slow sweeps are spaced out, to at most a twentieth of the time
+_HIGHEST_KEY: Final = b"\xff" * 16
+_LENGTH: Final = Struct(">I")  # precedes each segment in an entry of tasks
+
+_log = structlog.get_logger(__name__)
+
+
+class Cursor(NamedTuple):
+    """A position in a pass. The first three fields are the first arguments of the SQL function ``peek``."""
+
+    # The ``pg_snapshot`` of the previous pass. None in a sweep, and after the first portion.
+    seen: str | None = None
+    after_key: bytes = b""
+    # Rows that were inserted after the pass began wait for the next one. Otherwise they could overtake a row that was
+    # committed behind the cursor.
+    last_key: bytes = _HIGHEST_KEY
+    began: str | None = None  # the ``pg_snapshot`` of the first portion
+
+
+class Portion(NamedTuple):
+    """Rows of the inbox, as the arguments of the SQL function ``take``, and the position after them."""
+
+    keys: list[bytes]
+    segments: list[bytes | None]
+    reasons: list[str | None]  # why a task is rejected
+    next_cursor: Cursor
+
+
+class Inbox:
+    """One node's position in the inbox."""
+
+    def __init__(self, admission: Admission) -> None:
+        self._admission = admission
+        self._cursor = Cursor()
+        self._next_pass_s = self._next_sweep_s = 0.0
+        self.may_have_tasks = True  # the next round trip should read a portion
+
+    @property
+    def seen(self) -> str | None:
+        """The snapshot whose rows have all been logged, as the argument ``inbox_seen``; None during a pass."""
+        return self._cursor.seen
+
+    def restart(self) -> None:
+        """Begin a sweep, because the server may be another one."""
+        self._cursor, self.may_have_tasks = Cursor(), True
+
+    def is_due(self) -> bool:
+        """Return whether to read a portion now."""
+        return self.may_have_tasks or time.monotonic() >= self._next_pass_s
+
+    async def read(self, peek: Callable[..., Awaitable[Any]], load: Load) -> Portion | None:
+        """Return the next portion, or None if there are no tasks. It is read again unless you call ``advance``.
+
+        ``peek`` calls the SQL function. ``load`` must leave room for more tasks.
+        """
+        began_s, cursor = time.monotonic(), self._cursor
+        if cursor.began is None and began_s >= self._next_sweep_s:
+            cursor = self._cursor = Cursor()
+        max_bytes = min(MAX_BYTES, self._admission.free_bytes(load))
+        rows = await peek(cursor.seen, cursor.after_key, cursor.last_key, MAX_TASKS, max_bytes)
+        ended_s = time.monotonic()
+        self._next_pass_s = ended_s + PASS_S
+        if cursor == Cursor():
+            self._next_sweep_s = ended_s + max(SWEEP_S, _SWEEP_COST_FACTOR * (ended_s - began_s))
+        snapshot, newest_key, last_read_key = rows[-1][:3]
+        began = cursor.began or snapshot
+        following = Cursor(None, last_read_key, newest_key, began) if newest_key else Cursor(began)
+        if last_read_key is None:
+            # After the end of a longer pass, another one must find what was committed meanwhile.
+            self._cursor, self.may_have_tasks = following, cursor.began is not None
+            return None
+        self.may_have_tasks = True
+        return prepare(self._admission, [row[2:] for row in rows], following)
+
+    def advance(self, portion: Portion) -> None:
+        """Move past a portion whose rows ``append`` has deleted."""
+        self._cursor = portion.next_cursor
+        if reasons := [reason for reason in portion.reasons if reason is not None]:
+            _log.warning("SQL inserts were rejected", count=len(reasons), reason=reasons[0])
+
+
+def prepare(admission: Admission, rows: Iterable[Sequence[Any]], next_cursor: Cursor) -> Portion:
+    """Validate and encode rows of the inbox. Each has its key, then the fields of ``InboxTask``."""
+    portion = Portion([], [], [], next_cursor)
+    for key, *fields in rows:
+        result = admission.admit(InboxTask(*fields))
+        portion.keys.append(key)
+        if isinstance(result, str):
+            portion.segments.append(None)
+            portion.reasons.append(result)
+        else:
+            segment = encode_segment([op.InsertCommitted(op.INSERT_COMMITTED, [result])])
+            portion.segments.append(_LENGTH.pack(len(segment)) + segment)
+            portion.reasons.append(None)
+    return portion
+
+
+def decode_tasks(entry: bytes) -> list[op.Operation]:
+    """Return the operations of an entry that consists of the ``segments`` of a portion."""
+    operations, offset = [], 0
+    while offset < len(entry):
+        start = offset + _LENGTH.size
+        offset = start + _LENGTH.unpack_from(entry, offset)[0]
+        operations += decode_segment(entry[start:offset])
+    return operations

@@ -1,0 +1,63 @@
+"""Validate the tasks that applications have inserted by SQL, with the code that validates the inserts of the API.
+
+The SQL function ``insert`` catches the usual mistakes early, but this module decides what enters the log.
+"""
+
+from typing import Final
+
+from msgspec import Raw
+
+from raftq.wire import documents as wire
+from raftq.wire.formats import MalformedError, decode
+from raftq_cluster.backends.api import InboxTask, Load
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import permissions
+from raftq_cluster.core.handlers.authorization import forbidden, required_permissions
+from raftq_cluster.core.handlers.growth import TASK_BYTES
+from raftq_cluster.core.handlers.modification import id_refusal
+from raftq_cluster.service.ids import id_source
+from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.protocol.requests import modify_of
+from raftq_cluster.service.refusals import Refusal
+
+_MAX_REASON_CHARS: Final = 500
+
+
+class InboxAdmission:
+    """Implements ``Admission`` for a node with these limits."""
+
+    def __init__(self, limits: Limits) -> None:
+        self.limits = limits
+        self.max_value_bytes = limits.max_value_bytes
+        self.new_id = id_source()
+
+    def free_bytes(self, load: Load) -> int:
+        return self.limits.max_stored_bytes - load.value_bytes - load.tasks * TASK_BYTES
+
+    def admit(self, task: InboxTask) -> op.Insert | str:
+        try:
+            return self._insert_of(task)
+        except Refusal as refusal:
+            reason = refusal.detail
+        except MalformedError as error:
+            reason = str(error)
+        except Exception as error:  # noqa: BLE001 - the row would otherwise stop every node, at every start
+            reason = repr(error)
+        return reason[:_MAX_REASON_CHARS].encode(errors="replace").decode().replace("\0", "?")
+
+    def _insert_of(self, task: InboxTask) -> op.Insert:
+        document = decode(task.fields.encode(), wire.Insert, "json")
+        if task.is_json:
+            document.value = decode(task.value, Raw, "json")
+        else:
+            document.value_b64 = task.value
+        modify = modify_of(self, wire.ModifyRequest(inserts=[document]), "json")
+        (insert,) = modify.inserts
+        granted = permissions.INSERT | (permissions.CHANGE if task.may_change else 0)
+        refused = id_refusal(modify[:8])  # type: ignore[arg-type] # a Transact begins like a Modify
+        for _, permission, queue, _ in required_permissions(modify, lambda _id: ""):
+            if queue != insert.queue or not permission & granted:
+                refused = forbidden(permission, queue)
+        if refused is not None:
+            raise Refusal(refused.code, refused.detail)
+        return insert._replace(is_new_id=task.is_new_id)

@@ -1,0 +1,261 @@
+"""A task that is inserted by SQL enters the log once, without any other write, in portions, and only if it is valid."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import asyncpg
+import pytest
+import pytest_asyncio
+from tests.support.in_process.backend_subjects import Subject
+from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.state_machine.moves import cut
+from tests.support.state_machine.task_table import TaskTable, claim, modify
+
+from raftq.postgres import insert
+from raftq_cluster.backends.postgres import inbox
+from raftq_cluster.backends.postgres.batches import Batch
+from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.log_connection import TASKS, LogConnection
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import queries
+from raftq_cluster.core.outcomes import Modified
+from raftq_cluster.core.rules import NEWEST
+from raftq_cluster.service.inbox_admission import InboxAdmission
+from raftq_cluster.service.limits import Limits
+
+pytestmark = pytest.mark.asyncio
+STEPS = '{"#": {"steps": [{"call": "pay(1)", "result": "x"}]}}'
+INSERT_MANY = "SELECT count({0}.insert_bytes('/a', $1, 't' || n)) FROM generate_series(1, $2) n"
+TERMINATE_NODES = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE $1 AND pid <> pg_backend_pid()
+"""
+
+
+@pytest_asyncio.fixture
+async def person(database: Database) -> AsyncIterator[asyncpg.Connection]:
+    async with person_at(database) as connection:
+        yield connection
+
+
+@pytest_asyncio.fixture
+async def app(database: Database, person: asyncpg.Connection) -> AsyncIterator[asyncpg.Connection]:
+    """A connection whose role may insert into ``/mail/*``, and may also send signals in ``/shop/*``."""
+    name, role = database.schema, f"{database.schema}_app"
+    await person.execute(
+        f"CREATE ROLE {role}; GRANT USAGE ON SCHEMA {name} TO {role};"
+        f"INSERT INTO {name}.permission VALUES ('{role}', '/mail/*', false), ('{role}', '/shop/*', true),"
+        " ('a role that was dropped', '*', true)"
+    )
+    async with person_at(database) as connection:
+        await connection.execute(f"SET ROLE {role}")
+        yield connection
+    await person.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+def ids_of(node: Subject) -> list[str]:
+    """Return the ids of a node's tasks in the order of insertion, without making it read the log."""
+    return list(node.backend._machine.tasks)
+
+
+async def count(person: asyncpg.Connection, database: Database, table: str) -> int:
+    found: int = await person.fetchval(f"SELECT count(*) FROM {database.schema}.{table}")
+    return found
+
+
+async def test_inbox_is_read_without_another_write_after_nodes_reconnect(database, person):
+    async with node_over(database) as one, node_over(database) as two:
+        for number in range(3):
+            await person.execute(TERMINATE_NODES, f"%FROM {database.schema}.%")
+            await asyncio.gather(one.do(op.Tick()), two.do(op.Tick()))
+            await insert(person, "/a", 1, id=f"t{number}", wake=True, schema=database.schema)
+            await until(lambda id_=f"t{number}": id_ in ids_of(one) and id_ in ids_of(two))
+
+
+async def test_inbox_row_with_foreign_transaction_id_is_delivered_once(
+    database, person, monkeypatch
+):
+    """The rows are restored while the node stays connected, as behind a pooler."""
+    monkeypatch.setattr(inbox, "SWEEP_S", 0.0)
+    async with node_over(database) as node:
+        await node.do(op.Tick())
+        async with person.transaction():
+            await person.execute(INSERT_MANY.format(database.schema), b"", 2)
+            await person.execute(
+                f"UPDATE {database.schema}.inbox SET xid = CASE WHEN task LIKE '%t1%' THEN '3' ELSE '9000000000' END::xid8"
+            )
+        await until(lambda: ids_of(node) == ["t1", "t2"])
+        await node.do(modify(deletes=[op.Target("t1", 0), op.Target("t2", 0)]))
+        await node.do(op.Tick())
+        assert (ids_of(node), await count(person, database, "inbox")) == ([], 0)
+
+
+@pytest.mark.parametrize(("max_tasks", "max_bytes"), [(10, 2**20), (1_000, 10_000)])
+async def test_large_transaction_arrives_in_order_and_in_portions_between_other_writes(
+    database, person, monkeypatch, max_tasks, max_bytes
+):
+    monkeypatch.setattr(inbox, "MAX_TASKS", max_tasks)
+    monkeypatch.setattr(inbox, "MAX_BYTES", max_bytes)
+    await person.execute(INSERT_MANY.format(database.schema), b"x" * 1_000, 100)
+    async with node_over(database) as one, node_over(database) as two:
+        await until(lambda: len(ids_of(one)) == len(ids_of(two)) == 100)
+        assert ids_of(one) == [f"t{number}" for number in range(1, 101)]
+    sizes = await person.fetch(
+        f"SELECT octet_length(entry) FROM {database.schema}.log WHERE kind = {TASKS}"
+    )
+    assert max(size for (size,) in sizes) < 11_000
+    assert sum(size for (size,) in sizes) < 110_000  # no task was logged twice
+
+
+async def test_submit_does_not_wait_for_a_backlog_in_the_inbox(database, person, monkeypatch):
+    monkeypatch.setattr(inbox, "MAX_TASKS", 1)
+    await person.execute(INSERT_MANY.format(database.schema), b"", 20)
+    async with node_over(database) as node:
+        assert isinstance(await node.do(modify(inserts=[op.Insert("/b", "other")])), Modified)
+        assert ids_of(node).index("other") < 3
+
+
+async def test_inbox_keeps_the_order_of_one_client_across_a_pass(database, person, monkeypatch):
+    """The first task is committed behind the cursor of a pass, and the second is inserted ahead of it."""
+    monkeypatch.setattr(inbox, "MAX_TASKS", 1)
+    admit, logged = InboxAdmission(Limits()), []
+    reader, log = inbox.Inbox(admit), LogConnection(database, NEWEST)
+    async with person_at(database) as client, node_over(database) as idle:
+        load = idle.backend.load()
+        await idle.backend.stop()
+        await client.execute("BEGIN")
+        await insert(client, "/a", 1, id="first", schema=database.schema)
+        await person.execute(INSERT_MANY.format(database.schema), b"", 2)
+        await log.open()
+        while reader.may_have_tasks:
+            if portion := await reader.read(log.peek, load):
+                logged += [task[1][0][1] for task in inbox.decode_tasks(portion.segments[0])]
+                await person.execute(f"SELECT {database.schema}.take($1, $2, $3)", *portion[:3])
+                reader.advance(portion)
+            if logged == ["t1"]:
+                await client.execute("COMMIT")
+                await insert(client, "/a", 1, id="second", schema=database.schema)
+        log.close()
+    assert logged == ["t1", "t2", "first", "second"]
+
+
+async def test_append_takes_no_tasks_for_a_node_that_has_not_seen_an_import(database, person):
+    table = TaskTable()
+    table.insert("/a", "imported")
+    begin, *_ = cut(table.machine).steps()
+    log = LogConnection(database, NEWEST)
+    async with node_over(database) as node:
+        await node.do(op.Tick())
+        before_import = node.backend._position
+        await node.do(begin)
+        await insert(person, "/a", 1, schema=database.schema)
+        await log.open()
+        log._needs_marker = False
+        portion = await inbox.Inbox(InboxAdmission(Limits())).read(log.peek, node.backend.load())
+        assert portion is not None
+        await log.append(before_import, Batch([], [], 0), portion, None)
+        log.close()
+    assert await count(person, database, "inbox") == 1
+
+
+async def test_full_store_leaves_tasks_in_the_inbox_and_refuses_more(database, person):
+    await person.execute(INSERT_MANY.format(database.schema), b"x" * 10_000, 10)
+    async with node_over(database, limits=Limits(max_stored_bytes=35_000)) as node:
+        await until(lambda: person.fetchval(f"SELECT is_full FROM {database.schema}.store"))
+        assert (len(ids_of(node)), await count(person, database, "inbox")) == (4, 6)
+        with pytest.raises(asyncpg.ConfigurationLimitExceededError, match="max_stored_bytes"):
+            await insert(person, "/a", 1, schema=database.schema)
+        finished: list[str] = []
+        while len(finished) < 10:
+            for row in (await node.do(claim("/a", limit=10))).tasks:
+                await node.do(modify(deletes=[op.Target(row.id, row.version)]))
+                finished.append(row.id)
+        assert len(set(finished)) == 10
+
+
+async def test_insert_follows_the_value_limit_of_the_nodes(database, person):
+    async with node_over(database, limits=Limits(max_value_bytes=5)):
+        sql = f"SELECT max_value_bytes = 5 FROM {database.schema}.store"
+        await until(lambda: person.fetchval(sql))
+        with pytest.raises(asyncpg.InvalidParameterValueError, match="at most 5 bytes"):
+            await insert(person, "/a", b"123456", schema=database.schema)
+
+
+@pytest.mark.parametrize(
+    ("queue", "value", "is_allowed"),
+    [
+        ("/mail/out", "1", True),
+        ("/bank/pay", "1", False),
+        ("/mail/order/ask=approval;gc=0", "true", False),
+        ("/mail/order", STEPS, False),
+        ("/shop/order/ask=approval;gc=0", "true", True),
+        ("/shop/order", STEPS, True),
+    ],
+)
+async def test_insert_checks_the_permissions_of_the_role(database, app, queue, value, is_allowed):
+    call = app.fetchval(f"SELECT {database.schema}.insert($1, $2, delay_ms => 60000)", queue, value)
+    if not is_allowed:
+        with pytest.raises(asyncpg.InsufficientPrivilegeError, match="raftq: "):
+            await call
+        return
+    id_ = await call
+    async with node_over(database) as node:
+        await node.ask(queries.Time())
+        assert ids_of(node) == [id_]
+
+
+async def test_role_with_usage_cannot_bypass_insert_or_stop_the_nodes(database, app):
+    name = database.schema
+    for sql in (
+        f"SELECT * FROM {name}.inbox",
+        f"INSERT INTO {name}.permission VALUES (current_user, '*')",
+        f"""SELECT {name}.add_to_inbox('{{"queue": "/bank"}}', 0, '', NULL, false)""",
+        f"SELECT {name}.lock_log()",
+        f"SELECT {name}.compact(0, 0)",
+        f"SELECT {name}.raise_format(9)",
+    ):
+        with pytest.raises(asyncpg.InsufficientPrivilegeError):
+            await app.execute(sql)
+    await app.execute(f"SELECT pg_advisory_lock(hashtextextended('{name}.log', 0))")
+    async with node_over(database) as node:
+        await app.execute(f"NOTIFY {name}_log, '{'9' * 7_000}'")
+        assert isinstance(await node.do(modify(inserts=[op.Insert("/a", "x")])), Modified)
+
+
+@pytest.mark.parametrize(
+    ("column", "content", "reason"),
+    [
+        ("value", b"{", "truncated"),
+        ("value", b'1},{"id":"forged","queue":"/bank/pay","value":2', "trailing"),
+        ("value", b"[" * 300 + b"]" * 300, "nested"),
+        ("value", b"1" * (2**20 + 1), "max_value_bytes"),
+        ("value", STEPS.encode(), "permission change"),
+        ("task", '{"queue": "/mail/ask=x", "id": "bad"}', "permission change"),
+        ("task", '{"queue": "/mail/a", "id": "/shop/nightly:schedule"}', "can be inserted only"),
+        ("task", '{"queue": "/mail/a", "id": "a\\u0378"}', "control character"),
+        ("task", '{"queue": "/mail/a", "id": "bad", "\\u0000": 1}', "field"),
+    ],
+    ids=lambda item: str(item)[:30],
+)
+async def test_node_rejects_what_the_api_rejects_and_keeps_the_row(
+    database: Database, person: Any, app: Any, column: str, content: bytes | str, reason: str
+) -> None:
+    """The row is changed by hand, so that the result does not depend on the checks in SQL."""
+    await insert(app, "/mail/a", 1, id="bad", schema=database.schema)
+    await person.execute(f"UPDATE {database.schema}.inbox SET {column} = $1", content)
+    await insert(app, "/mail/a", 1, id="good", schema=database.schema)
+    async with node_over(database) as node:
+        await node.ask(queries.Time())
+        assert ids_of(node) == ["good"]
+    (row,) = await person.fetch(f"SELECT * FROM {database.schema}.rejected")
+    assert (row[column], row["role"]) == (content, f"{database.schema}_app")
+    assert reason in row["reason"]
+
+
+async def test_status_warns_of_rejected_tasks_until_they_are_deleted(database, person):
+    await insert(person, "/a", 1, id="a\u0378", schema=database.schema)  # an unassigned code point
+    async with node_over(database) as node:
+        await until(lambda: node.backend.status().warnings)
+        assert f"{database.schema}.rejected" in node.backend.status().warnings[0]
+        await person.execute(f"DELETE FROM {database.schema}.rejected")
+        await until(lambda: not node.backend.status().warnings)

@@ -1,0 +1,121 @@
+"""A node leaves no session state or server processes behind, and its tables stay bounded."""
+
+import asyncpg
+import pytest
+from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.state_machine.task_table import modify
+
+from raftq_cluster.backends.postgres import snapshots
+from raftq_cluster.backends.postgres.batches import Batch
+from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.log_connection import START, LogConnection
+from raftq_cluster.config import StartError
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import queries
+from raftq_cluster.core.outcomes import Modified
+from raftq_cluster.core.rules import NEWEST
+
+pytestmark = pytest.mark.asyncio
+SESSION_STATE = """
+SELECT name FROM pg_prepared_statements UNION ALL SELECT name FROM pg_settings WHERE source = 'session'
+UNION ALL SELECT pg_listening_channels() UNION ALL SELECT name FROM pg_cursors WHERE name <> ''
+"""
+
+
+def insert(id_: str, size: int = 0) -> op.Modify:
+    return modify(inserts=[op.Insert("/a", id_, value=bytes(size), kind=op.BYTES)])
+
+
+async def test_snapshot_load_leaves_no_session_state_behind_a_pooler(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kept: list[asyncpg.Connection] = []
+
+    def keep(connection: asyncpg.Connection) -> None:
+        kept.append(connection)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncpg.Connection, "terminate", keep)
+        await snapshots.load(database._replace(listens=False), 0)
+    (connection,) = kept
+    assert await connection.fetch(SESSION_STATE) == []
+    await connection.close()
+
+
+@pytest.mark.parametrize("listens", [True, False])
+@pytest.mark.parametrize("lock", ["SELECT {0}.lock_log()", "LOCK TABLE {0}.log"])
+async def test_append_that_waits_is_ended_by_the_server(
+    database: Database, lock: str, listens: bool
+) -> None:
+    """A server process that waits does not notice that the node has closed its socket."""
+    log = LogConnection(database._replace(listens=listens), NEWEST)
+    await log.open()
+    log.database = log.database._replace(statement_s=0.1)
+    if listens:
+        await log._fetch("SET statement_timeout = 80")  # the value that ``statement_s`` gives
+    async with person_at(database) as person, person.transaction():
+        await person.execute(lock.format(database.schema))
+        with pytest.raises(asyncpg.QueryCanceledError, match="statement timeout"):
+            await log.append(START, Batch([], [], 0), None, None)
+
+
+async def test_open_names_the_process_that_holds_the_lock(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Database, "server_timeout_ms", 0)
+    async with person_at(database) as person, person.transaction():
+        await person.execute(f"SELECT {database.schema}.lock_log()")
+        with pytest.raises(StartError, match=f"process {person.get_server_pid()} holds the lock"):
+            await LogConnection(database, NEWEST).open()
+
+
+async def test_log_is_bounded_in_bytes_while_the_queue_is_empty(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshots, "REPLAY_S", float("inf"))
+    monkeypatch.setattr(snapshots, "LOG_BYTES", 300_000)
+    monkeypatch.setattr(snapshots, "BYTES_KEPT", 200_000)
+    size = f"SELECT sum(octet_length(entry)) FROM {database.schema}.log"
+    async with node_over(database) as node, person_at(database) as person:
+        for number in range(20):
+            await node.do(insert(f"t{number}", 100_000))
+            await node.do(modify(deletes=[op.Target(f"t{number}", 0)]))
+            await until(lambda: node.backend._snapshots._task is None)
+            assert await person.fetchval(size) < 650_000
+
+
+async def test_snapshot_is_written_and_loaded_in_bounded_parts(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshots, "MAX_PART_BYTES", 25_000)
+    monkeypatch.setattr(snapshots, "ENTRIES_KEPT", 0)
+    parts = f"SELECT count(DISTINCT index), count(*), max(octet_length(records)) FROM {database.schema}.snapshot"
+    async with node_over(database) as node, person_at(database) as person:
+        await node.run(*[insert(f"t{number}", 10_000) for number in range(50)])
+        for _ in range(2):  # the second snapshot replaces the first
+            node.backend._snapshots.note_applied(1e9, 0)
+            await node.do(op.Tick())
+            await until(lambda: node.backend._snapshots._task is None)
+        indexes, count, largest = await person.fetchrow(parts)
+    assert (indexes, count >= 25, largest <= 25_000) == (1, True, True)
+    async with node_over(database) as late:
+        assert len(await late.ask(queries.Tasks("/a", "", (), 99, omit_values=True))) == 50
+
+
+async def test_running_node_accepts_a_server_with_another_identity(database: Database) -> None:
+    """After pg_upgrade or a restore, the last entry is from a server with any system identifier and timeline."""
+    async with node_over(database) as node, person_at(database) as person:
+        await node.do(insert("before"))
+        await person.execute(f"UPDATE {database.schema}.log SET server = '1/00000009/1', epoch = 1")
+        assert isinstance(await node.do(insert("after")), Modified)
+        assert len(await node.ask(queries.Tasks("/a", "", (), 9, omit_values=True))) == 2
+
+
+async def test_status_names_the_cause_of_an_outage(database: Database) -> None:
+    async with node_over(database) as node, person_at(database) as person:
+        await node.do(insert("x"))
+        await person.execute(f"UPDATE {database.schema}.log SET epoch = epoch - 1")
+        await until(lambda: "another server has taken over" in node.backend.status().outage)
+        await person.execute(f"UPDATE {database.schema}.log SET epoch = epoch + 1")
+        await until(lambda: node.backend.status().ready)
+        assert node.backend.status().outage == ""
