@@ -20,6 +20,7 @@ from tests.chaos.networks.api import Network
 from tests.chaos.networks.namespaces import Namespaces
 from tests.chaos.networks.proxies import Proxies
 from tests.chaos.options import Options, arguments
+from tests.chaos.postgres import PostgresRun
 from tests.chaos.rounds import Result, Round
 from tests.checkers.history import HARNESS_ERROR
 
@@ -60,6 +61,10 @@ class Run:
     async def _run(self) -> None:
         options = self._options
         self._folder.mkdir(parents=True, exist_ok=True)
+        if options.backend == "postgres":
+            self.network_name = "PostgreSQL"
+            await PostgresRun(options, self._folder, self.results, say).run()
+            return
         places = [f"n{n + 1}" for n in range(options.nodes)] + [f"s{n + 1}" for n in range(SPARES)]
         network = await self._network(places)
         self.network_name = network.name
@@ -156,7 +161,7 @@ def main() -> int:
     else:
         say(f"\nlogs, histories and data directories are in {folder}")
         say(f"repeat the run: {options.command()}")
-        if run.results[-1].broken and run.results[-1].number:
+        if run.results[-1].broken and run.results[-1].number and options.backend == "raft":
             say(f"repeat only the last round: {options.command(run.results[-1].number)}")
     for line in report.conclusion(run.results):
         say(line)

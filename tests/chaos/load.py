@@ -20,6 +20,7 @@ from tests.checkers.evidence import evidence
 from tests.checkers.history import DONE, HARNESS_ERROR, History
 from tests.checkers.queues import MAX_RUNNING, above_limit
 from tests.checkers.violations import violations
+from tests.clients.client import Client
 from tests.clients.kinds import LIMITED, NUMBERED, QUEUES
 from tests.clients.pool import DIALECTS, client_pool
 from tests.clients.speaking import Address
@@ -62,6 +63,10 @@ class Load:
         self._is_whole = every == 1
         self._clients = client_pool(self, address, lambda name: Random(f"{seed}/{name}"))[::every]
         self._work: list[asyncio.Task[None]] = []
+
+    def add_client(self, client: Client) -> None:
+        """Add a client to the usual ones. Call this before ``begin``."""
+        self._clients.append(client)
 
     def count(self, dialect: str, verb: str, outcome: str) -> None:
         """See ``Surroundings``."""

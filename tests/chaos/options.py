@@ -52,6 +52,20 @@ FAULT_GROUPS: Final = {
         "replace": "add a new node, and remove an old one",
     },
 }
+POSTGRES_FAULT_GROUPS: Final = {
+    "connections": {
+        "cut_connections": "reset all connections to the database several times",
+        "blackhole": "drop the data of all open connections for 9 seconds",
+        "terminate": "end server processes with pg_terminate_backend",
+        "restart_pooler": "kill PgBouncer with SIGKILL, and restart it",
+    },
+    "servers": {
+        "crash_primary": "stop the primary without a checkpoint, and restart it",
+        "stop_standby": "stop the synchronous standby for up to 9 seconds",
+        "promote": "destroy the primary, promote the standby, and add a new one",
+        "kill_node": "kill a node with SIGKILL, and restart it",
+    },
+}
 
 _DESCRIPTION: Final = f"""\
 Start a cluster of real raftqd processes on this machine, inject faults while
@@ -65,6 +79,10 @@ and a verdict.
 You need Linux. As root, each node runs in its own network namespace, and
 missing tools (iproute2, nftables) are installed with apt. Otherwise, faults of
 the network are injected by TCP proxies on loopback, and disk_full is left out.
+
+With --backend postgres, the nodes use a PostgreSQL primary with a synchronous
+standby, partly through PgBouncer, and further clients insert by SQL. Faults
+come one at a time. Missing programs are fetched with apt.
 """
 _EXIT_CODES: Final = """\
 exit codes:
@@ -93,6 +111,12 @@ class Options(NamedTuple):
     keep: bool = False
     out: str = ""
     alone: bool = False  # one fault at a time
+    backend: str = "raft"
+
+    @property
+    def fault_groups(self) -> dict[str, dict[str, str]]:
+        """The faults that apply to the backend."""
+        return POSTGRES_FAULT_GROUPS if self.backend == "postgres" else FAULT_GROUPS
 
     @property
     def rounds(self) -> int:
@@ -101,14 +125,16 @@ class Options(NamedTuple):
 
     def fault_names(self) -> list[str]:
         """Return the selected faults, with each group replaced by its members."""
-        given = [name for name in self.faults or FAULT_GROUPS if name != NO_FAULTS]
-        names = (fault for name in given for fault in FAULT_GROUPS.get(name, (name,)))
+        given = [name for name in self.faults or self.fault_groups if name != NO_FAULTS]
+        names = (fault for name in given for fault in self.fault_groups.get(name, (name,)))
         return list(dict.fromkeys(names))
 
     def command(self, number: int = 0) -> str:
         """Return the command that repeats the schedule of the run, or of one round."""
         parts = [f"scripts/chaos --seed {self.seed} --nodes {self.nodes}",
                  f"--minutes {self.minutes:g}"]  # fmt: skip
+        if self.backend != "raft":
+            parts.append(f"--backend {self.backend}")
         if self.faults:
             parts.append(f"--faults {','.join(self.faults)}")
         if self.proxies:
@@ -123,9 +149,11 @@ class Options(NamedTuple):
 
 
 def _fault_help() -> str:
-    lines = ["faults, by group:"]
-    for group, faults in FAULT_GROUPS.items():
-        lines += [f"  {group}", *(f"    {name:17}{effect}" for name, effect in faults.items())]
+    lines = []
+    for title, groups in (("", FAULT_GROUPS), (" with --backend postgres", POSTGRES_FAULT_GROUPS)):
+        lines.append(f"faults{title}, by group:")
+        for group, faults in groups.items():
+            lines += [f"  {group}", *(f"    {name:17}{effect}" for name, effect in faults.items())]
     return "\n".join(lines)
 
 
@@ -135,6 +163,8 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
     add = parser.add_argument
+    add("--backend", default="raft", choices=("raft", "postgres"),
+        help="where the nodes keep the log (default raft)")  # fmt: skip
     add("--nodes", type=int, default=3, choices=(3, 5), help="size of the cluster (default 3)")
     add("--minutes", type=float, default=1.0, help="how long to inject faults (default 1)")
     add("--faults", default="", metavar="A,B",
@@ -160,10 +190,14 @@ def arguments() -> Options:
         parser.error("--minutes must be a positive number")
     names = tuple(name for name in given.faults.split(",") if name)
     options = Options(given.seed, given.nodes, given.minutes, names, given.proxies, given.mutant,
-                      given.round, given.keep, given.out, given.alone)  # fmt: skip
+                      given.round, given.keep, given.out, given.alone, given.backend)  # fmt: skip
+    if given.backend == "postgres" and (
+        given.alone or given.proxies or given.mutant or given.round
+    ):
+        parser.error("--alone, --proxies, --mutant and --round need --backend raft")
     if not 0 <= options.only <= options.rounds:
         parser.error(f"--round: {given.minutes:g} minutes have rounds 1 to {options.rounds}")
-    if unknown := set(options.fault_names()).difference(*FAULT_GROUPS.values()):
+    if unknown := set(options.fault_names()).difference(*options.fault_groups.values()):
         parser.error(f"unknown fault {', '.join(sorted(unknown))}; --help lists all faults")
     return options
 

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Collection
 
-from tests.checkers.history import DONE, REFUSED, History
+from tests.checkers.history import DONE, REFUSED, SQL_INSERT, History
 from tests.checkers.queues import links_of
 from tests.checkers.tasks import deleted, is_made, made
 from tests.clients.text import Numbered
@@ -30,6 +30,7 @@ def evidence(history: History, limited_queue: str, undecided: Collection[str]) -
             counts["leases"] += 1
             counts["dependent tasks"] += row.id in dependents
             counts["limited claims"] += row.queue == limited_queue and call.attempts <= 1
+    counts["acknowledged inserts"] += sum(len(call.tags) for call in history.done(SQL_INSERT))
     for name, steps in (*history.registers.items(), *history.small_queues.items()):
         counts["ordered operations"] += 0 if name in undecided else len(steps)
     return +counts

@@ -8,6 +8,7 @@ from raftq_cluster.core.outcomes import TaskRow
 DONE: Final = "done"  # the machine has answered, be it with a refusal
 REFUSED: Final = "refused"  # certainly not done
 UNKNOWN: Final = "unknown"
+SQL_INSERT: Final = "insert"  # the kind of a call of ``raftq.insert``; its outcome is the ids
 # The prefix of a finding that is a failure of the test itself, not a violation of a guarantee.
 HARNESS_ERROR: Final = "harness error: "
 

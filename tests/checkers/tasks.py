@@ -18,7 +18,7 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
     Transacted,
 )
-from tests.checkers.history import DONE, REFUSED, UNKNOWN, Call, History
+from tests.checkers.history import DONE, REFUSED, SQL_INSERT, UNKNOWN, Call, History
 from tests.clients import values
 
 NS_PER_MS: Final = 1_000_000
@@ -85,6 +85,10 @@ def _lost(history: History, gone: set[str]) -> Iterator[str]:
         ):
             if row.id not in there:
                 yield f"lost: {tag} ({row.id}) was acknowledged at entry {call.index} and is gone"
+    for call in history.done(SQL_INSERT):
+        for tag, id_ in zip(call.tags, call.outcome, strict=True):
+            if id_ not in there:
+                yield f"lost: {tag} ({id_}) was committed by SQL and is gone"
 
 
 def is_of_a_group(row: TaskRow) -> bool:

@@ -1,0 +1,227 @@
+"""``scripts/chaos --backend postgres``: nodes on a primary with a synchronous standby, under one fault at a time.
+
+All connections go through a proxy, which plays the virtual address that a failover tool moves to the new primary. The
+last node and one of the SQL clients connect through PgBouncer.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+import asyncpg
+
+from raftq_cluster.backends.postgres import schema
+from tests.chaos import records
+from tests.chaos.availability import Span, gaps
+from tests.chaos.load import Load
+from tests.chaos.networks.api import HTTP
+from tests.chaos.options import Options
+from tests.chaos.rounds import Result
+from tests.checkers.history import DONE
+from tests.clients.sql import SqlProducer
+from tests.clients.text import V1Text
+from tests.support.postgres.cutting_proxy import CuttingProxy
+from tests.support.postgres.pooler import Pooler
+from tests.support.postgres.server import FAST, PostgresServer
+from tests.support.processes.node import NodeProcess
+
+RECOVERY_S: Final = 90.0  # from the end of a fault until the standby streams and every node writes
+_SETTINGS: Final = {**FAST, "synchronous_standby_names": "*", "wal_keep_size": "256MB"}
+_HAS_CAUGHT_UP: Final = """
+SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync' AND state = 'streaming' AND flush_lsn >= $1::text::pg_lsn
+"""
+_TERMINATE: Final = """
+SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
+WHERE backend_type = 'client backend' AND pid <> pg_backend_pid() AND (state <> 'idle' OR random() < 0.1)
+"""
+
+
+async def _query(server: PostgresServer, sql: str, *values: Any) -> Any:
+    connection = await asyncpg.connect(server.dsn)
+    try:
+        return await connection.fetchval(sql, *values)
+    finally:
+        connection.terminate()
+
+
+class Deployment:
+    """The servers, the pooler and the nodes. Each fault is a method with its name, and heals itself."""
+
+    def __init__(self, folder: Path, proxy: CuttingProxy, node_count: int) -> None:
+        self.primary, self.standby = PostgresServer(dict(FAST)), PostgresServer(dict(_SETTINGS))
+        self.proxy = proxy
+        self.pooler = Pooler(folder, proxy.port)
+        self.dsn = f"postgresql://raftq@127.0.0.1:{proxy.port}/postgres"
+        self.node_starts = 0
+        self.nodes: dict[str, NodeProcess] = {}
+        for number in range(1, node_count + 1):
+            route = (self.pooler.dsn, "--postgres-poll") if number == node_count else (self.dsn,)
+            flags = ("--backend", "postgres", "--node-id", f"n{number}", "--postgres-dsn", *route)
+            self.nodes[f"n{number}"] = NodeProcess(folder / f"n{number}", *flags)
+
+    def address(self, node: str, door: str) -> tuple[str, int]:
+        return self.nodes[node].http if door == HTTP else self.nodes[node].text
+
+    async def start(self) -> None:
+        """Start everything. Blocking calls run in threads, because the proxy needs the event loop."""
+        await asyncio.to_thread(self.primary.start)
+        connection = await asyncpg.connect(self.primary.dsn)
+        await schema.migrate(connection, "raftq", init=True)
+        await connection.close()
+        self.primary.settings = dict(_SETTINGS)
+        await asyncio.to_thread(self.primary.stop)
+        await asyncio.to_thread(self.primary.start)
+        await self._add_standby()
+        await asyncio.to_thread(self.pooler.start)
+        for node in self.nodes.values():
+            await self._start_node(node)
+
+    def close(self) -> None:
+        for node in self.nodes.values():
+            node.kill()
+        self.pooler.kill()
+        self.standby.remove()
+        self.primary.remove()
+
+    async def _start_node(self, node: NodeProcess) -> None:
+        await asyncio.to_thread(node.start)
+        self.node_starts += 1
+
+    async def _add_standby(self) -> None:
+        """Point the proxy at the primary, and make the standby a copy of it."""
+        self.proxy.server_port = self.primary.port
+        copy = ("--pgdata", str(self.standby.folder / "data"), "--write-recovery-conf")
+        options = ("--checkpoint=fast", "--no-sync", "--dbname", self.primary.dsn)
+        await asyncio.to_thread(self.standby.run, "pg_basebackup", *copy, *options)
+        await asyncio.to_thread(self.standby.start)
+
+    async def recover(self) -> None:
+        """Wait until the standby has all that the primary has now, and every node has acknowledged a write."""
+        position = await _query(self.primary, "SELECT pg_current_wal_flush_lsn()::text")
+        while not await _query(self.primary, _HAS_CAUGHT_UP, position):
+            await asyncio.sleep(0.2)
+        speaker, request = V1Text(self.address), {"keys": ["probe"]}
+        for name in self.nodes:
+            while (await speaker.call(name, "forget", request)).status != DONE:
+                await asyncio.sleep(0.2)
+        await speaker.close()
+
+    # --- the faults -----------------------------------------------------------------------------
+
+    async def cut_connections(self, chance: Random) -> None:
+        for _ in range(5):
+            self.proxy.hang_up()
+            await asyncio.sleep(chance.random())
+
+    async def blackhole(self, _chance: Random) -> None:
+        self.proxy.fall_silent()
+        await asyncio.sleep(9)
+        self.proxy.hang_up()  # TCP keepalive would end PgBouncer's connections, but much later
+
+    async def terminate(self, chance: Random) -> None:
+        for _ in range(30):
+            await _query(self.primary, _TERMINATE)
+            await asyncio.sleep(0.1 * chance.random())
+
+    async def restart_pooler(self, chance: Random) -> None:
+        self.pooler.kill()
+        await asyncio.sleep(2 * chance.random())
+        await asyncio.to_thread(self.pooler.start)
+
+    async def crash_primary(self, _chance: Random) -> None:
+        await asyncio.to_thread(self.primary.crash)
+        await asyncio.to_thread(self.primary.start)
+
+    async def stop_standby(self, chance: Random) -> None:
+        await asyncio.to_thread(self.standby.crash)
+        await asyncio.sleep(chance.choice((1, 9)))
+        await asyncio.to_thread(self.standby.start)
+
+    async def promote(self, _chance: Random) -> None:
+        await asyncio.to_thread(self.primary.remove)
+        self.primary, self.standby = self.standby, PostgresServer(dict(_SETTINGS))
+        self.proxy.server_port = self.primary.port  # for a moment, clients reach a standby
+        assert await _query(self.primary, "SELECT pg_promote(true, 60)")
+        await self._add_standby()
+
+    async def kill_node(self, chance: Random) -> None:
+        node = chance.choice(list(self.nodes.values()))
+        node.kill()
+        await asyncio.sleep(chance.random())
+        await self._start_node(node)
+
+
+class PostgresRun:
+    """The rounds of one run. Each appends its result to ``results``."""
+
+    def __init__(
+        self, options: Options, folder: Path, results: list[Result], say: Callable[[str], None]
+    ) -> None:
+        self._options, self._folder, self._results, self._say = options, folder, results, say
+
+    async def run(self) -> None:
+        """Run all rounds, up to the first with a finding."""
+        options, chance = self._options, Random(self._options.seed)
+        names = options.fault_names()
+        # The faults follow each other in shuffled cycles, so that a short run has as many kinds as possible.
+        schedule = [name for _ in range(10_000) for name in chance.sample(names, len(names))]
+        async with CuttingProxy(0) as proxy:
+            deployment = Deployment(self._folder, proxy, options.nodes)
+            try:
+                await deployment.start()
+                for number in range(1, options.rounds + 1):
+                    if not any(result.broken for result in self._results):
+                        self._say(f"round {number} of {options.rounds}")
+                        await self._round(number, deployment, schedule, chance)
+                self._results[0].counts["node starts"] = deployment.node_starts
+            finally:
+                deployment.close()
+
+    async def _round(
+        self, number: int, deployment: Deployment, schedule: list[str], chance: Random
+    ) -> None:
+        seed = f"{self._options.seed}/{number}"
+        load = Load(f"/chaos/{seed}/", lambda: list(deployment.nodes), deployment.address, seed)
+        for name, dsn in (("sql1", deployment.dsn), ("sql2", deployment.pooler.dsn)):
+            load.add_client(SqlProducer(load, name, Random(f"{seed}/{name}"), dsn))
+        result, spans = Result(number, load.broken, attempts=load.attempts), list[Span]()
+        self._results.append(result)
+        await load.begin()
+        end_s = time.monotonic() + self._options.minutes * 60 / self._options.rounds
+        while time.monotonic() < end_s and not result.broken:
+            await asyncio.sleep(1 + chance.random())
+            if schedule:
+                name, began_ns = schedule.pop(), time.monotonic_ns()
+                await self._inject(name, deployment, chance, result)
+                spans.append(Span(began_ns, time.monotonic_ns(), name))
+        await load.finish()
+        await load.check()
+        result.counts.update(load.evidence())
+        result.counts["state comparisons"] = 1  # ``check`` compares the listings of all nodes
+        result.counts["undecided"] = len(load.undecided)
+        result.gaps = list(gaps(load.history, spans))
+        if result.broken:
+            records.write(load.history, self._folder / f"history-{number}.jsonl")
+
+    async def _inject(
+        self, name: str, deployment: Deployment, chance: Random, result: Result
+    ) -> None:
+        self._say(f"  fault: {name}")
+        await getattr(deployment, name)(chance)
+        result.faults[name] += 1
+        healed_s, is_recovered = time.monotonic(), False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RECOVERY_S):
+                await deployment.recover()
+                is_recovered = True
+        result.healed_s = max(result.healed_s, time.monotonic() - healed_s)
+        result.counts["recoveries"] += is_recovered
+        for id_, node in deployment.nodes.items():
+            if not node.is_running:
+                result.broken.append(f"node crashed: {id_} after {name}: {node.logs()[-500:]}")
+        if not is_recovered:
+            result.broken.append(f"no progress: not all nodes write {RECOVERY_S:g} s after {name}")

@@ -1,0 +1,219 @@
+"""What operators do to a database, with real programs and volumes. ``scripts/e2e postgres`` runs this file; CI does not."""
+
+import asyncio
+import os
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import asyncpg
+import pytest
+from tests.support.in_process.backend_subjects import Subject
+from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.pooler import Pooler
+from tests.support.postgres.server import FAST, PostgresServer, find_binaries
+from tests.support.postgres.standby import PostgresPair
+from tests.support.processes.node import NodeProcess, run_raftq, run_raftqd
+from tests.support.state_machine.task_table import claim, modify
+
+from raftq_cluster.backends.postgres import snapshots
+from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import queries
+from raftq_cluster.core.outcomes import Modified
+
+pytestmark = pytest.mark.asyncio
+SCALE: Final = float(os.environ.get("RAFTQ_TEST_SCALE", "1"))
+_CLIENTS: Final = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'"
+_SESSION_STATE: Final = """
+SELECT name FROM pg_prepared_statements UNION ALL SELECT pg_listening_channels()
+UNION ALL SELECT name FROM pg_settings WHERE source = 'session' AND setting <> reset_val
+    AND name NOT IN ('application_name', 'client_encoding')  -- PgBouncer sets these for each client
+"""
+_WITHOUT_IDENTITY: Final = """
+CREATE ROLE node LOGIN; GRANT CREATE ON DATABASE postgres TO node;
+REVOKE EXECUTE ON FUNCTION pg_control_system() FROM public
+"""
+_BACKFILL: Final = """
+SELECT count(raftq.insert('/backfill', json_build_object('user', n, 'text', repeat('x', 200))))
+FROM generate_series(1, $1) n
+"""
+
+
+@pytest.fixture
+def server() -> Iterator[PostgresServer]:
+    yield from running_server()
+
+
+@pytest.fixture
+def other_server() -> Iterator[PostgresServer]:
+    yield from running_server()
+
+
+def running_server() -> Iterator[PostgresServer]:
+    server = PostgresServer(dict(FAST))
+    try:
+        yield server.start()
+    finally:
+        server.remove()
+
+
+def init(dsn: str, folder: Path) -> Database:
+    assert run_raftqd("pg", "init", "--postgres-dsn", dsn, cwd=folder).returncode == 0
+    return Database(dsn)
+
+
+async def execute(dsn: str, sql: str, *values: Any) -> None:
+    async with person_at(Database(dsn)) as person:
+        await person.execute(sql, *values)
+
+
+def insert(id_: str, value: bytes = b"") -> op.Modify:
+    return modify(inserts=[op.Insert("/a", id_, value=value, kind=op.BYTES)])
+
+
+async def finish_all(node: Subject, queue: str) -> list[str]:
+    """Claim and delete up to 20 times, and return the ids."""
+    ids = []
+    for _ in range(20):
+        for row in (await node.do(claim(queue))).tasks:
+            await node.do(modify(deletes=[op.Target(row.id, row.version)]))
+            ids.append(row.id)
+    return ids
+
+
+async def test_node_restarts_behind_pgbouncer_and_leaves_no_session_state(server, tmp_path):
+    pooler = Pooler(tmp_path, server.port, size=1)  # so that all clients share one session
+    pooler.start()
+    try:
+        init(pooler.dsn, tmp_path)
+        flags = ("--backend", "postgres", "--postgres-dsn", pooler.dsn, "--postgres-poll")
+        for _ in range(4):
+            with NodeProcess(tmp_path / "node", *flags) as node:
+                assert (
+                    run_raftq("--url", node.http_url, "put", "/a", "1", cwd=tmp_path).returncode
+                    == 0
+                )
+                assert node.stop() == 0
+        connection = await asyncpg.connect(pooler.dsn, statement_cache_size=0)
+        assert await connection.fetch(_SESSION_STATE) == []
+        await connection.close()
+    finally:
+        pooler.kill()
+
+
+async def test_restore_without_system_identifier_delivers_each_task_once(
+    server, other_server, tmp_path
+):
+    for each in (server, other_server):
+        await execute(each.dsn, _WITHOUT_IDENTITY)
+    old, new = (each.dsn.replace("raftq@", "node@") for each in (server, other_server))
+    await execute(
+        old, "DO $$ BEGIN FOR n IN 1..20000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$"
+    )
+    async with node_over(init(old, tmp_path)) as node:
+        await execute(old, "SELECT raftq.insert('/pay', '1', 'finished')")
+        assert await finish_all(node, "/pay") == ["finished"]
+    await execute(old, "SELECT raftq.insert('/pay', '1', 'waiting')")
+    dump = str(server.folder / "dump")
+    server.run("pg_dump", "--format=custom", "--schema=raftq", "--file", dump, old)
+    server.run("pg_restore", "--exit-on-error", "--dbname", new, dump)
+    async with node_over(Database(new)) as node:
+        assert await finish_all(node, "/pay") == ["waiting"]
+        await execute(new, "SELECT raftq.insert('/pay', '1', 'new')")
+        assert await finish_all(node, "/pay") == ["new"]
+
+
+async def test_large_transaction_arrives_while_other_clients_continue(server, tmp_path):
+    count, database = int(1_000_000 * SCALE), init(server.dsn, tmp_path)
+    async with node_over(database) as node, person_at(database) as old, old.transaction():
+        await old.execute("SELECT txid_current()")  # keeps the deleted rows from being removed
+        inserting = asyncio.create_task(execute(server.dsn, _BACKFILL, count))
+        others, slowest_s, began_s = 0, 0.0, time.monotonic()
+        while node.backend.load().tasks < count + others:
+            asked_s = time.monotonic()
+            assert isinstance(await node.do(insert(f"t{others}")), Modified)
+            others, slowest_s = others + 1, max(slowest_s, time.monotonic() - asked_s)
+            await asyncio.sleep(0.05)
+        await inserting
+        (backfill,) = await node.ask(queries.Queues((), ("/backfill",), 1))
+        assert backfill.tasks == count
+    seconds = time.monotonic() - began_s
+    sys.stdout.write(
+        f"{count} tasks in {seconds:.0f} s; slowest of {others} others: {slowest_s:.2f} s\n"
+    )
+
+
+async def test_log_stays_small_while_large_tasks_pass_through(server, tmp_path):
+    database, value, largest = init(server.dsn, tmp_path), os.urandom(900_000), 0
+    async with node_over(database) as node, person_at(database) as person:
+        for number in range(max(200, int(1_500 * SCALE))):
+            await node.do(insert(f"t{number}", value))
+            await node.do(modify(deletes=[op.Target(f"t{number}", 0)]))
+            largest = max(
+                largest, await person.fetchval("SELECT sum(octet_length(entry)) FROM raftq.log")
+            )
+    sys.stdout.write(f"the log had at most {largest >> 20} MiB\n")
+    assert largest < 2 * snapshots.LOG_BYTES + snapshots.BYTES_KEPT
+
+
+async def test_lost_standby_leaks_no_connections_and_is_named(tmp_path):
+    async with (
+        PostgresPair(is_synchronous=True) as pair,
+        node_over(pair.place) as node,
+        person_at(pair.place) as person,
+    ):
+        assert isinstance(await node.do(insert("before")), Modified)
+        pair.cut_off()
+        assert (await node.do(insert("unknown"))).code == "outcome_unknown"
+        await until(lambda: "synchronous standby" in node.backend.status().outage)
+        for number in range(30):
+            assert (await node.do(insert(f"t{number}"))).code == "unavailable"
+            assert not node.backend.status().ready
+            assert await person.fetchval(_CLIENTS) <= 5
+            await asyncio.sleep(1)
+        pair.proxy.refuses = False
+        await until(lambda: node.backend.status().ready)
+        assert sorted(await finish_all(node, "/a")) == ["before", "unknown"]
+
+
+async def test_running_node_continues_after_promotion_and_pg_upgrade(other_server):
+    async with PostgresPair(is_synchronous=False) as pair:
+        pair.primary.kill()
+        await pair.promote()
+        old, new, dsn = pair.standby, other_server, pair.standby.dsn
+        async with node_over(Database(dsn)) as node:
+            assert isinstance(await node.do(insert("before")), Modified)
+            await execute(dsn, "SELECT raftq.insert('/a', '1', 'by-sql')")
+            old.stop()
+            new.stop()
+            binaries = str(find_binaries())
+            new.run(
+                "pg_upgrade", "--username=raftq", "--no-sync", "-b", binaries, "-B", binaries,
+                "-d", str(old.folder / "data"), "-D", str(new.folder / "data"),
+            )  # fmt: skip
+            new.port = old.port
+            new.start()
+            await node.backend.refresh()
+            await until(lambda: node.backend.status().ready)
+            await execute(dsn, "SELECT raftq.insert('/a', '1', 'after')")
+            assert sorted(await finish_all(node, "/a")) == ["after", "before", "by-sql"]
+
+
+async def test_check_says_that_the_database_is_read_only(server, tmp_path):
+    init(server.dsn, tmp_path)
+    with NodeProcess(
+        tmp_path / "node", "--backend", "postgres", "--postgres-dsn", server.dsn
+    ) as node:
+        server.stop()
+        server.settings["default_transaction_read_only"] = "on"
+        server.start()
+
+        def is_named() -> bool:
+            return (
+                "accepts writes" in run_raftq("--url", node.http_url, "check", cwd=tmp_path).stdout
+            )
+
+        await until(is_named)
