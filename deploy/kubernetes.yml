@@ -1,4 +1,4 @@
-# Three nodes, each with a volume of its own. docs/deploying.md#kubernetes says how to make the secrets "raftq" and "raftq-client".
+# Three nodes, each with a volume of its own. docs/deploying.md#kubernetes says how to make the Secret "raftq".
 #
 #   kubectl apply --filename deploy/kubernetes.yml
 #   kubectl exec raftq-0 -- raftq cluster
@@ -111,15 +111,15 @@ spec:
             - name: RAFTQ_JOIN
               value: raftq-0.raftq-nodes:7678,raftq-1.raftq-nodes:7678,raftq-2.raftq-nodes:7678
             - {name: RAFTQ_PEER_CA, value: /secrets/ca.pem}
-            - {name: RAFTQ_PEER_CERT, value: "/secrets/$(RAFTQ_NODE_ID).pem"}
-            - {name: RAFTQ_PEER_KEY, value: "/secrets/$(RAFTQ_NODE_ID).key"}
-            - {name: RAFTQ_TLS_CERT, value: "/secrets/$(RAFTQ_NODE_ID).pem"}
-            - {name: RAFTQ_TLS_KEY, value: "/secrets/$(RAFTQ_NODE_ID).key"}
+            - {name: RAFTQ_PEER_CERT, value: /node/node.pem}
+            - {name: RAFTQ_PEER_KEY, value: /node/node.key}
+            - {name: RAFTQ_TLS_CERT, value: /node/node.pem}
+            - {name: RAFTQ_TLS_KEY, value: /node/node.key}
             - {name: RAFTQ_TOKENS, value: /secrets/tokens.toml}
-            # For the command raftq in this container.
+            # For the command raftq in this container. Its token has no permissions.
             - {name: RAFTQ_URL, value: "raftqs://127.0.0.1:7979"}
-            - {name: RAFTQ_CA, value: /client/ca.pem}
-            - {name: RAFTQ_TOKEN_FILE, value: /client/admin.token}
+            - {name: RAFTQ_CA, value: /secrets/ca.pem}
+            - {name: RAFTQ_TOKEN_FILE, value: /secrets/node.token}
           resources:
             requests: {"cpu":"500m","memory":"512Mi"}
             limits: {"memory":"2Gi"} # tasks can take a quarter of the memory
@@ -142,12 +142,17 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftq}
             - {name: secrets, mountPath: /secrets, readOnly: true}
-            - {name: client, mountPath: /client, readOnly: true}
+            # Only this pod's key, so that a ban locks a stolen pod out. Kubernetes does not update such a mount.
+            - {name: nodes, mountPath: /node/node.pem, subPathExpr: "$(RAFTQ_NODE_ID).pem", readOnly: true}
+            - {name: nodes, mountPath: /node/node.key, subPathExpr: "$(RAFTQ_NODE_ID).key", readOnly: true}
       volumes:
         - name: secrets
+          secret:
+            secretName: raftq
+            defaultMode: 0440
+            items: [{key: ca.pem, path: ca.pem}, {key: tokens.toml, path: tokens.toml}, {key: node.token, path: node.token}]
+        - name: nodes
           secret: {secretName: raftq, defaultMode: 0440}
-        - name: client
-          secret: {secretName: raftq-client, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -116,6 +116,8 @@ class Node:
         async with AsyncExitStack() as stack:
             self._read_files()
             service = Service(self._make_backend(), _limits(self._settings))
+            if self._settings.backend == "raft":  # in a container, only this folder is writable
+                service.temporary_folder = Path(self._settings.data_dir)
             stack.push_async_callback(self._stop_service, service)
             if await self._start(service):
                 await self._serve(service, stack, on_ready)

@@ -2,9 +2,8 @@
 image: raftq:0.1.0 # docker build --tag YOUR_REGISTRY/raftq:0.1.0 .
 nodes: 3 # 3 tolerate one failure, 5 tolerate two; up to 5 have certificates
 
-# Secrets that you create: the files of the nodes, and what the raftq command in the pods needs.
+# The Secret that you create, with the files of all nodes. A pod mounts only its own key from it.
 secret: raftq
-clientSecret: raftq-client
 
 storage:
   size: 10Gi
@@ -31,4 +30,4 @@ metrics: # for the Prometheus operator
   podMonitor: false
   rules: false # the alerts of alerts.yml
   labels: {} # by which your Prometheus selects monitors and rules
-  tokenSecret: {name: raftq-client, key: admin.token} # a token with read:* is enough
+  tokenSecret: {name: raftq-metrics, key: metrics.token} # a token with read:* only

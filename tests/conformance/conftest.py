@@ -26,6 +26,7 @@ _METRICS = "metrics are those of the shard that is asked"
 _INDEX = "each shard has its own log index"
 OF_ONE_SHARD = {
     "test_backup_is_complete_and_importable": _FILES,
+    "test_import_replace_deletes_nothing_until_file_is_verified": _FILES,
     "test_import_accepts_same_idempotency_key_of_two_tokens": _FILES,
     "test_import_accepts_spent_rate_tokens_of_group": _FILES,
     "test_backup_disconnects_stalled_reader": _FILES,

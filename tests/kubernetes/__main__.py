@@ -35,7 +35,8 @@ CYCLES: Final = 30
 KUBECTL: Final = """#!/usr/bin/env bash
 [[ $1 == exec ]] || exec {program} "$@"
 pod=$2
-shift 3
+while [[ $1 != -- ]]; do shift; done
+shift
 exec bash {pods}/"$pod" "$@"
 """
 
@@ -152,20 +153,28 @@ def shrink_to_three(operator: Operator, machines: Machines, load: SteadyLoad) ->
 
 def renew_certificates(operator: Operator, load: SteadyLoad) -> None:
     """What is no longer in the folder must not stay in the secret."""
-    address = pods()["raftq-0"]["status"]["podIP"], 7677
-    before = ssl.get_server_certificate(address)
+
+    def certificate() -> str:
+        """Return that of the pod that restarts last; "" while it is down."""
+        try:
+            return ssl.get_server_certificate(
+                (pods()["raftq-0"]["status"]["podIP"], 7677), timeout=5
+            )
+        except (KeyError, OSError):
+            return ""
+
+    before = certificate()
     operator.run("rm -r nodes raftq-certs/raftq-4.*")
     operator.run("raftq cert dev raftq-0=raftq-0.raftq-nodes,raftq-0.raftq-nodes.default.svc,raftq")
     operator.run(
-        "mkdir nodes; cp raftq-certs/raftq-* raftq-certs/ca.pem raftq-certs/tokens.toml nodes"
+        "mkdir nodes; cp raftq-certs/raftq-* raftq-certs/{ca.pem,tokens.toml,node.token} nodes"
     )
     operator.follow("**Renew certificates, or add a token.**")
     secret = ask("GET", "/api/v1/namespaces/default/secrets/raftq")["data"]
     assert "raftq-3.pem" in secret
     assert "raftq-4.pem" not in secret
-    until(
-        lambda: ssl.get_server_certificate(address) != before, "the node uses its new certificate"
-    )
+    operator.run("kubectl rollout status statefulset/raftq")
+    until(lambda: certificate() not in ("", before), "the node uses its new certificate")
     load.more(CYCLES)
     say("nodes take new certificates, and old files leave the secret")
 

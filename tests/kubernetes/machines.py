@@ -166,7 +166,7 @@ class _Pod(Thread):
         self._uid = pod["metadata"]["uid"]
         self._spec = pod["spec"]
         (self._container,) = pod["spec"]["containers"]
-        self._secrets: dict[Path, str] = {}
+        self._secrets: dict[Path, dict[str, Any]] = {}
         self._reported: tuple[bool, str] | None = None
 
     def run(self) -> None:
@@ -254,6 +254,7 @@ class _Pod(Thread):
         volumes = {volume["name"]: volume for volume in self._spec["volumes"]}
         for mount in self._container["volumeMounts"]:
             source = self._source(volumes[mount["name"]], network)
+            source /= mount.get("subPathExpr", "").replace("$(RAFTQ_NODE_ID)", self.name)
             kind = "--ro-bind" if mount.get("readOnly") else "--bind"
             words += _mount(str(source), mount["mountPath"], kind)
         words += ["--remount-ro", "/"]
@@ -268,14 +269,17 @@ class _Pod(Thread):
             path = f"/api/v1/namespaces/{self._namespace}/persistentvolumeclaims/{claim}"
             return self._machines.volume(ask("GET", path)["metadata"]["uid"])
         folder = self._machines.folder / "secrets" / f"{network}-{volume['name']}"
-        folder.mkdir()
-        self._secrets[folder] = volume["secret"]["secretName"]
+        folder.mkdir(exist_ok=True)
+        self._secrets[folder] = volume["secret"]
         self._write_secrets()
         return folder
 
     def _write_secrets(self) -> None:
-        for folder, name in self._secrets.items():
+        for folder, secret in self._secrets.items():
+            name = secret["secretName"]
             files = ask("GET", f"/api/v1/namespaces/{self._namespace}/secrets/{name}")["data"]
+            if "items" in secret:
+                files = {item["path"]: files[item["key"]] for item in secret["items"]}
             for gone in {path.name for path in folder.iterdir()} - set(files):
                 (folder / gone).unlink()
             for file, encoded in files.items():

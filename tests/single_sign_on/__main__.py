@@ -32,7 +32,8 @@ WAIT_MS: Final = 60_000
 ROOT: Final = "root"
 LIFE: Final = "2s"
 CLAIMS: Final = (
-    '{"groups": {{identity.entity.groups.names}}, "email": {{identity.entity.metadata.email}}}'
+    '{"groups": {{identity.entity.groups.names}}, "email_verified": true,'
+    ' "email": {{identity.entity.metadata.email}}}'
 )
 TOKEN: Final = "sessionStorage.getItem('raftq-token')"
 ENTRY: Final = """

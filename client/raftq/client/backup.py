@@ -114,7 +114,9 @@ async def import_state(
         if replaces:
             flags.append("replace=true")
         path = f"{IMPORT_PATH}?{'&'.join(flags)}" if flags else IMPORT_PATH
-        return decode(await channel.upload("POST", path, chunks), ImportReply, "json")
+        # To replace its data, the node starts the import only after the upload, when it has verified the file.
+        reply = await channel.upload("POST", path, chunks, is_slow=replaces)
+        return decode(reply, ImportReply, "json")
     finally:
         await channel.close()
 

@@ -1,8 +1,11 @@
 """The class ``RaftqBackend``, which runs each Django task as a raftq job.
 
 In this module, a *task* is usually Django's: a function with ``@task``. Each of Django's queues gets two job functions,
-``NAME`` for ``def`` tasks and ``NAME-async`` for ``async def`` tasks, which import a task and call it. So
+``NAME`` for ``def`` tasks and ``NAME-async`` for ``async def`` tasks, which look a task up and call it. So
 ``send_mail.enqueue("ada")`` becomes a job with the arguments ``TaskReference(path="shop.send_mail", …), ["ada"], {}``.
+
+Any client that may insert can write such a job. So nothing is ever imported by a name in it: tasks and exception classes
+are looked up in the modules that are loaded.
 
 Django's ``TaskResult`` is not stored. It is built from the job whenever Django needs one.
 
@@ -11,6 +14,7 @@ The tasks framework is part of Django 6. For earlier versions, the package ``dja
 
 import json
 import re
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -18,10 +22,11 @@ from inspect import iscoroutinefunction
 from typing import Any, Final, TypeAlias
 
 from asgiref.sync import async_to_sync, sync_to_async
+from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections, connections
-from django.utils.module_loading import import_string
+from django.utils.module_loading import autodiscover_modules
 
 import raftq.model.tasks
 from raftq.app import App
@@ -96,14 +101,36 @@ class TaskReference:
         self.load()
 
     def load(self) -> Task:
-        """Import and return the task."""
-        try:
-            task = import_string(self.path)
-        except ImportError as error:
-            raise TypeError(f"this code has no task {self.path}: {error}") from error
-        if not isinstance(task, Task):
+        """Return the task. It must be in a module that is loaded, or in the module ``tasks`` of an installed app."""
+        task = _find_loaded(self.path)
+        if task is None and apps.ready:
+            autodiscover_modules("tasks")
+            task = _find_loaded(self.path)
+        if task is None:
+            raise TypeError(
+                f"this code has no task {self.path}: define it in the module tasks of an installed app,"
+                " or import its module in AppConfig.ready()"
+            )
+        if not issubclass(type(task), Task):  # isinstance would evaluate a lazy object
             raise TypeError(f"{self.path} is not a task: write @task before its function")
         return task
+
+
+class _TaskError(TaskError):  # type: ignore[misc] # Django has no type hints
+    """An error whose class is not imported, because its name comes from the job."""
+
+    @property
+    def exception_class(self) -> type[BaseException]:
+        found = _find_loaded(self.exception_class_path)
+        if isinstance(found, type) and issubclass(found, BaseException):
+            return found
+        raise ImportError(f"{self.exception_class_path} is not a loaded exception class")
+
+
+def _find_loaded(path: str) -> Any:
+    """Return the object at a dotted path, or None. No code runs, not even a module's ``__getattr__``."""
+    module, _, name = path.rpartition(".")
+    return getattr(sys.modules.get(module), "__dict__", {}).get(name)
 
 
 _Arguments: TypeAlias = tuple[TaskReference, list[Any], dict[str, Any]]
@@ -117,7 +144,8 @@ class RaftqBackend(BaseTaskBackend):
 
     ``OPTIONS`` can have ``url`` and ``path``, as for :class:`raftq.App`, and the options of ``@app.job``, such as
     ``attempts``. If ``database`` is the alias of the PostgreSQL database in which raftq stores its tasks, tasks are
-    enqueued in that database's transactions.
+    enqueued in that database's transactions. With ``bind_queues``, a task runs only in the queue and on the backend
+    that its ``@task`` names.
     """
 
     supports_defer = True
@@ -138,7 +166,8 @@ class RaftqBackend(BaseTaskBackend):
 
     def _new_app(self) -> App:
         options = {"keep": "1d", "order": "priority"} | self.options
-        options.pop("database", None)  # for _prepare; what is left below goes to app.job
+        for own in ("database", "bind_queues"):  # what is left below goes to app.job
+            options.pop(own, None)
         app = App(options.pop("path", f"/django/{self.alias}"), options.pop("url", None))
         for name in sorted(self.queues):
             app.job(name=name, **options)(self._run)
@@ -187,9 +216,7 @@ class RaftqBackend(BaseTaskBackend):
     ) -> tuple[JobFunction[..., Any], _Arguments]:
         """Return the job function that runs a task, and the arguments for it."""
         self.validate_task(task)
-        name = task.queue_name
-        name = _async_name(name) if iscoroutinefunction(task.func) else name
-        function = self.app.functions[f"{self.app.path}/{name}"]
+        function = self.app.functions[self._queue_of(task)]
         reference = TaskReference(
             path=task.module_path,
             enqueued_at=self._now(),
@@ -197,12 +224,30 @@ class RaftqBackend(BaseTaskBackend):
             queue_name=task.queue_name,
             run_after=task.run_after,
         )
+        if why := self._binding_error(reference, function.queue):
+            raise ImproperlyConfigured(why)
         job_args = reference, _as_json([*args]), _as_json(kwargs)
         function = function.options(at=task.run_after, priority=task.priority)
         if database := self.options.get("database"):
             connections[database].ensure_connection()
             function = function.options(connection=connections[database].connection)
         return function, job_args
+
+    def _queue_of(self, task: Task) -> str:
+        name = task.queue_name
+        return f"{self.app.path}/{_async_name(name) if iscoroutinefunction(task.func) else name}"
+
+    def _binding_error(self, reference: TaskReference, queue: str) -> str:
+        """Return why ``bind_queues`` forbids a task in a raftq queue; "" if it does not."""
+        if not self.options.get("bind_queues"):
+            return ""
+        declared = reference.load()
+        if (declared.backend, self._queue_of(declared)) == (self.alias, queue):
+            return ""
+        return (
+            f"with bind_queues, {reference.path} runs only in the queue {declared.queue_name}"
+            f" of the backend {declared.backend}"
+        )
 
     def _signal_enqueued(self, job: Job[Any], job_args: _Arguments) -> TaskResult:
         result = self._build_result(job.id, job_args)
@@ -270,6 +315,8 @@ class RaftqBackend(BaseTaskBackend):
         """Record this run in the job's header, and send ``task_started``."""
         close_old_connections()  # Django does the same around each request
         current = current_job()
+        if why := self._binding_error(job_args[0], current.task.queue):
+            raise Reject(why)
         worker = current.task.claimant[-MAX_WORKER_CHARS:]
         runs = [*current.header.get(RUNS, []), (self.app.client.clock.time_ms(), worker)]
         if len(runs) > MAX_RUNS:
@@ -368,9 +415,9 @@ def _to_datetime(time_ms: int) -> datetime:
 
 
 def _parse_error(text: str) -> TaskError:
-    """Parse a job's error text into a ``TaskError``. Without a traceback in it, the class is ``raftq.JobFailed``."""
+    """Parse a job's error text into a ``TaskError``. Without a traceback in it, the class is ``JobFailed``."""
     match = _EXCEPTION_NAME.match(text)
-    name = match[1] if match else "raftq.JobFailed"
-    return TaskError(
+    name = match[1] if match else "raftq.errors.JobFailed"
+    return _TaskError(
         exception_class_path=name if "." in name else f"builtins.{name}", traceback=f"{text}\n"
     )

@@ -201,12 +201,23 @@ class HttpChannel:
             raise self._request_error(error) from error
 
     async def upload(
-        self, method: str, path: str, chunks: AsyncIterator[bytes] | None = None
+        self,
+        method: str,
+        path: str,
+        chunks: AsyncIterator[bytes] | None = None,
+        *,
+        is_slow: bool = False,
     ) -> bytes:
-        """Stream ``chunks`` as the request body, and return the JSON response. Raises as :meth:`download`."""
+        """Stream ``chunks`` as the request body, and return the JSON response. Raises as :meth:`download`.
+
+        With ``is_slow``, the response may take any time.
+        """
+        read_s = None if is_slow else _STREAM_READ_S
         headers = {} if chunks is None else {"Content-Type": "application/octet-stream"}
         try:
-            async with self._stream(method, path, data=chunks, headers=headers) as response:
+            async with self._stream(
+                method, path, data=chunks, headers=headers, read_s=read_s
+            ) as response:
                 answer = await response.read()
                 if response.status != _OK:
                     raise self._response_error(response, answer)
@@ -221,11 +232,10 @@ class HttpChannel:
         *,
         data: AsyncIterator[bytes] | None = None,
         headers: Mapping[str, str] | None = None,
+        read_s: float | None = _STREAM_READ_S,
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         """Start a request that has connect and read timeouts, but no total timeout."""
-        timeout = aiohttp.ClientTimeout(
-            total=None, connect=self._connect_s, sock_read=_STREAM_READ_S
-        )
+        timeout = aiohttp.ClientTimeout(total=None, connect=self._connect_s, sock_read=read_s)
         return self._get_session().request(
             method,
             URL(self._base + path, encoded=True),

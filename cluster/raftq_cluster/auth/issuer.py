@@ -34,6 +34,10 @@ MIN_FETCH_INTERVAL_S: Final = 5.0
 TIMEOUT_S: Final = 10.0
 MAX_RESPONSE_BYTES: Final = 2**20
 MAX_EXCHANGES: Final = 2  # limit of concurrent token requests to one provider
+# Sign-ins that are running or waiting for one of those requests: in total, and from one client address. Anyone can
+# start one, so a longer queue would only make real users wait behind an attacker.
+MAX_SIGN_INS: Final = 16
+MAX_SIGN_INS_PER_ADDRESS: Final = 4
 _WELL_KNOWN: Final = "/.well-known/openid-configuration"
 _LOCAL_HOSTS: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
@@ -134,12 +138,18 @@ class Issuer:
         self._fetch = fetch
         self._monotonic = monotonic
         self._exchange_slots = asyncio.Semaphore(MAX_EXCHANGES)
+        self._sign_ins: dict[asyncio.Task[bytes], str] = {}  # the address of each one's client
         self._grants = [
             (rule.claim, rule.has, parse_grants(rule.permissions)) for rule in entry.grant
         ]
 
     def principal(self, claims: Claims) -> Principal:
-        """Return the name of a token's owner, and the permissions that the token's claims grant."""
+        """Return the name of a token's owner, and the permissions that the token's claims grant.
+
+        The claim ``email`` is ignored unless the provider has verified it, because users can often enter any address.
+        """
+        if claims.get("email_verified") not in (True, "true"):  # Amazon Cognito sends a string
+            claims = {name: value for name, value in claims.items() if name != "email"}
         permissions: dict[str, int] = {}
         for claim, required_value, granted in self._grants:
             value = _get_claim(claims, claim)
@@ -184,14 +194,27 @@ class Issuer:
             self.needs_refresh = False
             self.failure = ""
 
-    async def exchange(self, form: Mapping[str, str]) -> bytes:
-        """Post a form to the token endpoint and return the response body.
-
-        Concurrency is limited to ``MAX_EXCHANGES``, because unauthenticated clients can trigger this request.
+    async def exchange(self, form: Mapping[str, str], address: str) -> bytes:
+        """Post a form to the token endpoint for the client at ``address``, and return the response body.
 
         Raises:
-            ProviderUnavailableError: the provider does not respond.
+            ProviderUnavailableError: the provider does not respond, or too many sign-ins are in progress.
         """
+        addresses = list(self._sign_ins.values())
+        if len(addresses) >= MAX_SIGN_INS or addresses.count(address) >= MAX_SIGN_INS_PER_ADDRESS:
+            raise ProviderUnavailableError("too many sign-ins are in progress: try again")
+        task = asyncio.create_task(self._post(form))
+        self._sign_ins[task] = address
+        task.add_done_callback(self._end_sign_in)
+        # The thread cannot be stopped, so the sign-in keeps its slot even if its client disconnects.
+        return await asyncio.shield(task)
+
+    def _end_sign_in(self, task: asyncio.Task[bytes]) -> None:
+        del self._sign_ins[task]
+        if not task.cancelled():
+            task.exception()  # retrieve it, or asyncio logs it if the client is gone
+
+    async def _post(self, form: Mapping[str, str]) -> bytes:
         try:
             async with self._exchange_slots:
                 return await asyncio.to_thread(

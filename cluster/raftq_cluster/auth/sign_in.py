@@ -83,6 +83,8 @@ def _provider(issuer: Issuer) -> Provider:
     parameters = {"response_type": "code", "client_id": entry.client_id, "scope": scope}
     if metadata.claims_parameter_supported:  # some providers omit claims unless they are requested
         claims = dict.fromkeys([entry.name, *(rule.claim for rule in entry.grant)])
+        if "email" in claims:
+            claims["email_verified"] = None
         parameters["claims"] = msgspec.json.encode({"id_token": claims}).decode()
     return Provider(
         issuer=entry.url,
@@ -93,8 +95,8 @@ def _provider(issuer: Issuer) -> Provider:
     )
 
 
-async def sign_in(signed: SignedTokens, request: SignInRequest) -> SignedIn:
-    """Exchange a code or a refresh token for an ID token, and verify that token.
+async def sign_in(signed: SignedTokens, request: SignInRequest, address: str) -> SignedIn:
+    """Exchange a code or a refresh token for an ID token, and verify that token. ``address`` is the client's.
 
     Raises:
         ProviderUnavailableError: the provider does not respond.
@@ -116,7 +118,7 @@ async def sign_in(signed: SignedTokens, request: SignInRequest) -> SignedIn:
             "redirect_uri": request.redirect_uri,
         }
     try:
-        response = decode_response(await issuer.exchange(form), _TokenResponse)
+        response = decode_response(await issuer.exchange(form, address), _TokenResponse)
     except msgspec.DecodeError as error:
         raise ProviderUnavailableError(
             f"{issuer.host} sent an invalid token response: {error}"

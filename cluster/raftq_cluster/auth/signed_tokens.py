@@ -9,6 +9,7 @@ it is down. Failure cases:
   instead.
 - *A token expires while its client waits for a task.* The node forgets the token and ends its open requests, as if it
   had been removed from the tokens file.
+- *Anyone can get an account at the provider.* So a token that matches no grant is refused, and gets no quota.
 - *The provider revokes a key, or the operator changes the audience.* The node forgets the affected tokens, too.
 
 Source: RFC 7519; RFC 8725.
@@ -76,6 +77,8 @@ class SignedTokens:
         self._fetch = fetch or fetch_from_provider
         self._clock = clock
         self._monotonic = monotonic
+        self.requires_grant = True
+        """Whether a token must match a grant. False if a policy agent can grant permissions too."""
         self.issuers: dict[str, Issuer] = {}
         self._cache: dict[str, VerifiedToken] = {}  # by the hash of the token, the oldest first
         self._refresh_needed = asyncio.Event()
@@ -155,6 +158,10 @@ class SignedTokens:
             raise TokenRefusedError(
                 f"this token is valid only in {not_before - now_s} s{_CLOCK_NOTE}"
             )
+        principal = issuer.principal(claims)
+        if self.requires_grant and not principal.grants:
+            note = " (its email is not verified)" if principal.claims != claims else ""
+            raise TokenRefusedError(f"no grant in the tokens file matches {principal.name}{note}")
         return VerifiedToken(entry.url, claims, expires_at + LEEWAY_S, key)
 
     def find(self, digest: str) -> Principal | None:
@@ -162,7 +169,8 @@ class SignedTokens:
         token = self._cache.get(digest)
         if token is None or not self._is_valid(token, self._clock()):
             return None
-        return self.issuers[token.url].principal(token.claims)
+        principal = self.issuers[token.url].principal(token.claims)
+        return principal if principal.grants or not self.requires_grant else None
 
     def forget_invalid(self) -> bool:
         """Remove the tokens that are no longer valid from the cache, and return whether there were any."""

@@ -2,13 +2,19 @@
 
 A file has a header, parts with records of the state (see ``snapshot.RECORDS``), and a footer. Only one or two parts are
 in memory at a time, however large the state is. An imported file is not trusted, so each record is validated.
+
+An import that replaces the state deletes it first. So it works from a temporary copy of the file, which is verified as
+it is written (:func:`verified_copy`).
 """
 
 import asyncio
 import re
 import secrets
-from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any, Final
+import tempfile
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any, Final
 
 from raftq.wire.export_file import (
     FORMAT,
@@ -28,7 +34,7 @@ from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.snapshots import snapshot
-from raftq_cluster.core.snapshots.export import ExportParts
+from raftq_cluster.core.snapshots.export import ExportDigest, ExportParts
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.service import names
 from raftq_cluster.service.protocol.responses import decode_headers
@@ -43,6 +49,7 @@ _SPACE_OR_CONTROL: Final = re.compile(r"[\x00-\x20\x7f-\x9f]")
 MAX_COUNT: Final = 2**52
 # Records in one part of a file, limited because a part is applied in one step. Exports write parts of 256.
 MAX_RECORDS: Final = 4_096
+_COPY_CHUNK_BYTES: Final = 256 * 2**10
 
 
 async def export_file(backend: Backend, *, stale: bool = False) -> AsyncIterator[bytes]:
@@ -176,6 +183,76 @@ class IncomingFile:
         except ExportFileError as error:
             raise _bad_request(str(error)) from error
         return self._frames.pop(0)
+
+
+@asynccontextmanager
+async def verified_copy(
+    chunks: AsyncIterator[bytes],
+    read: Callable[[AsyncIterator[bytes]], IncomingFile],
+    folder: Path | None,
+) -> AsyncIterator[AsyncIterator[bytes]]:
+    """Verify a whole export file while copying it to a temporary file, and yield the chunks of that copy.
+
+    Args:
+        chunks: the bytes, as they arrive.
+        read: returns a reader of such chunks.
+        folder: where the copy is kept; None for the system's temporary directory. It has no name, so a crash leaves
+            nothing behind.
+
+    Raises:
+        Refusal: as :class:`IncomingFile`; ``import_refused``: the digest is wrong; ``store_full``: the copy failed.
+    """
+    with _as_store_full():
+        file = await asyncio.to_thread(lambda: tempfile.TemporaryFile(dir=folder))  # noqa: SIM115 - closed below
+    try:
+        await _verify(read(_copying(chunks, file)))
+        yield _chunks_of(file)
+    finally:
+        await asyncio.to_thread(_discard, file)
+
+
+async def _copying(chunks: AsyncIterator[bytes], file: IO[bytes]) -> AsyncIterator[bytes]:
+    async for chunk in chunks:
+        with _as_store_full():
+            await asyncio.to_thread(file.write, chunk)
+        yield chunk
+    with _as_store_full():
+        await asyncio.to_thread(file.seek, 0)  # also flushes
+
+
+async def _chunks_of(file: IO[bytes]) -> AsyncIterator[bytes]:
+    while chunk := await asyncio.to_thread(file.read, _COPY_CHUNK_BYTES):
+        yield chunk
+
+
+def _discard(file: IO[bytes]) -> None:
+    with suppress(OSError):  # a flush to a full disk
+        file.close()
+
+
+@contextmanager
+def _as_store_full() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        detail = f"the node cannot keep a copy of the file, so nothing was deleted: {error}"
+        raise Refusal("store_full", detail) from error
+
+
+async def _verify(incoming: IncomingFile) -> None:
+    """Read a whole file, and check that its records have the digest in its footer."""
+    await incoming.open()
+    digest = ExportDigest()
+    context: Sequence[Any] = ()
+    async for records in incoming.parts():
+        for record in records:
+            if record != context:  # a part repeats the record of the queue or set that it continues
+                digest.add(record)
+            if record[0] in (snapshot.QUEUE, snapshot.DOC_SET):
+                context = record
+    if digest.result != incoming.digest():
+        detail = f"the digest of the file's records is {digest.result}, not {incoming.digest()}"
+        raise Refusal("import_refused", f"{detail}; nothing was deleted")
 
 
 def _decode_part(part: Part) -> list[Record]:

@@ -12,9 +12,10 @@ import asyncio
 import logging
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Final, TypeVar
 
 from raftq.wire.export_file import AbandonReply, ImportReply
@@ -84,6 +85,7 @@ class Service:
         self._feed = EventFeed(self.quotas.readers)
         self.collector: Final = Collector(backend)
         self.warning_sources: list[Callable[[], Iterable[str]]] = []  # see ``self.cluster()``
+        self.temporary_folder: Path | None = None  # for large files; None means the system's
         self._stopping = False
         self._next_full_log_s = 0.0  # when "new tasks are refused" may be logged again
         self._last_test_write_s = float("-inf")  # when ``can_commit`` last succeeded
@@ -395,18 +397,26 @@ class Service:
     ) -> ImportReply:
         """Import the state from an export file. ``is_paused`` pauses all queues; ``replaces`` deletes existing data.
 
+        Nothing is deleted until the whole file has been verified.
+
         Raises:
             Refusal: ``bad_request``, ``invalid``: the file is damaged or invalid; ``import_refused``;
                 ``store_full``; ``unavailable``; ``outcome_unknown``.
         """
         # Imported late, because raftq.testing uses this module where msgpack may not be installed.
-        from raftq_cluster.service.backup import IncomingFile  # noqa: PLC0415
+        from raftq_cluster.service.backup import IncomingFile, verified_copy  # noqa: PLC0415
 
-        incoming = IncomingFile(
-            chunks, self._check_capacity, is_paused=is_paused, replaces=replaces
-        )
-        await incoming.open()
-        await self._call_backend(self._backend.import_state(incoming))
+        read = partial(IncomingFile, is_paused=is_paused, replaces=replaces)
+        async with AsyncExitStack() as stack:
+            if replaces:
+                # A full store may be replaced, but the copy must not take the disk space that the log needs.
+                verify = partial(read, check_capacity=self._check_disk)
+                copy = verified_copy(chunks, verify, self.temporary_folder)
+                chunks = await stack.enter_async_context(copy)
+                _log.warning("the file is verified: an import now replaces all data")
+            incoming = read(chunks, self._check_capacity)
+            await incoming.open()
+            await self._call_backend(self._backend.import_state(incoming))
         footer = incoming.footer()
         return ImportReply(id=incoming.id, digest=footer.digest, counts=footer.counts)
 
@@ -418,6 +428,11 @@ class Service:
         """
         await self._call_backend(self._backend.abandon_import())
         return AbandonReply()
+
+    def _check_disk(self) -> None:
+        """Raise the ``Refusal`` ``store_full`` if the disk is nearly full."""
+        if self._backend.load().disk_free_bytes < self.limits.min_disk_free_bytes:
+            raise refusal_of(store_full("min_disk_free_bytes", self.limits.min_disk_free_bytes))
 
     def _check_capacity(self) -> None:
         """Raise a ``Refusal`` if an import must not continue, because the node is full or stopping."""

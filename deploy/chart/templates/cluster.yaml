@@ -118,15 +118,15 @@ spec:
             - name: RAFTQ_JOIN
               value: {{ include "first" . }}
             - {name: RAFTQ_PEER_CA, value: /secrets/ca.pem}
-            - {name: RAFTQ_PEER_CERT, value: "/secrets/$(RAFTQ_NODE_ID).pem"}
-            - {name: RAFTQ_PEER_KEY, value: "/secrets/$(RAFTQ_NODE_ID).key"}
-            - {name: RAFTQ_TLS_CERT, value: "/secrets/$(RAFTQ_NODE_ID).pem"}
-            - {name: RAFTQ_TLS_KEY, value: "/secrets/$(RAFTQ_NODE_ID).key"}
+            - {name: RAFTQ_PEER_CERT, value: /node/node.pem}
+            - {name: RAFTQ_PEER_KEY, value: /node/node.key}
+            - {name: RAFTQ_TLS_CERT, value: /node/node.pem}
+            - {name: RAFTQ_TLS_KEY, value: /node/node.key}
             - {name: RAFTQ_TOKENS, value: /secrets/tokens.toml}
-            # For the command raftq in this container.
+            # For the command raftq in this container. Its token has no permissions.
             - {name: RAFTQ_URL, value: "raftqs://127.0.0.1:7979"}
-            - {name: RAFTQ_CA, value: /client/ca.pem}
-            - {name: RAFTQ_TOKEN_FILE, value: /client/admin.token}
+            - {name: RAFTQ_CA, value: /secrets/ca.pem}
+            - {name: RAFTQ_TOKEN_FILE, value: /secrets/node.token}
             {{- range $setting, $value := .Values.settings }}
             {{- /* Helm reads a large number as 4.194304e+06. */}}
             {{- $text := kindIs "float64" $value | ternary (int64 $value) $value }}
@@ -154,12 +154,17 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftq}
             - {name: secrets, mountPath: /secrets, readOnly: true}
-            - {name: client, mountPath: /client, readOnly: true}
+            # Only this pod's key, so that a ban locks a stolen pod out. Kubernetes does not update such a mount.
+            - {name: nodes, mountPath: /node/node.pem, subPathExpr: "$(RAFTQ_NODE_ID).pem", readOnly: true}
+            - {name: nodes, mountPath: /node/node.key, subPathExpr: "$(RAFTQ_NODE_ID).key", readOnly: true}
       volumes:
         - name: secrets
+          secret:
+            secretName: {{ .Values.secret }}
+            defaultMode: 0440
+            items: [{key: ca.pem, path: ca.pem}, {key: tokens.toml, path: tokens.toml}, {key: node.token, path: node.token}]
+        - name: nodes
           secret: {secretName: {{ .Values.secret }}, defaultMode: 0440}
-        - name: client
-          secret: {secretName: {{ .Values.clientSecret }}, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data

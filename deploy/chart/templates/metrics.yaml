@@ -14,7 +14,7 @@ spec:
       authorization:
         credentials: {{ toJson .Values.metrics.tokenSecret }}
       tlsConfig:
-        ca: {secret: {name: {{ .Values.clientSecret }}, key: ca.pem}}
+        ca: {secret: {name: {{ .Values.secret }}, key: ca.pem}}
         serverName: {{ $name }} # the certificates have no addresses of pods
       relabelings:
         - {targetLabel: job, replacement: raftq} # the alerts select this job

@@ -63,6 +63,27 @@ async def fill(node: Node) -> None:
         assert (await peer.ask("POST", "/v1/modify", document=TASK)).status == 200
 
 
+@pytest.mark.parametrize("damage", ["truncated", "wrong digest", "invalid record", "none"])
+async def test_import_replace_deletes_nothing_until_file_is_verified(damage: str) -> None:
+    async with serving() as node, node.peer() as peer:
+        await fill(node)
+        await peer.ask(
+            "POST", "/v1/modify", document={"doc_inserts": [{"namespace": "/a", "key": "k"}]}
+        )
+        whole = await backup(node)
+        await peer.ask("POST", "/v1/modify", document={"inserts": [{"queue": "/b", "id": "new"}]})
+        file = {
+            "truncated": whole[:-1],
+            "wrong digest": file_of(digest="1" * 32),
+            "invalid record": file_of([(QUEUE,)]),
+            "none": whole,
+        }[damage]
+        imported = await peer.ask("POST", "/v1/import?replace=true", body=file)
+        statuses = [(await peer.ask("GET", f"/v1/tasks/{id_}")).status for id_ in ("t599", "new")]
+    assert (imported.status == 200) == (damage == "none"), imported
+    assert statuses == [200, 404 if damage == "none" else 200]
+
+
 def file_of(
     *parts: list[Any],
     digest: str = "0" * 32,

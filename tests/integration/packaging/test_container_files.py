@@ -90,6 +90,25 @@ def test_image_requirements_pin_all_server_dependencies():
 # --- the file for Kubernetes ---------------------------------------------------------------------
 
 
+def test_pod_mounts_only_its_own_key_and_no_privileged_token():
+    by_kind = {one["kind"]: one["spec"] for one in yaml.safe_load_all(KUBERNETES_FILE.read_text())}
+    pod = by_kind["StatefulSet"]["template"]["spec"]
+    secrets = {volume["name"]: volume["secret"] for volume in pod["volumes"]}
+    mounted = set()
+    for mount in pod["containers"][0]["volumeMounts"]:
+        if "subPathExpr" in mount:
+            mounted.add(mount["subPathExpr"])
+        elif mount["name"] in secrets:
+            mounted |= {item["key"] for item in secrets[mount["name"]]["items"]}
+    own = {"$(RAFTQ_NODE_ID).pem", "$(RAFTQ_NODE_ID).key"}
+    assert mounted == {*own, "ca.pem", "tokens.toml", "node.token"}
+    values = yaml.safe_load((REPOSITORY / "deploy/chart/values.yaml").read_text())
+    assert values["metrics"]["tokenSecret"]["key"] == "metrics.token"
+    manual = (REPOSITORY / "docs/deploying.md").read_text()
+    assert "raftq token new node --file" in manual
+    assert "raftq token new metrics --grant 'read:*' --file" in manual
+
+
 def test_network_policy_limits_peer_port_to_nodes():
     by_kind = {one["kind"]: one["spec"] for one in yaml.safe_load_all(KUBERNETES_FILE.read_text())}
     policy, pods = by_kind["NetworkPolicy"], by_kind["StatefulSet"]["selector"]

@@ -320,7 +320,7 @@ class Pods:
         handbook = (REPOSITORY / "docs/deploying.md").read_text()
         line = r"^       ((?:NS=|for|    raftq cert|done|raftq token|mkdir|cp)\b.*)$"
         commands = re.findall(line, handbook, re.MULTILINE)
-        assert len(commands) == 7, commands
+        assert len(commands) == 9, commands
         # Names are no names of hosts here.
         script = "\n".join(commands).replace("raftq-$n.raftq-nodes.$NS.svc,", "")
         script = script.replace("raftq-$n.raftq-nodes", f"{net}.$((n + 1))")
@@ -355,11 +355,15 @@ class Pods:
             error.close()
             return False
 
-    def raftq(self, number: int, *words: str) -> str:
-        """Run the command in a pod, as ``kubectl exec`` does."""
+    def raftq(self, number: int, *words: str, is_admin: bool = False) -> str:
+        """Run the command in a pod, as ``kubectl exec`` does. The pod has no admin token of its own."""
         env = self.set.start(number).environment(Dockerfile().env)
         env["RAFTQ_URL"] = env["RAFTQ_URL"].replace("127.0.0.1", self.addresses[number])
-        done = run(["raftq", *words], env, self._root)
+        command = ["raftq", *words]
+        if is_admin:
+            token = str(self.set.secret("raftq-client") / "admin.token")
+            command = ["sh", "-c", 'RAFTQ_TOKEN=$(cat "$0") "$@"', token, *command]
+        done = run(command, env, self._root)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
@@ -381,8 +385,8 @@ def test_kubernetes_pods_form_cluster_and_admit_new_and_wiped_pods(tmp_path):
         processes[1].kill()
         processes[1].wait()
         shutil.rmtree(pods.set.start(1).sandbox.path("/var/lib/raftq"))
-        pods.raftq(0, "cluster", "remove", "raftq-1", "--yes")
+        pods.raftq(0, "cluster", "remove", "raftq-1", "--yes", is_admin=True)
         until_ready(pods.start(1))
-        pods.raftq(1, "cluster", "wait")
+        pods.raftq(1, "cluster", "wait", "--without", "raftq-1")  # the preStop hook
         members = json.loads(pods.raftq(1, "cluster", "-o", "json"))["members"]
         assert {member["id"] for member in members} == {f"raftq-{number}" for number in range(4)}

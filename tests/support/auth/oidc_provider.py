@@ -35,7 +35,11 @@ class SignOn:
         self.now_s = now_s
         self.is_away = False
         self.about: dict[str, Any] = {}
-        self.claims: dict[str, Any] = {"email": "ada@example.org", "groups": ["mailers"]}
+        self.claims: dict[str, Any] = {
+            "email": "ada@example.org",
+            "email_verified": True,
+            "groups": ["mailers"],
+        }
         self.refuses = ""
         self.secret = ""
         """The secret that its clients must send to the token endpoint."""

@@ -26,7 +26,7 @@ COMPOSE_FILE: Final = REPOSITORY / "docker-compose.cluster.yml"
 KUBERNETES_FILE: Final = REPOSITORY / "deploy" / "kubernetes.yml"
 BUILD_S: Final = 400.0  # a virtual environment is filled from the package index
 # Heads of paths that belong to a container; any other absolute path in a command is an error.
-_OWN_PATHS: Final = ("/opt", "/src", "/data", "/var/lib/raftq", "/secrets", "/client", "/deploy")
+_OWN_PATHS: Final = ("/opt", "/src", "/data", "/var/lib/raftq", "/secrets", "/node", "/deploy")
 _HOST_PATHS: Final = ("/usr/local/bin", "/usr/bin", "/bin")
 _PATH: Final = re.compile(r"(?<![\w./-])/[A-Za-z][\w./-]*")
 _EVERY_ADDRESS: Final = "0.0.0.0"
@@ -223,12 +223,21 @@ class StatefulSet:
         own = {**self._addresses, name: self._addresses[host]}
         sandbox = Sandbox(self._root / "pods" / name, own)
         sandbox.root.mkdir(parents=True, exist_ok=True)
-        secrets = {one["name"]: one["secret"]["secretName"] for one in self.pod["volumes"]}
+        secrets = {one["name"]: one["secret"] for one in self.pod["volumes"]}
         for mount in self.container["volumeMounts"]:
             here = sandbox.path(mount["mountPath"])
-            if mount["name"] in secrets and not here.is_symlink():
-                here.symlink_to(self.secret(secrets[mount["name"]]))
-            here.mkdir(parents=True, exist_ok=True)
+            if mount["name"] not in secrets:
+                here.mkdir(parents=True, exist_ok=True)
+                continue
+            secret = secrets[mount["name"]]
+            if "subPathExpr" in mount:
+                files = {here: mount["subPathExpr"].replace("$(RAFTQ_NODE_ID)", name)}
+            else:
+                files = {here / item["path"]: item["key"] for item in secret["items"]}
+            for path, key in files.items():
+                path.parent.mkdir(parents=True, exist_ok=True)
+                if not path.is_symlink():
+                    path.symlink_to(self.secret(secret["secretName"]) / key)
         return Container(name, {"environment": self._environment(name)}, sandbox)
 
     def _environment(self, pod: str) -> dict[str, str]:

@@ -30,6 +30,7 @@ from django_tasks.exceptions import TaskResultDoesNotExist
 from django_tasks.signals import task_finished, task_started
 
 import raftq
+from raftq.client.sync_client import run_on
 from raftq.django import RaftqBackend
 from raftq.django.backend import MAX_WORKER_CHARS, RUNS
 from raftq.jobs.current import MAX_PROGRESS_BYTES
@@ -227,3 +228,42 @@ def test_result_keeps_first_start_time_across_many_runs(
     assert round(result.started_at.timestamp() * 1_000) == first_ms
     assert (result.last_attempted_at - result.started_at).total_seconds() == 180
     assert result.attempts == 2
+
+
+def forge(queue: str, path: str, **fields: Any) -> str:
+    """Insert a job as any client with the permission insert can, and return its id."""
+    reference = {"path": path, "enqueued_at": "2026-01-01T00:00:00Z"}
+    value = {"task": reference, "args": [], "kwargs": {}}
+    inserts = [raftq.Insert(queue, value, **fields)]
+    result = run_on(
+        task_backends["default"].app.client, lambda client: client.modify(inserts=inserts)
+    )
+    return str(result.inserted[0].id)
+
+
+def test_task_value_never_imports_module(
+    jobs: InMemoryApp, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "unregistered.py").write_text("")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(TypeError, match="no task unregistered"):
+        echo.get_result(forge("/site/default", "unregistered.x"))
+    text = "unregistered.Error: x\n\nTraceback (most recent call last)"
+    (error,) = echo.get_result(forge("/site/default", echo.module_path, err=text)).errors
+    with pytest.raises(ImportError, match="not a loaded exception class"):
+        _ = error.exception_class
+    jobs.advance()
+    assert "unregistered" not in sys.modules
+
+
+def test_bind_queues_runs_task_only_in_its_own_queue(
+    jobs: InMemoryApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(task_backends["default"].options, "bind_queues", value=True)
+    forged = forge("/site/mails", echo.module_path)
+    echo.enqueue("own")
+    with pytest.raises(ImproperlyConfigured, match="runs only in the queue default"):
+        echo.using(queue_name="mails").enqueue()
+    jobs.advance()
+    assert seen == [(("own",), {})]
+    assert echo.get_result(forged).status == TaskResultStatus.FAILED

@@ -1,5 +1,7 @@
 """Single sign-on: what the dashboard sends to a node, and failures between node and provider."""
 
+import asyncio
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -9,6 +11,13 @@ import pytest
 from tests.support.auth.oidc_provider import LIFE_S, NOW_S, URL, SignOn
 from tests.support.in_process.http_node import JSON, Answer, Peer, serving
 
+from raftq.testing.clock import settle
+from raftq_cluster.auth.issuer import (
+    MAX_SIGN_INS_PER_ADDRESS,
+    Issuer,
+    IssuerEntry,
+    ProviderUnavailableError,
+)
 from raftq_cluster.auth.signed_tokens import SignedTokens
 from raftq_cluster.auth.store import TokenStore
 
@@ -16,6 +25,7 @@ pytestmark = pytest.mark.asyncio
 
 PAGE = "https://queue1.example.org/ui/sign-in.html"
 VERIFIER = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk"  # of RFC 7636, appendix B
+GRANT = '[[issuer.grant]]\nclaim = "groups"\nhas = "mailers"\npermissions = ["read:/mail/*"]\n'
 CHALLENGE = "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM"
 
 
@@ -23,7 +33,9 @@ async def store_of(
     provider: SignOn, folder: Path, more: str = 'client_id = "raftq-web"'
 ) -> TokenStore:
     path = folder / "tokens.toml"
-    path.write_text(f'[[issuer]]\nurl = "{URL}"\naudience = "raftq"\nname = "email"\n{more}\n')
+    path.write_text(
+        f'[[issuer]]\nurl = "{URL}"\naudience = "raftq"\nname = "email"\n{more}\n{GRANT}'
+    )
     signed = SignedTokens(provider.answer, lambda: provider.now_s, lambda: provider.now_s)
     store = TokenStore(path, signed)
     await signed.issuers[URL].read_keys()
@@ -60,6 +72,28 @@ async def test_sign_in_exchanges_code_for_refreshable_token_valid_on_all_nodes(
     assert (late.code, late.document()["detail"]) == (
         "unauthenticated", "login.example.org refuses: invalid_grant",
     )  # fmt: skip
+
+
+async def test_sign_in_queue_is_bounded_for_each_address() -> None:
+    release = threading.Event()
+
+    def slow_provider(*_: Any, **__: Any) -> bytes:
+        release.wait()
+        return b"response"
+
+    issuer = Issuer(IssuerEntry(URL, "raftq"), slow_provider, lambda: 0.0)
+    try:
+        for _ in range(MAX_SIGN_INS_PER_ADDRESS):
+            abandoned = asyncio.create_task(issuer.exchange({}, "attacker"))
+            await settle()
+            abandoned.cancel()
+        with pytest.raises(ProviderUnavailableError, match="too many sign-ins"):
+            await issuer.exchange({}, "attacker")
+        real = asyncio.create_task(issuer.exchange({}, "user"))
+        await settle()
+    finally:
+        release.set()
+    assert await real == b"response"
 
 
 def of_another_sign_in(provider: SignOn) -> dict[str, str]:
@@ -121,7 +155,11 @@ async def test_sign_in_survives_provider_outage(tmp_path: Path) -> None:
         ({}, "", {"scope": "openid profile email groups"}),
         ({"scopes_supported": ["openid", "groups"]}, "", {"scope": "openid groups"}),
         ({}, 'scope = "openid teams"', {"scope": "openid teams"}),
-        ({"claims_parameter_supported": True}, "", {"claims": '{"id_token":{"email":null}}'}),
+        (
+            {"claims_parameter_supported": True},
+            "",
+            {"claims": '{"id_token":{"email":null,"groups":null,"email_verified":null}}'},
+        ),
     ],
 )
 async def test_providers_endpoint_returns_authorization_parameters(

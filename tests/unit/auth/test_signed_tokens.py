@@ -12,7 +12,12 @@ from tests.support.in_process.text_node import serving as serving_text
 from raftq_cluster.auth.issuer import KEYS_MAX_AGE_S, MIN_FETCH_INTERVAL_S, ProviderUnavailableError
 from raftq_cluster.auth.signed_tokens import LEEWAY_S, MAX_TOKENS, SignedTokens, TokenRefusedError
 from raftq_cluster.auth.store import TokensError, TokenStore
+from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import permissions
+from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.access.opa import PolicyService
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
 
@@ -85,6 +90,39 @@ async def test_identify_rejects_wrong_audience_or_validity_with_reason(
     store = await store_of(provider, tmp_path)
     with pytest.raises(TokenRefusedError, match=why):
         store.identify(provider.token(**claims))
+
+
+@pytest.mark.parametrize("email_verified", [False, "false", None])
+async def test_identify_ignores_unverified_email(
+    provider: SignOn, tmp_path: Path, email_verified: Any
+) -> None:
+    grant = '[[issuer.grant]]\nclaim = "email"\nhas = "ada@example.org"\npermissions = ["all:/ada"]'
+    store = await store_of(provider, tmp_path, FILE + grant)
+    verified = store.identify(provider.token())
+    unverified = store.identify(provider.token(email_verified=email_verified))
+    assert verified is not None
+    assert unverified is not None
+    assert set(dict(verified[1].grants)) - set(dict(unverified[1].grants)) == {"/ada"}
+    assert unverified[1].name == "17@login.example.org"
+
+
+async def test_identify_rejects_identity_without_grant_unless_policy_agent_decides(
+    provider: SignOn, tmp_path: Path
+) -> None:
+    store = await store_of(provider, tmp_path)
+    with pytest.raises(TokenRefusedError, match="no grant in the tokens file matches ada@"):
+        store.identify(provider.token(groups=[]))
+    Authenticator(Service(MemoryBackend(seed=1)), store, restricted=PolicyService)
+    assert store.identify(provider.token(groups=[])) is not None
+
+
+async def test_wait_returns_nothing_after_token_expires(provider: SignOn, tmp_path: Path) -> None:
+    """Even before the node's periodic check has noticed the expiry."""
+    store = await store_of(provider, tmp_path)
+    authenticator = Authenticator(Service(MemoryBackend(seed=1)), store)
+    with pytest.raises(Refusal, match="not known any more"):
+        async with authenticator.admit(provider.token()).service.while_authorized():
+            provider.now_s += 3_600
 
 
 async def test_identify_rejects_wrong_signature_or_issuer(provider: SignOn, tmp_path: Path) -> None:

@@ -108,9 +108,10 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
         del request
         return responses.raw(encode(context.authenticator.providers()), _JSON)
 
-    async def sign_in(_: web.BaseRequest, client: Client) -> web.StreamResponse:
+    async def sign_in(request: web.BaseRequest, client: Client) -> web.StreamResponse:
         document = read_document(await client.body(), SignInRequest, "json")
-        return responses.raw(encode(await context.authenticator.sign_in(document)), _JSON)
+        signed_in = await context.authenticator.sign_in(document, request.remote or "")
+        return responses.raw(encode(signed_in), _JSON)
 
     get_routes = (
         (PREFIX + "{name:(?s:.*)}", send_file),  # any path below the prefix, even with line feeds

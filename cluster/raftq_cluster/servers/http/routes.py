@@ -251,7 +251,7 @@ OPERATOR_ROUTES: Final = (
         needs_token=True,
         parameters=(
             ("paused", "Pause all queues, so that nothing runs yet."),
-            ("replace", "Delete all existing data first."),
+            ("replace", "Delete all existing data, once the whole file has been verified."),
         ),
         body_type=MEDIA_TYPE,
         reply=ImportReply,

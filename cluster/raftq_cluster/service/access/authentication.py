@@ -73,6 +73,7 @@ class Authenticator:
         self._waits = AuthorizedWaits(service, tokens)
         self._admissions: dict[str, Admission] = {}  # a cache, by the hash of the token
         if tokens is not None:
+            tokens.signed.requires_grant = restricted is AuthorizedService
             tokens.on_change(self._recheck)
 
     @property
@@ -117,8 +118,8 @@ class Authenticator:
         """Return the providers with whose accounts people can sign in on the dashboard."""
         return [] if self._tokens is None else sign_in.providers(self._tokens.signed)
 
-    async def sign_in(self, request: sign_in.SignInRequest) -> sign_in.SignedIn:
-        """Get a token from the identity provider for a person who signs in on the dashboard.
+    async def sign_in(self, request: sign_in.SignInRequest, address: str) -> sign_in.SignedIn:
+        """Get a token from the identity provider for a person who signs in on the dashboard from ``address``.
 
         Raises:
             Refusal: ``unauthenticated``; ``unavailable`` if the provider does not respond; ``not_found`` without
@@ -127,7 +128,7 @@ class Authenticator:
         if self._tokens is None:
             raise Refusal("not_found", "clients of this node need no token")
         with self._token_errors_as_refusals():
-            return await sign_in.sign_in(self._tokens.signed, request)
+            return await sign_in.sign_in(self._tokens.signed, request, address)
 
     @contextmanager
     def _token_errors_as_refusals(self) -> Iterator[None]:
