@@ -7,6 +7,8 @@ from sys import maxsize
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import Failures
 from raftq_cluster.core.tables.docs import SET_BYTES
 from raftq_cluster.core.tables.error_masks import mask_error
@@ -34,13 +36,30 @@ def check_invariants(machine: Machine) -> None:
     _check_failures(machine, tasks)
     _check_idempotency_keys(machine)
     _check_docs(machine)
+    _check_usage(machine, tasks)
+
+
+def _check_usage(machine: Machine, tasks: list[Task]) -> None:
+    counts, sizes, doc_sizes = Counter[str](), Counter[str](), Counter[str]()
+    for row in (task.row() for task in tasks):
+        counts[prefix_of(row.queue)] += 1
+        sizes[prefix_of(row.queue)] += _size_bytes(row)
+    stored = {name: (one.tasks, one.size_bytes) for name, one in machine.usage_by_prefix.items()}
+    _equal("usage of prefixes", stored, {name: (counts[name], sizes[name]) for name in counts})
+    for one in machine.docs.sets():
+        size = SET_BYTES + len(one.key) + sum(doc.size_bytes() for doc in one.docs.values())
+        doc_sizes[prefix_of(one.namespace.name)] += size
+    _equal("bytes of docs by prefix", machine.docs.bytes_by_prefix, doc_sizes)
+
+
+def _size_bytes(row: TaskRow) -> int:
+    headers = OptionalFields(*row.optional).headers
+    return len(row.value) + len(row.err) + len(headers) + LINK_BYTES * len(row.after.split())
 
 
 def _check_tasks(machine: Machine, tasks: list[Task]) -> None:
     rows = [task.row() for task in tasks]
-    size = sum(len(row.value) + len(row.err) + LINK_BYTES * len(row.after.split()) for row in rows)
-    size += sum(len(OptionalFields(*row.optional).headers) for row in rows)
-    _equal("bytes of tasks", machine.value_bytes, size)
+    _equal("bytes of tasks", machine.value_bytes, sum(map(_size_bytes, rows)))
     _equal("queues", set(machine.queues.values()), {task.queue for task in tasks})
     _equal("names of queues", list(machine.queues.since("")), sorted(machine.queues))
     timers = machine.timers

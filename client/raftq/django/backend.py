@@ -116,7 +116,7 @@ class TaskReference:
         return task
 
 
-class _TaskError(TaskError):  # type: ignore[misc] # Django has no type hints
+class _TaskError(TaskError):
     """An error whose class is not imported, because its name comes from the job."""
 
     @property

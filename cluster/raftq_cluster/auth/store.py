@@ -1,16 +1,17 @@
 """Keep the tokens file in memory, and reload it when it changes.
 
 A node does not start with an invalid file. If the file becomes invalid later, the node keeps the old tokens and logs an
-error. The file also lists the issuers whose signed tokens the node accepts.
+error. The file also lists the issuers whose signed tokens the node accepts, and the storage caps of prefixes.
 
 Tokens are looked up by their digest. The lookup need not take constant time, because its time can reveal
 at most parts of stored hashes, from which nobody can compute a secret.
 Source: ``docs/security.md``.
 """
 
+import re
 from collections.abc import Callable, Container
 from pathlib import Path
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 import structlog
@@ -18,13 +19,16 @@ import structlog
 from raftq.wire.tokens import MAX_SECRET_CHARS, check_name, digest_of
 from raftq_cluster.auth.issuer import IssuerEntry
 from raftq_cluster.auth.signed_tokens import SignedTokens
-from raftq_cluster.auth.tokens import Principal, parse_grants
+from raftq_cluster.auth.tokens import Cap, Principal, parse_grants
 from raftq_cluster.config import StartError
 from raftq_cluster.config.files import WatchedFiles, read_secret
+from raftq_cluster.config.loader import parse_size
+from raftq_cluster.core.patterns import prefix_of
 
 MAX_FILE_BYTES: Final = 4 * 2**20
 MAX_TOKENS: Final = 10_000
 _DIGEST_CHARS: Final = 64
+_SIZE: Final = re.compile(r"[0-9]{1,15}([KMG]iB)?")
 
 _log = structlog.get_logger(__name__)
 
@@ -42,9 +46,16 @@ class _Entry(msgspec.Struct, forbid_unknown_fields=True):
     permissions: list[str]
 
 
+class _QuotaEntry(msgspec.Struct, forbid_unknown_fields=True):
+    prefix: str
+    max_tasks: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    max_stored_bytes: int | str | None = None
+
+
 class _Document(msgspec.Struct, forbid_unknown_fields=True):
     token: list[_Entry] = []
     issuer: list[IssuerEntry] = []
+    quota: list[_QuotaEntry] = []
 
 
 class TokenStore(WatchedFiles):
@@ -66,6 +77,8 @@ class TokenStore(WatchedFiles):
         self.signed = signed or SignedTokens()
         self.generation = 0
         """Incremented whenever the tokens change, so that callers know when to repeat a lookup."""
+        self.caps: dict[str, Cap] = {}
+        """The storage caps, by prefix."""
         self._callbacks: list[Callable[[], None]] = []
         self._principals: dict[str, Principal] = {}
         self.load()
@@ -107,12 +120,12 @@ class TokenStore(WatchedFiles):
         except OSError as error:
             raise TokensError(f"{self._path} cannot be read: {error.strerror}") from error
         document = _parse_file(self._path, data)
-        principals = _principals(self._path, document)
+        principals, caps = _principals(self._path, document), _caps(self._path, document)
         try:
             self.signed.replace(document.issuer)
         except (OSError, ValueError) as error:
             raise TokensError(f"{self._path}, issuers: {error}") from None
-        self._principals = principals
+        self._principals, self.caps = principals, caps
         self._notify_change()
         if is_exposed:
             _log.warning("tokens file is accessible to other users", path=str(self._path))
@@ -138,6 +151,21 @@ def _principals(path: Path, document: _Document) -> dict[str, Principal]:
         except ValueError as error:
             raise TokensError(f"{path}, token {number}: {error}") from None
     return principals
+
+
+def _caps(path: Path, document: _Document) -> dict[str, Cap]:
+    caps: dict[str, Cap] = {}
+    for number, entry in enumerate(document.quota, 1):
+        where, prefix = f"{path}, quota {number}", prefix_of(entry.prefix)
+        if not prefix or prefix != entry.prefix.strip("/") or "*" in prefix:
+            raise TokensError(f'{where}: a prefix is the first segment of a name, such as "/shop"')
+        if prefix in caps:
+            raise TokensError(f"{where}: another quota has the same prefix")
+        size = entry.max_stored_bytes
+        if size is not None and not _SIZE.fullmatch(str(size)):
+            raise TokensError(f'{where}: max_stored_bytes is not a size, such as "512MiB"')
+        caps[prefix] = Cap(entry.max_tasks, None if size is None else parse_size(str(size)))
+    return caps
 
 
 def _check_digest(digest: str, taken: Container[str]) -> None:

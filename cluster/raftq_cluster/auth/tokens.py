@@ -18,6 +18,13 @@ class Principal(NamedTuple):
     claims: Mapping[str, Any] = MappingProxyType({})
 
 
+class Cap(NamedTuple):
+    """The most that one prefix may store; None means no limit of its own."""
+
+    max_tasks: int | None = None
+    max_stored_bytes: int | None = None
+
+
 def parse_grants(texts: Iterable[str]) -> tuple[Grant, ...]:
     """Parse strings of the form ``PERMISSION[,PERMISSION...]:PATTERN``. Permissions for the same pattern are combined.
 

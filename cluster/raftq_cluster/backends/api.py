@@ -19,6 +19,7 @@ from raftq_cluster.core.operations import Claim, Insert, Operation
 from raftq_cluster.core.outcomes import Outcome, TaskRow
 from raftq_cluster.core.queries import Query, Tasks
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.usage import Growth
 
 # --- callbacks --------------------------------------------------------------------------------
 
@@ -410,6 +411,10 @@ class Backend(Protocol):
 
         Call this before ``start``.
         """
+        ...
+
+    def growth(self, operation: Operation) -> list[Growth]:
+        """Return how an operation would make prefixes grow, in this node's possibly stale state."""
         ...
 
     def load(self) -> Load:

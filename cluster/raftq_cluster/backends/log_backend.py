@@ -38,6 +38,7 @@ from raftq_cluster.core.operations import Claim, Operation, Tick
 from raftq_cluster.core.outcomes import NotDone, Outcome, TaskRow
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.usage import Growth
 
 # ``WaitingClaims`` identifies a claim by its process and its number. Here all claims wait in one process.
 _THIS_PROCESS: Final = 0
@@ -169,6 +170,9 @@ class LogBackend(ABC):
 
     def on_events(self, listener: EventListener) -> None:
         self._event_listener = listener
+
+    def growth(self, operation: Operation) -> list[Growth]:
+        return self._machine.growth(operation)
 
     def load(self) -> Load:
         return Load(*self._machine.usage())

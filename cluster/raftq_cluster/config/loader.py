@@ -157,14 +157,14 @@ def _parse_value(option: Option, raw: Any, origin: str, *, strict: bool) -> Any:
         if option.metavar == "DURATION":
             return msgspec.convert(duration_ms(raw), option.type)
         if option.metavar == "SIZE" and isinstance(raw, str):
-            return msgspec.convert(_parse_size(raw), option.type, strict=strict)
+            return msgspec.convert(parse_size(raw), option.type, strict=strict)
         return msgspec.convert(raw, option.type, strict=strict)
     except (msgspec.ValidationError, ValueError, AttributeError):
         # Address.parse raises the AttributeError, for a TOML value that is not a string.
         raise _usage_error(f"{origin}: {raw!r} is not {_expected(option)}") from None
 
 
-def _parse_size(text: str) -> int:
+def parse_size(text: str) -> int:
     """Parse a number of bytes, such as "512" or "4MiB". Every suffix has three characters."""
     factor = _SUFFIXES.get(text[-3:], 1)
     return int(text[:-3] if factor > 1 else text) * factor

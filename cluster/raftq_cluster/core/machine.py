@@ -39,6 +39,7 @@ from raftq_cluster.core.handlers import (
     unblocking,
     wrapped,
 )
+from raftq_cluster.core.handlers.growth import growth_by_prefix
 from raftq_cluster.core.hash_chain import extend_hash, extend_hash_without_effects
 from raftq_cluster.core.operations import TICK, Operation
 from raftq_cluster.core.outcomes import Done, Outcome, Refused
@@ -47,6 +48,7 @@ from raftq_cluster.core.snapshots.digest import IncrementalDigest, digest
 from raftq_cluster.core.snapshots.snapshot import Snapshot
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import record_key
+from raftq_cluster.core.tables.usage import Growth
 
 # The only operations that are allowed during an import.
 _WHILE_IMPORTING: Final = frozenset({TICK, op.VERIFY, op.IMPORT})
@@ -389,6 +391,10 @@ class Machine(State):
         """Return how often a task was claimed, or None if it does not exist."""
         task = self.tasks.get(id_)
         return None if task is None else task.work.claims
+
+    def growth(self, operation: op.Operation) -> list[Growth]:
+        """Return how an operation would make prefixes grow."""
+        return growth_by_prefix(self, operation)
 
     def usage(self) -> tuple[int, int, int, int]:
         """Return the number of tasks, the bytes of values, errors and docs, the number of keys, and the keys' bytes."""

@@ -445,6 +445,11 @@ def token_with_quota(key: str) -> str:
     return "" if token.startswith(UNLIMITED) else token
 
 
+def is_unlimited(key: str) -> bool:
+    """Return whether a "KEY TOKEN" string names a token that has all permissions."""
+    return key.partition(" ")[2].startswith(UNLIMITED)
+
+
 def inserts_and_changes(operation: Operation) -> tuple[Sequence[Insert], Sequence[Change]]:
     """Return the inserts and changes of tasks in any operation."""
     inner = unwrap(operation)

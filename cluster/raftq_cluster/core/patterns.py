@@ -17,6 +17,11 @@ def companion_queue(queue: str, suffix: str) -> str:
     return queue.encode()[: _MAX_QUEUE_BYTES - len(suffix)].decode(errors="ignore") + suffix
 
 
+def prefix_of(name: str) -> str:
+    """Return the first segment of a queue, namespace or pattern: ``mail`` for ``/mail/out`` and for ``mail``."""
+    return name.lstrip("/").partition("/")[0]
+
+
 def matches(pattern: str, name: str) -> bool:
     """Return whether a pattern matches a name."""
     return pattern == name or (pattern.endswith("*") and name.startswith(pattern[:-1]))

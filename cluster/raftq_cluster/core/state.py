@@ -22,6 +22,7 @@ from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED
 from raftq_cluster.core.events import DELETED as DELETED_EVENT
 from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
+from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.tables.by_name import ByName
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
@@ -42,6 +43,7 @@ from raftq_cluster.core.tables.sorted_list import Deadlines
 from raftq_cluster.core.tables.task_fields import NO_WORK, PLAIN, Work, traits_with
 from raftq_cluster.core.tables.task_lists import DELETED, WAITING
 from raftq_cluster.core.tables.timers import Timers
+from raftq_cluster.core.tables.usage import Usage
 
 MAX_ARRIVALS: Final = 5_000  # tasks that one entry makes ready at most (about 8 ms of work)
 # Replaces MAX_ARRIVALS if a queue has ``max_expired_leases``, because dead-lettering a task is slower.
@@ -57,10 +59,41 @@ class State:
     """The whole state as of log index ``index`` and log time ``now_ms``."""
 
     __slots__ = (
-        "applied_hash", "claims_to_wake", "copies", "docs", "epoch", "events", "expiring", "failures", "first_versions",
-        "freeing", "gc_index", "grace", "import_progress", "imported", "index", "keys", "links", "needs_rows", "now_ms",
-        "numbered_queues", "pending_patterns", "prng", "queues", "rate_limits", "retried_failures", "rules", "seq",
-        "settings", "sorts_left", "tasks", "timers", "touched", "value_bytes", "wants_digest",
+        "applied_hash",
+        "claims_to_wake",
+        "copies",
+        "docs",
+        "epoch",
+        "events",
+        "expiring",
+        "failures",
+        "first_versions",
+        "freeing",
+        "gc_index",
+        "grace",
+        "import_progress",
+        "imported",
+        "index",
+        "keys",
+        "links",
+        "needs_rows",
+        "now_ms",
+        "numbered_queues",
+        "pending_patterns",
+        "prng",
+        "queues",
+        "rate_limits",
+        "retried_failures",
+        "rules",
+        "seq",
+        "settings",
+        "sorts_left",
+        "tasks",
+        "timers",
+        "touched",
+        "usage_by_prefix",
+        "value_bytes",
+        "wants_digest",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -73,6 +106,7 @@ class State:
         self.tasks: dict[str, Task] = {}
         self.seq = 0  # insertion number of the last inserted task
         self.value_bytes = 0  # the size of all tasks' values, headers, errors and links
+        self.usage_by_prefix: dict[str, Usage] = {}  # only prefixes that have tasks
         self.first_versions = FirstVersions()  # where versions start if a task id is reused
         self.timers = Timers()  # all waiting tasks
         self.expiring = Deadlines()  # queue -> its earliest deadline; see ``expiry``
@@ -194,15 +228,18 @@ class State:
         task.epoch = self.epoch
         task.serial = queue.take_serial() if needs_serial else 0
         queue.size += 1
+        usage = queue.usage
+        usage.tasks += 1
+        usage.size_bytes += len(value)  # ``count_bytes`` inlined
         self.value_bytes += len(value)
         if attempt or priority or err or group or optional:
             task.traits = traits_with(kind, attempt, priority, group, err, optional)
             if group:
                 self.rate_limits.prepare_group(queue, group)
             if optional:
-                self.value_bytes += len(headers_of(optional))
+                self.count_bytes(task, len(headers_of(optional)))
             if err:
-                self.value_bytes += len(err)
+                self.count_bytes(task, len(err))
                 self.retried_failures.add(task)
         else:
             task.traits = PLAIN[kind]
@@ -355,7 +392,7 @@ class State:
     def add_links(self, task: Task) -> None:
         """Register a task as a dependent of the tasks that it waits for."""
         self.links.add(task)
-        self.value_bytes += LINK_BYTES * len(task.traits.after or ())
+        self.count_bytes(task, LINK_BYTES * len(task.traits.after or ()))
 
     def drop_links(self, task: Task) -> None:
         """Remove all links to the tasks that a task waits for. The caller must have called ``save``."""
@@ -363,21 +400,26 @@ class State:
         for id_ in after:
             self.links.remove(id_, task)
             self.links.lost_dependent.append(id_)  # for ``delete_abandoned_signals``
-        self.value_bytes -= LINK_BYTES * len(after)
+        self.count_bytes(task, -LINK_BYTES * len(after))
+
+    def count_bytes(self, task: Task, change: int) -> None:
+        """Add to the size of the store, and to that of the task's prefix."""
+        self.value_bytes += change
+        task.queue.usage.size_bytes += change
 
     def count_contents(self, task: Task) -> None:
         """Add a task's value, headers and error to the size of the store, and the task to its failure table."""
-        self.value_bytes += len(task.value) + len(task.traits.err)
+        self.count_bytes(task, len(task.value) + len(task.traits.err))
         if task.traits.optional:
-            self.value_bytes += len(headers_of(task.traits.optional))
+            self.count_bytes(task, len(headers_of(task.traits.optional)))
         if task.traits.err or task.traits.origin:
             self._failure_table_for(task).add(task)
 
     def uncount_contents(self, task: Task) -> None:
         """Undo ``count_contents``. Call this before the task's value, error, queue or ``modified`` changes."""
-        self.value_bytes -= len(task.value) + len(task.traits.err)
+        self.count_bytes(task, -len(task.value) - len(task.traits.err))
         if task.traits.optional:
-            self.value_bytes -= len(headers_of(task.traits.optional))
+            self.count_bytes(task, -len(headers_of(task.traits.optional)))
         if task.traits.err or task.traits.origin:
             self._failure_table_for(task).remove(task)
 
@@ -405,6 +447,7 @@ class State:
             effective = effective or self.settings.resolve(name)
             queue = Queue(name, made_by_taskq, effective, self.epoch, self.expiring)
             queue.next_serial = next_serial
+            queue.usage = self.usage_by_prefix.setdefault(prefix_of(name), queue.usage)
             self.queues[name] = queue
             self.rate_limits.resume_queue(queue)
             if queue.deletable_from_ms is not None:
@@ -416,6 +459,11 @@ class State:
         queue = self.queue_for(name)
         self.save_queue(queue)
         queue.size += 1
+        queue.usage.tasks += 1
+        if task.traits.after:  # its links move with it
+            link_bytes = LINK_BYTES * len(task.traits.after)
+            task.queue.usage.size_bytes -= link_bytes
+            queue.usage.size_bytes += link_bytes
         if task.traits.group:
             self.rate_limits.prepare_group(queue, task.traits.group)
         task.queue = queue
@@ -433,12 +481,15 @@ class State:
         if task.serial:
             queue.serials.pop(task.serial, None)
         queue.size -= 1
+        queue.usage.tasks -= 1
         if not queue.size:
             self._delete_queue(queue)
 
     def _delete_queue(self, queue: Queue) -> None:
         """Delete an empty queue, but remember its next serial and its used rate tokens."""
         del self.queues[queue.name]
+        if not queue.usage.tasks:
+            del self.usage_by_prefix[prefix_of(queue.name)]
         if self.settings.has_limits or self.pending_patterns:  # ``has_limits`` inlined
             self.rate_limits.remember_queue(queue)
         if queue.next_serial > 1:

@@ -2,18 +2,23 @@
 
 The tenant of a connection, a waiting claim and so on is the name of its client's token. A node without tokens cannot
 tell its clients apart: there the tenant is "", and only the limit itself counts. ``docs/security.md`` lists the quotas.
+
+The tenant of an operator, whose token has all permissions, begins with ``UNLIMITED``. Only operators can use the last
+part of a limit, so that they can still reach a node that tenants have exhausted.
 """
 
 import asyncio
 from collections import defaultdict
 from typing import Final
 
+from raftq_cluster.core.operations import UNLIMITED
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import refusal_of
 from raftq_cluster.service.slow_requests import FairScheduler, ThreadScheduler
 
 NO_TOKEN: Final = ""  # the tenant of everything on a node without tokens
+RESERVE_DIVISOR: Final = 64  # operators have 1/64 of each limit
 MOST: Final = (7, 8)  # 7/8: for resources that normal clients may use heavily
 HALF: Final = (1, 2)  # 1/2: for resources that normal clients use little of
 # The total size of the requests of clients without a token, and that of their responses.
@@ -51,10 +56,12 @@ class Quota:
         """Return how much a tenant can hold at the moment."""
         held = self._by_tenant.get(tenant, 0)
         left_by_others = self.total - self.used + held
-        if not tenant or not held:  # the tenant is NO_TOKEN, or holds nothing
+        if not tenant:
             return left_by_others
+        if not tenant.startswith(UNLIMITED):
+            left_by_others = max(0, left_by_others - self.total // RESERVE_DIVISOR)
         numerator, denominator = self._fraction
-        return left_by_others * numerator // denominator
+        return left_by_others * numerator // denominator if held else left_by_others
 
     def has_capacity(self, tenant: str) -> bool:
         """Return whether a tenant is below its limit, or holds nothing (even if no capacity is left)."""
@@ -87,7 +94,7 @@ class Quota:
         detail = f"{self._what}: the limit {self.name} is {self.total}"
         if tenant and self._by_tenant.get(tenant):
             detail += (
-                f", and the token {tenant} can take {limit} of it: wait for some to finish, or give your services "
+                f", and the token {tenant.removeprefix(UNLIMITED)} can take {limit} of it: wait for some to finish, or give your services "
                 "tokens with different names"
             )
             return Refused("too_busy", detail, limit_name=self.name, limit=limit)

@@ -38,6 +38,7 @@ from raftq_cluster.core.operations import Claim, Forget, Operation, is_new_work
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused, store_full
 from raftq_cluster.core.queries import AllSettings, Tasks, Time
 from raftq_cluster.core.rules import CHANGES
+from raftq_cluster.core.tables.usage import Growth
 from raftq_cluster.service.api import Shards
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.view import EventView
@@ -46,6 +47,7 @@ from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.queue_gc import Collector
 from raftq_cluster.service.quotas import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
+from raftq_cluster.service.storage_quotas import StorageQuotas, forbid_growth
 from raftq_cluster.service.waiters import Waiters
 
 FULL_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines that new tasks are refused
@@ -81,6 +83,7 @@ class Service:
         self._backend = backend
         self.task_claims: Final = backend.task_claims
         self.quotas: Final = Quotas(self.limits)
+        self.storage: Final = StorageQuotas(backend, self.limits)
         self._waiters = Waiters(backend, self.submit, self.quotas.waiters)
         self._feed = EventFeed(self.quotas.readers)
         self.collector: Final = Collector(backend)
@@ -144,10 +147,10 @@ class Service:
             sink(self._backend.status().index, [STOPPING] * len(operations))
             return
         full = self._refusal_if_full()
-        if full is None:
+        if full is None and not self.storage.applies_to(operations):
             self._backend.submit(operations, sink)
         else:
-            self._submit_when_full(operations, sink, full)
+            self._submit_within_limits(operations, sink, full)
 
     def run(self, operations: Sequence[Operation]) -> asyncio.Future[tuple[int, Sequence[Outcome]]]:
         """Submit operations in order, and return a future of the log index and their outcomes."""
@@ -472,26 +475,37 @@ class Service:
             return full._replace(detail=f"the disk is nearly full: {full.detail}")
         return None
 
-    def _submit_when_full(
-        self, operations: Sequence[Operation], sink: Sink, refused: Refused
+    def _submit_within_limits(
+        self, operations: Sequence[Operation], sink: Sink, full: Refused | None
     ) -> None:
-        """Refuse operations that only insert, and submit the others, so that a full node can still be emptied."""
+        """Refuse new work that the store or its prefix has no capacity for. Submit the rest, so that both can drain."""
         # The state machine never sees a refused insert, so the retry of a successful one gets no replay either.
-        limit = (refused.limit_name, refused.limit)
-        admitted = [_forbid_growth(item, limit) for item in operations if not is_new_work(item)]
+        checked = [item if full is None else _when_full(item, full) for item in operations]
+        charged: list[Growth] = []
+        if self.storage.applies_to(operations):
+            charge = self.storage.charge
+            checked = [
+                item if isinstance(item, Refused) else charge(item, charged) for item in checked
+            ]
+        admitted = [item for item in checked if not isinstance(item, Refused)]
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
+            self.storage.release(charged)
             answers = iter(outcomes)
-            sink(index, [refused if is_new_work(item) else next(answers) for item in operations])
+            sink(index, [item if isinstance(item, Refused) else next(answers) for item in checked])
 
-        now_s = asyncio.get_running_loop().time()
-        if len(admitted) < len(operations) and now_s >= self._next_full_log_s:
-            self._next_full_log_s = now_s + FULL_LOG_INTERVAL_S
-            _log.warning("new tasks are refused: %s", refused.detail)
+        if len(admitted) < len(operations):
+            self._log_refusal(next(item for item in checked if isinstance(item, Refused)))
         if admitted:
             self._backend.submit(admitted, on_outcomes)
         else:
             on_outcomes(self._backend.status().index, ())
+
+    def _log_refusal(self, refused: Refused) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._next_full_log_s:
+            self._next_full_log_s = now_s + FULL_LOG_INTERVAL_S
+            _log.warning("new tasks are refused: %s", refused.detail)
 
 
 def _is_slow(query: ReadRequest) -> bool:
@@ -501,14 +515,10 @@ def _is_slow(query: ReadRequest) -> bool:
     return not isinstance(query, Time | AllSettings)
 
 
-def _forbid_growth(operation: Operation, limit: tuple[str, int]) -> Operation:
-    """Wrap a modification so that the state machine refuses it if it would make the stored data larger."""
-    if not isinstance(operation, op.Modify | op.Transact | op.Restricted) or not op.can_grow(
-        operation
-    ):
-        return operation
-    bare = operation._replace(key="", fingerprint=b"")  # the wrapper carries the idempotency fields
-    return op.WhenFull(op.WHEN_FULL, operation.key, operation.fingerprint, limit, bare)
+def _when_full(operation: Operation, full: Refused) -> Operation | Refused:
+    return (
+        full if is_new_work(operation) else forbid_growth(operation, (full.limit_name, full.limit))
+    )
 
 
 def noop_cancel(**_: bool) -> None:

@@ -34,6 +34,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import NotDone, Outcome, TaskRow
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.usage import Growth
 
 START_MS = 1_700_000_000_000
 
@@ -137,6 +138,9 @@ class HeldBackend:
 
     def on_events(self, listener: EventListener) -> None:
         self._memory.on_events(listener)
+
+    def growth(self, operation: Operation) -> list[Growth]:
+        return self._memory.growth(operation)
 
     def load(self) -> Load:
         return self._memory.load()

@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from raftq_cluster import dialects
 from raftq_cluster.servers.http.server import HttpServer
 from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.service.limits import Limits
@@ -41,17 +42,17 @@ class SharedNode:
     def __init__(self, service: Service, http: HttpServer, text: TextServer) -> None:
         self.service = service
         self.opened = AsyncExitStack()
-        self._http = http
-        self._text = text
+        self.http_address = http.address
+        self.text_address = text.address
 
     async def text_peer(self, token: str) -> tuple[text_node.Peer, bytes]:
         """Connect to the text port, and return the node's response to the token."""
-        peer = await self.opened.enter_async_context(text_node.Peer(*self._text.address))
+        peer = await self.opened.enter_async_context(text_node.Peer(*self.text_address))
         return peer, await peer.ask_line(f"1 auth {secret_of(token)}\n".encode())
 
     async def http_peer(self) -> http_node.Peer:
         """Connect to the HTTP port."""
-        return await self.opened.enter_async_context(http_node.Peer(*self._http.address))
+        return await self.opened.enter_async_context(http_node.Peer(*self.http_address))
 
     async def work(self, token: str) -> list[Answer]:
         """Do what an ordinary program does, over both protocols. Return the HTTP responses."""
@@ -84,11 +85,11 @@ class SharedNode:
 async def shared_node(folder: Path, limits: Limits) -> AsyncIterator[SharedNode]:
     """Start a node, and stop it on exit."""
     # Not "all", because a token with all permissions has no limit on its keys.
-    permissions = ["read,insert,claim,change,delete:*"]
+    permissions = ["read,insert,claim,change,delete:*", "admin:/greedy/*"]
     tokens = Tokens(folder, **{GREEDY: permissions, HONEST: permissions})
     async with (
         running(ManualClock(), limits=limits, tokens=tokens.store) as node,
-        listening(http_server(node.authenticator)) as http,
+        listening(http_server(node.authenticator, dialects=dialects.ALL)) as http,
         listening(text_server(node.authenticator)) as text,
     ):
         shared = SharedNode(node.service, http, text)

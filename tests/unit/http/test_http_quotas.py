@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.auth.tokens import Tokens
+from tests.support.auth.tokens import Tokens, all_but
 from tests.support.in_process.http_node import Node, request, serving
 from tests.support.in_process.node import ANSWER_S
 
@@ -20,7 +20,7 @@ VALUE = "x" * 1_000_000
 
 @pytest.fixture
 def tokens(tmp_path: Path) -> Tokens:
-    return Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
+    return Tokens(tmp_path, greedy=all_but("admin"), honest=all_but("admin"))
 
 
 async def until_at_quota(node: Node) -> None:

@@ -1,11 +1,13 @@
-"""For each quota: a greedy tenant does not starve another one."""
+"""For each quota: a greedy tenant does not starve another one. A limit without a greedy client fails a test."""
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
 import pytest
+from tests.support.in_process import text_node
 from tests.support.in_process.http_node import request
 from tests.support.in_process.node import ANSWER_S
 from tests.support.in_process.shared_node import (
@@ -16,10 +18,13 @@ from tests.support.in_process.shared_node import (
     shared_node,
     text_call,
 )
+from tests.support.protocols.http2_peer import MODIFY, http2_peer
 
+import raftq_cluster
 from raftq.testing.clock import settle
 from raftq_cluster.core.tables import docs, idempotency
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.quotas import Quotas
 
 pytestmark = pytest.mark.asyncio
 
@@ -29,6 +34,7 @@ LIMITS = Limits(
     max_readers=40,
     max_receiving_bytes=2**20,
     max_sending_bytes=16 * 2**20,
+    max_stored_bytes=8 * 2**20,
 )
 MAX_KEY_BYTES = 100_000
 MAX_EMPTY_SETS = 200
@@ -163,23 +169,82 @@ async def lock_empty_sets(node: SharedNode) -> None:
     pytest.fail("the locks of one token have no limit")
 
 
-CLIENTS: Final[dict[str, Greedy]] = {
-    "connections to one port": open_connections,
-    "claims that wait for a task": wait_for_tasks,
-    "requests that wait until a task changes": watch_a_task,
-    "requests and streams that wait for events": follow_events,
-    "requests without an answer, in bytes": send_halves,
-    "answers that are not read yet, in bytes": leave_answers_unread,
-    "exports": leave_exports_unread,
-    "time for long lists and dry runs": read_for_long,
-    "time for requests that change many tasks": change_many_tasks,
-    "time to search events": search_events,
-    "remembered idempotency keys, in bytes": use_keys,
-    "locked sets without docs": lock_empty_sets,
+async def send_halves_over_grpc(node: SharedNode) -> None:
+    peer = await node.opened.enter_async_context(http2_peer(node.http_address))
+    for _ in range(8):
+        await peer.begin(MODIFY, bytes(150_000), GREEDY)
+    assert "max_receiving_bytes" in str(peer.errors)
+
+
+async def send_without_token(node: SharedNode) -> None:
+    """Begin large requests, and leave responses unread."""
+    for _ in range(8):
+        peer = await node.opened.enter_async_context(text_node.Peer(*node.text_address))
+        await peer.send(b"2 enq /a 200000 " + b"x" * 150_000)
+        http = await node.http_peer()
+        http.stop_reading()
+        await http.send(request("GET", "/openapi.json") * 4)
+    async with asyncio.timeout(ANSWER_S):
+        while node.service.quotas.received_unauthenticated.used < 2**19:
+            await asyncio.sleep(0)
+    assert node.service.quotas.received.used == node.service.quotas.unread.used == 0
+
+
+async def decode_in_threads(node: SharedNode) -> None:
+    """Send gRPC messages with too many items, and cancel each call."""
+    peer = await node.opened.enter_async_context(http2_peer(node.http_address))
+    message = b"\x12\x00" * 20_000
+    for _ in range(8):
+        data = b"\0" + len(message).to_bytes(4, "big") + message
+        if (id_ := await peer.begin(MODIFY, data, GREEDY, ends=True)) not in peer.errors:
+            peer.h2.reset_stream(id_)
+    await peer.sync()
+
+
+async def store_values(node: SharedNode) -> None:
+    peer, _ = await node.text_peer(GREEDY)
+    insert = text_call("modify", inserts=[{"queue": "/greedy/a", "value": "x" * 200_000}])
+    for _ in range(60):
+        if b"max_stored_bytes" in await peer.ask_line(insert):
+            return
+    pytest.fail("the values of one prefix have no limit")
+
+
+# The greedy clients of each limit: an attribute of ``Quotas``, or the name in a ``store_full`` refusal.
+CLIENTS: Final[dict[str, tuple[Greedy, ...]]] = {
+    "max_connections": (open_connections,),
+    "waiters": (wait_for_tasks,),
+    "watches": (watch_a_task,),
+    "readers": (follow_events, search_events),
+    "received": (send_halves, send_halves_over_grpc),
+    "received_unauthenticated": (send_without_token,),
+    "unread": (leave_answers_unread,),
+    "unread_unauthenticated": (send_without_token,),
+    "exports": (leave_exports_unread,),
+    "slow_reads": (read_for_long,),
+    "read_scheduler": (read_for_long,),
+    "write_scheduler": (change_many_tasks,),
+    "thread_scheduler": (decode_in_threads,),
+    "max_stored_key_bytes": (use_keys,),
+    "max_empty_sets": (lock_empty_sets,),
+    "max_stored_bytes": (store_values,),
 }
+# The limits that this node cannot reach, or that its honest client does not use.
+TESTED_IN_STORAGE_QUOTAS: Final = {"min_disk_free_bytes", "max_settings", "max_tasks"}
+GREEDY_CLIENTS: Final = list(dict.fromkeys(take for each in CLIENTS.values() for take in each))
 
 
-@pytest.mark.parametrize("take", CLIENTS.values(), ids=CLIENTS)
+async def test_every_shared_limit_has_greedy_client() -> None:
+    source = "".join(path.read_text() for path in Path(raftq_cluster.__file__).parent.rglob("*.py"))
+    limits = {*re.findall(r'store_full\(\s*"(\w+)"', source), *vars(Quotas(LIMITS))}
+    in_quotas = {getattr(quota, "name", "") for quota in vars(Quotas(LIMITS)).values()}
+    limits |= set(re.findall(r'\bQuota\(\s*"(\w+)"', source)) - in_quotas
+    assert limits == {*CLIENTS, *TESTED_IN_STORAGE_QUOTAS}, (
+        "give the new limit a quota and a client"
+    )
+
+
+@pytest.mark.parametrize("take", GREEDY_CLIENTS)
 @pytest.mark.slow
 async def test_quotas_keep_other_client_working_beside_greedy_one(
     take: Greedy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -30,8 +30,8 @@ def take_all(places: Quota, tenant: str) -> int:
 
 def test_quota_gives_each_tenant_fraction_of_remainder() -> None:
     places = limit()
-    assert [take_all(places, tenant) for tenant in ("greedy", "other", "third")] == [70, 8, 1]
-    assert places.used == 79
+    assert [take_all(places, tenant) for tenant in ("greedy", "other", "third")] == [69, 8, 1]
+    assert places.used == 78
 
 
 def test_quota_leaves_capacity_after_greedy_tenants() -> None:
@@ -47,10 +47,10 @@ def test_quota_does_not_apply_without_tokens() -> None:
 
 def test_quota_lets_first_request_take_all_free_capacity() -> None:
     places = limit(fraction=HALF)
-    assert places.acquire("large", 80) is None
-    places.release("large", 80)
+    assert places.acquire("large", 79) is None
+    places.release("large", 79)
     assert places.acquire("large") is None
-    assert places.acquire("large", 79) is not None
+    assert places.acquire("large", 78) is not None
 
 
 def test_quota_reuses_released_capacity() -> None:

@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-from tests.support.auth.tokens import Tokens
+from tests.support.auth.tokens import Tokens, all_but
 from tests.support.in_process.node import until
 from tests.support.in_process.text_node import HeldBackend, serving
 
@@ -107,7 +107,7 @@ async def test_partial_request_times_out() -> None:
 async def test_connection_quota_rejects_greedy_token_and_admits_others(
     tmp_path: Path,
 ) -> None:
-    tokens = Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
+    tokens = Tokens(tmp_path, greedy=all_but("admin"), honest=all_but("admin"))
     limits = Limits(max_connections=4)
     async with serving(tokens=tokens.store, limits=limits) as node, AsyncExitStack() as stack:
         said = []
@@ -128,7 +128,7 @@ async def test_connection_quota_rejects_greedy_token_and_admits_others(
 async def test_unread_replies_block_only_connections_of_their_token(
     tmp_path: Path,
 ) -> None:
-    tokens = Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
+    tokens = Tokens(tmp_path, greedy=all_but("admin"), honest=all_but("admin"))
     limits = Limits(max_sending_bytes=2**20)
     value = b"x" * 2**20
     async with serving(tokens=tokens.store, limits=limits) as node, AsyncExitStack() as stack:
@@ -155,7 +155,7 @@ async def test_slow_batches_of_one_token_start_sequentially(
 ) -> None:
     monkeypatch.setattr(batch_pacer, "LONG_BATCH_S", 0.0)
     monkeypatch.setattr(slow_requests, "MAX_IN_PROGRESS", 1)
-    tokens = Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
+    tokens = Tokens(tmp_path, greedy=all_but("admin"), honest=all_but("admin"))
     large = b"2 enq q %d %b\n" % (COUNTED_BYTES, b"x" * COUNTED_BYTES)
     async with serving(tokens=tokens.store) as node, AsyncExitStack() as stack:
         backend = node.backend

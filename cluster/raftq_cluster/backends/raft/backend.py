@@ -46,6 +46,7 @@ from raftq_cluster.core.operations import CLAIM, RENEW, RESTRICTED, Claim, Opera
 from raftq_cluster.core.outcomes import Done, NotDone, Outcome, TaskRow
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.usage import Growth
 
 # How long a read waits for the leader's confirmation before it fails. Clients have deadlines of about this length.
 READ_WAIT_S: Final = 5.0
@@ -254,6 +255,9 @@ class RaftBackend:
     def on_events(self, listener: EventListener) -> None:
         """Set the listener for the events of all entries after the initial snapshot. Call this before ``start``."""
         self._environment = replace(self._environment, events=listener)
+
+    def growth(self, operation: Operation) -> list[Growth]:
+        return [] if self._node is None else self._node.applier.machine.growth(operation)
 
     def load(self) -> Load:
         if self._node is None:

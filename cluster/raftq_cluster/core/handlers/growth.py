@@ -1,17 +1,22 @@
-"""Calculate by how many bytes a modification would make the stored data larger.
+"""Calculate by how many bytes a modification would make the stored data larger: in total, and for each prefix.
 
 A full store accepts only modifications without growth. So a worker can still finish a task and insert a smaller one for
 the next step. The state machine decides, because only it knows how large the existing tasks are.
 """
 
+from collections.abc import Iterator
 from itertools import starmap
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import DOC_BYTES
 from raftq_cluster.core.tables.job_links import LINK_BYTES
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.settings import MAX_PATTERNS, SettingsRow
+from raftq_cluster.core.tables.usage import Amount, Growth, Usage
 
 # The memory of a task without its value and error text (scripts/bench, core). If it were not counted, a full store
 # would accept any number of empty tasks.
@@ -21,49 +26,125 @@ TASK_BYTES: Final = 400
 CHANGE_BYTES_FREE: Final = 400
 
 
+class _Part(NamedTuple):
+    """What one part of a modification adds to a queue or namespace. The name is "" if its task does not exist."""
+
+    name: str
+    tasks: int
+    size_bytes: int
+    exempt_bytes: int = 0  # the part of ``size_bytes`` that a full store ignores
+
+
 def growth_bytes(state: State, operation: Any) -> int:
     """Return by how many bytes a ``Modify`` or ``Transact`` would grow the stored data; negative if it would shrink.
 
     The error texts of changed tasks do not count, so that a failed task can be dead-lettered in a full store.
     """
+    return sum([part.size_bytes - part.exempt_bytes for part in _parts(state, operation)])
+
+
+def growth_by_prefix(state: State, operation: Any) -> list[Growth]:
+    """Return how any operation would make prefixes grow. Amounts that would shrink are given as 0."""
+    inner = op.unwrap(operation)
+    if inner[0] in (op.CONFIGURE, op.CHANGE_SETTINGS):
+        # Position 4 is ChangeSettings.settings.
+        return _settings_growth(
+            state, SettingsRow.of(inner if inner[0] == op.CONFIGURE else inner[4])
+        )
+    if inner[0] not in (op.MODIFY, op.TRANSACT):
+        return []
+    sums: dict[str, tuple[int, int]] = {}
+    for name, tasks, size_bytes, _ in _parts(state, inner):
+        prefix = prefix_of(name)
+        earlier_tasks, earlier_bytes = sums.get(prefix, (0, 0))
+        sums[prefix] = earlier_tasks + tasks, earlier_bytes + size_bytes
+    return [
+        Growth(prefix, _stored(state, prefix), Amount(max(0, tasks), max(0, size_bytes)))
+        for prefix, (tasks, size_bytes) in sums.items()
+        if tasks > 0 or size_bytes > 0
+    ]
+
+
+def _stored(state: State, prefix: str) -> Amount:
+    usage = state.usage_by_prefix.get(prefix) or Usage()
+    doc_bytes = state.docs.bytes_by_prefix.get(prefix, 0)
+    return Amount(usage.tasks, usage.tasks * TASK_BYTES + usage.size_bytes + doc_bytes)
+
+
+def _settings_growth(state: State, row: SettingsRow) -> list[Growth]:
+    unset, prefix = SettingsRow(row.pattern), prefix_of(row.pattern)
+    if row == unset or state.settings.get(row.pattern) != unset:
+        return []
+    rows = state.settings.rows()
+    stored = Amount(0, 0, sum([prefix_of(other.pattern) == prefix for other in rows]))
+    return [Growth(prefix, stored, Amount(0, 0, 1), MAX_PATTERNS - len(rows))]
+
+
+def _parts(state: State, operation: Any) -> Iterator[_Part]:
     inserts, changes, deletes = operation[4:7]  # the same positions in both operations
-    tasks = state.tasks
-    growth = 0
     for insert in starmap(op.Insert, inserts):
-        growth += TASK_BYTES + len(insert.value) + len(insert.err)
-        growth += len(headers_of(insert.optional))
+        size_bytes = len(insert.value) + len(insert.err) + len(headers_of(insert.optional))
+        yield _Part(insert.queue, 1, TASK_BYTES + size_bytes)
     for change in starmap(op.Change, changes):
-        task = tasks.get(change.id)
-        if task is not None and change.value is not None:
-            growth += _value_growth(len(task.value), len(change.value))
+        yield from _change_parts(state.tasks.get(change.id), change)
     for id_, _ in deletes:
-        task = tasks.get(id_)
+        task = state.tasks.get(id_)
         if task is not None:
-            growth -= TASK_BYTES + len(task.value) + len(task.traits.err)
-            growth -= len(headers_of(task.traits.optional))
+            yield _Part(task.queue.name, -1, -_size_bytes(task))
     if operation[0] == op.TRANSACT:
         transact = op.Transact(*operation)
-        growth += sum([LINK_BYTES * len(ids) for _, ids in transact.links])
-        growth += _docs_growth(state, transact.docs)
-    return growth
+        for position, ids in transact.links:
+            yield _Part(_linked_queue(state, transact, position), 0, LINK_BYTES * len(ids))
+        yield from _doc_parts(state, transact.docs)
 
 
-def _docs_growth(state: State, parts: op.DocParts) -> int:
+def _size_bytes(task: Task) -> int:
+    traits = task.traits
+    return TASK_BYTES + len(task.value) + len(traits.err) + len(headers_of(traits.optional))
+
+
+def _linked_queue(state: State, transact: op.Transact, position: int) -> str:
+    """Return the queue of the insert or change at a position in ``Transact.links``."""
+    inserts, changes = transact.inserts, transact.changes
+    if position < len(inserts):
+        return inserts[position][0]
+    position -= len(inserts)
+    task = state.tasks.get(changes[position][0]) if position < len(changes) else None
+    return "" if task is None else task.queue.name
+
+
+def _change_parts(task: Task | None, change: op.Change) -> Iterator[_Part]:
+    if task is None:  # a node's state may lack a task whose insert is in flight
+        size_bytes = len(change.value or b"") + len(change.err or "")
+        yield _Part("", 0, size_bytes, size_bytes)
+        return
+    name = task.queue.name if change.queue is None else change.queue
+    yield _Part(task.queue.name, -1, -_size_bytes(task))
+    yield _Part(name, 1, _size_bytes(task))
+    if change.value is not None:
+        yield _value_part(name, len(task.value), len(change.value))
+    if change.err is not None:
+        err_bytes = len(change.err) - len(task.traits.err)
+        yield _Part(name, 0, err_bytes, err_bytes)
+
+
+def _doc_parts(state: State, parts: op.DocParts) -> Iterator[_Part]:
     inserts, changes, deletes, _, _ = parts
-    growth = 0
     for insert in starmap(op.DocInsert, inserts):
-        growth += DOC_BYTES + len(insert.value) + len(insert.id) + len(insert.secondary_key)
+        size_bytes = DOC_BYTES + len(insert.value) + len(insert.id) + len(insert.secondary_key)
+        yield _Part(insert.namespace, 0, size_bytes)
     for change in starmap(op.DocChange, changes):
-        doc = state.docs.find(change.namespace, change.id)
-        if doc is not None and change.value is not None:
-            growth += _value_growth(len(doc.value), len(change.value))
+        if change.value is not None:
+            doc, size_bytes = state.docs.find(change.namespace, change.id), len(change.value)
+            if doc is None:
+                yield _Part(change.namespace, 0, size_bytes, size_bytes)
+            else:
+                yield _value_part(change.namespace, len(doc.value), size_bytes)
     for target in starmap(op.DocTarget, deletes):
         doc = state.docs.find(target.namespace, target.id)
         if doc is not None:
-            growth -= doc.size_bytes()
-    return growth
+            yield _Part(target.namespace, 0, -doc.size_bytes())
 
 
-def _value_growth(before: int, after: int) -> int:
-    growth = after - before
-    return growth if growth < 0 else max(0, growth - CHANGE_BYTES_FREE)
+def _value_part(name: str, before: int, after: int) -> _Part:
+    return _Part(name, 0, after - before, min(max(0, after - before), CHANGE_BYTES_FREE))

@@ -232,6 +232,7 @@ def discard(state: State) -> None:
     docs.copies = state.copies
     state.docs = docs
     state.value_bytes = 0
+    state.usage_by_prefix = {}
     state.claims_to_wake = {}
 
 

@@ -68,7 +68,7 @@ def _remove_link(state: State, id_: str, task: Task) -> None:
     state.save(task)  # for snapshots in progress
     state.links.remove(id_, task)
     del after[id_]
-    state.value_bytes -= LINK_BYTES
+    state.count_bytes(task, -LINK_BYTES)
     if not after:
         task.traits.after = None
         unblock(state, task)

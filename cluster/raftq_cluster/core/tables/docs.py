@@ -12,6 +12,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.outcomes import DocRow, Refused, SetRow, store_full
+from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import Docs, Namespaces
 from raftq_cluster.core.tables.by_name import ByName
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
@@ -144,6 +145,7 @@ class DocStore:
         "_empty",
         "_empty_by_token",
         "_namespaces",
+        "bytes_by_prefix",
         "copies",
         "deletion_heap",
         "first_version",
@@ -160,6 +162,7 @@ class DocStore:
         self.deletion_heap: list[tuple[int, str, str]] = []
         self.gc_index = GcIndex()  # namespaces with ``gc=`` in their names
         self.size_bytes = 0
+        self.bytes_by_prefix: dict[str, int] = {}  # the parts of ``size_bytes``
         # The version at which new sets start. It is above the versions of all deleted sets, because a new set may have
         # the name of one of them.
         self.first_version = 0
@@ -211,7 +214,7 @@ class DocStore:
             # The snapshot in progress began before this set existed, so the set needs no copy.
             if self.copies is not None:
                 doc_set.epoch = self.copies.epoch
-            self.size_bytes += SET_BYTES + len(key)
+            self._count_bytes(doc_set, SET_BYTES + len(key))
             self._count_empty(doc_set, 1)
         save_before_change(self.copies, doc_set)
         doc_set.lock = lock
@@ -228,17 +231,17 @@ class DocStore:
         save_before_change(self.copies, doc_set)
         old = doc_set.docs.get(doc.id)
         if old is not None:
-            self.size_bytes -= old.size_bytes()
+            self._count_bytes(doc_set, -old.size_bytes())
         elif not doc_set.count():
             self._count_empty(doc_set, -1)
         doc_set.docs[doc.id] = doc_set.namespace.docs[doc.id] = doc
-        self.size_bytes += doc.size_bytes()
+        self._count_bytes(doc_set, doc.size_bytes())
 
     def delete_doc(self, doc_set: DocSet, id_: str) -> None:
         """Remove a doc from its set. Call ``put_lock`` afterwards; otherwise an emptied set is never deleted."""
         save_before_change(self.copies, doc_set)
         del doc_set.namespace.docs[id_]
-        self.size_bytes -= doc_set.docs.pop(id_).size_bytes()
+        self._count_bytes(doc_set, -doc_set.docs.pop(id_).size_bytes())
         if not doc_set.count():
             self._count_empty(doc_set, 1)
 
@@ -253,6 +256,14 @@ class DocStore:
             self._count_empty(doc_set, -1)
             doc_set.token = token
             self._count_empty(doc_set, 1)
+
+    def _count_bytes(self, doc_set: DocSet, change: int) -> None:
+        """Add ``change`` to the size of all docs, and to that of the docs with the set's prefix."""
+        self.size_bytes += change
+        prefix = prefix_of(doc_set.namespace.name)
+        size_bytes = self.bytes_by_prefix.pop(prefix, 0) + change
+        if size_bytes:
+            self.bytes_by_prefix[prefix] = size_bytes
 
     def _count_empty(self, doc_set: DocSet, change: int) -> None:
         """Add ``change`` to the number of empty sets, in total and for the set's token."""
@@ -294,7 +305,7 @@ class DocStore:
         self.first_version = max(self.first_version, doc_set.lock.version + 1)
         del space.sets[doc_set.key]
         self._count_empty(doc_set, -1)
-        self.size_bytes -= SET_BYTES + len(doc_set.key)
+        self._count_bytes(doc_set, -SET_BYTES - len(doc_set.key))
         if not space.sets:
             del self._namespaces[space.name]
             if space.deletable_from_ms is not None:

@@ -35,6 +35,7 @@ from raftq_cluster.core.tables.task_lists import (
     ReadyTasks,
     WaitingTasks,
 )
+from raftq_cluster.core.tables.usage import Usage
 
 BUCKET_SHIFT: Final = 10  # ages of ready tasks are counted in buckets of 2**10 ms
 
@@ -183,6 +184,7 @@ class Queue(Owner):
         "ready",
         "serials",
         "size",
+        "usage",
         "waiting",
     )
 
@@ -226,6 +228,7 @@ class Queue(Owner):
 
         # Counts of the tasks.
         self.size = 0  # in any state
+        self.usage = Usage()  # ``State.queue_for`` replaces it with that of the queue's prefix
         self.held = 0  # under a live lease
         self.ages: dict[int, int] = {}  # arrival time >> BUCKET_SHIFT -> ready tasks
         self.claimed_once = 0  # a field of its own, because one claim is the common case

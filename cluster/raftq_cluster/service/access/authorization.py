@@ -27,12 +27,13 @@ from raftq_cluster.backends.api import (
     WorkerStatus,
 )
 from raftq_cluster.backends.sinks import submitted
+from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, QueueTotals, Refused, TaskRow, Transacted
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers, overlaps
-from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller, key_suffix_of
+from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller, key_suffix_of, tenant_of
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.refusals import refusal_of
 from raftq_cluster.service.service import Service, noop_cancel
@@ -165,7 +166,7 @@ class AuthorizedService:
         self.new_id = service.new_id
         self.status = service.status
         self.shards = service.shards
-        self.tenant = principal.name
+        self.tenant = tenant_of(principal)
         self.wait_for_slot = partial(service.quotas.read_scheduler.wait_for_slot, self.tenant)
         self._service = service
         self._read = partial(service.read, tenant=self.tenant)
@@ -222,7 +223,25 @@ class AuthorizedService:
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         """Submit the permitted operations. The others get a refusal as their outcome."""
+        if self.tenant.startswith(op.UNLIMITED):
+            operations = self._for_reserve(operations)
         self.submit_checked([self.checked(operation) for operation in operations], sink)
+
+    def _for_reserve(self, operations: Sequence[Operation]) -> Sequence[Operation]:
+        """Give an operator's operations idempotency keys if they may need the reserve of ``storage_quotas``.
+
+        Only a key carries the token's name to the shard that checks the quota. Keys cost memory, so they are added only
+        if this node is short of capacity.
+        """
+        is_tight = self._service.storage.is_tight()
+        return [
+            item._replace(key=f"reserve.{self.new_id()}")
+            if isinstance(item, op.Configure | op.ChangeSettings | op.Modify | op.Transact)
+            and not item.key
+            and (is_tight or isinstance(item, op.Configure | op.ChangeSettings))
+            else item
+            for item in operations
+        ]
 
     def submit_checked(self, checked: Sequence[Operation | Refused], sink: Sink) -> None:
         """Submit the results of :meth:`checked`. Refusals among them are passed to ``sink`` at their positions."""

@@ -40,10 +40,15 @@ class Caller(NamedTuple):
     key_suffix: str  # " NAME", appended to its idempotency keys
 
 
+def tenant_of(principal: Principal) -> str:
+    """Return the name under which quotas count a token. That of an operator, who has all permissions, is marked."""
+    marker = op.UNLIMITED if _has_everywhere(principal.grants, permissions.ALL) else ""
+    return marker + principal.name
+
+
 def key_suffix_of(principal: Principal) -> str:
-    """Return the suffix of a token's keys. A token with all permissions is marked as exempt from quotas."""
-    prefix = op.UNLIMITED if _has_everywhere(principal.grants, permissions.ALL) else ""
-    return f" {prefix}{principal.name}"
+    """Return the suffix of a token's idempotency keys."""
+    return f" {tenant_of(principal)}"
 
 
 def claim_refusal(principal: Principal | Caller, claim: op.Claim) -> Refused | None:

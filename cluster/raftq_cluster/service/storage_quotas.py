@@ -1,0 +1,164 @@
+"""Keep one team from filling the store: limit the bytes, tasks and settings of each prefix.
+
+Stored data outlives tokens, and moves between queues under other tokens than the one that inserted it. So it is charged
+to its prefix, the first segment of its queue or namespace. Three rules apply on a node with tokens:
+
+- *Share*: a prefix can use 7/8 of the capacity that the other prefixes leave, as in ``quotas``.
+- *Reserve*: part of the capacity is kept for operators, whose token has all permissions. They have no share either.
+- *Cap*: the tokens file can set a fixed limit for a prefix, which applies to every client.
+
+A prefix over its quota behaves like a full store: it takes no new work, but its tasks can be finished or dead-lettered.
+That lets error texts and values grow a little. So there is also a *hard limit*, above which nothing may grow.
+
+The node that submits an operation decides, from its own state plus the operations that it has submitted and that are
+not applied yet. It does not know those of other nodes. So a quota can be exceeded by what the other nodes have in
+flight, which ``max_receiving_bytes`` bounds.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from raftq_cluster.auth.tokens import Cap
+from raftq_cluster.backends.api import Backend, Load
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers.growth import TASK_BYTES
+from raftq_cluster.core.outcomes import Refused, store_full
+from raftq_cluster.core.tables.settings import MAX_PATTERNS
+from raftq_cluster.core.tables.usage import Amount, Growth
+from raftq_cluster.service.limits import Limits
+
+RESERVE_DIVISOR: Final = 16  # operators have 1/16 of ``max_stored_bytes`` and of ``max_settings``
+# A prefix can store this many times the capacity that is still free. So it gets 7/8, and 15/16 as its hard limit.
+SHARE_RATIO: Final = 7
+HARD_SHARE_RATIO: Final = 15
+HARD_CAP_FACTOR: Final = 2
+_SETTINGS: Final = frozenset({op.CONFIGURE, op.CHANGE_SETTINGS})
+_NOTHING: Final = Amount()
+_NO_CAP: Final = Cap()
+
+
+class StorageQuotas:
+    """The storage quotas of one node. They are off until :meth:`enable` is called."""
+
+    def __init__(self, backend: Backend, limits: Limits) -> None:
+        self._backend = backend
+        self._limits = limits
+        self._is_enabled = False
+        self._caps: Mapping[str, Cap] = {}
+        # What the operations in flight will add: by prefix, and in total.
+        self._pending: dict[str, Amount] = {}
+        self._all_pending = _NOTHING
+
+    def enable(self, caps: Mapping[str, Cap]) -> None:
+        """Turn the quotas on, with these caps by prefix."""
+        self._is_enabled, self._caps = True, caps
+
+    def applies_to(self, operations: Sequence[op.Operation]) -> bool:
+        """Return whether any of the operations may meet a quota. If not, they need no :meth:`charge`."""
+        return self._is_enabled and bool(
+            self._caps or self.is_tight() or any(item[0] in _SETTINGS for item in operations)
+        )
+
+    def is_tight(self) -> bool:
+        """Return whether the requests that the node can hold could take a prefix beyond its share."""
+        margin = self._limits.max_receiving_bytes
+        return any(
+            used + margin > SHARE_RATIO * (free - margin)
+            for _, _, used, free in self._resources(self._backend.load())
+        )
+
+    def charge(self, operation: Any, charged: list[Growth]) -> op.Operation | Refused:
+        """Check an operation, and count it as in flight. Pass ``charged`` to :meth:`release` after its outcome.
+
+        Returns:
+            The operation, a refusal, or the operation in a ``WhenFull``, so that it runs only without growth.
+        """
+        growths = self._backend.growth(operation)
+        is_operator = bool(growths) and op.is_unlimited(operation[1])
+        refused = self._refusal(growths, is_operator, is_hard=False)
+        if refused is not None:
+            if operation[0] in _SETTINGS or op.is_new_work(operation):
+                return refused
+            if (hard := self._refusal(growths, is_operator, is_hard=True)) is not None:
+                return hard
+            operation = forbid_growth(operation, (refused.limit_name, refused.limit))
+        for growth in growths:
+            self._count(growth, 1)
+        charged += growths
+        return operation  # type: ignore[no-any-return] # any operation
+
+    def release(self, charged: Sequence[Growth]) -> None:
+        """Stop counting operations as in flight."""
+        for growth in charged:
+            self._count(growth, -1)
+
+    def _count(self, growth: Growth, sign: int) -> None:
+        self._all_pending = self._all_pending.plus(growth.added, sign)
+        pending = self._pending.pop(growth.prefix, _NOTHING).plus(growth.added, sign)
+        if pending != _NOTHING:
+            self._pending[growth.prefix] = pending
+
+    def _refusal(
+        self, growths: Sequence[Growth], is_operator: bool, *, is_hard: bool
+    ) -> Refused | None:
+        for growth in growths:
+            added = growth.added.plus(self._pending.get(growth.prefix, _NOTHING))
+            refused = self._over_cap(growth, added, HARD_CAP_FACTOR if is_hard else 1)
+            if refused is None and not is_operator:
+                ratio = HARD_SHARE_RATIO if is_hard else SHARE_RATIO
+                refused = self._over_share(growth, added, ratio)
+            if refused is not None:
+                return refused
+        return None
+
+    def _over_cap(self, growth: Growth, added: Amount, factor: int) -> Refused | None:
+        cap, total = self._caps.get(growth.prefix, _NO_CAP), growth.stored.plus(added)
+        for name, limit, more, amount in (
+            ("max_tasks", cap.max_tasks, growth.added.tasks, total.tasks),
+            ("max_stored_bytes", cap.max_stored_bytes, growth.added.size_bytes, total.size_bytes),
+        ):
+            if limit is not None and more and amount > factor * limit:
+                return store_full(name, limit, f" for the prefix /{growth.prefix}")
+        return None
+
+    def _over_share(self, growth: Growth, added: Amount, ratio: int) -> Refused | None:
+        """Check the share and the reserve. ``added`` includes the prefix's operations that are in flight."""
+        stored, in_flight = growth.stored, self._all_pending.plus(growth.added)
+        advice = f", and the prefix /{growth.prefix} has used its quota of it"
+        if growth.added.settings:
+            free = growth.free_settings - MAX_PATTERNS // RESERVE_DIVISOR - in_flight.settings
+            if stored.settings + added.settings > ratio * free:
+                return store_full("max_settings", MAX_PATTERNS, advice)
+        if growth.added.size_bytes:
+            for name, limit, used, free in self._resources(self._backend.load()):
+                # Which of a prefix's values are on disk is not tracked, so it may have all of the memory in use.
+                own = min(stored.size_bytes, used) + added.size_bytes
+                if own > ratio * (free - in_flight.size_bytes):
+                    return store_full(name, limit, advice)
+        return None
+
+    def _resources(self, load: Load) -> tuple[tuple[str, int, int, int], ...]:
+        """Return for memory and disk: the limit's name and value, the bytes in use, and those free for teams."""
+        maximum, min_free = self._limits.max_stored_bytes, self._limits.min_disk_free_bytes
+        total = load.value_bytes + load.tasks * TASK_BYTES
+        in_memory = total - load.stored_bytes
+        return (
+            (
+                "max_stored_bytes",
+                maximum,
+                in_memory,
+                maximum - maximum // RESERVE_DIVISOR - in_memory,
+            ),
+            # The operators' reserve on the disk is as large as ``min_disk_free_bytes``.
+            ("min_disk_free_bytes", min_free, total, load.disk_free_bytes - 2 * min_free),
+        )
+
+
+def forbid_growth(operation: op.Operation, limit: tuple[str, int]) -> op.Operation:
+    """Wrap a modification so that the state machine refuses it if it would make the stored data larger."""
+    if not isinstance(operation, op.Modify | op.Transact | op.Restricted) or not op.can_grow(
+        operation
+    ):
+        return operation
+    bare = operation._replace(key="", fingerprint=b"")  # the wrapper carries the idempotency fields
+    return op.WhenFull(op.WHEN_FULL, operation.key, operation.fingerprint, limit, bare)

@@ -1,0 +1,200 @@
+"""The bytes, tasks and settings of one prefix: its share, its cap, and the operators' reserve."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from tests.support.auth.tokens import Tokens, secret_of
+from tests.support.in_process.node import RAFT, ManualClock, RunningNode, running, stored_in
+from tests.support.in_process.shard_pair import joined_shards
+
+from raftq.wire.formats import decode, encode
+from raftq_cluster.auth.store import TokensError, TokenStore
+from raftq_cluster.auth.tokens import Cap
+from raftq_cluster.core.tables.settings import MAX_PATTERNS
+from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.quotas import Quota
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.verbs import VERBS, call
+
+LIMITS: Final = Limits(max_stored_bytes=2**20)
+LARGE: Final = "x" * 10_000
+
+
+async def ask(service: Any, verb: str, **fields: Any) -> str:
+    """Return "ok", or the refusal's code and detail."""
+    document = decode(encode(fields, "json"), VERBS[verb].request, "json")
+    try:
+        await call(service, VERBS[verb], document, "json")
+    except Refusal as refusal:
+        return f"{refusal.code}: {refusal.detail}"
+    return "ok"
+
+
+async def insert(service: Any, queue: str, value: str = LARGE, **fields: Any) -> str:
+    return await ask(service, "modify", inserts=[{"queue": queue, "value": value, **fields}])
+
+
+async def fill(service: Any, queue: str, value: str = LARGE) -> int:
+    """Insert until the node refuses, and return the number of tasks."""
+    for count in range(1_000):
+        if (answer := await insert(service, queue, value, id=f"{queue}-{count}"[1:])) != "ok":
+            assert answer.startswith("store_full"), answer
+            return count
+    pytest.fail(f"{queue} has no limit")
+
+
+class Teams:
+    """The services of two teams, of a token that may insert everywhere, and of an operator."""
+
+    def __init__(self, node: RunningNode) -> None:
+        self.node = node
+        self.blog, self.shop, self.anywhere, self.ops = (
+            node.authenticator.admit(secret_of(name)).service
+            for name in ("blog", "shop", "anywhere", "ops")
+        )
+
+
+@asynccontextmanager
+async def teams(folder: Path, quota: str = "", limits: Limits = LIMITS) -> AsyncIterator[Teams]:
+    tokens = Tokens(
+        folder,
+        blog=["all:/blog/*"],
+        shop=["all:/shop/*"],
+        anywhere=["insert,admin:*"],
+        ops=["all:*"],
+    )
+    async with running(ManualClock(), limits=limits, tokens=tokens.store) as node:
+        if quota:  # while the node runs
+            tokens.path.write_text(f'{tokens.path.read_text()}[[quota]]\nprefix = "/blog"\n{quota}')
+            tokens.store.refresh(always=True)
+        yield Teams(node)
+
+
+@pytest.mark.asyncio
+async def test_share_leaves_capacity_for_other_prefixes(tmp_path: Path) -> None:
+    async with teams(tmp_path) as team:
+        assert await fill(team.blog, "/blog/comments") == 82  # 7/8 of 15/16 of 1 MiB
+        assert "the prefix /blog has used its quota" in await insert(team.blog, "/blog/other")
+        doc = {"namespace": "/blog/docs", "key": "k", "value": LARGE}
+        assert (await ask(team.blog, "modify", doc_inserts=[doc])).startswith("store_full")
+        assert await fill(team.shop, "/shop/orders") == 10
+
+
+@pytest.mark.asyncio
+async def test_share_counts_operations_in_flight(tmp_path: Path) -> None:
+    with stored_in(RAFT):
+        async with teams(tmp_path) as team:
+            answers = await asyncio.gather(*(insert(team.blog, "/blog/a") for _ in range(200)))
+            assert answers.count("ok") == 82
+            assert await insert(team.shop, "/shop/orders") == "ok"
+
+
+@pytest.mark.asyncio
+async def test_share_applies_to_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with teams(tmp_path, limits=Limits(min_disk_free_bytes=100_000)) as team:
+        load = team.node.backend.load
+
+        def on_small_disk() -> Any:
+            value_bytes = load().value_bytes
+            return load()._replace(stored_bytes=value_bytes, disk_free_bytes=2**20 - value_bytes)
+
+        monkeypatch.setattr(team.node.backend, "load", on_small_disk)
+        await fill(team.blog, "/blog/a")
+        assert "min_disk_free_bytes" in await insert(team.blog, "/blog/a")
+        assert await insert(team.shop, "/shop/orders") == "ok"
+
+
+@pytest.mark.asyncio
+async def test_reserve_stays_free_for_operators(tmp_path: Path) -> None:
+    async with teams(tmp_path) as team:
+        for number in range(10):
+            await fill(team.anywhere, f"/{number}/a")
+        assert (await insert(team.shop, "/shop/orders")).startswith("store_full")
+        assert await fill(team.ops, "/0/repair") >= 6  # 1/16 of 1 MiB
+
+
+@pytest.mark.asyncio
+async def test_settings_have_share_and_reserve(tmp_path: Path) -> None:
+    async def configure_all(service: Any, pattern: str) -> int:
+        for count in range(MAX_PATTERNS):
+            if await ask(service, "configure", pattern=pattern.format(count), paused=True) != "ok":
+                return count
+        pytest.fail("settings have no quota")
+
+    async with teams(tmp_path, limits=Limits()) as team:
+        assert await configure_all(team.blog, "/blog/{}") == 820
+        assert await ask(team.blog, "configure", pattern="/blog/0", paused=False) == "ok"
+        assert await ask(team.shop, "configure", pattern="/shop/*", paused=True) == "ok"
+        await configure_all(team.anywhere, "/{}")
+        assert await ask(team.ops, "configure", pattern="/blog/*", paused=True) == "ok"
+
+
+@pytest.mark.parametrize(
+    ("quota", "count"), [("max_tasks = 3", 3), ('max_stored_bytes = "64KiB"', 6)]
+)
+@pytest.mark.asyncio
+async def test_cap_limits_prefix_for_every_client(tmp_path: Path, quota: str, count: int) -> None:
+    async with teams(tmp_path, quota, Limits()) as team:
+        assert await fill(team.blog, "/blog/a") == count
+        assert "for the prefix /blog" in await insert(team.ops, "/blog/b")
+        assert await insert(team.shop, "/shop/orders") == "ok"
+        first = {"id": "blog/a-0", "version": 0}
+        assert await ask(team.blog, "modify", deletes=[first]) == "ok"
+        assert await insert(team.blog, "/blog/b") == "ok"
+
+
+@pytest.mark.asyncio
+async def test_prefix_over_quota_can_finish_tasks_but_not_grow(tmp_path: Path) -> None:
+    async with teams(tmp_path, 'max_stored_bytes = "64KiB"', Limits()) as team:
+        await fill(team.blog, "/blog/a")
+        tasks = [{"id": f"blog/a-{number}", "version": 0} for number in range(6)]
+
+        async def change(task: dict[str, Any], **fields: Any) -> str:
+            return await ask(team.blog, "modify", changes=[task | fields])
+
+        follow_up = [{"queue": "/blog/next", "value": LARGE}]
+        assert await ask(team.blog, "modify", deletes=tasks[:1], inserts=follow_up) == "ok"
+        assert (await change(tasks[1], value=LARGE * 2)).startswith("store_full")
+        assert await change(tasks[1], queue="/blog/a/err", err="x" * 60_000) == "ok"
+        # Error texts cannot take it beyond the hard limit.
+        assert (await change(tasks[2], err="x" * 60_000)).startswith("store_full")
+        assert await change(tasks[2], queue="/blog/a/err") == "ok"
+
+
+@pytest.mark.asyncio
+async def test_cap_applies_to_operations_from_other_shard() -> None:
+    async with joined_shards(mail="mail") as shards:
+        shards.own("mail").storage.enable({"mail": Cap(max_tasks=2)})
+        assert await fill(shards["main"], "/mail/out") == 2
+
+
+@pytest.mark.asyncio
+async def test_node_without_tokens_has_no_storage_quotas() -> None:
+    async with running(ManualClock(), limits=LIMITS) as node:
+        assert await fill(node.service, "/blog/a") == 101
+
+
+@pytest.mark.parametrize(
+    ("entry", "why"),
+    [
+        ('prefix = "/blog/a"', "first segment"),
+        ('prefix = "/blog*"', "first segment"),
+        ('prefix = "/blog"\nmax_stored_bytes = "1 GB"', "not a size"),
+        ('prefix = "/blog"\n[[quota]]\nprefix = "blog"', "the same prefix"),
+    ],
+)
+def test_token_store_rejects_invalid_quota(tmp_path: Path, entry: str, why: str) -> None:
+    (tmp_path / "tokens.toml").write_text(f"[[quota]]\n{entry}")
+    with pytest.raises(TokensError, match=why):
+        TokenStore(tmp_path / "tokens.toml")
+
+
+def test_quota_keeps_reserve_for_operators() -> None:
+    quota = Quota("max_connections", 640, "too many connections")
+    admitted = [quota.acquire(f"tenant-{number}") is None for number in range(640)]
+    assert sum(admitted) == 630
+    assert quota.acquire("*ops") is None
