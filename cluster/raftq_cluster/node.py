@@ -101,6 +101,7 @@ class Node:
         self._tokens: TokenStore | None = None
         self._secret: ClusterSecret | None = None  # in ``_make_raft_backend``
         self._network: PeerNetwork | None = None
+        self._inbox: InboxAdmission | None = None  # in ``_make_postgres_backend``
         self._shard_file: ShardFile | None = None  # in ``_add_sharding``
         chains = filter(None, (settings.tls_cert, settings.peer_cert))
         ca_files = filter(None, (settings.tls_ca, settings.peer_ca))
@@ -118,6 +119,10 @@ class Node:
             service = Service(self._make_backend(), _limits(self._settings))
             if self._settings.backend == "raft":  # in a container, only this folder is writable
                 service.temporary_folder = Path(self._settings.data_dir)
+            if self._inbox is not None and self._tokens is not None:
+                # The backend takes SQL inserts as soon as it starts, before the ports are open.
+                service.storage.enable(self._tokens.caps)
+                self._inbox.storage = service.storage
             stack.push_async_callback(self._stop_service, service)
             if await self._start(service):
                 await self._serve(service, stack, on_ready)
@@ -246,7 +251,7 @@ class Node:
         database = Database(
             settings.postgres_dsn, settings.postgres_schema, listens=not settings.postgres_poll
         )
-        admission = InboxAdmission(_limits(settings))
+        self._inbox = admission = InboxAdmission(_limits(settings))
         return PostgresBackend(database, admission, node_id=settings.node_id, on_fatal=self.fail)
 
     async def _stop_service(self, service: Service) -> None:

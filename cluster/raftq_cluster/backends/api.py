@@ -176,6 +176,10 @@ class Admission(Protocol):
         """Return the insert for a task, or the reason to reject it. Never raises."""
         ...
 
+    def fit_quotas(self, inserts: Sequence[Insert]) -> list[bool]:
+        """Return for each insert whether it fits into the storage quota of its prefix, after those before it."""
+        ...
+
     def free_bytes(self, load: Load) -> int:
         """Return how much more the store may hold; 0 or less if it is full."""
         ...

@@ -104,8 +104,8 @@ class State:
 
         # Tasks, and the indexes of them that the methods of this class keep up to date.
         self.tasks: dict[str, Task] = {}
-        self.seq = 0  # insertion number of the last inserted task
-        self.value_bytes = 0  # the size of all tasks' values, headers, errors and links
+        # The insertion number of the last inserted task; the size of all tasks' values, headers, errors and links.
+        self.seq = self.value_bytes = 0
         self.usage_by_prefix: dict[str, Usage] = {}  # only prefixes that have tasks
         self.first_versions = FirstVersions()  # where versions start if a task id is reused
         self.timers = Timers()  # all waiting tasks
@@ -144,8 +144,7 @@ class State:
         self.events: list[Raw] = []
         self.wants_digest = False  # whether the entry contains a ``Verify``
         self.claims_to_wake: dict[str, int] = {}  # by queue; see the top of the module
-        # ``hash_chain`` takes and resets this list. It has a number for each changed task (its ``seq``) or set of docs.
-        # ``insert`` and ``delete`` add none, because the hash includes the number of tasks.
+        # For ``hash_chain``: a number for each changed task (its ``seq``) or set of docs; none for inserts and deletes.
         self.touched: list[int] = []
 
     # --- the start of an entry -------------------------------------------------------------------

@@ -3,6 +3,7 @@
 The SQL function ``insert`` catches the usual mistakes early, but this module decides what enters the log.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Raw
@@ -15,10 +16,13 @@ from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden, required_permissions
 from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.handlers.modification import id_refusal
+from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.core.tables.usage import Growth
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.requests import modify_of
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.storage_quotas import StorageQuotas
 
 _MAX_REASON_CHARS: Final = 500
 
@@ -30,6 +34,19 @@ class InboxAdmission:
         self.limits = limits
         self.max_value_bytes = limits.max_value_bytes
         self.new_id = id_source()
+        self.storage: StorageQuotas | None = (
+            None  # the service's, which is created after the backend
+        )
+
+    def fit_quotas(self, inserts: Sequence[op.Insert]) -> list[bool]:
+        storage = self.storage
+        if storage is None or not storage.applies_to(()):
+            return [True] * len(inserts)
+        charged: list[Growth] = []
+        modifies = [op.Modify(op.MODIFY, "", b"", "", (insert,), (), (), ()) for insert in inserts]
+        fits = [not isinstance(storage.charge(modify, charged), Refused) for modify in modifies]
+        storage.release(charged)  # the backend applies a portion before it reads the next one
+        return fits
 
     def free_bytes(self, load: Load) -> int:
         return self.limits.max_stored_bytes - load.value_bytes - load.tasks * TASK_BYTES

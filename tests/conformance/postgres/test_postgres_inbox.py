@@ -8,12 +8,14 @@ import asyncpg
 import pytest
 import pytest_asyncio
 from tests.support.in_process.backend_subjects import Subject
-from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.nodes import PlainNode, node_over, person_at, until
 from tests.support.state_machine.moves import cut
 from tests.support.state_machine.task_table import TaskTable, claim, modify
 
 from raftq.postgres import insert
+from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.backends.postgres import inbox
+from raftq_cluster.backends.postgres.backend import PostgresBackend
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.log_connection import TASKS, LogConnection
@@ -23,6 +25,7 @@ from raftq_cluster.core.outcomes import Modified
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.service.inbox_admission import InboxAdmission
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.storage_quotas import StorageQuotas
 
 pytestmark = pytest.mark.asyncio
 STEPS = '{"#": {"steps": [{"call": "pay(1)", "result": "x"}]}}'
@@ -171,6 +174,25 @@ async def test_full_store_leaves_tasks_in_the_inbox_and_refuses_more(database, p
                 await node.do(modify(deletes=[op.Target(row.id, row.version)]))
                 finished.append(row.id)
         assert len(set(finished)) == 10
+
+
+async def test_inbox_keeps_tasks_over_the_cap_of_their_prefix(database, person):
+    await person.execute(INSERT_MANY.format(database.schema), b"x", 5)
+    await insert(person, "/b", 1, id="other", schema=database.schema)
+    admission = InboxAdmission(Limits())
+    backend = PostgresBackend(database, admission)
+    admission.storage = StorageQuotas(backend, Limits())
+    admission.storage.enable({"a": Cap(max_tasks=2)})
+    await backend.start()
+    try:
+        node = Subject(PlainNode(backend))
+        await until(lambda: "other" in ids_of(node))
+        assert (ids_of(node), await count(person, database, "inbox")) == (["t1", "t2", "other"], 3)
+        await node.do(modify(deletes=[op.Target("t1", 0)]))
+        await until(lambda: backend._inbox.restart() or "t3" in ids_of(node))  # sweep at once
+        assert await count(person, database, "inbox") == 2
+    finally:
+        await backend.stop()
 
 
 async def test_insert_follows_the_value_limit_of_the_nodes(database, person):

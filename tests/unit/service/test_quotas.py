@@ -56,8 +56,8 @@ def test_quota_lets_first_request_take_all_free_capacity() -> None:
 def test_quota_reuses_released_capacity() -> None:
     places = limit()
     take_all(places, "one")
-    places.release("one", 70)
-    assert (places.used, take_all(places, "one")) == (0, 70)
+    places.release("one", 69)
+    assert (places.used, take_all(places, "one")) == (0, 69)
 
 
 def test_quota_error_names_limit_quota_and_remedy() -> None:
@@ -66,10 +66,10 @@ def test_quota_error_names_limit_quota_and_remedy() -> None:
     refused = places.acquire("reader")
     assert refused == Refused(
         "too_busy",
-        "too many places: the limit max_places is 80, and the token reader can take 70 of it: "
+        "too many places: the limit max_places is 80, and the token reader can take 69 of it: "
         "wait for some to finish, or give your services tokens with different names",
         limit_name="max_places",
-        limit=70,
+        limit=69,
     )
     full = limit(total=0).acquire("reader")
     assert full is not None

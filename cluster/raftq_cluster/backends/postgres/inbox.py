@@ -8,6 +8,8 @@ A *pass* reads all rows that were committed before it began, oldest first. While
 cannot remove the deleted rows, and a pass over the whole table must step over them. So most passes read only the rows
 of transactions that have committed since the previous pass. That uses transaction ids, which mean nothing on another
 server. Therefore a pass over the whole table, a *sweep*, follows each new connection and repeats every few seconds.
+
+A task whose prefix is over its storage quota stays in the inbox, and a later sweep finds it.
 """
 
 import time
@@ -98,7 +100,11 @@ class Inbox:
             self._cursor, self.may_have_tasks = following, cursor.began is not None
             return None
         self.may_have_tasks = True
-        return prepare(self._admission, [row[2:] for row in rows], following)
+        portion = prepare(self._admission, [row[2:] for row in rows], following)
+        if portion.keys:
+            return portion
+        self.advance(portion)  # all of its tasks are over their quotas
+        return None
 
     def advance(self, portion: Portion) -> None:
         """Move past a portion whose rows ``append`` has deleted."""
@@ -110,8 +116,12 @@ class Inbox:
 def prepare(admission: Admission, rows: Iterable[Sequence[Any]], next_cursor: Cursor) -> Portion:
     """Validate and encode rows of the inbox. Each has its key, then the fields of ``InboxTask``."""
     portion = Portion([], [], [], next_cursor)
-    for key, *fields in rows:
-        result = admission.admit(InboxTask(*fields))
+    results = {key: admission.admit(InboxTask(*fields)) for key, *fields in rows}
+    inserts = [result for result in results.values() if not isinstance(result, str)]
+    fits = iter(admission.fit_quotas(inserts))
+    for key, result in results.items():
+        if not isinstance(result, str) and not next(fits):
+            continue
         portion.keys.append(key)
         if isinstance(result, str):
             portion.segments.append(None)
