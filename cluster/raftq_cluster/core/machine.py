@@ -170,7 +170,6 @@ class Machine(State):
             MachineError: the entry is out of order, or the state is inconsistent. The node must stop.
         """
         self._begin_entry(index, now_ms, seed, segments)
-        has_overdue_tasks = self.expiring.is_due(self.now_ms)
         outcomes = [
             self._run_segment(segments[position], position not in remote_segments)
             for position in range(len(segments))
@@ -186,8 +185,6 @@ class Machine(State):
             unblocking.delete_abandoned_signals(self)
         if self.links.ended and not is_importing:  # tasks are blocked by others that have ended
             unblocking.remove_ended_links(self, self.max_ended_links)
-        if has_overdue_tasks:  # an operation may have removed the last one that blocked its queue
-            self._notify_waiters([event[1] for event in self.events])  # Event.queue
 
         ready, self.claims_to_wake = self.claims_to_wake, {}
         if self.has_limits():

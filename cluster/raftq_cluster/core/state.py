@@ -304,7 +304,15 @@ class State:
             if task.work.claimant and task.version:
                 task.queue.count_held(task, -1)
         else:
-            task.queue.drop_ready(task)
+            self._drop_ready(task)
+
+    def _drop_ready(self, task: Task) -> None:
+        """Remove a ready task, and wake waiting claims if it was the last overdue task that blocked its queue."""
+        queue = task.queue
+        was_blocked = queue.has_overdue_task(self.now_ms)
+        queue.drop_ready(task)
+        if was_blocked:
+            self.notify_waiters(queue)
 
     def place(self, task: Task) -> None:
         """Make a task that was taken out ready or waiting, depending on its arrival time."""
@@ -354,14 +362,17 @@ class State:
                 if task.traits.group:
                     queue.use_groups().add_held(task.traits.group, -1)
         else:
-            queue.drop_ready(task)
+            self._drop_ready(task)
         self._remove_task(task)
 
     def collect_ready_task(self, queue: Queue) -> None:
         """Delete the next ready task of a queue whose ``gc=`` is due."""
         if self.copies is not None:
             self.save_queue(queue)
+        was_blocked = queue.has_overdue_task(self.now_ms)
         task = queue.take_ready(self.prng)
+        if was_blocked:
+            self.notify_waiters(queue)
         self.events.append((COLLECTED, queue.name, task.id, task.version, ""))
         self.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
         if self.copies is not None:

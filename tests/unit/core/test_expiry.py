@@ -141,6 +141,31 @@ def test_modify_of_last_overdue_task_wakes_waiting_claims(
     assert table.ready["/a"] == 1
 
 
+def test_delete_of_overdue_task_wakes_waiting_claims_in_the_entry_that_resumes_the_queue(
+    table: TaskTable,
+) -> None:
+    table.configure("/a", paused=True)
+    overdue = table.insert("/a", "code", optional=SOON)
+    table.insert("/a", "fresh")
+    table.pass_ms(1_000)
+    table.entry(configure("/a"), modify(deletes=[target(overdue)]))
+    assert table.ready == {"/a": 1}
+
+
+def test_collect_of_last_overdue_task_wakes_waiting_claims(
+    table: TaskTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(expiry, "MAX_EXPIRED_TASKS", 1)
+    queue = "/a/gc=1"
+    table.configure(queue, order="fifo")
+    for number in range(3):
+        table.insert(queue, str(number), optional=SOON)
+    table.insert(queue, "fresh")
+    table.pass_ms(1_000)
+    table.do(op.Collect(op.COLLECT, queue, 1))
+    assert table.ready == {queue: 1}
+
+
 def test_claim_never_delivers_a_task_that_is_overdue_but_not_deleted_yet() -> None:
     table = TaskTable()
     table.do(

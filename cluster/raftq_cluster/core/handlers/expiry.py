@@ -35,7 +35,6 @@ def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
         if queue.deadlines is not None and not queue.paused:
             for id_ in queue.deadlines.due(state.now_ms, limit // len(queues)):
                 _expire(state, state.tasks[id_])
-            state.notify_waiters(queue)
 
 
 def _expire(state: State, task: Task) -> None:

@@ -390,12 +390,16 @@ class Queue(Owner):
         if self.rate is not None:
             self.empty_at_us = self.rate.consume(self.empty_at_us, now_ms)
 
+    def has_overdue_task(self, now_ms: int) -> bool:
+        """Return whether a ready task has passed its ``expires_ms``."""
+        return self.deadlines is not None and self.deadlines.is_due(now_ms)
+
     def claimable_count(self, now_ms: int) -> int:
         """Return how many tasks can be claimed now. Every claim calls this method first.
 
         While the queue has an overdue task that ``handlers/expiry`` has not removed yet, none can be claimed.
         """
-        if self.paused or (self.deadlines is not None and self.deadlines.is_due(now_ms)):
+        if self.paused or self.has_overdue_task(now_ms):
             return 0
         free = len(self.ready) if self.groups is None else self.groups.claimable_total
         return (
