@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from tests.checkers.history import DONE, REFUSED, UNKNOWN, Call, History
+from tests.checkers.history import DONE, REFUSED, SQL_INSERT, UNKNOWN, Call, History
 from tests.checkers.tasks import (
     completed,
     done_once,
@@ -70,6 +70,12 @@ def test_checkers_accept_valid_history():
 def test_total_queue_reports_lost_acknowledged_task():
     assert found(total_queue, insert()) == ["lost"]
     assert found(total_queue, insert(), left=[ROW]) == []
+
+
+def test_total_queue_reports_lost_task_that_was_committed_by_sql():
+    committed = Call("p", SQL_INSERT, 1, tags=("v1",), status=DONE, outcome=("a",))
+    assert found(total_queue, committed) == ["lost"]
+    assert found(total_queue, committed, left=[ROW]) == []
 
 
 def test_total_queue_accepts_missing_task_after_unknown_delete():
