@@ -246,7 +246,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     postgres_poll: Annotated[
         bool,
         Meta(
-            description="needed with PgBouncer in transaction mode: no LISTEN, no prepared statements"
+            description="needed behind a connection pooler such as PgBouncer: no LISTEN, no prepared statements"
         ),
     ] = False
     insecure: Annotated[

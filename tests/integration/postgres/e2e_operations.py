@@ -90,6 +90,7 @@ async def test_node_restarts_behind_pgbouncer_and_leaves_no_session_state(server
     try:
         init(pooler.dsn, tmp_path)
         flags = ("--backend", "postgres", "--postgres-dsn", pooler.dsn, "--postgres-poll")
+        assert "needs --postgres-poll" in run_raftqd(*flags[:-1], cwd=tmp_path).stderr
         for _ in range(4):
             with NodeProcess(tmp_path / "node", *flags) as node:
                 assert (

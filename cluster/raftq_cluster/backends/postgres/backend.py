@@ -268,9 +268,8 @@ class PostgresBackend(LogBackend):
                 if reason != self._last_failure:  # log each failure only once
                     self._last_failure = reason
                     _log.warning("the node cannot use the database", reason=reason)
-                await asyncio.sleep(
-                    _OUTAGE_RETRY_DELAY_S if self._is_unreachable else _RETRY_DELAY_S
-                )
+                delay_s = _OUTAGE_RETRY_DELAY_S if self._is_unreachable else _RETRY_DELAY_S
+                await asyncio.sleep(delay_s)
         self._wake_readers(len(self._readers), is_fresh=False)
 
     def _has_callers(self) -> bool:

@@ -30,8 +30,12 @@ FAILURES: Final = (
 )
 
 
-# These end the session of a node that is frozen or cut off, and so release its locks and its connection slot.
+# These end the session of a node that is frozen or cut off, and so release its locks and its connection slot. They must
+# not reach a session that a pooler shares with others. A pooler tells its clients a process id of its own making.
 _SET_SESSION: Final = """
+DO $$ BEGIN IF pg_backend_pid() <> {pid} THEN
+    RAISE EXCEPTION 'the connection goes through a pooler, so the node needs --postgres-poll';
+END IF; END $$;
 SET statement_timeout = {timeout_ms}; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = '60s';
 SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 4; SET tcp_user_timeout = '30s'
 """
@@ -94,7 +98,8 @@ async def _open(database: Database, options: dict[str, Any]) -> asyncpg.Connecti
     needs_check = _SESSION_ATTRIBUTES in options and connection.get_server_version() < (14,)
     try:
         if database.listens and database.statement_s is not None:
-            await connection.execute(_SET_SESSION.format(timeout_ms=database.server_timeout_ms))
+            pid, timeout_ms = connection.get_server_pid(), database.server_timeout_ms
+            await connection.execute(_SET_SESSION.format(pid=pid, timeout_ms=timeout_ms))
         is_standby = needs_check and await connection.fetchval("SHOW transaction_read_only") == "on"
     except BaseException:
         connection.terminate()

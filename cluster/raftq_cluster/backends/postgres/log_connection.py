@@ -174,8 +174,10 @@ class LogConnection:
         self._needs_marker = True  # the connection is new, or the last append was slow
         select = f"SELECT * FROM {database.schema}"  # noqa: S608 - validated name
         self._peek_sql = f"{select}.peek($1, $2, $3, $4, $5)"
-        self._read_sql = f"{select}.read($1, $2, $3, $4)"
-        self._append_sql = f"{select}.append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)"
+        self._read_sql = f"{select}.read($1, $2, $3, $4, $5)"
+        self._append_sql = (
+            f"{select}.append($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13)"
+        )
 
     async def open(self) -> bool:
         """Connect if there is no open connection, and return whether it is new. Call this before the other methods.
@@ -214,7 +216,7 @@ class LogConnection:
             NotInLogError: the log does not have ``after``.
             FAILURES, StartError, TimeoutError: try again.
         """
-        return await self._fetch_log(self._read_sql, *after, self.epoch, inbox_seen)
+        return await self._fetch_log(self._read_sql, after, inbox_seen)
 
     async def append(
         self, after: Position, batch: Batch, portion: Portion | None, inbox_seen: str | None
@@ -254,12 +256,13 @@ class LogConnection:
 
     async def _append(self, after: Position, new: _NewEntry) -> list[Row]:
         test_ms = None if self._test_clock is None else self._test_clock()
-        return await self._fetch_log(
-            self._append_sql, *after, self.epoch, self._reads_format, test_ms, *new
-        )
+        return await self._fetch_log(self._append_sql, after, self._reads_format, test_ms, *new)
 
-    async def _fetch_log(self, sql: str, *values: Any) -> list[Row]:
-        rows = [Row._make(row) for row in await self._fetch(sql, *values)]
+    async def _fetch_log(self, sql: str, after: Position, *values: Any) -> list[Row]:
+        # The marker was appended in this session, unless a pooler can switch sessions.
+        is_same_server = self.database.listens and not self._needs_marker
+        found = await self._fetch(sql, *after, self.epoch, is_same_server, *values)
+        rows = [Row._make(row) for row in found]
         if rows:
             self.epoch = max(self.epoch, rows[-1].epoch)
         return rows

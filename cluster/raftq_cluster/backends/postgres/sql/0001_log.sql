@@ -240,16 +240,21 @@ END $$;
 
 -- Returns the entries after a node's last applied entry. They are preceded by a row of kind 5 if the server has changed
 -- since the last entry, or else by a row of kind 3 if the inbox has rows that were committed since "inbox_seen".
-CREATE FUNCTION raftq.read(after bigint, after_id uuid, seen_epoch bigint, inbox_seen text)
+-- "is_same_server" says that the node has appended in this session, which saves identifying the server again.
+CREATE FUNCTION raftq.read(after bigint, after_id uuid, seen_epoch bigint, is_same_server boolean, inbox_seen text)
 RETURNS TABLE (index bigint, id uuid, at bigint, epoch bigint, kind smallint, format smallint, entry bytea)
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 #variable_conflict use_column
 DECLARE
     last record;
+    v_new_server text;
 BEGIN
     SELECT l.index, l.id, l.server, l.epoch INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
-    IF raftq.check_server(last.server, last.epoch, seen_epoch) <> last.server THEN
+    IF NOT is_same_server OR last.epoch <> seen_epoch THEN
+        v_new_server := raftq.check_server(last.server, last.epoch, seen_epoch);
+    END IF;
+    IF v_new_server <> last.server THEN
         RETURN QUERY SELECT after, after_id, 0::bigint, 0::bigint, 5::smallint, 0::smallint, ''::bytea;
     ELSIF inbox_seen IS NOT NULL AND EXISTS (SELECT FROM raftq.committed_since(inbox_seen::pg_snapshot)) THEN
         RETURN QUERY SELECT after, after_id, 0::bigint, 0::bigint, 3::smallint, 0::smallint, ''::bytea;
@@ -265,7 +270,7 @@ END $$;
 -- returns a row of kind 3, so that the node can call again with those tasks. This needs the isolation level
 -- READ COMMITTED, so that each statement after the lock sees the whole log.
 CREATE FUNCTION raftq.append(
-    after bigint, after_id uuid, seen_epoch bigint, reads_format integer, test_ms bigint,
+    after bigint, after_id uuid, seen_epoch bigint, is_same_server boolean, reads_format integer, test_ms bigint,
     new_id uuid, new_entry bytea, is_import boolean,
     inbox_seen text, task_keys bytea[], task_segments bytea[], task_reasons text[]  -- see "take"
 )
@@ -285,7 +290,9 @@ BEGIN
     END IF;
     PERFORM raftq.lock_log();
     SELECT l.index, l.id, l.server, l.epoch, l.format INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
-    v_new_server := raftq.check_server(last.server, last.epoch, seen_epoch);
+    IF NOT is_same_server OR last.epoch IS DISTINCT FROM seen_epoch THEN
+        v_new_server := raftq.check_server(last.server, last.epoch, seen_epoch);
+    END IF;
     IF (last.index, last.id) IS DISTINCT FROM (after, after_id) THEN
         PERFORM raftq.check_node(after, after_id);
         -- Append nothing if the node is far behind, because it must not read much while it holds the lock; if the log
