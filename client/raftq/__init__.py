@@ -43,6 +43,7 @@ if TYPE_CHECKING:
         current_job,
     )
     from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget
+    from raftq.model.history import HistoryPage, HistoryRecord
     from raftq.model.tasks import Change, Insert, Modification, Modified, Renewed, Target, Task
     from raftq.transport.credentials import Credentials
     from raftq.worker import (
@@ -62,6 +63,7 @@ _EXPORTS: "Final" = {
     "raftq.client.async_client": ("AsyncClient",),
     "raftq.transport.credentials": ("Credentials",),
     "raftq.model.docs": ("Doc", "DocChange", "DocInsert", "DocSet", "DocTarget"),
+    "raftq.model.history": ("HistoryPage", "HistoryRecord"),
     "raftq.errors": (
         "ChangeRefused",
         "ConnectionLost",
@@ -130,6 +132,8 @@ __all__ = [
     "DocSet",
     "DocTarget",
     "FatalWorkerError",
+    "HistoryPage",
+    "HistoryRecord",
     "ImportRefused",
     "Insert",
     "InternalError",

@@ -11,19 +11,20 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from datetime import tzinfo
 from functools import partial
 from inspect import isasyncgenfunction, isgeneratorfunction, unwrap
-from typing import Any, ClassVar, Final, ParamSpec, TypeAlias, TypeVar, overload
+from typing import Any, ClassVar, Final, Literal, ParamSpec, TypeAlias, TypeVar, overload
 
 from raftq.client.async_client import FIRST, AsyncClient
 from raftq.client.sync_client import Client, arun_on, run_on
 from raftq.errors import InvalidRequest, NotFound, TooLarge
 from raftq.jobs.batch import Batch
-from raftq.jobs.config import JobConfig, check_limits, exceptions_of, schedule_of
+from raftq.jobs.config import JobConfig, check_limits, exceptions_of, history_ms_of, schedule_of
 from raftq.jobs.definition import InMemory
 from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction, id_from_url
 from raftq.jobs.handler import Middleware, is_async_middleware
 from raftq.jobs.handles import Job, job_not_found
 from raftq.jobs.job_state import MAX_JOB_QUEUE_BYTES, State
 from raftq.jobs.listing import page_of_jobs, queues_for_state
+from raftq.jobs.log_records import add_job_to_log_records
 from raftq.jobs.migration_hints import (
     APP_EQUIVALENTS,
     JOB_OPTION_EQUIVALENTS,
@@ -104,6 +105,7 @@ class App(MigrationHints):
     ) -> None:
         if "://" in path:
             raise ValueError('the path comes first, then the URL: App("/shop", "raftq://…")')
+        add_job_to_log_records()
         self.path = path.rstrip("/")
         self.functions: dict[str, JobFunction[..., Any]] = {}
         """The job functions, by the names of their queues."""
@@ -152,6 +154,7 @@ class App(MigrationHints):
         expires: Duration | None = None,
         timeout: Duration | None = None,
         keep: Duration | None = None,
+        history: Duration | Literal[False] | None = None,
         max_running: int | None = None,
         rate: str | None = None,
         max_running_per_group: int | None = None,
@@ -176,6 +179,8 @@ class App(MigrationHints):
             timeout: how long one run may take; 0: no limit.
             keep: how long a finished job is kept with its result and its key; up to 5 seconds
                 longer. Default: it is deleted at once.
+            history: how long the job history keeps the record of each run; False turns it off. Default: the setting
+                of the queue, or else seven days.
             max_running: the maximum number of these jobs that run concurrently, across all workers.
                 Workers write this limit into the settings of the queue.
             rate: a rate limit on job starts, per second, minute or hour: ``"100/s"``,
@@ -215,6 +220,7 @@ class App(MigrationHints):
         expires: Duration | None = None,
         timeout: Duration | None = None,
         keep: Duration | None = None,
+        history: Duration | Literal[False] | None = None,
         max_running: int | None = None,
         rate: str | None = None,
         max_running_per_group: int | None = None,
@@ -235,6 +241,7 @@ class App(MigrationHints):
             expires_ms=None if expires is None else duration_ms(expires),
             timeout_s=None if timeout is None else duration_s(timeout) or None,  # 0: no limit
             keep_ms=None if keep is None else duration_ms(keep),
+            history_ms=history_ms_of(history),
             max_running=max_running,
             rate=rate,
             max_running_per_group=max_running_per_group,

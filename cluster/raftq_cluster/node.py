@@ -40,6 +40,8 @@ from raftq_cluster.config.settings import (
     join_addresses,
     without_password,
 )
+from raftq_cluster.history.keeper import MAX_MEMORY_BYTES, History
+from raftq_cluster.history.sqlite import SqliteDatabase
 from raftq_cluster.net.listener import check_can_listen
 from raftq_cluster.observability.certificate_expiry import CertificateExpiry
 from raftq_cluster.observability.disk_wait import DiskWait
@@ -116,7 +118,9 @@ class Node:
         """
         async with AsyncExitStack() as stack:
             self._read_files()
-            service = Service(self._make_backend(), _limits(self._settings))
+            backend = self._make_backend()
+            history = self._make_history(backend)
+            service = Service(backend, _limits(self._settings), history=history)
             if self._settings.backend == "raft":  # in a container, only this folder is writable
                 service.temporary_folder = Path(self._settings.data_dir)
             if self._inbox is not None and self._tokens is not None:
@@ -125,6 +129,8 @@ class Node:
                 self._inbox.storage = service.storage
             stack.push_async_callback(self._stop_service, service)
             if await self._start(service):
+                history.start(backend if isinstance(backend, RaftBackend) else None)
+                service.warning_sources.append(history.warnings)
                 await self._serve(service, stack, on_ready)
         if self._failure:
             raise NodeFailedError(self._failure)
@@ -253,6 +259,21 @@ class Node:
         )
         self._inbox = admission = InboxAdmission(_limits(settings))
         return PostgresBackend(database, admission, node_id=settings.node_id, on_fatal=self.fail)
+
+    def _make_history(self, backend: Backend) -> History:
+        settings = self._settings
+        if settings.backend == "memory":
+            return History(backend, max_bytes=min(settings.max_history_bytes, MAX_MEMORY_BYTES))
+        if settings.backend == "postgres":
+            from raftq_cluster.backends.postgres.connections import Database  # noqa: PLC0415 - optional dependency
+            from raftq_cluster.backends.postgres.history import PostgresHistory  # noqa: PLC0415
+
+            listens = not settings.postgres_poll
+            database = Database(settings.postgres_dsn, settings.postgres_schema, listens=listens)
+            return History(backend, PostgresHistory(database))
+        file = SqliteDatabase(Path(settings.data_dir, "history", "history.sqlite"))
+        # The history shrinks before the disk is so full that new tasks are refused.
+        return History(backend, file, settings.max_history_bytes, 2 * settings.min_disk_free_bytes)
 
     async def _stop_service(self, service: Service) -> None:
         try:

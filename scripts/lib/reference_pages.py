@@ -90,9 +90,12 @@ _METHODS: Final = {
     "Job": "result status cancel requeue send finish",
     "CurrentJob": "progress then modify_on_success step sleep map wait_for unique_id created is_cancelled is_final is_worker_stopping",
     "AsyncClient": "put put_many claim renew modify delete release retry dead_letter requeue move peek task tasks"
-    " page queues wait_empty configure settings events history series durations docs claim_docs namespaces time close",
+    " page queues wait_empty configure settings events history search_history history_stats delete_history run_again"
+    " series durations docs claim_docs namespaces time close",
     "Worker": "handler run serve stop stop_now stop_when_done",
     "Task": "change delete depend value_as",
+    "HistoryPage": "",
+    "HistoryRecord": "value result",
     "Doc": "change delete depend",
     "DocSet": "lease depend",
     "Schedule": "next_times",

@@ -113,9 +113,14 @@ class RequestGenerator:
     def _keep_few_parts(self, modify: Document) -> None:
         """Keep one or two of the lists, because one stale part makes the whole request fail."""
         lists = [name for name, value in modify.items() if isinstance(value, list)]
+        results = modify.get("results", [])
         self._chance.shuffle(lists)
         for name in lists[self._chance.choice((0, 1, 1, 1, 2)) :]:
             del modify[name]
+        modify.pop("results", None)
+        ending = [*modify.get("changes", ()), *modify.get("deletes", ())]
+        if "results" in lists and ending:  # a result belongs to a task that the request ends
+            modify["results"] = [results[0] | {"id": ending[0]["id"]}]
         if modify.keys().isdisjoint(lists):
             inserts = next(it for it in request_type("modify").fields if it.name == "inserts")
             modify["inserts"] = self._value(inserts.name, inserts.type)

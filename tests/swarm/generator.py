@@ -22,7 +22,8 @@ from tests.swarm.episode import LIMITS
 from tests.swarm.steps import Entry, Retry, Step
 
 OPERATIONS: Final[tuple[Any, ...]] = get_args(op.Operation)
-SETTINGS: Final = SettingsRow._fields[1:]
+# The history changes no state, so it is no feature to draw: every other episode has it throughout.
+SETTINGS: Final = tuple(name for name in SettingsRow._fields[1:] if name != "history_ms")
 _WRAPPERS: Final = {
     wrapper: get_args(get_type_hints(wrapper)["operation"])
     for wrapper in (op.Restricted, op.WhenFull)
@@ -80,6 +81,7 @@ class Generator:
     def __init__(self, seed: int, machine: Machine) -> None:
         self._machine = machine
         self._random = random = Random(seed)
+        self._has_history = seed % 2 == 0
         self._pick: Callable[[Any], Any] = random.choice
         pick = self._pick
         enabled = set(random.sample(_FEATURES, pick((2, 3, 4, 6, 10, 30))))
@@ -190,6 +192,8 @@ class Generator:
             [*extras["docs"], *[extras[name] for name in extras if name != "docs"]]
         ):
             extras = {}
+        else:
+            extras["results"] = [(id_, b'{"result":1}') for id_ in ids if self._has_history]
         claimant = self._claimant()
         if (changed or parts["deletes"]) and self._uses("proxy", 0.5):
             claimant += " alice"
@@ -205,6 +209,8 @@ class Generator:
                 continue
             if field == "kind" and (tag := _tag(kind)) is not None:
                 values[field] = tag
+            elif field == "history_ms":
+                values[field] = 60_000 if self._has_history else None
             elif kind is op.Configure and field in SETTINGS:
                 is_set = field in self._settings and self._random.random() < 0.6
                 values[field] = self._pick(self._settings[field]) if is_set else None

@@ -94,6 +94,8 @@ class GuaranteeChecker:
         self._grace = (0, 0)  # leases from before the first time last until the second
         # Queues whose waiting claims know that they have claimable tasks.
         self._announced: set[str] = set()
+        self._marks = machine.history.marks  # of the current entry
+        self._marks_seen = 0
         self._forget_history()
 
     def _forget_history(self) -> None:
@@ -118,7 +120,28 @@ class GuaranteeChecker:
                     require(row.version > self._versions.get(id_, -1), "a version is reused", row)
                     self._versions[id_] = row.version
             self._check_dependencies(before, after)
+            self._check_marks(before, after)
+        self._marks_seen = len(self._marks)
         return before, after
+
+    def _check_marks(self, before: Rows, after: Rows) -> None:
+        """Check that a task which leaves a queue with history has a mark with its last state, and no other task has."""
+        machine = self._machine
+        marks = self._marks[self._marks_seen :]
+        left = [
+            mark.before
+            for mark in marks
+            if mark.after is None or mark.after.queue != mark.before.queue
+        ]
+        marked = {(row.id, row.queue, row.version) for row in left}
+        for id_, row in before.items():
+            if id_ not in after or after[id_].queue != row.queue:
+                has_history = bool(machine.settings.resolve(row.queue).history_ms)
+                is_recorded = has_history and not (is_finished(row) or row.queue.endswith("/err"))
+                is_marked = (id_, row.queue, row.version) in marked
+                # New settings reach a queue that no operation names a few entries later.
+                is_right = is_marked == is_recorded or machine.pending_patterns
+                require(is_right, "the history misses a task, or has one too many", row, marks)
 
     # --- time ------------------------------------------------------------------------------------
 
@@ -127,6 +150,7 @@ class GuaranteeChecker:
         machine = self._machine
         last_ms, had_outage = machine.now_ms, machine.grace.is_interrupted
         held = [task for task in machine.tasks.values() if task.is_held()]
+        self._marks, self._marks_seen = machine.history.marks, 0
         begin()
         now_ms = machine.now_ms
         before, after = self._observe()

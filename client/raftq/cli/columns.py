@@ -78,7 +78,8 @@ def value_text(value: Any) -> str:
     return printable(json.dumps(value, ensure_ascii=False))
 
 
-def _truncate(text: str, max_chars: int) -> str:
+def truncate(text: str, max_chars: int) -> str:
+    """Shorten a text to ``max_chars`` characters, of which the last is then an ellipsis."""
     return text if len(text) <= max_chars else text[: max_chars - 1] + "…"
 
 
@@ -102,7 +103,7 @@ def _document_field(to_document: Callable[[Any], Document], name: str) -> Format
         if value is None:
             return ""
         text = value if isinstance(value, str) else value_text(value)
-        return _truncate(printable(text), _MAX_VALUE_CHARS)
+        return truncate(printable(text), _MAX_VALUE_CHARS)
 
     return show
 
@@ -128,12 +129,12 @@ def task_state(task: "Task", now_ms: int) -> str:
 
 
 def _value(row: "Task | Doc", _now_ms: int) -> str:
-    return _truncate(value_text(row.value), _MAX_VALUE_CHARS)
+    return truncate(value_text(row.value), _MAX_VALUE_CHARS)
 
 
 def _error(task: "Task", _now_ms: int) -> str:
     """Return the first line of the error. The rest is a traceback, which ``raftq get`` shows."""
-    return _truncate(printable(task.err.partition("\n")[0]), _MAX_ERROR_CHARS)
+    return truncate(printable(task.err.partition("\n")[0]), _MAX_ERROR_CHARS)
 
 
 def _lease_left(doc: "Doc", now_ms: int) -> str:

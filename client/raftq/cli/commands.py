@@ -40,6 +40,7 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "get": Entry("get", "Show the details of a task"),
         "tasks": Entry("tasks", "List tasks"),
         "jobs": Entry("jobs", "Count waiting, running and failed jobs"),
+        "history": Entry("history", "Search the jobs that have ended"),
         "schedules": Entry("schedules", "List, add and pause the schedules of jobs"),
         "queues": Entry("queues", "List, pause and configure queues"),
         "doc": Entry("doc", "List and change docs (stored values)"),

@@ -10,9 +10,12 @@ from raftq.wire.durations import duration_s
 if TYPE_CHECKING:  # ParamType is not generic in all versions of click that we support
     NumberType = click.ParamType[int]
     SecondsType = click.ParamType[float]
+    AnyType = click.ParamType[Any]
 else:
-    NumberType = SecondsType = click.ParamType
+    NumberType = SecondsType = AnyType = click.ParamType
 
+INHERIT: Final = "inherit"
+_LAST_MS: Final = 253_402_214_400_000  # the last day that a datetime can express
 _UNITS: Final = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
 
 
@@ -51,6 +54,34 @@ class Moment(NumberType):
             )
 
 
+class PastMoment(AnyType):
+    """An option with how long ago something was, such as ``2d``, or with a time. Its value is that text, or a datetime."""
+
+    name = "time"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Parse the value, or fail with an example of the format."""
+        from datetime import UTC, datetime
+
+        if value[-1:] in "smhd":
+            DURATION.convert(value, param, ctx)
+            return value
+        ms = min(MOMENT.convert(value, param, ctx), _LAST_MS)
+        return datetime.fromtimestamp(ms / 1_000, UTC)
+
+
+class Retention(AnyType):
+    """An option with a duration, ``off``, or ``inherit``. Its value is in seconds, or ``INHERIT``."""
+
+    name = "duration|off|inherit"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Parse the value, or fail with an example of the format."""
+        if value == INHERIT:
+            return value
+        return 0.0 if value == "off" else DURATION.convert(value, param, ctx)
+
+
 class Size(NumberType):
     """An option such as ``500MiB`` or ``2GiB``. Its value is in bytes."""
 
@@ -68,4 +99,6 @@ class Size(NumberType):
 
 DURATION: Final = Duration()
 MOMENT: Final = Moment()
+PAST_MOMENT: Final = PastMoment()
+RETENTION: Final = Retention()
 SIZE: Final = Size()

@@ -19,8 +19,10 @@ from raftq.client.calls import (
     default_claimant,
     insert_document,
 )
+from raftq.client.history import Moment, moment_ms, search
 from raftq.errors import DependencyError, InvalidRequest, NotFound, ProtocolError, TooLarge
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, add_docs
+from raftq.model.history import HistoryPage, HistoryRecord
 from raftq.model.tasks import (
     DEAD_LETTER_QUEUE_SUFFIX,
     Change,
@@ -46,6 +48,7 @@ from raftq.transport.event_loop import enter_loop
 from raftq.transport.factory import open_transport
 from raftq.transport.failover import MAX_BODY_BYTES
 from raftq.wire import documents, membership, verification
+from raftq.wire import history as history_wire
 from raftq.wire.diagnosis import (
     Failure,
     FailureReply,
@@ -225,6 +228,7 @@ class AsyncClient:
         doc_deletes: Iterable[Doc | DocTarget] = (),
         doc_depends: Iterable[Doc | DocTarget | DocDepend] = (),
         doc_leases: Iterable[DocLease] = (),
+        results: Iterable[documents.TaskResult] = (),
         dry_run: bool = False,
         claimant: str = "",
         idempotency_key: str = "",
@@ -233,7 +237,7 @@ class AsyncClient:
 
         ``changes`` come from :meth:`Task.change`. ``deletes`` and ``depends`` are tasks. Each of
         them must still have the version that you have. ``depends`` requires that without changing
-        the task. Each task can be in one list only.
+        the task. Each task can be in one list only. ``results`` are for the job history of the tasks that end.
 
         With ``dry_run``, the call returns what would happen, and changes nothing. ``claimant`` lets
         you change a task that another client has claimed: pass the name of that client. Events still show your own
@@ -251,6 +255,7 @@ class AsyncClient:
             changes=[change_document(change, self._max_value_bytes) for change in changes],
             deletes=versions_of(deletes),
             depends=versions_of(depends),
+            results=list(results),
             dry_run=dry_run,
         )
         max_bytes = self._max_value_bytes
@@ -548,6 +553,74 @@ class AsyncClient:
     async def history(self, id: str) -> HistoryReply:  # noqa: A002 - the field's name
         """Return the recent events of a task, even if it was deleted."""
         return await self._calls.reply("history", HistoryRequest(id=id), HistoryReply)
+
+    async def search_history(  # noqa: PLR0913 - the filters
+        self,
+        queue: str = "",
+        *,
+        state: history_wire.RecordState | None = None,
+        since: Moment | None = None,
+        until: Moment | None = None,
+        key: str = "",
+        text: str = "",
+        id: str = "",  # noqa: A002 - the field's name
+        limit: int = 50,
+        cursor: str = "",
+    ) -> HistoryPage:
+        """Search the records of ended jobs and tasks, newest first. A record must match all filters that you give.
+
+        Args:
+            queue: a queue, such as ``send_mail.queue``, or a prefix followed by ``*``. Default: all that you may read.
+            state: ``"finished"``, ``"failed"`` or ``"cancelled"``.
+            since: the earliest end: a datetime, or how long ago, such as ``"2d"``.
+            until: like ``since``; only jobs that ended before it.
+            key: the key of the job.
+            text: searched in the key, arguments, result, error and steps, ignoring the case of ASCII letters.
+            id: the id of the job. Only this search returns earlier attempts and steps.
+            limit: the maximum number of records.
+            cursor: ``next`` of the previous page.
+        """
+        request = history_wire.SearchRequest(
+            queue=queue, id=id, key=key, text=text, state=state or "", cursor=cursor,
+            since=await moment_ms(since, self.time), until=await moment_ms(until, self.time),
+        )  # fmt: skip
+        return await search(self._calls, request, limit)
+
+    async def history_stats(
+        self, queue: str = "", *, since: Moment | None = None, hours: int = 1
+    ) -> history_wire.StatsReply:
+        """Return the throughput, failures and run times in the job history, in periods of ``hours`` hours."""
+        since_ms = await moment_ms(since, self.time)
+        request = history_wire.StatsRequest(queue=queue, since=since_ms, hours=hours)
+        return await self._calls.reply("history_stats", request, history_wire.StatsReply)
+
+    async def delete_history(
+        self,
+        queue: str = "",
+        *,
+        key: str = "",
+        text: str = "",
+        id: str = "",  # noqa: A002 - the field's name
+    ) -> int:
+        """Delete the records that :meth:`search_history` finds with these filters, on all nodes. Return their number.
+
+        Raises:
+            InvalidRequest: you gave no filter.
+            PermissionDenied: you lack the admin permission for ``queue``, or for all queues if you name none.
+        """
+        request = history_wire.DeleteRequest(queue=queue, id=id, key=key, text=text)
+        return (
+            await self._calls.reply("delete_history", request, history_wire.DeleteReply)
+        ).deleted
+
+    async def run_again(self, record: HistoryRecord, *, idempotency_key: str = "") -> Task:
+        """Enqueue a new job with the arguments of a record, and without its key. A workflow starts at its first step.
+
+        Raises:
+            InvalidRequest: the arguments were truncated in the record.
+        """
+        modified = await self.modify(inserts=[record.as_insert()], idempotency_key=idempotency_key)
+        return modified.inserted[0]
 
     async def reason(self, id: str) -> Reason:  # noqa: A002 - the field's name
         """Return the reason why no worker is running a task.

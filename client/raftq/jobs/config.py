@@ -4,12 +4,12 @@ import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import tzinfo
-from typing import get_args
+from typing import Literal, get_args
 
 from raftq.jobs.scheduling.schedule import Schedule
 from raftq.wire.documents import Order
-from raftq.wire.durations import Duration
-from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN
+from raftq.wire.durations import DAY_MS, Duration, duration_ms
+from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, MAX_HISTORY_MS, RATE_PATTERN
 from raftq.worker.exceptions import Reject, RetryError
 from raftq.worker.execution import WorkTimeoutError
 
@@ -24,6 +24,7 @@ class JobConfig:
     expires_ms: int | None
     timeout_s: float | None
     keep_ms: int | None
+    history_ms: int | None  # 0 turns the history off
     max_running: int | None
     rate: str | None
     max_running_per_group: int | None
@@ -62,6 +63,16 @@ def check_limits(
     for rate in rates:
         if rate is not None and not re.match(RATE_PATTERN, str(rate)):
             raise ValueError(f"{queue}: {INVALID_RATE_MESSAGE}")
+
+
+def history_ms_of(history: Duration | Literal[False] | None) -> int | None:
+    """Return the option ``history`` in milliseconds; 0 for False. Raise ValueError if it is invalid."""
+    if history is None:
+        return None
+    ms = 0 if history is False else duration_ms(history)
+    if ms > MAX_HISTORY_MS:
+        raise ValueError(f"history= can be at most {MAX_HISTORY_MS // DAY_MS} days")
+    return ms
 
 
 def exceptions_of(retry_on: object) -> tuple[type[Exception], ...]:

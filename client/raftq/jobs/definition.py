@@ -72,6 +72,7 @@ class RunningJob(Protocol):
 
     id: str
     name: str
+    attempt: int  # how often it has failed
     enqueued: set[str]
 
     def add_follow_up(self, job: Any, insert: Insert) -> None: ...

@@ -12,6 +12,7 @@ value does not match its type, and another program may write 1000.0 for 1000.
 
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Generator
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -21,12 +22,14 @@ from raftq.jobs import job_state
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.dependencies import Headers, is_job, referred_job
 from raftq.jobs.functions import JobFunction
+from raftq.jobs.history import result_for_history
 from raftq.jobs.incompatible import incompatible_error
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.workflows.steps import Steps, current_caller
 from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import encode_value
+from raftq.wire.documents import TaskResult
 from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context
 
@@ -48,6 +51,7 @@ class Run:
         self._caller: object = None  # the asyncio task or thread that is in the function now
         self._created: list[tuple[RunState, Steps, CurrentJob]] = []  # see ``_objects``
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
+        self._for_history: list[TaskResult] = []  # the result of a job that is not kept
         self.parent_ids: Any = self._header.get(job_state.JOBS)
         """The ids of the parents, or None: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
         self.is_large = False
@@ -102,7 +106,8 @@ class Run:
                 "%s: no worker started the job %s in time; it is cancelled", function.queue, task.id
             )
         if self._keep_ms is None:
-            return Modification()  # the worker deletes a task that the commit does not change
+            # The worker deletes a task that the commit does not change.
+            return Modification(results=[TaskResult(id=task.id, cancelled=True)])
         return Modification(
             changes=[job_state.move_to_done(task, function.queue, self._keep_ms, cancelled=True)]
         )
@@ -150,6 +155,8 @@ class Run:
                 " decorator of an async def job has to await it"
             )
         if self._keep_ms is None:
+            if result is not None and self._function.config.history_ms != 0:
+                self._for_history = [result_for_history(self._task.id, result)]
             return
         try:
             self._result = job_state.with_result(self._function.arguments, result)
@@ -175,9 +182,10 @@ class Run:
     def final_commit(self) -> Modification | None:
         """Return the commit of a successful run. None tells the worker just to delete the task."""
         kept = None if self._keep_ms is None else self._move_to_done(self._keep_ms)
-        if kept is None and not self._created:
-            return None
-        return self.state().final_commit(kept)
+        commit = self.state().final_commit(kept) if kept or self._created else None
+        if not self._for_history:
+            return commit
+        return replace(commit or Modification(), results=self._for_history)
 
     def _move_to_done(self, keep_ms: Any) -> Change:
         fields = {**self._result, **self.state().new_fields}

@@ -252,6 +252,7 @@ class Modification:
     doc_deletes: Sequence[Doc | DocTarget] = ()
     doc_depends: Sequence[Doc | DocTarget | documents.DocDepend] = ()
     doc_leases: Sequence[documents.DocLease] = ()
+    results: Sequence[documents.TaskResult] = ()
 
 
 class IndexedReply(Struct, kw_only=True):

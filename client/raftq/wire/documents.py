@@ -178,6 +178,20 @@ class Target(Document):
     version: Version
 
 
+class TaskResult(Document):
+    """What the job history records about a task that the same request finishes. Nothing else keeps it.
+
+    ``value`` is the result, or with ``truncated`` a string with the start of its JSON text. ``omitted`` says why there
+    is no value. With ``cancelled``, the task is recorded as cancelled although its holder ends it.
+    """
+
+    id: Id
+    value: Raw | UnsetType = UNSET
+    truncated: bool = False
+    omitted: Annotated[str, Meta(max_length=1_000)] = ""
+    cancelled: bool = False
+
+
 class DocInsert(Document):
     """A new doc.
 
@@ -279,6 +293,7 @@ class ModifyRequest(Document):
     doc_deletes: list[DocTarget] = []
     doc_depends: list[DocDepend] = []
     doc_leases: list[DocLease] = []
+    results: list[TaskResult] = []
     by: Annotated[str, Meta(max_length=64)] = ""
     dry_run: bool = False
     idempotency_key: IdempotencyKey = ""

@@ -23,7 +23,7 @@ from typing import (
 from msgspec import UNSET, Meta, UnsetType, field
 
 from raftq.wire.documents import Document, IdempotencyKey, LeaseMs, Order, QueueName, TopLevelReply
-from raftq.wire.durations import Duration, duration_ms
+from raftq.wire.durations import DAY_MS, Duration, duration_ms
 
 # The lookahead is needed because Python's $ also matches before a final newline, unlike that of JSON Schema.
 RATE_PATTERN = r"^[1-9][0-9]{0,5}/[smh](?!\n)$"
@@ -33,6 +33,8 @@ INVALID_RATE_MESSAGE = "a rate is a number from 1 to 999999, and /s, /m or /h: 1
 _Rate = Annotated[str, Meta(max_length=16, extra_json_schema={"pattern": RATE_PATTERN})] | UnsetType
 _Count = Annotated[int, Meta(ge=1, le=1_000_000_000)] | UnsetType
 _Lease = LeaseMs | UnsetType
+MAX_HISTORY_MS: Final = 400 * DAY_MS
+_Retention = Annotated[int, Meta(ge=0, le=MAX_HISTORY_MS)] | UnsetType
 
 
 def _doc(effect: str) -> Meta:
@@ -61,6 +63,7 @@ class Settings(Document, forbid_unknown_fields=False):  # a newer node may have 
     lease_ms: Annotated[_Lease, _doc("lease for clients that cannot choose one (TaskQ)")] = UNSET
     min_lease_ms: Annotated[_Lease, _doc("shortest lease; others are extended to it")] = UNSET
     max_lease_ms: Annotated[_Lease, _doc("longest lease; others are shortened to it")] = UNSET
+    history_ms: Annotated[_Retention, _doc("retention of the job history; 0 turns it off")] = UNSET
 
 
 class Changes(TypedDict, total=False):
@@ -77,6 +80,7 @@ class Changes(TypedDict, total=False):
     lease: Duration | None
     min_lease: Duration | None
     max_lease: Duration | None
+    history: Duration | None
 
 
 SETTING_NAMES = Settings.__struct_fields__[1:]  # all but ``pattern``
@@ -103,6 +107,7 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
       or more, because a delay that they set is stored as a lease, and its end counts as an expired lease.
     - ``min_lease_ms`` is 1 ms by default (1 second for EntroQ clients), and ``max_lease_ms`` 7 days. These two can
       change the lease that a client asks for, so read its end from the field ``at`` of the claimed task.
+    - ``history_ms`` applies to the tasks that end from now on. Existing records keep their expiry.
     - ``claimant`` is not a setting, but the name that events show for this change. Default: the name of the token.
     """
 
@@ -129,7 +134,7 @@ class SettingsReply(TopLevelReply, kw_only=True):
     settings: list[Settings]
 
 
-_Kind: TypeAlias = Literal["choice", "switch", "count", "rate", "duration"]
+_Kind: TypeAlias = Literal["choice", "switch", "count", "rate", "duration", "retention"]
 # Every setting must have one of these annotations; otherwise importing this module raises a KeyError.
 _KINDS_BY_TYPE: Final[dict[object, _Kind]] = {
     Order | UnsetType: "choice",
@@ -137,6 +142,7 @@ _KINDS_BY_TYPE: Final[dict[object, _Kind]] = {
     _Count: "count",
     _Rate: "rate",
     _Lease: "duration",
+    _Retention: "retention",
 }
 
 
@@ -189,6 +195,6 @@ def fields_of(changes: Changes) -> dict[str, Any]:
             f"a queue has no setting {min(unknown)}; expected one of: {', '.join(settings)}"
         )
     for keyword, value in values.items():
-        if settings[keyword].kind == "duration" and value is not None:
+        if settings[keyword].kind in {"duration", "retention"} and value is not None:
             values[keyword] = duration_ms(value)
     return {settings[keyword].name: value for keyword, value in values.items()}

@@ -10,16 +10,17 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from operator import attrgetter
 from typing import Any, Final
 
 from raftq.client.async_client import MAX_PARTS, AsyncClient
-from raftq.errors import OutcomeUnknown, Overloaded, RaftqError
+from raftq.errors import OutcomeUnknown, Overloaded, RaftqError, TooLarge
 from raftq.model.tasks import Change, Insert, Modification, Target, Task
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
+from raftq.wire.documents import TaskResult
 from raftq.worker.completions import Operations
 from raftq.worker.stats import WorkerStats
 
@@ -29,7 +30,7 @@ RETRY: Final = Backoff(0.1, 5.0)  # between retries of a commit
 # If a queue is full, a commit is retried for this fraction of the remaining lease. The last backoff can double that
 # time, which still ends before the lease does.
 FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
-_MERGEABLE: Final = ("inserts", "changes", "deletes")
+_MERGEABLE: Final = ("inserts", "changes", "deletes", "results")
 _unmergeable_fields = attrgetter(
     *[field.name for field in fields(Modification) if field.name not in _MERGEABLE]
 )
@@ -122,7 +123,8 @@ class Committer:
            same key, without a limit, because it may have been applied.
         2. The request is merged: send each of its commits separately.
         3. The error is retryable: retry the request; for a full queue only until ``full_queue_deadline_s``.
-        4. Otherwise report the error.
+        4. The request is too large with the result that it has for the history: send it without.
+        5. Otherwise report the error.
         """
         key = ""  # set after an unknown outcome; all further attempts must use it
         tries = 0
@@ -150,6 +152,9 @@ class Committer:
                 break
         if is_merged:
             await asyncio.gather(*[self._send([commit]) for commit in commits])
+        elif isinstance(error, TooLarge) and any(it.value for it in modification.results):
+            commits[0].operations = _without_result_values(modification)
+            await self._send(commits)
         else:
             _report(commits, error)
 
@@ -172,11 +177,18 @@ def _is_retryable(error: Exception) -> bool:
     return isinstance(error, RaftqError) and error.retryable
 
 
+def _without_result_values(modification: Modification) -> Modification:
+    reason = "the result exceeds the node's limit for a request"
+    results = [TaskResult(id=result.id, omitted=reason) for result in modification.results]
+    return replace(modification, results=results)
+
+
 def _merge(commits: Sequence[_Commit]) -> Modification:
     """Return one modification with the operations of all commits. Only a single commit may have docs or depends."""
     inserts: list[Insert] = []
     changes: list[Change] = []
     deletes: list[Task | Target] = []
+    results: list[TaskResult] = []
     for commit in commits:
         operations = commit.operations
         if not isinstance(operations, Modification):
@@ -187,7 +199,8 @@ def _merge(commits: Sequence[_Commit]) -> Modification:
             inserts += operations.inserts
             changes += operations.changes
             deletes += operations.deletes
-    return Modification(inserts=inserts, changes=changes, deletes=deletes)
+            results += operations.results
+    return Modification(inserts=inserts, changes=changes, deletes=deletes, results=results)
 
 
 def _report(commits: Sequence[_Commit], error: Exception | None) -> None:

@@ -160,6 +160,10 @@ class _Formatter(logging.Formatter):
     default_msec_format = "%s.%03dZ"
 
     def format(self, record: logging.LogRecord) -> str:
+        fields = vars(record)
+        # Set by ``raftq.jobs.log_records`` for what a job logs.
+        job = "[{raftq_function} {raftq_job_id} attempt {raftq_attempt}] "
+        record.raftq_job = job.format_map(fields) if fields.get("raftq_attempt") else ""
         return printable(super().format(record), keep="\n\t").replace("\n", "\n    ")
 
 
@@ -176,7 +180,7 @@ def logging_to_stderr(level: int = logging.INFO, *, with_process: bool = False) 
         return
     handler = logging.StreamHandler(non_blocking(sys.stderr))
     process = "[%(process)d] " if with_process else ""
-    handler.setFormatter(_Formatter(f"%(asctime)s {process}%(message)s"))
+    handler.setFormatter(_Formatter(f"%(asctime)s {process}%(raftq_job)s%(message)s"))
     old_level = logger.level
     # Add the handler to the root logger. Otherwise the first logging.warning(…) in a job would add its own handler
     # there, and each line would appear twice.

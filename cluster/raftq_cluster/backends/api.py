@@ -19,6 +19,7 @@ from raftq_cluster.core.operations import Claim, Insert, Operation
 from raftq_cluster.core.outcomes import Outcome, TaskRow
 from raftq_cluster.core.queries import Query, Tasks
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.usage import Growth
 
 # --- callbacks --------------------------------------------------------------------------------
@@ -331,6 +332,10 @@ class EventListener(Protocol):
 
     def applied(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
         """Called with the events of each applied entry that has any."""
+        ...
+
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
+        """Called after :meth:`applied` with the entry's marks for the job history, if it has any."""
         ...
 
 

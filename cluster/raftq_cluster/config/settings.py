@@ -293,6 +293,12 @@ class Settings(Struct, frozen=True, kw_only=True):
     min_disk_free_bytes: Annotated[
         Bytes, Meta(description="free disk space below which inserts are refused")
     ] = 64 * MIB
+    max_history_bytes: Annotated[
+        Bytes,
+        Meta(
+            description="disk space for the job history; above it, the oldest records are deleted"
+        ),
+    ] = 8 * GIB
     max_operations: Annotated[
         Count, Meta(description="maximum number of changes in one modify request")
     ] = 1_000

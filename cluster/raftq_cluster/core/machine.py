@@ -47,6 +47,7 @@ from raftq_cluster.core.queries import Query
 from raftq_cluster.core.snapshots.digest import IncrementalDigest, digest
 from raftq_cluster.core.snapshots.snapshot import Snapshot
 from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.idempotency import record_key
 from raftq_cluster.core.tables.usage import Growth
 
@@ -71,13 +72,14 @@ class ApplyResult(NamedTuple):
 
     ``ready`` says for each queue how many waiting claims the service should submit, because tasks became claimable.
     ``wants_digest``: an operator wants to compare the digests of all nodes as of this entry. ``events`` are the changes
-    that the entry made, see :mod:`raftq_cluster.core.events`.
+    that the entry made, see :mod:`raftq_cluster.core.events`. ``marks`` are for the job history.
     """
 
     outcomes: list[list[Outcome]]
     ready: dict[str, int]
     wants_digest: bool = False
     events: Sequence[Raw] = ()
+    marks: Sequence[Mark] = ()
 
 
 def _tick(_state: State, _operation: op.Tick) -> Outcome:
@@ -193,7 +195,8 @@ class Machine(State):
             ready = {}
         wants_digest, self.wants_digest = self.wants_digest, False
         events, self.events = self.events, []
-        return ApplyResult(outcomes, ready, wants_digest, events)
+        marks, self.history.marks = self.history.marks, []
+        return ApplyResult(outcomes, ready, wants_digest, events, marks)
 
     def _begin_entry(
         self, index: int, now_ms: int, seed: int, segments: Sequence[Sequence[Operation]]

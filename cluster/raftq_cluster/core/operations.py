@@ -186,6 +186,7 @@ class Configure(NamedTuple):
     max_tasks: Positive | None = None
     max_expired_leases: Positive | None = None
     rate_per_group: Rate | None = None
+    history_ms: Count | None = None
     claimant: str = ""  # the client that makes the change; it appears in the event
 
 
@@ -293,6 +294,8 @@ class Transact(NamedTuple):
     For ``queues``, see ``dialect_operations``. ``resets`` are the ids of changed tasks whose claim count is reset to 0.
     Each link is ``(position, ids)``: the task at that position is blocked until the tasks with these ids have ended,
     and then arrives after its delay. Positions count the inserts first, then the changes.
+
+    ``results`` are pairs of the id of a changed or deleted task and a JSON object for its record in the job history.
     """
 
     kind: Annotated[int, TRANSACT]
@@ -307,6 +310,7 @@ class Transact(NamedTuple):
     resets: Sequence[str]
     docs: DocParts
     links: Sequence[tuple[Count, tuple[str, ...]]] = ()
+    results: Sequence[tuple[str, bytes]] = ()
 
 
 class SetClaim(NamedTuple):

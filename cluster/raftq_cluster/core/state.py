@@ -30,6 +30,7 @@ from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.failures import FailureTable
 from raftq_cluster.core.tables.first_versions import FirstVersions
 from raftq_cluster.core.tables.gc_index import GcIndex
+from raftq_cluster.core.tables.history import HistoryMarks
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.import_progress import ImportProgress
 from raftq_cluster.core.tables.job_links import LINK_BYTES, JobLinks
@@ -71,6 +72,7 @@ class State:
         "freeing",
         "gc_index",
         "grace",
+        "history",
         "import_progress",
         "imported",
         "index",
@@ -135,8 +137,8 @@ class State:
         self.epoch = 0  # number of the last snapshot that was started
         self.copies: CopyOnWrite | None = None  # for the newest snapshot in progress
 
-        # The current entry; in no snapshot. ``begin`` sets the first two fields.
-        self.prng = Prng()
+        # The current entry; in no snapshot. ``begin`` sets ``prng`` and ``sorts_left``.
+        self.prng, self.history = Prng(), HistoryMarks()
         self.sorts_left = 0  # what is left of ``MAX_SORTED``
         self.needs_rows = True  # if False, nobody here reads the outcome, so it may omit the tasks
 
@@ -184,6 +186,7 @@ class State:
                     continue
                 task.queue.count_held(task, -1)
                 kind = EXPIRED
+                self.history.add(EXPIRED, task, task.work.claimant)
             self.events.append((kind, task.queue.name, task.id, task.version, task.work.claimant))
             self._make_ready(task)
 
@@ -250,7 +253,7 @@ class State:
             self.timers.add(task)
         return task
 
-    def lease(self, queue: Queue, claimant: str, lease_ms: int, needs_serial: bool) -> Task:
+    def lease(self, queue: Queue, claimant: str, lease_ms: int, needs_serial: bool) -> Task:  # noqa: C901 - inlined for speed
         """Claim the next ready task of a queue, which must have a claimable one.
 
         A ``lease_ms`` of 0 asks for the queue's default. EntroQ's leases are negated, because they have another
@@ -281,6 +284,8 @@ class State:
         now_ms = self.now_ms
         task.version = version = task.version + 1
         self.events.append((CLAIMED, queue.name, task.id, version, claimant, now_ms - task.at))
+        if queue.history_ms:
+            self.history.claimed_at[task.id] = now_ms
         if lease_ms < 0 or queue.has_lease_bounds:
             lease_ms = queue.effective.clamp_lease_ms(lease_ms)
         task.at = now_ms + (lease_ms or queue.lease_ms)
@@ -355,6 +360,8 @@ class State:
         elif has_lease and task.work.claimant == (claimant or ANONYMOUS):
             kind = DONE
         self.events.append((kind, queue.name, task.id, task.version, claimant))
+        if queue.history_ms or self.history.claimed_at:
+            self.history.add(kind, task, claimant)
         if task.pos <= WAITING:  # ``take_out`` inlined
             self.timers.remove(task)
             if has_lease:
@@ -374,6 +381,7 @@ class State:
         if was_blocked:
             self.notify_waiters(queue)
         self.events.append((COLLECTED, queue.name, task.id, task.version, ""))
+        self.history.add(COLLECTED, task, "")
         self.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
         if self.copies is not None:
             self.save(task)

@@ -27,6 +27,7 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.service.events.view import EventView
+from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.limits import Limits
 
 
@@ -124,6 +125,10 @@ class ServiceApi(Protocol):
 
     def events(self) -> EventView:
         """Return a view of the recent events."""
+        ...
+
+    def history(self) -> HistoryView:
+        """Return a view of the job history."""
         ...
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:

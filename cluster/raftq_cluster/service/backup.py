@@ -36,6 +36,7 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import ExportDigest, ExportParts
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.history import deletions
 from raftq_cluster.service import names
 from raftq_cluster.service.protocol.responses import decode_headers
 from raftq_cluster.service.refusals import Refusal
@@ -296,7 +297,8 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         _check_name(group, "a group's name", names.MAX_GROUP_BYTES, is_optional=True)
     elif kind == snapshot.DOC_SET:
         _, namespace, key, version, claimant, *_ = record
-        _check_name(namespace, "a namespace", names.MAX_NAMESPACE_BYTES)
+        if namespace != deletions.NAMESPACE:
+            _check_name(namespace, "a namespace", names.MAX_NAMESPACE_BYTES)
         names.check_doc_key(key)
         _check_name(claimant, "a claimant", names.MAX_CLAIMANT_BYTES, is_optional=True)
         _check_counters(version)

@@ -39,9 +39,11 @@ from raftq_cluster.core.outcomes import NotDone, Outcome, Refused, store_full
 from raftq_cluster.core.queries import AllSettings, Tasks, Time
 from raftq_cluster.core.rules import CHANGES
 from raftq_cluster.core.tables.usage import Growth
+from raftq_cluster.history.keeper import History
 from raftq_cluster.service.api import Shards
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.view import EventView
+from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.queue_gc import Collector
@@ -70,13 +72,18 @@ class Service:
         backend: keeps the tasks; the service starts and stops it.
         limits: the limits of this node.
         ids: returns a new task id at each call, unique across all nodes and restarts.
+        history: the job history of the same backend; the service stops it. Default: one in memory.
     """
 
     tenant: str = NO_TOKEN  # clients without a token use this class directly
     shards: Shards | None = None  # set by the subclass ``ShardedService``
 
     def __init__(
-        self, backend: Backend, limits: Limits | None = None, ids: Callable[[], str] | None = None
+        self,
+        backend: Backend,
+        limits: Limits | None = None,
+        ids: Callable[[], str] | None = None,
+        history: History | None = None,
     ) -> None:
         self.limits = limits or Limits()
         self.new_id: Callable[[], str] = ids or id_source()
@@ -85,7 +92,8 @@ class Service:
         self.quotas: Final = Quotas(self.limits)
         self.storage: Final = StorageQuotas(backend, self.limits)
         self._waiters = Waiters(backend, self.submit, self.quotas.waiters)
-        self._feed = EventFeed(self.quotas.readers)
+        self._history = history or History(backend)
+        self._feed = EventFeed(self.quotas.readers, self._history)
         self.collector: Final = Collector(backend)
         self.warning_sources: list[Callable[[], Iterable[str]]] = []  # see ``self.cluster()``
         self.temporary_folder: Path | None = None  # for large files; None means the system's
@@ -123,6 +131,7 @@ class Service:
         self.drain()
         await self.collector.stop()
         await self._backend.stop()
+        await self._history.stop()
 
     def check_token(self) -> None:
         """Do nothing, because the clients of this class need no token."""
@@ -272,6 +281,16 @@ class Service:
         if self._stopping:
             raise refusal_of(STOPPING, self._backend.status().index)
         return EventView(self._feed, self._backend.now_ms, self._latest_index)
+
+    def history(self) -> HistoryView:
+        """Return a view of the job history.
+
+        Raises:
+            Refusal: ``unavailable``: the node is stopping.
+        """
+        if self._stopping:
+            raise refusal_of(STOPPING, self._backend.status().index)
+        return HistoryView(self._history, self._backend, self.quotas)
 
     async def _latest_index(self) -> int:
         """Return the current log index. Without a leader, return a huge one, so that no cursor is too new."""

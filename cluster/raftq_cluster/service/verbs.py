@@ -16,7 +16,16 @@ from typing import Any, Final, TypeAlias
 
 from msgspec import UNSET, convert
 
-from raftq.wire import diagnosis, docs, events, membership, queue_settings, queues, verification
+from raftq.wire import (
+    diagnosis,
+    docs,
+    events,
+    history,
+    membership,
+    queue_settings,
+    queues,
+    verification,
+)
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format
 from raftq_cluster.backends.api import (
@@ -340,6 +349,28 @@ async def _workers(service: ServiceApi, _document: diagnosis.WorkersRequest, _: 
     return service.cluster().index, diagnosis.WorkersReply(workers=items)
 
 
+# --- the job history ------------------------------------------------------------------------------
+
+
+async def _search_history(
+    service: ServiceApi, document: history.SearchRequest, fmt: Format
+) -> Result:
+    reply = await service.history().search(document, fmt)
+    return service.status().index, reply
+
+
+async def _history_stats(service: ServiceApi, document: history.StatsRequest, _: Format) -> Result:
+    reply = await service.history().statistics(document)
+    return service.status().index, reply
+
+
+async def _delete_history(
+    service: ServiceApi, document: history.DeleteRequest, _: Format
+) -> Result:
+    reply = await service.history().delete(document, service.new_id())
+    return service.status().index, reply
+
+
 # --- settings and the cluster ---------------------------------------------------------------------
 
 
@@ -435,6 +466,9 @@ _ALL: Final[tuple[Verb, ...]] = (
     QueryVerb("workers", diagnosis.WorkersRequest, diagnosis.WorkersReply, _workers),
     QueryVerb("series", events.SeriesRequest, events.SeriesReply, _series),
     QueryVerb("durations", events.DurationsRequest, events.DurationsReply, _durations),
+    QueryVerb("search_history", history.SearchRequest, history.SearchReply, _search_history),
+    QueryVerb("history_stats", history.StatsRequest, history.StatsReply, _history_stats),
+    QueryVerb("delete_history", history.DeleteRequest, history.DeleteReply, _delete_history),
     QueryVerb("settings", queue_settings.SettingsRequest, queue_settings.SettingsReply, _settings),
     QueryVerb("time", wire.TimeRequest, wire.TimeReply, _time),
     QueryVerb("cluster", membership.ClusterRequest, membership.ClusterReply, _cluster),

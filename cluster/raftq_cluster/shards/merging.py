@@ -14,9 +14,11 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from raftq.wire.documents import TasksReply, TasksRequest
+from raftq.wire.history import SearchReply
 from raftq.wire.queues import QueuesReply, QueuesRequest
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import QueueStats
+from raftq_cluster.service.history import add_periods
 
 _by_name: Final = attrgetter("name")
 # The verbs whose reply has one list that is only joined and sorted: the field with that list, and the sort key.
@@ -45,6 +47,8 @@ def merge_replies(verb: str, request: Any, replies: Sequence[Any]) -> Any:
             return _merge_queue_replies(request, replies)
         case "series":
             return replace(replies[0], **{name: _add_series(replies, name) for name in _SERIES})
+        case "search_history" | "history_stats" | "delete_history":
+            return _merge_history_replies(verb, request, replies)
         case "settings":  # a pattern such as * is set in each shard, and is listed once
             by_pattern = {item.pattern: item for reply in replies for item in reply.settings}
             return replace(replies[0], settings=[by_pattern[key] for key in sorted(by_pattern)])
@@ -85,6 +89,34 @@ def _merge_task_replies(request: TasksRequest, replies: Sequence[TasksReply]) ->
         # The request names ids, which have no pages, or lists the tasks that wait for one task, which share its shard.
         cursor = next((reply.next for reply in replies if reply.next), UNSET)
     return replace(replies[0], tasks=tasks[:limit], next=cursor)
+
+
+def _merge_history_replies(verb: str, request: Any, replies: Sequence[Any]) -> Any:
+    if verb == "delete_history":
+        return replace(replies[0], deleted=sum(reply.deleted for reply in replies))
+    merged = replace(replies[0], gaps=[gap for reply in replies for gap in reply.gaps])
+    if verb == "history_stats":
+        return replace(merged, periods=add_periods(chain(*[reply.periods for reply in replies])))
+    return _with_newest_records(merged, replies, request.limit)
+
+
+def _with_newest_records(
+    merged: SearchReply, replies: Sequence[SearchReply], limit: int
+) -> SearchReply:
+    """Merge pages of the history. The result ends where the first shard stopped, because it may have more there."""
+
+    def order(cursor: str) -> list[int]:
+        return [int(part) for part in cursor.split("-") if part]
+
+    cursor = max((reply.next for reply in replies), key=order)
+    records = [it for reply in replies for it in reply.records if order(it.cursor) >= order(cursor)]
+    records.sort(key=lambda record: order(record.cursor), reverse=True)
+    if len(records) > limit:
+        cursor = records[limit - 1].cursor
+    # Two shards can have a record at the same cursor. The next page begins after both.
+    return replace(
+        merged, records=[it for it in records if order(it.cursor) >= order(cursor)], next=cursor
+    )
 
 
 def _merge_queue_replies(request: QueuesRequest, replies: Sequence[QueuesReply]) -> QueuesReply:

@@ -80,6 +80,8 @@ class VerbRouter:
                 named = [locator.shard_to_read(id_) for id_ in document.id]
                 named += [file.owners(prefix)[0] for prefix in document.prefix]
                 shards = [next(filter(None, named), file.own)]
+            case "search_history" | "history_stats" | "delete_history":
+                shards = file.shards  # records stay where they were written when their prefix moves
             case _:  # all shards, unless the request selects names
                 shards = file.matching(
                     getattr(document, "exact", ()), getattr(document, "prefix", ())

@@ -68,7 +68,7 @@ QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in ROWS}
 # The verbs that another shard may forward. None changes the membership; "modify" is for dry runs.
 FORWARDED_VERBS: Final = {
     "task", "reason", "history", "failure", "tasks", "queues", "namespaces", "docs", "settings", "failures", "problems",
-    "workers", "durations", "series", "events", "modify",
+    "workers", "durations", "series", "events", "modify", "search_history", "history_stats", "delete_history",
 }  # fmt: skip
 
 

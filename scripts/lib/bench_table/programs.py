@@ -86,6 +86,7 @@ PROGRAMS = (
     Program("noisy-neighbor", "noisy_neighbor.py", is_long=True),
     Program("scaling", "scaling.py", is_long=True),
     Program("shards", "shard_cpu.py", is_long=True),
+    Program("history", "history.py", is_long=True),
     Program("postgres", "postgres.py", is_long=True),
     Program("compare", "job_libraries.py", is_long=True),
     Program("compare", "rabbitmq.py", is_long=True),

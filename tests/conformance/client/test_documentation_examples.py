@@ -20,7 +20,7 @@ from raftq_cluster.service.service import Service
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 DOCUMENTS: Final = (
-    "docs/jobs.md", "docs/workflows.md", "docs/client.md", "docs/worker.md", "docs/frameworks.md", "README.md",
+    "docs/jobs.md", "docs/history.md", "docs/workflows.md", "docs/client.md", "docs/worker.md", "docs/frameworks.md", "README.md",
 )  # fmt: skip
 DEFAULT_URL: Final = "raftq://127.0.0.1:7979"
 WAIT_MS: Final = 30_000

@@ -204,6 +204,7 @@ async def fill(node: Any, place: str) -> None:
     """Put something of each kind into the queues of one place."""
     failed = {"id": f"f{place[1:]}", "version": 0}
     documents = (
+        ("configure", {"pattern": "Q", "history_ms": 10**9}),
         ("modify", {"inserts": [{"queue": "Q", "id": "H"}]}),
         ("claim", {"queues": ["Q"], "claimant": "me", "lease_ms": 60_000}),
         ("modify", {"inserts": [{"queue": "Q", "id": "T"}, {"queue": "Q", "id": failed["id"]}]}),
@@ -258,6 +259,7 @@ async def test_verb_enforces_its_permission_rule(
 
 # What a policy agent does not decide, because it names no queue, or needs admin.
 FILE_ALONE: Final = {"configure", "events", "history", "failures", "failure", "series", "durations"}
+FILE_ALONE.update(("search_history", "history_stats", "delete_history"))
 
 
 class Agent(PolicyAgent):

@@ -90,6 +90,13 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "task": (sees({"id": "T"}),),
     "events": (sees({"after": "0"}), sees({"after": "0", "id": ["T"]})),
     "history": (sees({"id": "T"}),),
+    "search_history": (
+        requires({"queue": "Q"}, "read"),
+        sees({}),
+        sees({"queue": "/*", "state": "failed"}),
+    ),
+    "history_stats": (requires({"queue": "Q"}, "read"), sees({})),
+    "delete_history": (requires({"queue": "Q"}, "admin"), requires({"text": "x"}, "admin", "*")),
     "reason": (sees({"id": "T"}),),
     "failures": (sees({}), sees({"prefix": ["Q"]})),
     "failure": (sees({"queue": "Q"}),),

@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 
 from raftq.wire.events import EventsRequest
+from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import events as ev
 from raftq_cluster.core.permissions import READ
+from raftq_cluster.history.keeper import History
 from raftq_cluster.service.events import rates, reader_scheduler, view, window
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.view import EventView
@@ -24,7 +26,7 @@ class Node:
     """A feed, and what was put into it."""
 
     def __init__(self) -> None:
-        self.feed = EventFeed(Quotas(Limits()).readers)
+        self.feed = EventFeed(Quotas(Limits()).readers, History(MemoryBackend()))
         self.now_ms = 1_000_000
         self.index = 0
         self.told: list[str] = []

@@ -22,7 +22,7 @@ from raftq.cli.invocation import (
     mutation_options,
     table_options,
 )
-from raftq.cli.option_types import DURATION
+from raftq.cli.option_types import DURATION, INHERIT, RETENTION
 from raftq.cli.suggestions import warn_if_unmatched
 from raftq.wire.durations import format_duration
 from raftq.wire.queue_settings import SETTINGS, Changes, Setting, Settings, fields_of
@@ -42,7 +42,9 @@ def _column(setting: Setting) -> Column:
         value = getattr(row, setting.name)
         if value is UNSET:
             return ""
-        return format_duration(value) if setting.kind == "duration" else str(value).lower()
+        if setting.kind in {"duration", "retention"}:
+            return format_duration(value) if value else "off"
+        return str(value).lower()
 
     is_number = setting.kind not in {"choice", "switch"}
     return Column(setting.name, setting.heading.upper(), show, right=is_number, only_if_any=True)
@@ -56,7 +58,13 @@ _ROWS: Final = TableLayout(
 
 def _setting_options(function: Function) -> Function:
     """Add an option for each setting."""
-    types = {"count": click.IntRange(0), "duration": DURATION, "rate": str, "switch": bool}
+    types = {
+        "count": click.IntRange(0),
+        "duration": DURATION,
+        "rate": str,
+        "switch": bool,
+        "retention": RETENTION,
+    }
     for setting in reversed(SETTINGS):  # click lists the option that was added last first
         # --open stores paused=False, which exempts queues from the pause of a shorter pattern.
         flag = f"{setting.flag}/--open" if setting.name == "paused" else setting.flag
@@ -97,10 +105,13 @@ def show(invocation: Invocation) -> None:
 @connection_options
 @click.pass_obj
 def change(invocation: Invocation, /, pattern: str, *, clear: bool, **options: Any) -> None:
-    """Change the settings of all queues whose names match PATTERN. The value 0 removes a setting."""
+    """Change the settings of all queues whose names match PATTERN. The value 0 removes a setting.
+
+    Only for --history, 0 or off turns the history off, and inherit removes the setting.
+    """
     named = {name: value for name, value in options.items() if value is not None}
     # In ``changes``, None removes a setting.
-    changes: Any = {name: None if _is_zero(value) else value for name, value in named.items()}
+    changes: Any = {name: None if _removes(name, value) else value for name, value in named.items()}
     if clear == bool(changes):
         raise click.UsageError("Give either settings or --clear.")
     with invocation.client() as client:
@@ -108,9 +119,9 @@ def change(invocation: Invocation, /, pattern: str, *, clear: bool, **options: A
         _configure(invocation, client, kept, changes)  # with --clear, ``changes`` is empty
 
 
-def _is_zero(value: object) -> bool:
-    """Return whether an option is the count 0, the duration 0.0 or the rate "0". False (--open) is not zero."""
-    return str(value) in {"0", "0.0"}
+def _removes(keyword: str, value: object) -> bool:
+    """Return whether an option removes its setting: the count 0, the duration 0.0 or the rate "0", but not --open."""
+    return value == INHERIT if keyword == "history" else str(value) in {"0", "0.0"}
 
 
 @click.command(

@@ -25,6 +25,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, Overloaded, PermissionDenied, RaftqError
 from raftq.jobs.cancel_and_rerun import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.definition import JobDefinition
+from raftq.jobs.history import write_retention
 from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedule_in_code, schedules_queue
 from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Modification
@@ -85,6 +86,7 @@ class DeploySync:
         await write_limits(
             client, [function for function in newly_current if not function.config.is_external]
         )
+        await write_retention(client, newly_current)
         await self._schedules.write(client, newly_current, may_create=True)
         # Write existing schedules again, in case a write has failed or was overwritten.
         await self._schedules.write(
@@ -123,6 +125,8 @@ class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 def digest_of(function: JobDefinition) -> str:
     """Return a digest of the schedule and the limits that the code sets for a function."""
     limits, schedule = limits_of(function), schedule_in_code(function)
+    if function.config.history_ms is not None:
+        limits["history_ms"] = function.config.history_ms
     if not limits and schedule is None:
         return _EMPTY_DIGEST
     text = msgspec.json.encode((limits, schedule), order="sorted")

@@ -9,7 +9,7 @@ voter, they stay unconfirmed until ReadIndex has confirmed that this node's stat
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -53,6 +53,7 @@ READ_WAIT_S: Final = 5.0
 # How long unconfirmed operations wait for the confirmation. After that they are logged like any other operation.
 CONFIRM_S: Final = 1.0
 LAST_ENTRY_S: Final = 1.0  # how long a stopping node waits for its last entry to be applied
+PEER_CALL_S: Final = 10.0  # how long ``ask_peer`` waits for the reply
 DURABILITY: Final = (
     "majority"  # acknowledged means: on disk (fdatasync) on a majority of the voters
 )
@@ -316,6 +317,24 @@ class RaftBackend:
 
     async def abandon_import(self) -> None:
         await abandon(self.submit)
+
+    def serve_peers(self, name: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
+        """Answer the calls of other members that have this name. The handler may raise ``BackendError``."""
+
+        async def serve(_peer: str, body: bytes) -> bytes:
+            try:
+                return await handler(body)
+            except BackendError as error:
+                raise RpcError(error.code, error.detail) from error
+
+        self._started_node().rpc.serve(name, serve)
+
+    async def ask_peer(self, peer: str, name: str, body: bytes) -> bytes:
+        """Call the handler that another member has passed to :meth:`serve_peers`. Raises ``BackendError``."""
+        try:
+            return await self._started_node().rpc.ask(peer, name, body, timeout_s=PEER_CALL_S)
+        except RpcError as error:
+            raise BackendError(error.code, error.detail) from error
 
     def _machine(self) -> Machine:
         return self._started_node().applier.machine

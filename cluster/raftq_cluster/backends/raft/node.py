@@ -90,7 +90,7 @@ class RaftNode:
     _status_log: StatusLog
     # ``_set_up_membership``: change the members, and find them.
     membership: MembershipChanges
-    _rpc: PeerRpc
+    rpc: PeerRpc
     _join_handler: JoinHandler
     _discovery: PeerDiscovery
     # ``_set_up_snapshots``: take and receive snapshots.
@@ -190,11 +190,11 @@ class RaftNode:
         self._status_log = StatusLog(env.monotonic)
 
     def _set_up_membership(self, env: NodeEnvironment) -> None:
-        self._rpc = PeerRpc(self.engine)
+        self.rpc = PeerRpc(self.engine)
         node_id, data_dir_id = self.identity.node_id, self.identity.data_dir_id
         member = Member(node_id, env.network.address, voter=True, data_dir_id=data_dir_id)
         upgrade = FormatUpgrade(self.engine, self.statuses)
-        self.membership = MembershipChanges(self.engine, self._rpc, upgrade, member, env.monotonic)
+        self.membership = MembershipChanges(self.engine, self.rpc, upgrade, member, env.monotonic)
         self._join_handler = JoinHandler(self.identity, self.engine, self.membership)
         self._discovery = PeerDiscovery(
             self.identity, env.plan, self._request, self.engine.fail, self.members_changed
@@ -280,7 +280,7 @@ class RaftNode:
             self._timer.cancel()
         self._discovery.close()
         self.membership.close()
-        self._rpc.close()
+        self.rpc.close()
         await self.digests.close()
         await self._receiver.close()
         self._sender.close()

@@ -277,7 +277,9 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
     row = _changed_row(task.row(), change, caller, state.now_ms)
     is_moved = row.queue != task.queue.name
     is_by_holder = not proxy and caller == task.work.claimant
-    state.events.append(_event(task, row, proxy or caller, state.now_ms, is_by_holder=is_by_holder))
+    event = _event(task, row, proxy or caller, state.now_ms, is_by_holder=is_by_holder)
+    state.events.append(event)
+    state.history.add(event[0], task, proxy or caller, row)
 
     # Leave the tables. ``take_out`` must be first, because it also saves the old task for snapshots in progress.
     state.take_out(task)

@@ -1,11 +1,12 @@
 """The operation ``Transact``, which changes tasks and docs together, and can make tasks wait for others.
 
-A ``Transact`` has the fields of a ``Modify``, and four more:
+A ``Transact`` has the fields of a ``Modify``, and five more:
 
     queues    pairs of a task's id and a queue; the task counts as missing if it is in another queue
     resets    the ids of changed tasks whose counts of claims and of expired leases start again at 0
     docs      the parts that concern docs, for ``doc_modification``
     links     which inserted or changed tasks wait for which others, for ``job_links``
+    results   what the tasks have returned, for the job history; the state does not keep them
 
 Everything is checked before anything changes, so a transaction is applied as a whole or not at all.
 
@@ -43,12 +44,14 @@ def transact(
     planned = doc_modification.plan(state.docs, operation.docs, caller, state.now_ms)
     for id_ in operation.resets:
         state.reset_claims(state.tasks[id_])
+    first_mark = len(state.history.marks)
     if links := operation.links:
         blocking_modify = job_links.block_linked_tasks(modify, links, state.now_ms)
         inserted, changed = modification.commit(state, blocking_modify)
         inserted, changed = job_links.add_links(state, inserted, changed, links)
     else:
         inserted, changed = modification.commit(state, modify)
+    state.history.attach_results(first_mark, operation.results)
     inserted = _with_shown_claimants(inserted, operation.inserts, caller)
     for row in inserted:
         if row.claimant:

@@ -169,6 +169,7 @@ class Queue(Owner):
         "groups",
         "has_lease_bounds",
         "held",
+        "history_ms",
         "is_limited",
         "is_sorted",
         "lease_ms",
@@ -193,6 +194,7 @@ class Queue(Owner):
     paused: bool
     lease_ms: int  # for claims that ask for no particular lease
     has_lease_bounds: bool
+    history_ms: int  # 0 if the queue has no history
     is_limited: bool  # whether any of the five limits below is set; None means no limit
     max_tasks: int | None
     max_running: int | None
@@ -349,6 +351,7 @@ class Queue(Owner):
         if self.deadlines is not None:
             self._update_expiring(self.deadlines)
         self.has_lease_bounds = effective.has_bounds
+        self.history_ms = effective.history_ms or 0
         self.max_running = effective.max_running
         self.max_running_per_group = effective.max_running_per_group
         self.max_tasks = effective.max_tasks

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import Order, Positive, Rate
+from raftq_cluster.core.field_types import Count, Order, Positive, Rate
 
 MAX_PATTERNS: Final = 1_000  # patterns with settings; limited because a listing returns them all
 LEASE_MS_DEFAULT: Final = 60_000  # for claims that name no lease; TaskQ itself gives 60 to 90 s
@@ -41,6 +41,7 @@ class SettingsRow(NamedTuple):
     max_tasks: Positive | None = None
     max_expired_leases: Positive | None = None  # consecutive; see ``handlers/dead_lettering``
     rate_per_group: Rate | None = None
+    history_ms: Count | None = None  # 0 turns off what a less specific pattern has turned on
 
     @classmethod
     def of(cls, configure: Any) -> "SettingsRow":

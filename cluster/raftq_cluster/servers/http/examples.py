@@ -205,6 +205,53 @@ EXAMPLES: Final[dict[str, Example]] = {
         {"events": [_INSERTED, _FAILED], "cursor": "42-1"},
     ),
     "history": Example({"id": _ID}, {"events": [_INSERTED, _FAILED], "since": _NOW_MS - 60_000}),
+    "search_history": Example(
+        {"queue": "/mail/*", "text": "ada@example.org"},
+        {
+            "records": [
+                {
+                    "cursor": f"{_NOW_MS}-42991617",
+                    "id": _ID,
+                    "queue": "/mail/out",
+                    "state": "finished",
+                    "created": _NOW_MS - 900,
+                    "ended": _NOW_MS,
+                    "expires": _NOW_MS + 604_800_000,
+                    "value": {"to": "ada@example.org"},
+                    "attempts": [
+                        {
+                            "number": 1,
+                            "outcome": "finished",
+                            "started": _NOW_MS - 850,
+                            "ended": _NOW_MS,
+                            "worker": "mailer-1",
+                        }
+                    ],
+                }
+            ],
+            "next": "",
+            "gaps": [],
+        },
+    ),
+    "history_stats": Example(
+        {"queue": "/mail/out"},
+        {
+            "periods": [
+                {
+                    "at": _NOW_MS - _NOW_MS % 3_600_000,
+                    "finished": 9,
+                    "failed": 1,
+                    "cancelled": 0,
+                    "retried": 2,
+                    "p50_ms": 864,
+                    "p95_ms": 2_176,
+                    "histogram": [[864, 8], [2_176, 2]],
+                }
+            ],
+            "gaps": [],
+        },
+    ),
+    "delete_history": Example({"text": "ada@example.org"}, {"deleted": 3}),
     "reason": Example(
         {"id": _ID},
         {

@@ -152,6 +152,19 @@ VERB_ROUTES: Final = (
         verb="durations",
         summary="Get wait time and run time percentiles for the last hour",
     ),
+    VerbRoute(path="/v1/history", verb="search_history", summary="Search the job history"),
+    VerbRoute(
+        path="/v1/history/stats",
+        verb="history_stats",
+        summary="Get throughput, failures and run times from the job history",
+    ),
+    VerbRoute(
+        method="POST",
+        path="/v1/history/delete",
+        verb="delete_history",
+        errors=(*_BODY_ERRORS, "store_full", "unavailable", "outcome_unknown"),
+        summary="Delete records of the job history on all nodes",
+    ),
     VerbRoute(path="/v1/docs", verb="docs", summary="List the docs of a namespace"),
     VerbRoute(
         method="POST",

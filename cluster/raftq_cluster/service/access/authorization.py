@@ -35,6 +35,7 @@ from raftq_cluster.core.outcomes import Outcome, QueueTotals, Refused, TaskRow, 
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers, overlaps
 from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller, key_suffix_of, tenant_of
 from raftq_cluster.service.events.view import EventView
+from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.refusals import refusal_of
 from raftq_cluster.service.service import Service, noop_cancel
 
@@ -402,6 +403,10 @@ class AuthorizedService:
         """Return a view of the recent events in the queues that the token may read."""
         self.check_token()
         return self._service.events().restricted(self._grants, self.tenant)
+
+    def history(self) -> HistoryView:
+        """Return a view of the job history with the token's permissions."""
+        return self._service.history().restricted(self._grants, self.tenant)
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:
         """Return the workers of the queues that the token may read, without their other queues."""

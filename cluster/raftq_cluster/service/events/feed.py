@@ -8,6 +8,8 @@ from operator import itemgetter
 from typing import Final
 
 from raftq_cluster.core.events import CHANGED, Raw
+from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.history.keeper import History
 from raftq_cluster.service.events.rates import WorkRates
 from raftq_cluster.service.events.reader_scheduler import ReaderScheduler
 from raftq_cluster.service.events.window import EventWindow
@@ -85,10 +87,11 @@ class EventFeed:
 
     It passes the events to ``window``, which stores them, and to ``rates``, which counts them. Then it wakes two kinds
     of callers: ``watches`` of single tasks, and readers, which follow all events. A reader's search of the window
-    blocks the event loop, so ``scheduler`` admits one at a time.
+    blocks the event loop, so ``scheduler`` admits one at a time. Marks go to ``history``.
     """
 
-    def __init__(self, readers_limit: Quota) -> None:
+    def __init__(self, readers_limit: Quota, history: History) -> None:
+        self._history = history
         self.window = EventWindow()
         self.rates = WorkRates()
         self.scheduler = ReaderScheduler()
@@ -100,6 +103,7 @@ class EventFeed:
     def restart(self, index: int, now_ms: int) -> None:
         """Discard the events, because the state has jumped to this log index, for example by loading a snapshot."""
         self.window.restart(index, now_ms)
+        self._history.restart(index, now_ms)
         # Forget when the running tasks were claimed, because the events of their ends may have been skipped.
         self.rates.tally.claimed_at.clear()
         self._wake_readers()
@@ -115,6 +119,10 @@ class EventFeed:
             self._wake_readers()
         if len(self.watches):
             self.watches.wake(events)
+
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
+        """Take the marks of the log entry ``index``."""
+        self._history.marked(index, now_ms, marks)
 
     def close(self) -> None:
         """Wake all readers and watches, and mark the feed as closed, because the node is stopping."""

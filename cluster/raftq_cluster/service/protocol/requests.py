@@ -81,7 +81,7 @@ def claim_of(_service: Builder, document: wire.ClaimRequest, _fmt: Format) -> op
 def modify_of(
     service: Builder, document: wire.ModifyRequest, fmt: Format
 ) -> op.Modify | op.Transact:
-    """Build a ``Modify``, or a ``Transact`` if the request has docs, links or resets. Raises as :func:`claim_of`.
+    """Build a ``Modify``, or a ``Transact`` if the request has docs, links, resets or results. Raises as :func:`claim_of`.
 
     An operation with a key is built in three steps. First comes a draft, without generated ids and without ``by``. Then
     its fingerprint is computed, and last the ids and ``by`` are added.
@@ -97,7 +97,7 @@ def modify_of(
         has_resets = has_resets or change.reset_claims
     _check_parts(document, link_count + doc_part_count, limits)
     claimant_with_by = _claimant_with_by(document)
-    if doc_part_count or link_count or has_resets:
+    if doc_part_count or link_count or has_resets or document.results:
         return _transact_of(service, document, fmt, claimant_with_by)
     if not key:
         # Without a key there is no fingerprint. It is faster to skip the draft, and to add the ids and ``by`` at once.
@@ -137,9 +137,30 @@ def _transact_of(
         resets=[change.id for change in document.changes if change.reset_claims],
         docs=doc_parts_of(document, limits, fmt),
         links=links,
+        results=_results_of(document, fmt),
     )
     fingerprint = fingerprint_of(key, draft)
     return with_ids(service, draft._replace(fingerprint=fingerprint, claimant=claimant_with_by))
+
+
+def _results_of(document: wire.ModifyRequest, fmt: Format) -> list[tuple[str, bytes]]:
+    """Return ``Transact.results``. A value is never a reason to refuse the request, whose work has been done."""
+    if len(document.results) > len(document.changes) + len(document.deletes):
+        raise Refusal("invalid", "there are more results than changes and deletes", field="results")
+    results = []
+    for result in document.results:
+        fields: dict[str, object] = {
+            name: value
+            for name in ("truncated", "omitted", "cancelled")
+            if (value := getattr(result, name))
+        }
+        if not isinstance(result.value, UnsetType):
+            try:
+                fields["result"] = Raw(value_to_json(result.value, fmt))
+            except MalformedError as error:
+                fields["omitted"] = str(error)
+        results.append((result.id, json.encode(fields)))
+    return results
 
 
 def _base_modify_of(

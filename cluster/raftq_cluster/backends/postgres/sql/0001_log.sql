@@ -504,3 +504,52 @@ BEGIN
             'expires_ms', expires_ms, 'keep_ms', keep_ms, 'headers', headers),
         delay_ms, value, NULL, wake);
 END $$;
+
+-- The job history (raftq_cluster/history). With the collation "C", a search ignores the case of ASCII letters only, as
+-- in SQLite.
+CREATE TABLE raftq.history (
+    position bigint PRIMARY KEY,
+    ended bigint NOT NULL,
+    expires bigint NOT NULL,
+    queue text COLLATE "C" NOT NULL,
+    id text COLLATE "C" NOT NULL,
+    created bigint NOT NULL,
+    outcome smallint NOT NULL,
+    claims bigint NOT NULL,
+    started bigint NOT NULL,
+    worker text COLLATE "C" NOT NULL,
+    error text COLLATE "C" NOT NULL,
+    key text COLLATE "C" NOT NULL,
+    value text COLLATE "C" NOT NULL,
+    result text COLLATE "C" NOT NULL,
+    details text COLLATE "C" NOT NULL
+);
+CREATE INDEX ON raftq.history (ended, position);
+CREATE INDEX ON raftq.history (expires);
+CREATE INDEX ON raftq.history (queue, ended, position);
+CREATE INDEX ON raftq.history (id, ended, position);
+CREATE INDEX ON raftq.history (key, ended, position) WHERE key <> '';
+CREATE INDEX ON raftq.history (outcome, ended, position) WHERE outcome > 0;
+
+CREATE TABLE raftq.history_stats (
+    queue text COLLATE "C",
+    hour bigint,
+    outcome smallint,
+    ran_ms bigint,
+    tasks bigint NOT NULL,
+    expires bigint NOT NULL,
+    PRIMARY KEY (queue, hour, outcome, ran_ms)
+);
+
+CREATE TABLE raftq.history_deletions (
+    id text PRIMARY KEY,
+    until bigint NOT NULL,
+    expires bigint NOT NULL,
+    selection text NOT NULL,
+    deleted bigint NOT NULL,
+    is_done smallint NOT NULL
+);
+
+-- One row, which says which part of the log has been recorded. Each write to the history locks it.
+CREATE TABLE raftq.history_coverage (coverage text NOT NULL, is_only boolean PRIMARY KEY DEFAULT true CHECK (is_only));
+INSERT INTO raftq.history_coverage VALUES ('{}');

@@ -23,8 +23,7 @@ from raftq_cluster.backends.sinks import call_sink
 from raftq_cluster.codec.entries import decode_segment
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import FORMATS, Formats
-from raftq_cluster.core.events import Raw
-from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import NotDone, Outcome
 
@@ -200,7 +199,7 @@ class Applier:
         if applied.wants_digest and self._digest_listener is not None:
             self._digest_listener(index)
         if applied.events and self._event_listener is not None:
-            _notify_events(self._event_listener, index, self.machine.now_ms, applied.events)
+            _notify_events(self._event_listener, index, self.machine.now_ms, applied)
         if self._ready_listener is not None:
             _notify_ready(self._ready_listener, self.machine.still_claimable(applied.ready))
 
@@ -244,9 +243,11 @@ def fail_proposals(proposals: Iterable[Proposal], index: int, code: str, detail:
         call_sink(proposal.sink, index, [outcome] * len(proposal.operations))
 
 
-def _notify_events(listener: EventListener, index: int, now_ms: int, events: Sequence[Raw]) -> None:
+def _notify_events(listener: EventListener, index: int, now_ms: int, applied: ApplyResult) -> None:
     try:
-        listener.applied(index, now_ms, events)
+        listener.applied(index, now_ms, applied.events)
+        if applied.marks:
+            listener.marked(index, now_ms, applied.marks)
     except Exception:  # noqa: BLE001 - a faulty listener must not affect the callers
         _log.exception("the event listener raised an exception")
 

@@ -85,7 +85,7 @@ const row = (cells, isFailed) => (task) => html`
     ${cells(task).map((cell, n, all) => html`<td class="${n === all.length - 1 ? 'n' : 'wide'}">${cell}</td>`)}
   </tr>`
 
-const FORMATTERS = { duration: formatDuration, count: exact, switch: (is) => (is ? 'yes' : 'no') }
+const FORMATTERS = { duration: formatDuration, retention: (ms) => (ms ? formatDuration(ms) : 'off'), count: exact, switch: (is) => (is ? 'yes' : 'no') }
 
 const PERCENTILES = ['p50', 'p95', 'p99']
 const timings = ({ waited_ms: waited, ran_ms: ran }) => html`
@@ -106,7 +106,7 @@ function setting(name, form) {
   return line('set', [name], args.join(' ') || '--clear')
 }
 
-const PARSERS = { duration: parseDuration, count: Number }
+const PARSERS = { duration: parseDuration, retention: (text) => (text === 'off' ? 0 : parseDuration(text)), count: Number }
 const settingValue = (form, { name: key, kind }) => (PARSERS[kind] ?? String)(form.get(key) || '0')
 
 class Queue extends Page {
@@ -246,16 +246,16 @@ class Queue extends Page {
     const { name, data: { settings } } = this
     const own = settings.find(({ pattern }) => pattern === name) ?? {}
     const shown = SETTINGS.filter(({ kind }) => kind !== 'switch') // pausing has its own button
-    const text = (value, kind) => (kind === 'duration' && value ? `${value / 1000}s` : value ?? '')
+    const text = (value, key) => (key.endsWith('_ms') && value !== undefined ? (value ? `${value / 1000}s` : 'off') : value ?? '')
     const form = await openDialog({
       title: `Settings for ${name}`,
       message: 'Empty fields inherit from a matching prefix, or use the default.',
       fields: shown.map(({ name: key, title, kind, choices, effect }) => (choices.length ? html`
         <label class="field">${title}<select name="${key}">${['', ...choices].map((option) => html`
           <option ${(own[key] ?? '') === option && html`selected`}>${option}</option>`)}
-        </select></label>` : field(title, key, text(own[key], kind), effect))),
+        </select></label>` : field(title, key, text(own[key], key), effect))),
       check: (values) => shown.filter((each) => Number.isNaN(settingValue(values, each)))
-        .map(({ title, kind }) => `${title}: enter ${kind === 'duration' ? 'a duration such as 30s or 1h30m' : 'a number'}.`)[0],
+        .map(({ title, kind }) => `${title}: enter ${kind === 'count' ? 'a number' : 'a duration such as 30s or 1h30m'}.`)[0],
       commands: (values) => [`raftq queues ${setting(name, values)}`],
       submit: 'Save',
     })

@@ -1,0 +1,205 @@
+"""``raftq history``: search the records of jobs that have ended, show one, run it again, or delete records."""
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from raftq.cli.columns import Column, TableLayout, truncate, value_text
+from raftq.cli.commands import Verb
+from raftq.cli.invocation import Invocation, connection_options, mutation_options, table_options
+from raftq.cli.option_types import PAST_MOMENT
+from raftq.cli.times import local_clock
+from raftq.wire.durations import SECOND_MS, format_duration
+from raftq.wire.printable import printable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftq import Client, HistoryPage, HistoryRecord
+    from raftq.wire.history import Attempt
+
+_STATES: Final = ("finished", "failed", "cancelled")
+_MAX_CELL_CHARS: Final = 60
+_GAP_REASONS: Final = {
+    "missed": "this node has not recorded that period, and no other has supplied it yet",
+    "evicted": "the node has deleted them to save disk space (--max-history-bytes)",
+}
+
+
+def _span(started: int, ended: int) -> str:
+    ms = ended - started
+    if not started:
+        return ""
+    return f"{ms}ms" if ms < 10 * SECOND_MS else format_duration(ms)
+
+
+def _last(record: "HistoryRecord") -> "Attempt | None":
+    return record.attempts[-1] if record.attempts else None
+
+
+def _outcome(record: "HistoryRecord") -> str:
+    """Return the first line of a record's error, or its result, or who cancelled it."""
+    if record.error:
+        return printable(record.error.partition("\n")[0])
+    if record.result_omitted:
+        return printable(f"(omitted: {record.result_omitted})")
+    if record.by:
+        return printable(f"by {record.by}")
+    return "" if record.result is None else value_text(record.result)
+
+
+def _column(name: str, text_of: Any, **options: Any) -> Column:
+    def show(record: "HistoryRecord", _now_ms: int) -> str:
+        return truncate(printable(str(text_of(record) or "")), _MAX_CELL_CHARS)
+
+    return Column(name, name.upper(), show, **options)
+
+
+_RECORDS: Final = TableLayout(
+    "record",
+    "id",
+    (
+        _column("ended", lambda it: local_clock(it.ended)),
+        Column("id", "ID", lambda it, _now_ms: printable(it.id)),
+        Column("queue", "QUEUE", lambda it, _now_ms: printable(it.queue)),
+        _column("key", lambda it: it.key, only_if_any=True, min_chars=12),
+        _column("state", lambda it: it.state),
+        _column(
+            "ran", lambda it: (last := _last(it)) and _span(last.started, last.ended), right=True
+        ),
+        _column("worker", lambda it: (last := _last(it)) and last.worker, wide=True),
+        _column("value", lambda it: value_text(it.value), min_chars=20),
+        _column("result", _outcome, only_if_any=True, min_chars=20),
+    ),
+    lambda record: record.to_dict(),
+)
+
+
+@click.command(
+    "history",
+    cls=Verb,
+    examples=(
+        "raftq history --since 2d --text ada@example.org",
+        "raftq history /shop/send_mail --state failed",
+        "raftq history --id ID",
+        "raftq history --id ID --run-again",
+        "raftq history --text ada@example.org --delete",
+    ),
+)
+@click.argument("queue", default="")
+@click.option("--state", type=click.Choice(_STATES), help="Only records in this state.")
+@click.option("--since", type=PAST_MOMENT, help="Only jobs that ended since: 2d, or a time.")
+@click.option("--until", type=PAST_MOMENT, help="Only jobs that ended before: 1h, or a time.")
+@click.option("--task-key", "task_key", default="", help="Only jobs with this key.")
+@click.option(
+    "--text",
+    default="",
+    help="Only records with this text in their arguments, result, error or steps.",
+)
+@click.option("--id", "id_", default="", help="Show this job, with all its attempts and steps.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    default=50,
+    show_default=True,
+    help="Maximum number of records.",
+)
+@click.option("--cursor", default="", help="Continue an earlier search.")
+@click.option(
+    "--run-again", "action", flag_value="run", help="Enqueue the job of --id again, as a new job."
+)
+@click.option(
+    "--delete", "action", flag_value="delete", help="Delete all matching records, on every node."
+)
+@mutation_options
+@table_options
+@connection_options
+@click.pass_obj
+def command(
+    invocation: Invocation, /, action: str | None, id_: str, task_key: str, **filters: Any
+) -> None:
+    """Search the jobs that have finished, failed or were cancelled, newest first.
+
+    QUEUE is the queue of a function, or a prefix followed by *: '/shop/*'. Jobs are recorded for seven days by default.
+    For other queues, turn the history on with raftq queues set QUEUE --history 7d.
+    """
+    filters = {
+        name: value for name, value in {"id": id_, "key": task_key, **filters}.items() if value
+    }
+    if action == "run" and not id_:
+        raise click.UsageError("--run-again needs --id.")
+    with invocation.client() as client:
+        if action == "delete":
+            _delete(invocation, client, filters)
+            return
+        page = client.search_history(**filters)
+        if id_ and not page.records:
+            raise click.ClickException(
+                f"the history has no record of {id_}; if it has not ended: raftq get {id_}"
+            )
+        if action == "run":
+            _run_again(invocation, client, page.records[0])
+        elif id_ and invocation.printer.fmt == "table":
+            click.echo("\n\n".join("\n".join(_details(record)) for record in page.records))
+        else:
+            invocation.printer.rows(_RECORDS, page.records)
+        _say_what_is_missing(invocation, page)
+
+
+def _say_what_is_missing(invocation: Invocation, page: "HistoryPage") -> None:
+    if page.next:
+        invocation.say(f"there may be more: --cursor {page.next}")
+    for gap in page.gaps:
+        start = f"from {local_clock(gap.since)} " if gap.since else ""
+        period = f"{start}until {local_clock(gap.until)}"
+        invocation.say(f"records {period} may be missing: {_GAP_REASONS[gap.reason]}")
+
+
+def _run_again(invocation: Invocation, client: "Client", record: "HistoryRecord") -> None:
+    if invocation.dry_run:
+        record.as_insert()  # raises if it cannot run again
+        invocation.say(
+            f"dry run, nothing was changed: would enqueue {record.id} in {record.queue} again"
+        )
+    else:
+        click.echo(client.run_again(record, idempotency_key=invocation.idempotency_key).id)
+
+
+def _delete(invocation: Invocation, client: "Client", filters: dict[str, Any]) -> None:
+    selection = {name: filters[name] for name in ("queue", "id", "key", "text") if name in filters}
+    if unusable := filters.keys() - {*selection, "limit"}:
+        raise click.UsageError(f"--delete cannot be combined with --{min(unusable)}.")
+    if not selection:
+        raise click.UsageError("--delete needs QUEUE, --id, --task-key or --text.")
+    if invocation.dry_run:
+        page = client.search_history(**filters)
+        invocation.printer.rows(_RECORDS, page.records)
+        _say_what_is_missing(invocation, page)
+        invocation.say("dry run, nothing was changed: these records would be deleted")
+    else:
+        count = client.delete_history(**selection)
+        invocation.say(f"deleted {count} {'record' if count == 1 else 'records'}")
+
+
+def _details(record: "HistoryRecord") -> "Iterator[str]":
+    """Yield the lines that describe one record."""
+    fields = {
+        "id": record.id,
+        "queue": record.queue,
+        "key": record.key,
+        "state": f"{record.state} by {record.by}" if record.by else record.state,
+        "created": local_clock(record.created),
+        "ended": f"{local_clock(record.ended)}, after {_span(record.created, record.ended)}",
+        "value": value_text(record.value),
+        "result": "" if record.error or record.by else _outcome(record),
+        "truncated": ", ".join(record.truncated),
+        "error": record.error,
+    }
+    for name, text in fields.items():
+        if text:
+            yield f"{name:<10}{printable(text, keep=chr(10))}".replace("\n", "\n" + " " * 10)
+    for attempt in record.attempts:
+        start = local_clock(attempt.started) if attempt.started else "?"
+        parts = (start, _span(attempt.started, attempt.ended), attempt.outcome, attempt.worker)
+        error = attempt.error.partition("\n")[0]
+        yield printable(f"{'attempt':<10}{attempt.number}  {'  '.join([*parts, error])}".rstrip())

@@ -1,0 +1,83 @@
+"""The records of the job history, as the client returns them."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+from msgspec import UNSET, Raw, Struct, UnsetType
+
+from raftq.errors import InvalidRequest
+from raftq.model.tasks import Insert
+from raftq.model.values import decode_json
+from raftq.wire.history import Attempt, Gap, RecordState
+
+
+class HistoryRecord(Struct, frozen=True, kw_only=True):
+    """A task or job that has ended. Times are milliseconds since the epoch, by the cluster's clock.
+
+    ``truncated`` names ``value`` or ``result`` if only its start was recorded; it is then a string. ``result_omitted``
+    says why a result was not recorded. ``by`` is the client that cancelled the task. ``attempts`` has the earlier
+    attempts only if you searched by ``id``.
+    """
+
+    cursor: str
+    id: str
+    queue: str
+    key: str = ""
+    state: RecordState
+    created: int
+    ended: int
+    expires: int
+    by: str = ""
+    error: str = ""
+    group: str = ""
+    priority: int = 0
+    headers: Mapping[str, str] = msgspec.field(default_factory=dict)
+    result_omitted: str = ""
+    truncated: tuple[str, ...] = ()
+    attempts: tuple[Attempt, ...] = ()
+    value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
+    value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")
+    result_json: Raw | UnsetType = msgspec.field(default=UNSET, name="result")
+
+    @property
+    def value(self) -> Any:
+        """The task's value, which for a job has the arguments by name: decoded JSON, or bytes."""
+        if not isinstance(self.value_bytes, UnsetType):
+            return self.value_bytes
+        return None if isinstance(self.value_json, UnsetType) else decode_json(self.value_json)
+
+    @property
+    def result(self) -> Any:
+        """What the job returned, as decoded JSON."""
+        return None if isinstance(self.result_json, UnsetType) else decode_json(self.result_json)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return all fields as a dict that can be written as JSON. Bytes become Base64."""
+        document: dict[str, Any] = decode_json(msgspec.json.encode(self))
+        return document
+
+    def as_insert(self) -> Insert:
+        """Return the insert of a new task with the same queue, value, group, priority and headers.
+
+        Raises:
+            InvalidRequest: the value was not recorded completely.
+        """
+        if "value" in self.truncated:
+            raise InvalidRequest(
+                f"{self.id} cannot run again: its arguments were not recorded in full"
+            )
+        return Insert(
+            self.queue, self.value, priority=self.priority, group=self.group, headers=self.headers
+        )
+
+
+class HistoryPage(Struct, frozen=True, kw_only=True):
+    """Records, newest first. ``next`` is the cursor of the next page, or "" after the last.
+
+    ``gaps`` are the periods within the searched time from which records may be missing.
+    """
+
+    records: list[HistoryRecord]
+    next: str
+    gaps: list[Gap]

@@ -1,0 +1,161 @@
+"""Documents for the job history: the records of tasks that have ended, in queues with the setting ``history_ms``.
+
+All times are log times, in milliseconds since the epoch.
+"""
+
+from typing import Annotated, Final, Literal, TypeAlias
+
+from msgspec import UNSET, Meta, Raw, UnsetType, field
+
+from raftq.wire.documents import Document, Reply, TimeMs, TopLevelReply
+
+MAX_FIELD_BYTES: Final = 16_384  # a record's value, result and error are truncated to this size
+
+RecordState: TypeAlias = Literal["finished", "failed", "cancelled"]
+AttemptOutcome: TypeAlias = Literal[
+    "finished", "failed", "cancelled", "retried", "expired", "released"
+]
+_WITHOUT_NUL: Final = r"^[^\x00]*$"
+_Name = Annotated[str, Meta(max_length=257, pattern=_WITHOUT_NUL)]
+_Text = Annotated[str, Meta(max_length=1_024, pattern=_WITHOUT_NUL)]
+
+
+class Selection(Document):
+    """The filters that a search and a deletion share. A record must match all that you give."""
+
+    queue: _Name = ""  # a queue's name, or a prefix followed by *
+    id: _Name = ""
+    key: _Text = ""
+    text: _Text = ""
+
+
+class SearchRequest(Selection):
+    """Search the records of the queues that you may read, newest first. A record must match all filters that you give.
+
+    ``queue`` is a name, or a prefix followed by ``*``. ``text`` is searched in the key, value, result, error and steps,
+    ignoring the case of ASCII letters, or is a whole id. ``since`` (inclusive) and ``until`` (exclusive) apply to ``ended``. For the
+    next page, repeat the request with ``cursor``. Only a search by ``id`` returns earlier attempts and steps.
+    """
+
+    state: Literal["", "finished", "failed", "cancelled"] = ""
+    since: TimeMs = 0
+    until: TimeMs = 0
+    limit: Annotated[int, Meta(ge=1, le=100)] = 50
+    cursor: Annotated[str, Meta(pattern="^([0-9]{1,16}-[0-9]{1,18})?$")] = ""
+
+
+class Attempt(Reply, kw_only=True, omit_defaults=True):
+    """One claim of a task. ``started`` is missing if the node restarted while the attempt ran.
+
+    The outcome ``expired`` means that the lease expired, and ``released`` that the worker gave the task back without an
+    error, as a workflow does when it waits.
+    """
+
+    number: int
+    outcome: AttemptOutcome
+    started: int = 0
+    ended: int
+    worker: str = ""
+    release: str = ""
+    error: str = ""
+
+
+class Record(Reply, kw_only=True, omit_defaults=True):
+    """A task that has ended. A failed task that is requeued gets another record when it ends again.
+
+    ``value`` has a job's arguments. If ``truncated`` names ``value`` or ``result``, that field is a string with the
+    start of its JSON text. ``result_omitted`` says why a result could not be recorded. ``by`` is the client that
+    cancelled the task. ``attempts`` has at most the last 100, oldest first. ``cursor`` is the position after the record.
+    """
+
+    cursor: str
+    id: str
+    queue: str
+    key: str = ""
+    state: RecordState
+    created: int
+    ended: int
+    expires: int
+    by: str = ""
+    error: str = ""
+    group: str = ""
+    priority: int = 0
+    headers: dict[str, str] = field(default_factory=dict)
+    value: Raw | UnsetType = UNSET
+    value_b64: bytes | UnsetType = UNSET
+    result: Raw | UnsetType = UNSET
+    result_omitted: str = ""
+    truncated: list[str] = field(default_factory=list)
+    attempts: list[Attempt] = field(default_factory=list)
+
+
+class Gap(Reply, kw_only=True):
+    """A period from which records may be missing on the node that responded.
+
+    ``missed``: the node did not record it, and no peer has supplied it yet. ``evicted``: the node has deleted the
+    records early, because of ``--max-history-bytes`` or a nearly full disk.
+    """
+
+    since: int
+    until: int
+    reason: Literal["missed", "evicted"]
+
+
+class SearchReply(TopLevelReply, kw_only=True):
+    """One page of records. ``next`` is the cursor of the next page, or "" after the last.
+
+    A request examines a limited number of records, so a page can be short or empty and still have a ``next``.
+    """
+
+    records: list[Record]
+    next: str
+    gaps: list[Gap]
+
+
+class StatsRequest(Document):
+    """Throughput, failures and run times from the job history, in periods of ``hours`` hours; at most the last 1,000.
+
+    ``queue`` is a name, or a prefix followed by ``*``. Default: all queues that you may read.
+    """
+
+    queue: _Name = ""
+    since: TimeMs = 0
+    hours: Annotated[int, Meta(ge=1, le=744)] = 1
+
+
+class Period(Reply, kw_only=True):
+    """The tasks that ended, and the attempts that were retried, in the period that begins at ``at``.
+
+    The percentiles are those of the last attempts of the finished and failed tasks, accurate to about 6 %; null if
+    there were none. ``histogram`` has the pairs of a run time in ms and a count from which they were computed.
+    """
+
+    at: int
+    finished: int = 0
+    failed: int = 0
+    cancelled: int = 0
+    retried: int = 0
+    p50_ms: int | None = None
+    p95_ms: int | None = None
+    histogram: list[tuple[int, int]] = field(default_factory=list)
+
+
+class StatsReply(TopLevelReply, kw_only=True):
+    """The periods in which something ended, oldest first."""
+
+    periods: list[Period]
+    gaps: list[Gap]
+
+
+class DeleteRequest(Selection):
+    """Delete the matching records of all tasks that have ended so far, with their attempts, on every node.
+
+    The filters are those of a search; give at least one. ``text`` also matches the errors of earlier attempts. You need
+    the admin permission for ``queue``, or for all queues if you name none. A retry is harmless.
+    """
+
+
+class DeleteReply(TopLevelReply, kw_only=True):
+    """The deletion is replicated. ``deleted`` is the number of records that the responding node had."""
+
+    deleted: int

@@ -1,0 +1,106 @@
+"""Keep the job history in the database: an implementation of ``raftq_cluster.history.database.Database``.
+
+All nodes offer the rows of every log entry. A write locks the only row of ``history_coverage``, which says what has been
+stored, so the first node inserts the rows and the others skip them. The history has its own connections, so that it
+never delays the log.
+"""
+
+import asyncio
+import re
+from collections.abc import Generator, Sequence
+from functools import lru_cache
+from itertools import count
+from typing import Any, Final, TypeAlias, TypeVar
+
+import asyncpg
+
+from raftq_cluster.backends.api import UNAVAILABLE, BackendError
+from raftq_cluster.backends.postgres.connections import (
+    FAILURES,
+    Database,
+    connect,
+    error_message,
+    transaction,
+)
+from raftq_cluster.backends.postgres.schema import in_schema
+from raftq_cluster.config import StartError
+
+T = TypeVar("T")
+_Program: TypeAlias = Generator[tuple[str, Sequence[Any]], Sequence[Any], T]
+_IDLE_S: Final = 5  # after this, the server frees the lock of a node that hangs in a transaction
+
+
+class PostgresHistory:
+    """The tables of the history in a node's database. Connections are opened on demand."""
+
+    used_bytes = 0  # the node's size limit does not apply to the database
+
+    def __init__(self, database: Database) -> None:
+        self._reader = _Session(database, "ISOLATION LEVEL REPEATABLE READ READ ONLY")
+        self._writer = _Session(database, "ISOLATION LEVEL READ COMMITTED")
+
+    async def read(self, program: _Program[T]) -> T:
+        return await self._reader.run(program)
+
+    async def write(self, program: _Program[T]) -> T:
+        return await self._writer.run(_locked(program))
+
+    async def compact(self) -> None:
+        """Do nothing: autovacuum removes deleted rows."""
+
+    async def close(self) -> None:
+        self._reader.close()
+        self._writer.close()
+
+
+def _locked(program: _Program[T]) -> _Program[T]:
+    yield "SELECT FROM raftq.history_coverage FOR UPDATE", ()
+    return (yield from program)
+
+
+class _Session:
+    """A connection that runs one program at a time, each in a transaction of the given mode."""
+
+    def __init__(self, database: Database, mode: str) -> None:
+        self._database = database
+        self._mode = mode
+        self._connection: asyncpg.Connection | None = None
+        self._lock = asyncio.Lock()
+
+    async def run(self, program: _Program[T]) -> T:
+        async with self._lock:
+            try:
+                if self._connection is None or self._connection.is_closed():
+                    self._connection = await connect(self._database)
+                return await self._transaction(self._connection, program)
+            except BaseException as error:
+                self.close()  # which rolls the transaction back
+                if isinstance(error, (StartError, *FAILURES)):
+                    detail = f"the job history cannot be used: {error_message(error)}"
+                    raise BackendError(UNAVAILABLE, detail) from error
+                raise
+
+    async def _transaction(self, connection: asyncpg.Connection, program: _Program[T]) -> T:
+        database = self._database
+        rows: Any = None
+        async with transaction(connection, database, self._mode, _IDLE_S):
+            while True:
+                try:
+                    sql, parameters = program.send(rows)
+                except StopIteration as stop:
+                    result: T = stop.value
+                    return result
+                rows = await connection.fetch(_translated(sql, database.schema), *parameters)
+
+    def close(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.terminate()
+
+
+@lru_cache(maxsize=128)
+def _translated(sql: str, schema: str) -> str:
+    """Return a statement of the history in PostgreSQL's dialect."""
+    numbers = count(1)
+    numbered = re.sub(r"\?", lambda _: f"${next(numbers)}", sql)
+    return in_schema(numbered.replace(" LIKE ", " ILIKE "), schema)

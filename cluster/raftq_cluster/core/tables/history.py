@@ -1,0 +1,69 @@
+"""Collect what the job history needs from a log entry: a *mark* for each attempt and each task that the entry ends.
+
+Only tasks in queues with the setting ``history_ms`` get marks. Like events, marks are effects and not state: no rule
+reads them, and neither snapshots nor the applied hash contain them. ``raftq_cluster.history`` stores them.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from raftq_cluster.core.events import CHANGED, EXPIRED
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
+from raftq_cluster.core.tables.queue import Task
+
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
+
+
+class Mark(NamedTuple):
+    """The end of an attempt or of a task.
+
+    ``kind`` is that of the event (``core.events``), and ``by`` the client that caused it. ``before`` is the task before
+    the event, and ``after`` the task after it, or None if it was deleted or did not change. ``started`` is the log time
+    of the last claim. It is 0 if the task has no lease, or if the claim precedes the snapshot from which this node
+    started. ``result`` is what the modification reported about the task (``Transact.results``).
+    """
+
+    kind: int
+    by: str
+    retention_ms: int
+    started: int
+    before: TaskRow
+    after: TaskRow | None
+    result: bytes = b""
+
+
+class HistoryMarks:
+    """The marks of the current entry, and the times at which the running tasks were claimed."""
+
+    __slots__ = ("claimed_at", "marks")
+
+    def __init__(self) -> None:
+        self.marks: list[Mark] = []
+        self.claimed_at: dict[str, int] = {}  # by task id
+
+    def add(self, kind: int, task: Task, by: str, after: TaskRow | None = None) -> None:
+        """Mark an event that takes a task from its holder or out of its queue. Call this before the task changes.
+
+        A frequent path may skip the call unless ``task.queue.history_ms or claimed_at``. The second condition is for a
+        task whose setting was removed while it ran.
+        """
+        if kind == CHANGED:
+            return
+        queue = task.queue
+        # After an expired lease, keep the time of the claim, because a late holder can still finish the task.
+        started = self.claimed_at.get(task.id, 0)
+        if started and kind != EXPIRED:
+            del self.claimed_at[task.id]
+        # A task in a dead-letter queue or among the finished ones got its record when it was moved there.
+        if queue.history_ms and not (task.has_ended() or queue.name.endswith(DEAD_LETTER_SUFFIX)):
+            fields: tuple[Any, ...] = (kind, by, queue.history_ms, started, task.row(), after, b"")
+            self.marks.append(_new(Mark, fields))
+
+    def attach_results(self, first: int, results: Sequence[tuple[str, bytes]]) -> None:
+        """Add results, as pairs of a task's id and JSON, to the marks from the position ``first`` on."""
+        by_id = dict(results)
+        for position in range(first, len(self.marks)):
+            mark = self.marks[position]
+            if mark.before.id in by_id:
+                self.marks[position] = mark._replace(result=by_id[mark.before.id])

@@ -1,0 +1,1 @@
+"""The job history: records of ended tasks, written from the log into SQLite or PostgreSQL. See ``DESIGN.md``."""

@@ -1,0 +1,36 @@
+"""The interface between the history's SQL and the databases that run it.
+
+The SQL exists once, in ``search`` and ``store``. Their functions are *programs*: generators that yield statements and are
+sent the resulting rows. A database runs a whole program, so SQLite needs one switch to its thread and not one for each
+statement. The SQL is PostgreSQL's and SQLite's common subset, with ``?`` for parameters, the schema raftq for tables, and
+``LIKE`` for a match that ignores the case of ASCII letters.
+"""
+
+from collections.abc import Generator, Sequence
+from typing import Any, Protocol, TypeAlias, TypeVar
+
+T = TypeVar("T")
+Program: TypeAlias = Generator[tuple[str, Sequence[Any]], Sequence[Any], T]
+
+
+class Database(Protocol):
+    """Has the tables of the history. If it fails, a method raises ``BackendError`` with ``unavailable``."""
+
+    used_bytes: int
+    """The local disk space or memory that the rows took after the last write; 0 if they are stored elsewhere."""
+
+    async def read(self, program: Program[T]) -> T:
+        """Run a program that changes nothing, and return its result."""
+        ...
+
+    async def write(self, program: Program[T]) -> T:
+        """Run a program in a transaction. No other write runs at the same time, on any node that shares the tables."""
+        ...
+
+    async def compact(self) -> None:
+        """Remove what is left of deleted rows from the disk, as far as the database allows."""
+        ...
+
+    async def close(self) -> None:
+        """Close the connections."""
+        ...

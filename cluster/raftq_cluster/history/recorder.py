@@ -1,0 +1,95 @@
+"""Buffer the marks of applied log entries until they are written. Pure.
+
+Applying an entry never waits for the history. If the buffer is full, its oldest entries are dropped. Each entry knows
+the span of the log that it stands for, so the store sees a gap wherever spans do not meet.
+"""
+
+from collections import deque
+from collections.abc import Awaitable, Sequence
+from typing import Final, NamedTuple
+
+from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.history.coverage import Span
+from raftq_cluster.history.rows import last_position
+
+MAX_BUFFER_BYTES: Final = 32 * 2**20
+BATCH_BYTES: Final = 2 * 2**20  # of the entries in one transaction
+_MARK_BYTES: Final = 700  # the memory of a mark without its values
+
+
+class Entry(NamedTuple):
+    """The marks of the log entry ``log_index``. ``span`` includes the entries without marks before it.
+
+    If some of their values are on disk, ``loading`` gives the marks with all values in memory.
+    """
+
+    span: Span
+    log_index: int
+    marks: Sequence[Mark]
+    size_bytes: int
+    loading: Awaitable[Sequence[Mark]] | None
+
+
+class Recorder:
+    """The entries that have been applied but not yet written, in the order of the log."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        self._entries: deque[Entry] = deque()
+        self._index = 0  # the last entry that was added or skipped
+        self._now_ms = 0
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def restart(self, index: int, now_ms: int) -> None:
+        """Skip to a log entry, as after loading a snapshot."""
+        if index < self._index:  # a database has lost the end of the log
+            self._entries.clear()
+            self.size_bytes = 0
+        self._index, self._now_ms = index, now_ms
+        # An empty span shows the store its gap, even if no further entry comes.
+        position = last_position(index)
+        self._entries.append(Entry(Span(position, position, now_ms, now_ms), index, (), 0, None))
+
+    def add(
+        self,
+        index: int,
+        now_ms: int,
+        marks: Sequence[Mark] = (),
+        loading: Awaitable[Sequence[Mark]] | None = None,
+    ) -> None:
+        """Add the marks of an entry. All earlier marks must have been added. An old index is ignored."""
+        if index <= self._index:
+            return
+        span = Span(last_position(self._index), last_position(index), self._now_ms, now_ms)
+        self._index, self._now_ms = index, now_ms
+        size_bytes = _MARK_BYTES + sum(map(_size_of, marks))
+        self._entries.append(Entry(span, index, marks, size_bytes, loading))
+        self.size_bytes += size_bytes
+        while self.size_bytes > MAX_BUFFER_BYTES and len(self._entries) > 1:
+            self.size_bytes -= self._entries.popleft().size_bytes
+
+    def take(self) -> list[Entry]:
+        """Remove and return the oldest entries, as far as their spans meet. There must be at least one."""
+        entries = self._entries
+        taken = [entries.popleft()]
+        size_bytes = taken[0].size_bytes
+        while (
+            entries and size_bytes < BATCH_BYTES and entries[0].span.after == taken[-1].span.through
+        ):
+            taken.append(entries.popleft())
+            size_bytes += taken[-1].size_bytes
+        self.size_bytes -= size_bytes
+        return taken
+
+    def put_back(self, taken: Sequence[Entry]) -> None:
+        """Undo :meth:`take`, because the entries could not be written."""
+        self._entries.extendleft(reversed(taken))
+        self.size_bytes += sum(entry.size_bytes for entry in taken)
+
+
+def _size_of(mark: Mark) -> int:
+    _, _, _, _, before, after, result = mark
+    size_bytes = _MARK_BYTES + len(before.value) + len(result)
+    return size_bytes if after is None else size_bytes + len(after.value) + len(after.err)

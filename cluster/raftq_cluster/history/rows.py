@@ -1,0 +1,194 @@
+"""Turn the state machine's marks into the rows of the history table. Pure.
+
+A row is the end of an attempt or of a task; the second kind is a *record*. Its ``position`` is the log index followed by
+the number of the mark, so it is the same on all nodes.
+
+A job keeps raftq's own fields in the member ``#`` of its value (``raftq.jobs.job_state``). A record has the value without
+this header, and takes the result from it.
+"""
+
+from base64 import b64encode
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from msgspec import DecodeError, Raw, Struct, field, json
+
+from raftq.wire.history import MAX_FIELD_BYTES
+from raftq_cluster.core import events
+from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.operations import BYTES
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.patterns import FINISHED_SUFFIX
+from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.history import Mark
+
+# The outcomes of rows. The first three are the states of records.
+OUTCOMES: Final = ("finished", "failed", "cancelled", "retried", "expired", "released")
+FINISHED, FAILED, CANCELLED, RETRIED, EXPIRED, RELEASED = range(len(OUTCOMES))
+_OUTCOME_OF_EVENT: Final = {
+    events.DONE: FINISHED,
+    events.FAILED: FAILED,
+    events.DELETED: CANCELLED,
+    events.COLLECTED: CANCELLED,
+    events.RETRIED: RETRIED,
+    events.EXPIRED: EXPIRED,
+    events.RELEASED: RELEASED,
+    events.MOVED: RELEASED,
+}
+_MARK_BITS: Final = 20  # a log entry has fewer than 2**20 marks
+_MAX_BINARY_BYTES: Final = (MAX_FIELD_BYTES - 2) // 4 * 3  # fits as a string in Base64
+_HEADER: Final = "#"
+_members: Final = json.Decoder(dict[str, Raw]).decode
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
+
+
+class Row(NamedTuple):
+    """The columns of the history table. ``value``, ``result`` and ``details`` are JSON text, or "" if there is none."""
+
+    position: int
+    ended: int
+    expires: int
+    queue: str
+    id: str
+    created: int  # tells apart the tasks that have had one id
+    outcome: int
+    claims: int
+    started: int  # 0 if unknown
+    worker: str  # "" if no attempt ended
+    error: str = ""
+    key: str = ""
+    value: str = ""
+    result: str = ""
+    details: str = ""
+
+
+class Details(Struct, omit_defaults=True):
+    """What few records have. The fields are those of ``raftq.wire.history.Record``."""
+
+    by: str = ""
+    group: str = ""
+    priority: int = 0
+    headers: dict[str, str] = field(default_factory=dict)
+    is_binary: bool = False  # ``Row.value`` is a string in Base64
+    result_omitted: str = ""
+    truncated: list[str] = field(default_factory=list)
+
+
+class _Header(Struct):
+    """The fields that a job's header and ``Transact.results`` have about the end of a task."""
+
+    result: Raw = Raw()
+    cancelled: Any = False
+    truncated: Any = False
+    omitted: Any = ""
+
+
+_NO_DETAILS: Final = Details()
+_NO_HEADER: Final = _Header()
+_decode_header: Final = json.Decoder(_Header).decode
+
+
+def last_position(index: int) -> int:
+    """Return the highest position that a row of the log entry ``index`` can have; 0 for the empty log."""
+    return index << _MARK_BITS
+
+
+def rows_of(index: int, now_ms: int, marks: Sequence[Mark]) -> list[Row]:
+    """Return the rows for the marks of a log entry."""
+    rows: list[Row] = []
+    for position, mark in enumerate(marks, last_position(index - 1) + 1):
+        kind, _, retention_ms, started, task, after, _ = mark
+        outcome = _OUTCOME_OF_EVENT[kind]
+        if kind == events.MOVED and after is not None and after.queue.endswith(FINISHED_SUFFIX):
+            outcome = CANCELLED
+        worker = task.claimant if task.version else ""  # at version 0, it only inserted the task
+        has_error = after is not None and outcome in {FAILED, RETRIED}
+        error = _truncated(after.err.encode()).replace("\0", " ") if after and has_error else ""
+        if outcome <= CANCELLED:
+            outcome, *contents = _contents(mark, outcome)
+        elif worker:
+            contents = ["", "", "", ""]
+        else:
+            continue  # no attempt has ended
+        common = (position, now_ms, now_ms + retention_ms, task.queue, task.id, task.created)
+        rows.append(_new(Row, (*common, outcome, task.claims, started, worker, error, *contents)))
+    return rows
+
+
+def _contents(mark: Mark, outcome: int) -> tuple[int, str, str, str, str]:
+    """Return the state of a record, which the job's header can change, and its key, value, result and details."""
+    task = mark.before
+    details = Details(group=task.group, priority=task.priority)
+    if headers := headers_of(task.optional):
+        details.headers = json.decode(headers)
+    value, header = _value_and_header(mark.after or task, details)
+    if mark.result:
+        header = _header_in(mark.result)
+    if outcome == FINISHED and header.cancelled:
+        outcome = CANCELLED
+    elif outcome == CANCELLED:
+        details.by = mark.by
+    result = ""
+    if header is not _NO_HEADER and outcome == FINISHED:
+        details.result_omitted = str(header.omitted)[:MAX_FIELD_BYTES]
+        details.truncated += ["result"] if header.truncated else []
+        result = _json_field(bytes(header.result), "result", details)
+    text = _json_field(value, "value", details)
+    return (
+        outcome,
+        "",
+        text,
+        result,
+        "" if details == _NO_DETAILS else json.encode(details).decode(),
+    )
+
+
+def _value_and_header(task: TaskRow, details: Details) -> tuple[bytes, _Header]:
+    """Return a task's value as JSON without the header of a job, and that header."""
+    value = task.value
+    if isinstance(value, Stored):  # its file is damaged
+        details.truncated.append("value")
+        return b"", _NO_HEADER
+    if task.kind == BYTES:
+        details.is_binary = True
+        details.truncated += ["value"] if len(value) > _MAX_BINARY_BYTES else []
+        return b'"%b"' % b64encode(value[:_MAX_BINARY_BYTES]), _NO_HEADER
+    if b'"#"' in value:
+        try:
+            members = _members(value)
+        except (DecodeError, ValueError, RecursionError):
+            return value, _NO_HEADER
+        if (header := bytes(members.get(_HEADER, b""))).startswith(b"{"):
+            del members[_HEADER]
+            return json.encode(members), _header_in(header)
+    return value, _NO_HEADER
+
+
+def _header_in(text: bytes) -> _Header:
+    try:
+        return _decode_header(text)
+    except (DecodeError, ValueError, RecursionError):
+        return _NO_HEADER
+
+
+def _json_field(text: bytes, name: str, details: Details) -> str:
+    """Return JSON text for a column. If it is too long, return its start as a JSON string, and note that."""
+    if b"\\u" in text:
+        text = _unescaped(text)
+    if len(text) <= MAX_FIELD_BYTES:
+        return text.decode(errors="replace")
+    if name not in details.truncated:
+        details.truncated.append(name)
+    return json.encode(_truncated(text)).decode()
+
+
+def _unescaped(text: bytes) -> bytes:
+    """Return JSON text with non-ASCII characters as such, so that a search finds them however a client wrote them."""
+    try:
+        return json.encode(json.Decoder(float_hook=Raw).decode(text))
+    except (DecodeError, ValueError, RecursionError):
+        return text
+
+
+def _truncated(text: bytes) -> str:
+    return text[:MAX_FIELD_BYTES].decode(errors="ignore")

@@ -1,0 +1,160 @@
+"""The programs that read the history: searches, the attempts of a record, and statistics. See ``database``.
+
+A search walks one index backwards in time, and tests its other filters on each row. It chooses the index itself, and hides
+the other columns from the query planner in expressions such as ``outcome + 0``. So it can limit how many rows one
+request examines, and return a cursor instead of running for long.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from msgspec import json
+
+from raftq.wire.durations import HOUR_MS
+from raftq.wire.history import SearchRequest, Selection
+from raftq_cluster.history.database import Program
+from raftq_cluster.history.rows import CANCELLED, EXPIRED, FAILED, OUTCOMES, Row
+
+MAX_EXAMINED_ROWS: Final = 200_000  # by one request; about 0.2 s for a text
+MAX_ATTEMPTS: Final = 100  # that a record lists
+COLUMNS: Final = ", ".join(Row._fields)
+_NEWEST_FIRST: Final = "ORDER BY ended DESC, position DESC"
+
+Cursor: TypeAlias = tuple[int, int]  # ``Row.ended`` and ``Row.position``
+Condition: TypeAlias = tuple[str, Sequence[Any]]  # SQL and its parameters
+
+
+class Filter(NamedTuple):
+    """The conditions that one index serves, and the others."""
+
+    indexed: list[Condition]
+    others: list[Condition]
+
+
+def filter_of(selection: Selection, outcome: int | None = None) -> Filter:
+    """Return the conditions for a selection. The first of id, key, rare outcome and queue chooses the index."""
+    indexed: list[Condition] = []
+    others: list[Condition] = []
+
+    def add(with_index: str, without: str, *parameters: str) -> None:
+        (others if indexed else indexed).append((without if indexed else with_index, parameters))
+
+    if selection.id:
+        indexed.append(("id = ?", [selection.id]))
+    if selection.key:
+        add("key = ? AND key <> ''", "key || '' = ?", selection.key)
+    if outcome:
+        add(f"outcome = {outcome} AND outcome > 0", f"outcome + 0 = {outcome}")
+    elif outcome is not None:
+        others.append(("outcome + 0 = 0", ()))
+    if selection.queue.endswith("*"):
+        others.append(in_queues([selection.queue]))
+    elif selection.queue:
+        add("queue = ?", "queue || '' = ?", selection.queue)
+    if selection.text:
+        others.append(_has_text(selection.text))
+    return Filter(indexed, others)
+
+
+def in_queues(patterns: Sequence[str]) -> Condition:
+    """Return the condition that a row's queue matches one of the patterns."""
+    tests = [
+        f"substr(queue, 1, {len(pattern) - 1}) = ?" if pattern.endswith("*") else "queue || '' = ?"
+        for pattern in patterns
+    ]
+    return f"({' OR '.join(tests) or '1 = 0'})", [item.removesuffix("*") for item in patterns]
+
+
+def _has_text(text: str) -> Condition:
+    in_json = json.encode(text).decode()[1:-1]
+    columns = {"value": in_json, "result": in_json, "details": in_json}
+    columns |= {"error": text, "key": text}
+    tests = " OR ".join(f"{column} LIKE ? ESCAPE '!'" for column in columns)
+    escapes = str.maketrans({character: f"!{character}" for character in "!%_"})
+    patterns = [f"%{item.translate(escapes)}%" for item in columns.values()]
+    return f"({tests} OR id || '' = ?)", [
+        *patterns,
+        text,
+    ]  # a part of a random id would match by chance
+
+
+def _select(columns: str, conditions: Sequence[Condition], rest: str) -> Condition:
+    where = " AND ".join(sql for sql, _ in conditions) or "1 = 1"
+    parameters = [parameter for _, parameters in conditions for parameter in parameters]
+    return f"SELECT {columns} FROM raftq.history WHERE {where} {rest}", parameters  # noqa: S608 - no client's text
+
+
+def find(
+    filter_: Filter, before: Cursor | None, limit: int, always: Sequence[Condition] = ()
+) -> Program[tuple[list[Row], Cursor | None]]:
+    """Return up to ``limit`` rows before a cursor, newest first, and the cursor to continue with, or None at the end.
+
+    ``always`` are conditions that nearly all rows meet, so that they alone need no limit on the examined rows.
+    """
+    indexed, last = list(filter_.indexed), None
+    if before is not None:
+        indexed.append(("ended <= ? AND (ended < ? OR position < ?)", (before[0], *before)))
+    if filter_.others:
+        rest = f"{_NEWEST_FIRST} LIMIT 1 OFFSET {MAX_EXAMINED_ROWS - 1}"
+        for ended, position in (yield _select("ended, position", indexed, rest)):
+            last = ended, position
+            indexed.append(("ended >= ? AND (ended > ? OR position >= ?)", (ended, *last)))
+    conditions = [*indexed, *filter_.others, *always]
+    found = yield _select(COLUMNS, conditions, f"{_NEWEST_FIRST} LIMIT {limit + 1}")
+    rows = list(map(Row._make, found[:limit]))
+    return rows, (rows[-1].ended, rows[-1].position) if len(found) > limit else last
+
+
+def records(
+    request: SearchRequest, readable: Sequence[str] | None, now_ms: int
+) -> Program[tuple[list[list[Row]], Cursor | None]]:
+    """Return a page of records and the next cursor. ``readable`` has the permitted patterns, or is None for all.
+
+    Each record is the last row of a list. In a search by id, the rows of its earlier attempts precede it.
+    """
+    filter_ = filter_of(request, OUTCOMES.index(request.state) if request.state else None)
+    if readable is not None:
+        filter_.others.append(in_queues(readable))
+    if request.since:
+        filter_.indexed.append(("ended >= ?", [request.since]))
+    if request.until:
+        filter_.indexed.append(("ended < ?", [request.until]))
+    ended, _, position = request.cursor.partition("-")
+    before = (int(ended), int(position)) if request.cursor else None
+    always = [(f"outcome + 0 <= {CANCELLED}", ()), ("expires + 0 > ?", [now_ms])]
+    rows, cursor = yield from find(filter_, before, request.limit, always)
+    page = []
+    for row in rows:
+        earlier = (yield from _earlier_attempts(row)) if request.id and row.claims else []
+        page.append([*earlier, row])
+    return page, cursor
+
+
+def _earlier_attempts(record: Row) -> Program[list[Row]]:
+    """Return the rows of the attempts before a record, oldest first."""
+    of_task: list[Condition] = [("id = ?", [record.id]), ("ended >= ?", [record.created])]
+    always = [("created = ? AND queue || '' = ?", [record.created, record.queue])]
+    before = record.ended, record.position
+    rows, _ = yield from find(Filter(of_task, []), before, MAX_ATTEMPTS - 1, always)
+    attempts = [record]
+    for row in rows:
+        if row.outcome <= CANCELLED and row.outcome != FAILED:
+            break  # an earlier task with this id, created in the same millisecond
+        # If a holder was late, or the task was dead-lettered, a second row follows the expiry of the same lease.
+        if row.outcome != EXPIRED or row.claims != attempts[-1].claims:
+            attempts.append(row)
+    return attempts[:0:-1]
+
+
+def statistics(
+    queue: str, readable: Sequence[str] | None, since: int, period_ms: int, now_ms: int
+) -> Program[Sequence[tuple[int, int, int, int]]]:
+    """Return the start of a period, an outcome, a rounded run time or -1, and how many rows have these three."""
+    conditions: list[Condition] = [("hour > ? AND expires > ?", [since - HOUR_MS, now_ms])]
+    if queue:
+        conditions.append(in_queues([queue]) if queue.endswith("*") else ("queue = ?", [queue]))
+    if readable is not None:
+        conditions.append(in_queues(readable))
+    columns = f"hour - hour % {period_ms}, outcome, ran_ms, CAST(sum(tasks) AS BIGINT)"
+    sql, parameters = _select(columns, conditions, "GROUP BY 1, 2, 3")
+    return (yield sql.replace("raftq.history", "raftq.history_stats"), parameters)

@@ -1,0 +1,168 @@
+"""Keep the history in SQLite: in a file of the data directory, or in memory.
+
+A file has two connections, each with its own thread, so that a long search does not hold up the writes. Commits are not
+synced: after a power failure the file is consistent but older, and the log or a peer supplies the rest. For the same
+reason, a damaged file is simply deleted.
+"""
+
+import asyncio
+import logging
+import sqlite3
+import weakref
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from raftq_cluster.backends.api import UNAVAILABLE, BackendError
+from raftq_cluster.history.database import Program, T
+
+# The same tables as in backends/postgres/sql. Every index of SQLite ends with the row's ``position`` implicitly.
+_SCHEMA: Final = """
+PRAGMA auto_vacuum = INCREMENTAL;
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = NORMAL;
+PRAGMA secure_delete = ON;
+PRAGMA journal_size_limit = 8388608;
+PRAGMA cache_size = -8192;
+BEGIN;
+CREATE TABLE IF NOT EXISTS history (
+    position INTEGER PRIMARY KEY, ended INTEGER, expires INTEGER, queue TEXT, id TEXT, created INTEGER,
+    outcome INTEGER, claims INTEGER, started INTEGER, worker TEXT, error TEXT, key TEXT, value TEXT, result TEXT,
+    details TEXT
+);
+CREATE INDEX IF NOT EXISTS history_ended ON history (ended);
+CREATE INDEX IF NOT EXISTS history_expires ON history (expires);
+CREATE INDEX IF NOT EXISTS history_queue ON history (queue, ended);
+CREATE INDEX IF NOT EXISTS history_id ON history (id, ended);
+CREATE INDEX IF NOT EXISTS history_key ON history (key, ended) WHERE key <> '';
+CREATE INDEX IF NOT EXISTS history_outcome ON history (outcome, ended) WHERE outcome > 0;
+CREATE TABLE IF NOT EXISTS history_stats (
+    queue TEXT, hour INTEGER, outcome INTEGER, ran_ms INTEGER, tasks INTEGER, expires INTEGER,
+    PRIMARY KEY (queue, hour, outcome, ran_ms)
+) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS history_deletions (
+    id TEXT PRIMARY KEY, until INTEGER, expires INTEGER, selection TEXT, deleted INTEGER, is_done INTEGER
+);
+CREATE TABLE IF NOT EXISTS history_coverage (coverage TEXT);
+INSERT INTO history_coverage SELECT '{}' WHERE NOT EXISTS (SELECT * FROM history_coverage);
+COMMIT;
+"""
+_USED_BYTES: Final = (
+    "SELECT (page_count - freelist_count) * page_size"
+    " FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
+)
+_COMPACT: Final = "PRAGMA incremental_vacuum(20000); PRAGMA wal_checkpoint(TRUNCATE);"
+_DAMAGED: Final = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
+_log: Final = logging.getLogger(__name__)
+
+
+class SqliteDatabase:
+    """A :class:`~raftq_cluster.history.database.Database`. It is opened at its first use.
+
+    Args:
+        path: the file. With None, the tables are in memory, and programs run in the caller's thread.
+    """
+
+    def __init__(self, path: Path | None = None) -> None:
+        self.used_bytes = 0
+        self._writer = _Session(path, _SCHEMA)
+        self._reader = self._writer if path is None else _Session(path, "PRAGMA query_only = ON")
+
+    async def read(self, program: Program[T]) -> T:
+        if not self._writer.is_open:  # only the writer creates the tables
+            await self._call(self._writer, _do_nothing)
+        return await self._call(self._reader, partial(_transaction, program))
+
+    async def write(self, program: Program[T]) -> T:
+        return await self._call(self._writer, partial(_transaction, self._measured(program)))
+
+    async def compact(self) -> None:
+        await self._call(self._writer, lambda connection: connection.executescript(_COMPACT))
+
+    async def close(self) -> None:
+        await self._reader.close()
+        await self._writer.close()
+
+    def _measured(self, program: Program[T]) -> Program[T]:
+        result = yield from program
+        ((self.used_bytes,),) = yield _USED_BYTES, ()
+        return result
+
+    async def _call(self, session: "_Session", work: Callable[[sqlite3.Connection], T]) -> T:
+        try:
+            return await session.call(work)
+        except (sqlite3.Error, OSError) as error:
+            # The lowest byte of an extended error code is the primary one.
+            if getattr(error, "sqlite_errorcode", 0) & 0xFF in _DAMAGED:
+                _log.error("the job history is damaged, and was deleted: %s", error)
+                await self._reader.close()
+                await self._writer.close(deletes_file=True)
+            raise BackendError(UNAVAILABLE, f"the job history cannot be used: {error}") from error
+
+
+class _Session:
+    """A connection that is opened on demand, and the thread that uses it."""
+
+    def __init__(self, path: Path | None, setup: str) -> None:
+        self._path = path
+        self._setup = setup
+        self._connection: sqlite3.Connection | None = None
+        self._thread = None if path is None else ThreadPoolExecutor(1, "history")
+
+    @property
+    def is_open(self) -> bool:
+        return self._connection is not None
+
+    async def call(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        return await self._in_thread(lambda: work(self._connection or self._open()))
+
+    async def close(self, *, deletes_file: bool = False) -> None:
+        await self._in_thread(partial(self._close, deletes_file=deletes_file))
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        if self._thread is None:
+            return work()
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+
+    def _open(self) -> sqlite3.Connection:
+        if self._path is not None:
+            self._path.parent.mkdir(mode=0o700, exist_ok=True)
+        connection = sqlite3.connect(
+            self._path or ":memory:", isolation_level=None, check_same_thread=False
+        )
+        try:
+            connection.executescript(self._setup)
+        except sqlite3.Error:
+            connection.close()
+            raise
+        if self._path is None:  # nobody stops the node of ``raftq.testing``
+            weakref.finalize(self, connection.close)
+        self._connection = connection
+        return connection
+
+    def _close(self, *, deletes_file: bool) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+        if deletes_file and self._path is not None:
+            for suffix in ("-wal", "-shm", ""):
+                Path(f"{self._path}{suffix}").unlink(missing_ok=True)
+
+
+def _do_nothing(_connection: sqlite3.Connection) -> None:
+    """Leave a connection as it is."""
+
+
+def _transaction(program: Program[T], connection: sqlite3.Connection) -> T:
+    rows: Sequence[Any] = None  # type: ignore[assignment] # a generator starts with None
+    with connection:  # commits, or rolls back
+        connection.execute("BEGIN")
+        while True:
+            try:
+                sql, parameters = program.send(rows)
+            except StopIteration as stop:
+                result: T = stop.value
+                return result
+            rows = connection.execute(sql.replace("raftq.", ""), parameters).fetchall()

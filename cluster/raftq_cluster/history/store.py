@@ -1,0 +1,222 @@
+"""The programs that change the history, and those that copy it to a peer. See ``database``.
+
+Two rules hold after every transaction. The store has each row at most once, and counts it once in the statistics (see
+``coverage``). And it takes no row that one of its registered deletions matches, wherever the row comes from.
+"""
+
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+from msgspec import json
+
+from raftq.wire.durations import HOUR_MS
+from raftq.wire.history import Selection
+from raftq_cluster.history.coverage import Coverage, Span
+from raftq_cluster.history.database import Program
+from raftq_cluster.history.recorder import Entry
+from raftq_cluster.history.rows import CANCELLED, FAILED, RETRIED, Row, rows_of
+from raftq_cluster.history.search import COLUMNS, Cursor, filter_of, find
+
+PORTION_ROWS: Final = 1_000  # rows that one transaction deletes, or sends to a peer
+MAX_BATCH_CHARS: Final = 2**19  # of the rows for a peer, apart from the last one
+_MAX_INSERTED_ROWS: Final = 256  # in one statement; a power of two
+_SIGNIFICANT_BITS: Final = 4  # of the run times in the statistics
+_ADD_TO_STATS: Final = (
+    "ON CONFLICT (queue, hour, outcome, ran_ms) DO UPDATE SET tasks = stats.tasks + excluded.tasks,"
+    " expires = CASE WHEN excluded.expires > stats.expires THEN excluded.expires ELSE stats.expires END"
+)
+
+
+class Batch(NamedTuple):
+    """All rows of a span, in the order of their positions."""
+
+    span: Span
+    rows: list[Row]
+
+
+class Deletion(NamedTuple):
+    """An order to delete the selected rows that ended up to ``until``. No such row outlives ``expires``."""
+
+    id: str
+    until: int
+    expires: int
+    selection: Selection
+
+
+def coverage() -> Program[Coverage]:
+    """Return which part of the log the store has."""
+    ((text,),) = yield "SELECT coverage FROM raftq.history_coverage", ()
+    return json.decode(text, type=Coverage)
+
+
+def _set_coverage(new: Coverage) -> Program[None]:
+    yield "UPDATE raftq.history_coverage SET coverage = ?", [json.encode(new).decode()]
+
+
+def last_expiry() -> Program[int]:
+    """Return when the last row expires; 0 if there is none."""
+    ((expires,),) = yield "SELECT max(expires) FROM raftq.history", ()
+    return expires or 0
+
+
+# --- adding rows ----------------------------------------------------------------------------------
+
+
+def add_entries(entries: Sequence[Entry]) -> Program[None]:
+    """Add the rows of log entries whose spans meet."""
+    first, last = entries[0].span, entries[-1].span
+    rows = [
+        row for entry in entries for row in rows_of(entry.log_index, entry.span.until, entry.marks)
+    ]
+    yield from add(Batch(Span(first.after, last.through, first.since, last.until), rows))
+
+
+def add(batch: Batch) -> Program[None]:
+    """Add those rows of a batch that the store lacks, unless a deletion matches them."""
+    before = yield from coverage()
+    rows = batch.rows
+    if batch.span.after < before.through:
+        rows = [row for row in rows if before.lacks(row.position)]
+    if (after := before.with_span(batch.span)) != before:
+        yield from _set_coverage(after)
+    if not rows:
+        return
+    yield from _insert(f"raftq.history ({COLUMNS})", rows)
+    yield from _insert("raftq.history_stats AS stats", _statistics_of(rows), _ADD_TO_STATS)
+    sql = "SELECT id, until, expires, selection FROM raftq.history_deletions WHERE until >= ?"
+    for id_, until, expires, selection in (yield sql, [rows[0].ended]):
+        deletion = Deletion(id_, until, expires, json.decode(selection, type=Selection))
+        cursor: Cursor | None = (rows[-1].ended, rows[-1].position + 1)
+        while cursor is not None:
+            cursor = yield from _delete_some(deletion, cursor, since=rows[0].ended)
+
+
+def _insert(table: str, rows: Sequence[Sequence[Any]], suffix: str = "") -> Program[None]:
+    """Insert many rows with each statement, because SQLite's thread waits for the GIL after each one."""
+    for chunk in _chunks(rows):
+        values = ", ".join([f"({', '.join('?' * len(chunk[0]))})"] * len(chunk))
+        yield f"INSERT INTO {table} VALUES {values} {suffix}", list(chain.from_iterable(chunk))  # noqa: S608 - constants
+
+
+def _chunks(rows: Sequence[Any]) -> Iterator[Sequence[Any]]:
+    """Split rows into chunks whose lengths are powers of two, so that few different statements are prepared."""
+    start, size = 0, _MAX_INSERTED_ROWS
+    while size:
+        if start + size <= len(rows):
+            yield rows[start : start + size]
+            start += size
+        else:
+            size //= 2
+
+
+def _statistics_of(rows: Sequence[Row]) -> list[tuple[Any, ...]]:
+    """Count rows by queue, hour, outcome and rounded run time, for the table ``history_stats``."""
+    totals: dict[tuple[str, int, int, int], list[int]] = {}
+    for row in rows:
+        _, ended, expires, queue, _, _, outcome, _, started = row[:9]
+        if outcome > RETRIED:
+            continue
+        ran_ms = -1
+        if started and outcome <= FAILED:
+            ran_ms = ended - started
+            if (shift := ran_ms.bit_length() - _SIGNIFICANT_BITS) > 0:
+                ran_ms = (ran_ms >> shift << shift) + (1 << shift - 1)  # the middle of its bucket
+        total = totals.setdefault((queue, ended - ended % HOUR_MS, outcome, ran_ms), [0, 0])
+        total[0] += 1
+        total[1] = max(total[1], expires)
+    return [(*key, *total) for key, total in totals.items()]
+
+
+def batch_for_peer(wanted: Span) -> Program[Batch | None]:
+    """Return the first rows of a span that the store has without a gap, or None if it has no part of the span."""
+    span = (yield from coverage()).first_part_of(wanted)
+    if span is None:
+        return None
+    sql = (
+        "SELECT position, ended, 200 + length(value) + length(result) + length(error) + length(details) + length(key)"
+        " FROM raftq.history WHERE position > ? AND position <= ? ORDER BY position LIMIT ?"
+    )
+    chars = 0
+    sizes = yield sql, [span.after, span.through, PORTION_ROWS]
+    for count, (position, ended, row_chars) in enumerate(sizes, 1):
+        chars += row_chars
+        if chars >= MAX_BATCH_CHARS or count == PORTION_ROWS:
+            span = span._replace(through=position, until=ended)
+            break
+    sql = f"SELECT {COLUMNS} FROM raftq.history WHERE position > ? AND position <= ? ORDER BY position"  # noqa: S608
+    return Batch(span, list(map(Row._make, (yield sql, [span.after, span.through]))))
+
+
+# --- deletions ------------------------------------------------------------------------------------
+
+
+def register(deletion: Deletion) -> Program[bool]:
+    """Apply a deletion to all rows that are added from now on. Return whether the older rows are done too."""
+    row = (*deletion[:3], json.encode(deletion.selection).decode(), 0, 0)
+    yield from _insert("raftq.history_deletions", [row], "ON CONFLICT (id) DO NOTHING")
+    ((is_done,),) = yield "SELECT is_done FROM raftq.history_deletions WHERE id = ?", [deletion.id]
+    return bool(is_done)
+
+
+def continue_deletion(deletion: Deletion, before: Cursor | None) -> Program[Cursor | None]:
+    """Apply a registered deletion to some rows before a cursor. Return the next cursor, or None when it is done."""
+    cursor = yield from _delete_some(deletion, before, since=0)
+    if cursor is None:
+        yield "UPDATE raftq.history_deletions SET is_done = 1 WHERE id = ?", [deletion.id]
+    return cursor
+
+
+def deleted_records(id_: str) -> Program[int]:
+    """Return how many records a deletion has removed from this store."""
+    rows = yield "SELECT deleted FROM raftq.history_deletions WHERE id = ?", [id_]
+    return sum(count for (count,) in rows)
+
+
+def _delete_some(deletion: Deletion, before: Cursor | None, since: int) -> Program[Cursor | None]:
+    """Delete all rows of some tasks of which a row matches."""
+    filter_ = filter_of(deletion.selection)
+    filter_.indexed.append(("ended >= ? AND ended <= ?", [since, deletion.until]))
+    rows, cursor = yield from find(filter_, before, _MAX_INSERTED_ROWS)
+    of_task = "FROM raftq.history WHERE id = ? AND ended <= ? AND created = ? AND queue || '' = ?"
+    records = 0
+    for id_, created, queue in {(row.id, row.created, row.queue) for row in rows}:
+        task = [id_, deletion.until, created, queue]
+        ((count,),) = yield f"SELECT count(*) {of_task} AND outcome + 0 <= {CANCELLED}", task
+        yield f"DELETE {of_task}", task
+        records += count
+    if records:
+        sql = "UPDATE raftq.history_deletions SET deleted = deleted + ? WHERE id = ?"
+        yield sql, [records, deletion.id]
+    return cursor
+
+
+# --- retention ------------------------------------------------------------------------------------
+
+
+def delete_expired_rows(now_ms: int) -> Program[bool]:
+    """Delete some rows whose retention has ended. Return whether there may be more."""
+    expired = f"SELECT position FROM raftq.history WHERE expires <= ? ORDER BY expires LIMIT {PORTION_ROWS}"  # noqa: S608
+    ((count,),) = yield f"SELECT count(*) FROM ({expired}) AS expired", [now_ms]  # noqa: S608 - constant
+    yield f"DELETE FROM raftq.history WHERE position IN ({expired})", [now_ms]  # noqa: S608 - constant
+    return bool(count == PORTION_ROWS)
+
+
+def delete_expired_rest(now_ms: int, retention_ms: int) -> Program[None]:
+    """Delete the statistics and deletions that have expired, and the gaps that are older than ``retention_ms``."""
+    yield "DELETE FROM raftq.history_stats WHERE expires <= ?", [now_ms]
+    yield "DELETE FROM raftq.history_deletions WHERE expires <= ?", [now_ms]
+    before = yield from coverage()
+    if (after := before.without_gaps_before(now_ms - retention_ms)) != before:
+        yield from _set_coverage(after)
+
+
+def evict_oldest(count: int) -> Program[bool]:
+    """Delete the oldest rows before their retention has ended. Return False if there was none."""
+    oldest = yield "SELECT position, ended FROM raftq.history ORDER BY position LIMIT ?", [count]
+    if not oldest:
+        return False
+    position, ended = oldest[-1]
+    yield "DELETE FROM raftq.history WHERE position <= ?", [position]
+    yield from _set_coverage((yield from coverage()).with_eviction(position, ended))
+    return True

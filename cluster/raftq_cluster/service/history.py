@@ -1,0 +1,189 @@
+"""Answer a client's requests about the job history, with the permissions of its token."""
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from itertools import accumulate
+from typing import Final, TypeVar
+
+from msgspec import UNSET, Raw, UnsetType, json
+
+from raftq.wire import history as wire
+from raftq.wire.durations import HOUR_MS
+from raftq.wire.formats import Format, value_from_json
+from raftq_cluster.backends.api import Backend, BackendError
+from raftq_cluster.core import permissions
+from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.permissions import EVERYWHERE, Grants, covers
+from raftq_cluster.history import search, store
+from raftq_cluster.history.coverage import Coverage
+from raftq_cluster.history.database import Program
+from raftq_cluster.history.keeper import History
+from raftq_cluster.history.rows import OUTCOMES, Details, Row
+from raftq_cluster.service.quotas import NO_TOKEN, Quotas
+from raftq_cluster.service.refusals import Refusal, refusal_of
+from raftq_cluster.service.workers import release_of
+
+MAX_PERIODS: Final = 1_000
+MAX_GAPS: Final = 100  # in a response; the newest ones
+_EVERYTHING: Final[Grants] = ((EVERYWHERE, permissions.ALL),)
+T = TypeVar("T")
+
+
+class HistoryView:
+    """The history as one client may use it. Methods raise ``Refusal``: ``forbidden``, ``invalid``, ``unavailable``."""
+
+    def __init__(
+        self,
+        history: History,
+        backend: Backend,
+        quotas: Quotas,
+        grants: Grants = _EVERYTHING,
+        tenant: str = NO_TOKEN,
+    ) -> None:
+        self._history = history
+        self._backend = backend
+        self._quotas = quotas
+        self._grants = grants
+        self._tenant = tenant
+
+    def restricted(self, grants: Grants, tenant: str) -> "HistoryView":
+        """Return the view for a client with these permissions."""
+        return HistoryView(self._history, self._backend, self._quotas, grants, tenant)
+
+    async def search(self, request: wire.SearchRequest, fmt: Format) -> wire.SearchReply:
+        """Return a page of records, with their values encoded in ``fmt``."""
+        program = search.records(request, self._readable(request.queue), self._backend.now_ms())
+        (page, cursor), coverage = await self._read(program)
+        return wire.SearchReply(
+            records=[_record(rows, fmt) for rows in page],
+            next="" if cursor is None else _cursor_text(*cursor),
+            gaps=_gaps(coverage, request.since, request.until),
+        )
+
+    async def statistics(self, request: wire.StatsRequest) -> wire.StatsReply:
+        """Return counts and run times by period."""
+        now_ms, period_ms = self._backend.now_ms(), request.hours * HOUR_MS
+        since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
+        readable = self._readable(request.queue)
+        program = search.statistics(request.queue, readable, since, period_ms, now_ms)
+        rows, coverage = await self._read(program)
+        periods = [
+            wire.Period(
+                at=at, histogram=[(ms, count)] if ms >= 0 else [], **{OUTCOMES[outcome]: count}
+            )
+            for at, outcome, ms, count in rows
+        ]
+        return wire.StatsReply(periods=add_periods(periods), gaps=_gaps(coverage, since, 0))
+
+    async def delete(self, request: wire.DeleteRequest, id_: str) -> wire.DeleteReply:
+        """Delete records on all nodes. ``id_`` is a new id for this deletion."""
+        pattern = request.queue or EVERYWHERE
+        if not covers(self._grants, permissions.ADMIN, pattern):
+            raise refusal_of(forbidden(permissions.ADMIN, pattern))
+        if not (request.queue or request.id or request.key or request.text):
+            raise Refusal("invalid", "queue, id, key or text must be given", field="queue")
+        deleted = await self._run(partial(self._history.delete, id_, request, self._tenant))
+        return wire.DeleteReply(deleted=deleted)
+
+    def _readable(self, pattern: str) -> list[str] | None:
+        """Return the patterns that the client may read, or None if it may read all that a request's pattern matches."""
+        if covers(self._grants, permissions.READ, pattern or EVERYWHERE):
+            return None
+        if pattern and not pattern.endswith("*"):
+            raise refusal_of(forbidden(permissions.READ, pattern))
+        return [granted for granted, bits in self._grants if bits & permissions.READ]
+
+    async def _read(self, program: Program[T]) -> tuple[T, Coverage]:
+        def with_coverage() -> Program[tuple[T, Coverage]]:
+            return (yield from program), (yield from store.coverage())
+
+        return await self._run(partial(self._history.read, with_coverage()))
+
+    async def _run(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Await a call of the history. A tenant has only a few at a time, so that it cannot crowd out the others."""
+        try:
+            async with self._quotas.slow_reads[self._tenant]:
+                return await call()
+        except BackendError as error:
+            raise Refusal(error.code, error.detail) from error
+
+
+def _cursor_text(ended: int, position: int) -> str:
+    return f"{ended}-{position}"
+
+
+def _record(rows: Sequence[Row], fmt: Format) -> wire.Record:
+    """Return the document for a record, whose row follows those of its earlier attempts."""
+    row = rows[-1]
+    details = json.decode(row.details or "{}", type=Details)
+    return wire.Record(
+        cursor=_cursor_text(row.ended, row.position),
+        id=row.id,
+        queue=row.queue,
+        key=row.key,
+        state=OUTCOMES[row.outcome],  # type: ignore[arg-type] # a record has one of the states
+        created=row.created,
+        ended=row.ended,
+        expires=row.expires,
+        by=details.by,
+        error=row.error,
+        group=details.group,
+        priority=details.priority,
+        headers=details.headers,
+        value=UNSET if details.is_binary else _embedded(row.value, fmt),
+        value_b64=json.decode(row.value, type=bytes) if details.is_binary else UNSET,
+        result=_embedded(row.result, fmt),
+        result_omitted=details.result_omitted,
+        truncated=details.truncated,
+        attempts=[_attempt(each) for each in rows if each.worker],
+    )
+
+
+def _embedded(text: str, fmt: Format) -> Raw | UnsetType:
+    return value_from_json(text.encode(), fmt) if text else UNSET
+
+
+def _attempt(row: Row) -> wire.Attempt:
+    return wire.Attempt(
+        number=row.claims,
+        outcome=OUTCOMES[row.outcome],
+        started=row.started,
+        ended=row.ended,
+        worker=row.worker,
+        release=release_of(row.worker),
+        error=row.error,
+    )
+
+
+def _gaps(coverage: Coverage, since: int, until: int) -> list[wire.Gap]:
+    """Return the gaps that overlap a time range. An ``until`` of 0 leaves its end open."""
+    gaps = [wire.Gap(since=gap.since, until=gap.until, reason="missed") for gap in coverage.gaps]
+    if coverage.evicted.until:
+        gaps.insert(0, wire.Gap(since=0, until=coverage.evicted.until, reason="evicted"))
+    overlapping = [gap for gap in gaps if gap.until >= since and not 0 < until <= gap.since]
+    return overlapping[-MAX_GAPS:]
+
+
+def add_periods(periods: Iterable[wire.Period]) -> list[wire.Period]:
+    """Add up the periods that begin at the same time, compute their percentiles, and sort them."""
+    totals: dict[int, tuple[wire.Period, Counter[int]]] = {}
+    for period in periods:
+        total, histogram = totals.setdefault(period.at, (wire.Period(at=period.at), Counter()))
+        total.finished += period.finished
+        total.failed += period.failed
+        total.cancelled += period.cancelled
+        total.retried += period.retried
+        histogram.update(dict(period.histogram))
+    for total, histogram in totals.values():
+        total.histogram = sorted(histogram.items())
+        total.p50_ms = _percentile(total.histogram, 50)
+        total.p95_ms = _percentile(total.histogram, 95)
+    return [totals[at][0] for at in sorted(totals)]
+
+
+def _percentile(histogram: Sequence[tuple[int, int]], percent: int) -> int | None:
+    """Return the smallest value that at least ``percent`` % of the counts do not exceed; None without counts."""
+    counts = list(accumulate(count for _, count in histogram))
+    pairs = zip(histogram, counts, strict=True)
+    return next((ms for (ms, _), count in pairs if count * 100 >= counts[-1] * percent), None)

@@ -1,0 +1,254 @@
+"""The job history through the Python client: on a Raft node with SQLite, on PostgreSQL, and on the in-memory node."""
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+import pytest_asyncio
+from msgspec import Raw
+from tests.support.in_process.backend_subjects import NodeOverPostgres
+from tests.support.in_process.shard_pair import client_of
+from tests.support.postgres.server import fresh_schema, shared_server
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.raft_node import RaftNode
+
+from raftq import AsyncClient, Insert, InvalidRequest
+from raftq.testing import ManualClock, MemoryQueue
+from raftq.wire.documents import TaskResult
+from raftq.wire.durations import DAY_MS, HOUR_MS
+from raftq_cluster.backends.api import Backend
+from raftq_cluster.backends.postgres.history import PostgresHistory
+from raftq_cluster.history import search
+from raftq_cluster.history.keeper import History
+from raftq_cluster.history.sqlite import SqliteDatabase
+from raftq_cluster.service.service import Service
+
+pytestmark = pytest.mark.asyncio
+
+
+class Site(NamedTuple):
+    client: AsyncClient
+    pass_ms: Callable[[int], None]
+    history: History | None = None
+
+    async def finish(
+        self, value: Any, queue: str = "/shop/mail", ms: int = 10, **fields: Any
+    ) -> str:
+        """Run a task for ``ms``, and return its id."""
+        await self.client.modify(inserts=[Insert(queue, value, **fields)])
+        (task,) = await self.client.claim(queue)
+        self.pass_ms(ms)
+        await self.client.delete(task)
+        return task.id
+
+    async def values(self, queue: str = "", **filters: Any) -> list[Any]:
+        return [it.value for it in (await self.client.search_history(queue, **filters)).records]
+
+
+@asynccontextmanager
+async def served(backend: Backend, history: History, pass_ms: Any) -> AsyncIterator[Site]:
+    service = Service(backend, history=history)
+    await service.start()
+    try:
+        async with client_of(service) as client:
+            yield Site(client, pass_ms, history)
+    finally:
+        await service.stop()
+
+
+@asynccontextmanager
+async def raft(folder: Path) -> AsyncIterator[Site]:
+    node = RaftNode(VirtualDisk())
+    history = History(node.backend, SqliteDatabase(folder / "history.sqlite"))
+    async with served(node.backend, history, node.clocks.pass_ms) as site:
+        yield site
+
+
+@asynccontextmanager
+async def postgres(_folder: Path) -> AsyncIterator[Site]:
+    async with fresh_schema(shared_server()) as database:
+        node = NodeOverPostgres(shared_server(), database)
+        history = History(node.backend, PostgresHistory(database))
+        async with served(node.backend, history, node.pass_ms) as site:
+            yield site
+
+
+@asynccontextmanager
+async def memory(_folder: Path) -> AsyncIterator[Site]:
+    clock = ManualClock(1_700_000_000_000)
+    async with MemoryQueue(clock=clock).async_client() as client:
+        yield Site(client, clock.jump)
+
+
+@pytest_asyncio.fixture(params=[raft, postgres, memory])
+async def site(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Site]:
+    async with request.param(tmp_path) as site:
+        await site.client.configure("/shop/*", history="7d")
+        yield site
+
+
+async def test_search_history_by_id_returns_every_attempt(site: Site) -> None:
+    client = site.client
+    inserted = await client.put("/shop/mail", {"to": "ada"}, group="g", headers={"trace": "1"})
+    (task,) = await client.claim("/shop/mail")
+    site.pass_ms(100)
+    await client.modify(changes=[task.change(attempt=1, err="OSError: down\0", delay=0)])
+    await client.claim("/shop/mail", lease="1s")
+    site.pass_ms(40_000)
+    (task,) = await client.claim("/shop/mail")
+    site.pass_ms(200)
+    (task,) = (await client.renew([task])).renewed
+    site.pass_ms(50)
+    await client.modify(deletes=[task], results=[TaskResult(id=task.id, value=Raw(b"[7]"))])
+
+    (record,) = (await client.search_history(id=task.id)).records
+    assert (record.state, record.value, record.result) == ("finished", {"to": "ada"}, [7])
+    assert (record.created, record.expires) == (inserted.created, record.ended + 7 * DAY_MS)
+    assert [(it.number, it.outcome, it.ended - it.started, it.error) for it in record.attempts] == [
+        (1, "retried", 100, "OSError: down "),
+        (2, "expired", 40_000, ""),
+        (3, "finished", 250, ""),
+    ]
+    assert {it.worker for it in record.attempts} == {client.claimant}
+    again = await client.task((await client.run_again(record)).id)
+    assert again.id != task.id
+    assert (again.value, again.group, again.headers) == ({"to": "ada"}, "g", {"trace": "1"})
+
+
+async def test_search_history_has_one_record_for_each_end(site: Site) -> None:
+    client = site.client
+    await client.put("/shop/mail", "requeued")
+    (task,) = await client.claim("/shop/mail")
+    failed = await client.dead_letter(task, "ValueError: no")
+    await client.modify(changes=[failed.change(queue="/shop/mail", delay=0)])
+    (task,) = await client.claim("/shop/mail")
+    kept = {"to": "bob", "#": {"result": 3}}
+    done = await client.modify(
+        changes=[task.change(queue="/shop/mail/done/gc=0", delay=9, value=kept)]
+    )
+    await client.delete(done.changed[0])
+    await client.delete(await client.put("/shop/mail", "unwanted"))
+    await site.finish("first use", id="reused", ms=0)
+    await site.finish("second use", id="reused", ms=0)
+    await site.finish("not recorded", "/plain")
+
+    records = (await client.search_history()).records
+    assert [(it.state, it.value, it.result, it.error, it.by) for it in reversed(records)] == [
+        ("failed", "requeued", None, "ValueError: no", ""),
+        ("finished", {"to": "bob"}, 3, "", ""),
+        ("cancelled", "unwanted", None, "", client.claimant),
+        ("finished", "first use", None, "", ""),
+        ("finished", "second use", None, "", ""),
+    ]
+    assert [len(it.attempts) for it in (await client.search_history(id="reused")).records] == [1, 1]
+    assert [len(it.attempts) for it in (await client.search_history(id=task.id)).records] == [2, 1]
+    assert await site.values(state="failed") == ["requeued"]
+    assert await site.values("/shop/mail", state="cancelled") == ["unwanted"]
+
+
+async def test_search_history_filters_and_pages(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(search, "MAX_EXAMINED_ROWS", 2)
+    texts = ["Ada@example.org", 'a "100%" b', "a_b", "zoë", "axb", "ada@example.org"]
+    for number, text in enumerate(texts):
+        await site.finish(text, "/shop/sms" if number % 2 else "/shop/mail", ms=10_000)
+    await site.finish(Raw(rb'["zo\u00eb", 1.10]'), ms=10_000)
+
+    assert await site.values(text="ADA@") == ["ada@example.org", "Ada@example.org"]
+    assert await site.values(text='"100%"') == ['a "100%" b']
+    assert await site.values(text="a_b") == ["a_b"]
+    assert await site.values(text="zoë") == [["zoë", 1.1], "zoë"]
+    assert await site.values("/shop/sms", text="a") == ["ada@example.org", 'a "100%" b']
+    assert await site.values("/shop/s*", limit=2) == ["ada@example.org", "zoë"]
+    assert await site.values(since="30s", until="10s") == ["axb", "zoë"]
+    assert await site.values(until=datetime(2001, 1, 1, tzinfo=UTC)) == []
+    first = await site.client.search_history(limit=4)
+    rest = await site.client.search_history(cursor=first.next)
+    assert ([it.value for it in rest.records], rest.next, rest.gaps) == (texts[2::-1], "", [])
+
+
+async def test_search_history_truncates_large_values(site: Site) -> None:
+    for value in ({"text": "é" * 20_000, "#": {"result": 1}}, b"\0\xff", b"\0" * 20_000):
+        await site.finish(value)
+    large_binary, binary, large = (await site.client.search_history()).records
+    assert (large.truncated, large.value[:12], large.result) == (("value",), '{"text":"ééé', 1)
+    assert (binary.truncated, binary.value) == ((), b"\0\xff")
+    assert (large_binary.truncated, set(large_binary.value)) == (("value",), {0})
+    with pytest.raises(InvalidRequest, match="not recorded in full"):
+        await site.client.run_again(large)
+
+
+async def test_history_setting_decides_retention(site: Site) -> None:
+    await site.client.configure("/shop/sms", history="1h")
+    await site.client.configure("/shop/secret", history=0)
+    for name in ("mail", "sms", "secret"):
+        await site.finish(name, f"/shop/{name}")
+    assert await site.values() == ["sms", "mail"]
+    site.pass_ms(HOUR_MS)
+    assert await site.values() == ["mail"]
+    if site.history is not None:
+        await site.history.expire()
+        rows, _ = await site.history.read(search.find(search.Filter([], []), None, 9))
+        assert [row.value for row in rows] == ['"mail"']
+
+
+async def test_history_stats_counts_by_period(site: Site) -> None:
+    site.pass_ms(HOUR_MS - await site.client.time() % HOUR_MS)
+    start = await site.client.time()
+    for ms in (*[10] * 18, 1_000, 1_000):
+        await site.finish(None, ms=ms)
+    site.pass_ms(HOUR_MS)
+    await site.client.put("/shop/sms", None)
+    (task,) = await site.client.claim("/shop/sms")
+    await site.client.dead_letter(task, "no")
+
+    periods = (await site.client.history_stats("/shop/*")).periods
+    assert [(it.at - start, it.finished, it.failed, it.p50_ms) for it in periods] == [
+        (0, 20, 0, 10),
+        (HOUR_MS, 0, 1, 0),
+    ]
+    assert periods[0].p95_ms == pytest.approx(1_000, rel=0.06)
+    assert len((await site.client.history_stats("/shop/sms", hours=24)).periods) == 1
+
+
+async def test_delete_history_removes_past_records_and_their_attempts(site: Site) -> None:
+    client = site.client
+    await client.put("/shop/mail", {"to": "ada@example.org"})
+    (task,) = await client.claim("/shop/mail")
+    await client.modify(changes=[task.change(attempt=1, err="no card for Ada Lovelace", delay=0)])
+    await client.delete(*await client.claim("/shop/mail"))
+    await site.finish("ada@example.org", "/shop/sms")
+    await site.finish("bob@example.org")
+    with pytest.raises(InvalidRequest, match="must be given"):
+        await client.delete_history()
+
+    assert await client.delete_history(text="ada@example.org") == 2
+    await site.finish("ada@example.org, later")
+    assert await site.values() == ["ada@example.org, later", "bob@example.org"]
+    if site.history is not None:
+        rows, _ = await site.history.read(search.find(search.Filter([], []), None, 9))
+        assert len(rows) == 2
+        site.pass_ms(9 * DAY_MS)
+        await site.history.expire()
+        assert await client.namespaces() == []
+
+
+async def test_postgres_history_stores_each_record_once_for_all_nodes() -> None:
+    async with fresh_schema(shared_server()) as database:
+        nodes = [NodeOverPostgres(shared_server(), database) for _ in range(2)]
+        one, two = (
+            served(it.backend, History(it.backend, PostgresHistory(database)), it.pass_ms)
+            for it in nodes
+        )
+        async with one as first, two as second:
+            await first.client.configure("/shop/*", history="7d")
+            for number, site in enumerate([first, second, first]):
+                await site.finish(number)
+                assert await site.values() == list(range(number, -1, -1))
+            page = await second.client.search_history()
+            (period,) = (await second.client.history_stats()).periods
+            assert (len(page.records), page.gaps, period.finished) == (3, [], 3)

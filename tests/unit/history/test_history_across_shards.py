@@ -1,0 +1,40 @@
+"""The job history of several shards."""
+
+import pytest
+from tests.support.in_process.shard_pair import client_of, joined_shards
+
+from raftq_cluster.history import search
+
+pytestmark = pytest.mark.asyncio
+
+
+async def test_search_history_merges_records_wherever_they_were_written(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(search, "MAX_EXAMINED_ROWS", 3)
+    now_ms = 1_700_000_000_000
+    async with (
+        joined_shards(lambda: now_ms, mail="mail") as shards,
+        client_of(shards["main"]) as client,
+        client_of(shards.own("main")) as old_owner,
+        client_of(shards.own("mail")) as owner,
+    ):
+        for writer in (old_owner, owner):
+            await writer.configure("mail", history="1d")
+        for number in range(12):
+            now_ms += 1
+            writer = old_owner if number in {0, 1, 5, 9} else owner
+            await writer.delete(
+                await writer.put("mail", f"{'ada' if number % 5 else 'bob'} {number}")
+            )
+
+        values, cursor = [], ""
+        for _ in range(3):
+            page = await client.search_history("mail", limit=4, cursor=cursor)
+            values, cursor = [*values, *[int(it.value[4:]) for it in page.records]], page.next
+        assert (values, cursor) == (list(range(11, -1, -1)), "")
+        found = (await client.search_history(text="bob")).records
+        assert [it.value for it in found] == ["bob 10", "bob 5", "bob 0"]
+        assert [it.cancelled for it in (await client.history_stats("mail")).periods] == [12]
+        assert await client.delete_history("mail", text="ada") == 9
+        assert len((await client.search_history()).records) == 3

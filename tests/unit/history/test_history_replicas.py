@@ -1,0 +1,225 @@
+"""Several nodes that keep the history of one log: gaps, their repair, replays, deletions and the size limit."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec import json
+
+from raftq.wire.history import DeleteRequest, SearchReply, SearchRequest, StatsRequest
+from raftq_cluster.backends.api import Status
+from raftq_cluster.backends.memory import MemoryBackend
+from raftq_cluster.backends.sinks import submitted
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.history import recorder, store
+from raftq_cluster.history.keeper import History
+from raftq_cluster.history.sqlite import SqliteDatabase
+from raftq_cluster.service.history import HistoryView
+from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.quotas import Quotas
+from raftq_cluster.service.refusals import Refusal
+
+pytestmark = pytest.mark.asyncio
+
+
+class Log(MemoryBackend):
+    """One state machine that stands for those of all nodes. It keeps its marks, so that a node can replay them."""
+
+    def __init__(self) -> None:
+        self.time_ms = 1_700_000_000_000
+        super().__init__(lambda: self.time_ms)
+        self.entries: list[tuple[int, int, Sequence[Mark]]] = []
+        self.followers: list[History] = []
+        self.on_events(self)
+        self.submit([SettingsRow("*", history_ms=10**9).operation("me")], lambda *_: None)
+
+    def status(self) -> Status:
+        status = super().status()
+        return Status(
+            **{**{name: getattr(status, name) for name in Status.__slots__}, "node": "me"}
+        )
+
+    def restart(self, index: int, now_ms: int) -> None: ...
+
+    def applied(self, index: int, now_ms: int, events: Any) -> None: ...
+
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
+        self.entries.append((index, now_ms, marks))
+        for history in self.followers:
+            history.marked(index, now_ms, marks)
+
+    async def end(self, *values: str) -> None:
+        """End one task for each value, all in one entry."""
+        self.time_ms += 1
+        inserts = [
+            op.Insert("q", f"{self.time_ms}.{number}", value=json.encode(value), is_new_id=True)
+            for number, value in enumerate(values)
+        ]
+        deletes = [op.Target(insert.id, 0) for insert in inserts]
+        modify = op.Modify(op.MODIFY, "", b"", "me", (), (), (), ())
+        await submitted(
+            self.submit, [modify._replace(inserts=inserts), modify._replace(deletes=deletes)]
+        )
+
+
+class Replica:
+    """The history of one node. To the others, it is also ``Peers`` with this node as the only other member."""
+
+    def __init__(self, log: Log, path: Path | None = None, max_bytes: int = 2**30) -> None:
+        self.log = log
+        self.database = SqliteDatabase(path)
+        self.history = History(log, self.database, max_bytes)
+        self.view = HistoryView(self.history, log, Quotas(Limits()))
+        log.followers.append(self.history)
+
+    def go_offline(self) -> None:
+        self.log.followers.remove(self.history)
+
+    def install_snapshot(self) -> None:
+        self.history.restart(self.log.status().index, self.log.time_ms)
+        self.log.followers.append(self.history)
+
+    def replay(self) -> None:
+        """Restart without a snapshot, on the same tables."""
+        self.go_offline()
+        self.history = History(self.log, self.database)
+        self.view = HistoryView(self.history, self.log, Quotas(Limits()))
+        for entry in self.log.entries:
+            self.history.marked(*entry)
+        self.log.followers.append(self.history)
+
+    def serve_peers(self, name: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None: ...
+
+    async def ask_peer(self, peer: str, name: str, body: bytes) -> bytes:
+        return await self.history.serve_peer(body)
+
+    async def page(self) -> SearchReply:
+        return await self.view.search(SearchRequest(limit=100), "json")
+
+    async def values(self) -> list[str]:
+        return [json.decode(it.value or b"") for it in reversed((await self.page()).records)]
+
+
+async def test_repair_fills_gap_after_snapshot_from_peer() -> None:
+    log = Log()
+    peer, late = Replica(log), Replica(log)
+    await log.end("before")
+    since = log.time_ms
+    late.go_offline()
+    await log.end("missed")
+    late.install_snapshot()
+    await log.end("after")
+    (gap,) = (await late.page()).gaps
+    assert (gap.since, gap.until, gap.reason) == (since, since + 1, "missed")
+    assert (await late.view.search(SearchRequest(since=since + 2), "json")).gaps == []
+
+    await peer.history.write()
+    await late.history.repair(peer)
+    assert await late.page() == await peer.page()
+    assert await late.values() == ["before", "missed", "after"]
+
+
+async def test_marked_drops_oldest_entries_when_buffer_is_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(recorder, "MAX_BUFFER_BYTES", 25_000)
+    log = Log()
+    node = Replica(log)
+    for letter in "abcd":
+        await log.end(letter * 10_000)
+    assert [value[0] for value in await node.values()] == ["c", "d"]
+    assert [gap.until for gap in (await node.page()).gaps] == [log.time_ms - 2]
+
+
+async def test_write_evicts_oldest_records_above_size_limit(tmp_path: Path) -> None:
+    log = Log()
+    node = Replica(log, tmp_path / "history", max_bytes=500_000)
+    for number in range(15):
+        await log.end(*[f"{number} {'x' * 500}"] * 100)
+    page = await node.page()
+    assert (await node.values())[-1].startswith("14 ")
+    assert [gap.reason for gap in page.gaps] == ["evicted"]
+    await node.history.expire()
+    await node.history.stop()
+    assert 200_000 < sum(file.stat().st_size for file in tmp_path.iterdir()) <= 500_000
+
+
+async def test_delete_leaves_no_trace_of_records_in_file(tmp_path: Path) -> None:
+    log = Log()
+    node = Replica(log, tmp_path / "history")
+    await log.end("ada, born 1815", "bob, born 1900")
+    assert (await node.view.delete(DeleteRequest(text="ada"), "d")).deleted == 1
+    stored = b"".join(file.read_bytes() for file in tmp_path.iterdir())
+    await node.history.stop()
+    assert (b"born 1815" in stored, b"born 1900" in stored) == (False, True)
+
+
+async def test_damaged_file_is_replaced_and_filled_from_peer(tmp_path: Path) -> None:
+    (tmp_path / "history").write_bytes(b"no database" * 1_000)
+    log = Log()
+    peer = Replica(log)
+    await log.end("old")
+    node = Replica(log, tmp_path / "history")
+    node.go_offline()
+    node.install_snapshot()
+    await log.end("new")
+    with pytest.raises(Refusal, match="cannot be used"):
+        await node.page()
+    assert await node.values() == ["new"]
+    await peer.history.write()
+    await node.history.repair(peer)
+    assert await node.values() == ["old", "new"]
+    await node.history.stop()
+
+
+@pytest.mark.parametrize("seed", range(25))
+async def test_replicas_show_every_record_or_a_gap_and_never_a_deleted_one(  # noqa: C901 - a branch for each action
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "PORTION_ROWS", 2)
+    chance, log = Random(seed), Log()
+    witness, *nodes = (Replica(log) for _ in range(4))
+    offline: list[Replica] = []
+    expected: dict[str, int] = {}  # value -> when it ended
+    for step in range(50):
+        node, action = chance.choice(nodes), chance.choice("eeeoorrwdsp")
+        if node in offline:
+            if action == "o":
+                offline.remove(node)
+                node.install_snapshot()
+        elif action == "e":
+            values = [f"{chance.choice('xyz')} {step}.{n}" for n in range(chance.randint(1, 3))]
+            await log.end(*values)
+            expected |= dict.fromkeys(values, log.time_ms)
+        elif action == "o":
+            await node.history.write()
+            node.go_offline()
+            offline.append(node)
+        elif action == "r":  # the peer may be one that has not heard of a deletion
+            await node.history.write()
+            await node.history.repair(chance.choice(nodes))
+        elif action == "d":
+            customer = chance.choice("xyz")
+            await node.view.delete(DeleteRequest(text=f"{customer} "), f"d{step}")
+            expected = {value: at for value, at in expected.items() if value[0] != customer}
+        elif action == "p":
+            node.replay()
+        else:
+            found, gaps = await node.values(), (await node.page()).gaps
+            assert found == [value for value in expected if value in found]
+            for value in expected.keys() - found:
+                assert any(gap.since <= expected[value] <= gap.until for gap in gaps)
+    for node in offline:
+        node.install_snapshot()
+    await witness.history.write()
+    total = (await witness.view.statistics(StatsRequest())).periods
+    for node in nodes:
+        await node.history.write()
+        await node.history.repair(witness)
+        assert (await node.values(), (await node.page()).gaps) == (list(expected), [])
+        counted = sum(it.cancelled for it in (await node.view.statistics(StatsRequest())).periods)
+        assert len(expected) <= counted <= sum(it.cancelled for it in total)
