@@ -28,6 +28,11 @@ name = "email"
 claim = "groups"
 has = "mailers"
 permissions = ["read,change:*"]
+
+[[issuer.grant]]
+claim = "groups"
+has = "senders"
+permissions = ["insert:/mail/*"]
 """
 END = "sessionStorage.setItem('raftq-token', 'ended')"
 
@@ -103,6 +108,9 @@ def test_sign_in_page_explains_rejection(
     monkeypatch.setattr(
         provider, "claims", provider.claims | {"email": "bob@example.org", "groups": []}
     )
+    page.get_by_role("button", name="Sign in with").click()
+    expect(alert).to_contain_text("no grant in the tokens file matches bob@example.org")
+    provider.claims["groups"] = ["senders"]
     page.get_by_role("button", name="Sign in with").click()
     expect(page.locator("main")).to_contain_text("bob@example.org has no permission to view tasks")
     page.get_by_role("button", name="Sign out").click()
