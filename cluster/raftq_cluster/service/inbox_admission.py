@@ -34,9 +34,8 @@ class InboxAdmission:
         self.limits = limits
         self.max_value_bytes = limits.max_value_bytes
         self.new_id = id_source()
-        self.storage: StorageQuotas | None = (
-            None  # the service's, which is created after the backend
-        )
+        # The quotas of the service, which is created after the backend.
+        self.storage: StorageQuotas | None = None
 
     def fit_quotas(self, inserts: Sequence[op.Insert]) -> list[bool]:
         storage = self.storage

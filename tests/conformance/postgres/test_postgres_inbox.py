@@ -188,6 +188,11 @@ async def test_inbox_keeps_tasks_over_the_cap_of_their_prefix(database, person):
         node = Subject(PlainNode(backend))
         await until(lambda: "other" in ids_of(node))
         assert (ids_of(node), await count(person, database, "inbox")) == (["t1", "t2", "other"], 3)
+        assert "storage quota of /a" in backend.status().warnings[0]
+        await until(lambda: person.fetchval(f"SELECT full_prefixes FROM {database.schema}.store"))
+        with pytest.raises(asyncpg.ConfigurationLimitExceededError, match="storage quota"):
+            await insert(person, "/a/more", 1, schema=database.schema)
+        await insert(person, "/b", 1, schema=database.schema)
         await node.do(modify(deletes=[op.Target("t1", 0)]))
         await until(lambda: backend._inbox.restart() or "t3" in ids_of(node))  # sweep at once
         assert await count(person, database, "inbox") == 2

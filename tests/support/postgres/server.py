@@ -43,9 +43,10 @@ FAST: Final = {"fsync": "off", "full_page_writes": "off", "shared_buffers": "64M
 _PR_SET_PDEATHSIG: Final = 1
 _EMPTY: Final = """
 DELETE FROM raftq.log; DELETE FROM raftq.snapshot; DELETE FROM raftq.inbox; DELETE FROM raftq.member;
-DELETE FROM raftq.rejected; DELETE FROM raftq.permission; UPDATE raftq.store SET max_value_bytes = DEFAULT, is_full = DEFAULT;
 DELETE FROM raftq.history; DELETE FROM raftq.history_stats; DELETE FROM raftq.history_deletions;
 UPDATE raftq.history_coverage SET coverage = '{}';
+DELETE FROM raftq.rejected; DELETE FROM raftq.permission;
+UPDATE raftq.store SET max_value_bytes = DEFAULT, is_full = DEFAULT, full_prefixes = DEFAULT;
 """
 _FIRST_OWN_TYPE: Final = 16_384  # types below are PostgreSQL's, the same in each database
 _numbers = count(1)

@@ -61,7 +61,7 @@ from raftq_cluster.backends.postgres.log_connection import (
     UnusableLogError,
 )
 from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
-from raftq_cluster.backends.postgres.notifications import Peers
+from raftq_cluster.backends.postgres.notifications import InsertLimits, Peers
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import without_password
@@ -487,9 +487,10 @@ class PostgresBackend(LogBackend):
         """Return the index of the last applied entry."""
         return self._position.log_index
 
-    def insert_limits(self) -> tuple[int, bool]:
-        """Return the largest size of a value, and whether the store is full."""
-        return self._admission.max_value_bytes, self._is_full()
+    def insert_limits(self) -> InsertLimits:
+        """Return what the SQL function ``insert`` should refuse."""
+        prefixes = sorted(self._inbox.held_prefixes)
+        return InsertLimits(self._admission.max_value_bytes, self._is_full(), prefixes)
 
     def _database_ms(self) -> int:
         return _monotonic_ms() + self._clock_offset_ms
@@ -516,7 +517,7 @@ class PostgresBackend(LogBackend):
             ready=is_ready,
             members=self._peers.members(),
             log_format=self._machine.rules,
-            warnings=self._peers.inbox_warnings(),
+            warnings=tuple(self._peers.inbox_warnings()),
             outage="" if is_ready else self._last_failure,
         )
 

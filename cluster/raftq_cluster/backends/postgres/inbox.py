@@ -9,7 +9,8 @@ cannot remove the deleted rows, and a pass over the whole table must step over t
 of transactions that have committed since the previous pass. That uses transaction ids, which mean nothing on another
 server. Therefore a pass over the whole table, a *sweep*, follows each new connection and repeats every few seconds.
 
-A task whose prefix is over its storage quota stays in the inbox, and a later sweep finds it.
+A task whose prefix is over its storage quota stays in the inbox with all later tasks of that prefix, until a
+sweep finds room for them. Meanwhile ``insert`` refuses the prefix, so that the inbox does not grow.
 """
 
 import time
@@ -22,13 +23,16 @@ import structlog
 from raftq_cluster.backends.api import Admission, InboxTask, Load
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.patterns import prefix_of
 
 MAX_TASKS: Final = 1_000  # in one portion: about 30 ms of work for the node
 MAX_BYTES: Final = 4 * 2**20  # a portion ends with the task that reaches this size
 # The interval of passes if nothing is inserted. A pass makes later checks skip the rows of open transactions.
 PASS_S: Final = 1.0
 SWEEP_S: Final = 5.0  # the interval of sweeps
-_SWEEP_COST_FACTOR: Final = 20  # slow sweeps are spaced out, to at most a twentieth of the time
+_SWEEP_COST_FACTOR: Final = (
+    10  # reads that yield no task delay the next sweep by ten times their duration
+)
 _HIGHEST_KEY: Final = b"\xff" * 16
 _LENGTH: Final = Struct(">I")  # precedes each segment in an entry of tasks
 
@@ -63,6 +67,7 @@ class Inbox:
         self._admission = admission
         self._cursor = Cursor()
         self._next_pass_s = self._next_sweep_s = 0.0
+        self.held_prefixes: set[str] = set()  # those with tasks that wait for their storage quota
         self.may_have_tasks = True  # the next round trip should read a portion
 
     @property
@@ -88,22 +93,23 @@ class Inbox:
             cursor = self._cursor = Cursor()
         max_bytes = min(MAX_BYTES, self._admission.free_bytes(load))
         rows = await peek(cursor.seen, cursor.after_key, cursor.last_key, MAX_TASKS, max_bytes)
-        ended_s = time.monotonic()
-        self._next_pass_s = ended_s + PASS_S
-        if cursor == Cursor():
-            self._next_sweep_s = ended_s + max(SWEEP_S, _SWEEP_COST_FACTOR * (ended_s - began_s))
+        if cursor == Cursor():  # a sweep begins
+            self.held_prefixes.clear()
+            self._next_sweep_s = began_s + SWEEP_S
         snapshot, newest_key, last_read_key = rows[-1][:3]
         began = cursor.began or snapshot
         following = Cursor(None, last_read_key, newest_key, began) if newest_key else Cursor(began)
-        if last_read_key is None:
-            # After the end of a longer pass, another one must find what was committed meanwhile.
-            self._cursor, self.may_have_tasks = following, cursor.began is not None
-            return None
-        self.may_have_tasks = True
-        portion = prepare(self._admission, [row[2:] for row in rows], following)
+        tasks = [] if last_read_key is None else [row[2:] for row in rows]
+        portion = prepare(self._admission, tasks, following, self.held_prefixes)
+        # After the end of a longer pass, another one must find what was committed meanwhile.
+        self.may_have_tasks = bool(tasks) or cursor.began is not None
+        ended_s = time.monotonic()
+        self._next_pass_s = ended_s + PASS_S
         if portion.keys:
             return portion
-        self.advance(portion)  # all of its tasks are over their quotas
+        if cursor.seen is None:
+            self._next_sweep_s += _SWEEP_COST_FACTOR * (ended_s - began_s)
+        self._cursor = following
         return None
 
     def advance(self, portion: Portion) -> None:
@@ -113,14 +119,20 @@ class Inbox:
             _log.warning("SQL inserts were rejected", count=len(reasons), reason=reasons[0])
 
 
-def prepare(admission: Admission, rows: Iterable[Sequence[Any]], next_cursor: Cursor) -> Portion:
-    """Validate and encode rows of the inbox. Each has its key, then the fields of ``InboxTask``."""
+def prepare(
+    admission: Admission, rows: Iterable[Sequence[Any]], next_cursor: Cursor, held: set[str]
+) -> Portion:
+    """Validate and encode rows of the inbox. Each has its key, then the fields of ``InboxTask``.
+
+    The tasks of the prefixes in ``held`` are left out. A prefix is added to it when a task exceeds its quota.
+    """
     portion = Portion([], [], [], next_cursor)
     results = {key: admission.admit(InboxTask(*fields)) for key, *fields in rows}
     inserts = [result for result in results.values() if not isinstance(result, str)]
     fits = iter(admission.fit_quotas(inserts))
     for key, result in results.items():
-        if not isinstance(result, str) and not next(fits):
+        if not isinstance(result, str) and (not next(fits) or prefix_of(result.queue) in held):
+            held.add(prefix_of(result.queue))
             continue
         portion.keys.append(key)
         if isinstance(result, str):

@@ -10,7 +10,7 @@ PostgreSQL commits transactions with a notification one at a time, which would s
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID, uuid4
 
@@ -51,7 +51,8 @@ WHERE m.session <> $1 AND m.seen_at >= clock_timestamp() - interval '{expiry_s} 
 # Publishes the limits if they have changed, and describes the rejected tasks.
 _UPDATE_LIMITS: Final = """
 WITH published AS (
-    UPDATE {schema}.store SET max_value_bytes = $1, is_full = $2 WHERE (max_value_bytes, is_full) <> ($1, $2))
+    UPDATE {schema}.store SET max_value_bytes = $1, is_full = $2, full_prefixes = $3
+    WHERE (max_value_bytes, is_full, full_prefixes) <> ($1, $2, $3))
 SELECT {no_wait}, (SELECT reason FROM {schema}.rejected ORDER BY key DESC LIMIT 1)
 """
 _decode_workers: Final = msgpack.Decoder(tuple[WorkerStatus, ...]).decode
@@ -90,6 +91,14 @@ class Peer(NamedTuple):
         )
 
 
+class InsertLimits(NamedTuple):
+    """The columns of the table ``store`` that a node publishes."""
+
+    max_value_bytes: int
+    is_full: bool
+    full_prefixes: list[str]  # tasks of these prefixes wait in the inbox for their storage quota
+
+
 class Reader(Protocol):
     """What this module needs from the node that reads the log."""
 
@@ -97,8 +106,8 @@ class Reader(Protocol):
         """Return the index of the last applied entry."""
         ...
 
-    def insert_limits(self) -> tuple[int, bool]:
-        """Return the largest size of a value, and whether the store is full."""
+    def insert_limits(self) -> InsertLimits:
+        """Return what the SQL function ``insert`` should refuse."""
         ...
 
     async def refresh(self) -> None:
@@ -153,13 +162,15 @@ class Peers:
         )
         return tuple(node.status() for node in (this_node, *self.others))
 
-    def inbox_warnings(self) -> tuple[str, ...]:
-        """Return a warning if the table ``rejected`` had rows at the last heartbeat."""
-        if self._rejection is None:
-            return ()
-        table = f"{self._database.schema}.rejected"
-        advice = f"inspect and delete the rows of the table {table}"
-        return (f"tasks that were inserted by SQL are invalid ({self._rejection}): {advice}",)
+    def inbox_warnings(self) -> Iterator[str]:
+        """Yield a warning if SQL inserts wait for a quota, and one if the table ``rejected`` has rows."""
+        if prefixes := self._reader.insert_limits().full_prefixes:
+            yield f"tasks that were inserted by SQL wait for the storage quota of /{prefixes[0]}"
+        if self._rejection is not None:
+            yield (
+                f"tasks that were inserted by SQL are invalid ({self._rejection}):"
+                f" inspect and delete the rows of the table {self._database.schema}.rejected"
+            )
 
     def note_appended(self) -> None:
         """Schedule a notification to the other nodes that there is a new entry."""

@@ -64,7 +64,7 @@ async def replay(
         if rows and admission is not None:
             pending = await connection.fetch(_INBOX.format(schema=schema))
             tasks = b"".join(
-                filter(None, inbox.prepare(admission, pending, inbox.Cursor()).segments)
+                filter(None, inbox.prepare(admission, pending, inbox.Cursor(), set()).segments)
             )
             rows.append(rows[-1]._replace(log_index=last.log_index + 1, kind=TASKS, entry=tasks))
         if recovery.replay(machine, _entries(machine, rows)):

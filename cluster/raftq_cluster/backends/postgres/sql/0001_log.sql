@@ -10,7 +10,8 @@ CREATE TABLE raftq.store (
     cluster_id text PRIMARY KEY,
     -- The nodes publish their limits here, so that "insert" can raise an error before the caller commits.
     max_value_bytes bigint NOT NULL DEFAULT 1048576,
-    is_full boolean NOT NULL DEFAULT false
+    is_full boolean NOT NULL DEFAULT false,
+    full_prefixes text[] NOT NULL DEFAULT '{}'
 );
 INSERT INTO raftq.store VALUES (md5(gen_random_uuid()::text));
 
@@ -453,13 +454,17 @@ DECLARE
 BEGIN
     PERFORM raftq.check_task(v_task, delay_ms, json_text);
     v_may_change := raftq.authorize(v_caller, v_task->>'queue', json_text);
-    SELECT s.max_value_bytes, s.is_full INTO v_store FROM raftq.store s;
+    SELECT s.max_value_bytes, s.is_full, s.full_prefixes INTO v_store FROM raftq.store s;
     IF value IS NULL OR octet_length(value) > v_store.max_value_bytes THEN
         RAISE EXCEPTION 'raftq: a value is not NULL, and has at most % bytes (max_value_bytes)', v_store.max_value_bytes
             USING ERRCODE = 'invalid_parameter_value';
     END IF;
     IF v_store.is_full THEN
         RAISE EXCEPTION 'raftq: the store is full (max_stored_bytes)' USING ERRCODE = 'configuration_limit_exceeded';
+    END IF;
+    IF split_part(ltrim(v_task->>'queue', '/'), '/', 1) = ANY (v_store.full_prefixes) THEN
+        RAISE EXCEPTION 'raftq: the prefix of queue % is over its storage quota', v_task->>'queue'
+            USING ERRCODE = 'configuration_limit_exceeded';
     END IF;
     v_at := greatest((v_task->'at')::bigint, v_now_us / 1000 + coalesce(delay_ms, 0));
     INSERT INTO raftq.inbox (key, role, may_change, is_new_id, is_json, task, value) VALUES (
