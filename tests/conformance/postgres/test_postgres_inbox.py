@@ -142,6 +142,16 @@ async def test_inbox_keeps_the_order_of_one_client_across_a_pass(database, perso
     assert logged == ["t1", "t2", "first", "second"]
 
 
+async def test_take_skips_the_rows_that_another_node_has_taken(database, person):
+    await person.execute(INSERT_MANY.format(database.schema), b"", 3)
+    keys = await person.fetchval(f"SELECT array_agg(key ORDER BY key) FROM {database.schema}.inbox")
+    take = f"SELECT {database.schema}.take($1, $2, $3)"
+    assert await person.fetchval(take, keys[1:2], [b"2"], [None]) == b"2"
+    assert await person.fetchval(take, keys, [b"1", b"2", b"3"], [None] * 3) == b"13"
+    assert await person.fetchval(take, keys, [b"1", b"2", None], [None, None, "invalid"]) is None
+    assert await count(person, database, "rejected") == 0
+
+
 async def test_append_takes_no_tasks_for_a_node_that_has_not_seen_an_import(database, person):
     table = TaskTable()
     table.insert("/a", "imported")
