@@ -344,19 +344,22 @@ class Node:
         if network is None:
             why = f"--backend {settings.backend} keeps all queues in one place"
             raise StartError(f"--shards: {why}")
-        from raftq_cluster.shards.router import Router  # noqa: PLC0415 - rarely needed
+        from raftq_cluster.shards.mover import Mover  # noqa: PLC0415 - rarely needed
+        from raftq_cluster.shards.router import Router  # noqa: PLC0415
         from raftq_cluster.shards.server import ShardServer  # noqa: PLC0415
         from raftq_cluster.shards.shard_file import ShardFile  # noqa: PLC0415
         from raftq_cluster.shards.sharded_service import ShardedService  # noqa: PLC0415
 
         self._shard_file = file = ShardFile(Path(settings.shards), settings.shard)
         router = Router(service, file, network.connect_to_shard)
-        server = ShardServer(service, file, restricted)
-        network.open_to_shards(lambda: file.secret, server.connection)
+        server = ShardServer(service, router.owners, restricted)
+        mover = Mover(service, router)
+        network.open_to_shards(lambda: file.secret, server.connection, router.is_banned)
         stack.push_async_callback(router.stop)
         stack.callback(server.stop)
-        service.warning_sources.append(router.warnings)
-        return ShardedService(service, router, server)
+        stack.push_async_callback(mover.stop)
+        service.warning_sources += [router.warnings, mover.warnings]
+        return ShardedService(service, router, server, mover)
 
     async def _check_ports(self) -> None:
         """Check that the ports are free, so that a start that fails on them does not initialise a data directory."""

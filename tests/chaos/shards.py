@@ -3,9 +3,8 @@
     main    m1 m2 m3       keeps /shop
     mail    m3 m4 m5       keeps /mail; m3 runs two nodes
 
-The machines are network namespaces. The program kills the leader of ``mail`` and puts another node in its place. It
-moves a prefix there while the next leader is killed, and kills a majority. It says how long the clients had to wait, and whether
-a task was lost or done twice.
+The machines are network namespaces. The program kills the leader of ``mail`` and puts another node in its place. Then
+it kills a majority. It says how long the clients had to wait, and whether a task was lost or done twice.
 """
 
 import asyncio
@@ -141,7 +140,7 @@ class Shards:
         }
         self._folder, self._network = folder, network
         self._file = folder / "shards.toml"
-        self.write_file('prefixes = ["mail"]')
+        self._write_file()
         self.processes: dict[str, NodeProcess] = {}
         for member in self.members.values():
             cluster = ",".join(f"{one.id}={one.at(PEER)}" for one in self.of(member.shard))
@@ -151,15 +150,12 @@ class Shards:
         """Give the nodes of a shard."""
         return [member for member in self.members.values() if member.shard == shard]
 
-    def write_file(self, of_mail: str) -> None:
-        """Tell all nodes what ``mail`` keeps."""
+    def _write_file(self) -> None:
         text = 'secret = "of shards that are tried"\n'
         for shard in SHARDS:
             text += f"[{shard}]\nnodes = {[member.at(PEER) for member in self.of(shard)]}\n"
-        aside = self._file.with_suffix(".new")
-        aside.touch(0o600)
-        aside.write_text(text + of_mail)
-        aside.replace(self._file)  # no node reads half of it
+        self._file.touch(0o600)
+        self._file.write_text(text + 'prefixes = ["mail"]')
 
     def _make(self, member: Member, *flags: str) -> None:
         self.processes[member.id] = NodeProcess(
@@ -211,7 +207,7 @@ async def trial(network: Namespaces, folder: Path) -> bool:
     url, other = (
         "raftq://" + ",".join(member.at(TEXT_PORT) for member in shards.of(name)) for name in SHARDS
     )
-    loads = [Load(url, "/shop"), Load(url, "/mail"), Load(url, "/sms"), Load(other, "/sms/out")]
+    loads = [Load(url, "/shop"), Load(url, "/mail"), Load(other, "/sms")]
     try:
         await shards.start(*shards.members)
         running = [asyncio.create_task(load.run()) for load in loads]
@@ -229,8 +225,8 @@ async def trial(network: Namespaces, folder: Path) -> bool:
 
 
 async def break_leaders(shards: Shards, checker: Checker, loads: Sequence[Load]) -> None:
-    """Kill the leader of ``mail``, and once more while it gets a prefix."""
-    shop, mail, *moving = loads
+    """Kill the leader of ``mail``, and replace it."""
+    shop, mail, *_ = loads
     async with observed(loads):
         pass
     checker.says(f"all is well: /shop {shop}, /mail {mail}", is_good=True)
@@ -245,17 +241,6 @@ async def break_leaders(shards: Shards, checker: Checker, loads: Sequence[Load])
         await shards.replace(leader)
     is_good = mail.longest_s < GAP_S and shop.longest_s < OTHERS_S
     checker.says(f"another node takes its place: /shop {shop}, /mail {mail}", is_good=is_good)
-
-    leader = await shards.leader("mail")
-    async with observed(loads):
-        shards.write_file('prefixes = ["mail", "sms"]\nwas = { sms = "main" }')
-        shards.processes[leader].kill()
-    is_good = all(load.longest_s < GAP_S for load in moving)
-    checker.says(
-        f"/sms moves to mail, whose leader is killed: {', '.join(map(str, moving))}",
-        is_good=is_good,
-    )
-    await shards.start(leader)
 
 
 async def break_a_majority(shards: Shards, checker: Checker, loads: Sequence[Load]) -> None:

@@ -8,6 +8,7 @@ So a step stays meaningful when shrinking removes the steps before it. The place
 - The ``serial`` of a ``Settle`` is an index into the queue's serials.
 - An insert with ``is_new_id`` gets an id that was never used.
 - An ``Import`` gets its id, number and records from the last backup. A premature ``end`` sends the next part instead.
+- A ``MovePrefix`` becomes the next step of a move; see ``moves``.
 - The fingerprint is a hash of the operation.
 """
 
@@ -19,6 +20,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
+from tests.swarm.moves import OtherShard
 from tests.swarm.steps import Retry
 
 START_MS: Final = 1_800_000_000_000
@@ -40,6 +42,7 @@ class Binder:
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
+        self._other_shard = OtherShard(machine)
         self._now_ms = 0
         self._new_ids = 0
         self._sent: dict[str, Any] = {}  # by idempotency key
@@ -51,6 +54,8 @@ class Binder:
             return self._sent.get(operation.key, op.Tick())
         if type(operation) is op.Import:
             return self._import(operation)
+        if type(operation) is op.MovePrefix:
+            return self._other_shard.next_step(operation.step)
         self._now_ms = now_ms
         bound = self._bind(operation)
         if hasattr(bound, "fingerprint") and bound.key:

@@ -17,7 +17,7 @@ from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries, state
-from raftq_cluster.core.handlers import expiry, queue_settings
+from raftq_cluster.core.handlers import expiry, prefix_moves, queue_settings
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.outcomes import Imported, Refused
 from raftq_cluster.core.restore import restore
@@ -66,6 +66,7 @@ LIMITS: Final = {
         _Limit(timers, "MAX_UNSORTED"),
         _Limit(sorted_list, "MAX_PART", 2),
         _Limit(discarded, "MAX_FREED"),
+        _Limit(prefix_moves, "MAX_DROPPED"),
         _Limit(export, "MAX_PART_RECORDS", 2),
     )
 }
@@ -121,9 +122,8 @@ class Episode:
         segments = [decode_segment(encode_segment(segment)) for segment in bound]
         if any(type(segment[0]) is op.Import for segment in bound if segment):
             self._check_import_digest()
-            if (
-                self._is_replica_imported
-            ):  # it does not know which file the primary has imported last
+            # It does not know which file the primary has imported last.
+            if self._is_replica_imported:
                 self._restore(steps.Restore())
         unlogged = (
             Machine.outcomes_without_entry(self._replica, segments[0], now_ms)
@@ -259,6 +259,8 @@ class Episode:
         primary = self.primary
         if primary.import_progress is not None or primary.grace.records(primary.now_ms):
             return  # exports do not carry the extension of leases
+        if primary.prefixes.moving:
+            return
         self._catch_up(primary, lambda: self._entry(steps.Entry([])))
         file, replica = _export(primary), Machine()
 

@@ -47,7 +47,7 @@ _PREREQUISITES: Final = {
     "ClaimDocs": "docs", "CollectDocs": "docs /a/done/gc=0", "Collect": "/a/done/gc=0", "forgery": "Import", "docs": "value arrival",
     "rate_per_group": "group batches", "max_running_per_group": "group", "priority": "order", "kind": "value",
     "paused": "optional", "/a/err": "queue err", "/a/done/gc=0": "queue", "/a/ask=x": "links",
-    "/a/ask=x;gc=0": "links queue", "Import": "key Forget", "Restricted": "queue",
+    "/a/ask=x;gc=0": "links queue", "Import": "key Forget", "Restricted": "queue", "MovePrefix": "queue key",
 }  # fmt: skip
 _RATES: Final = ("1/h", "1/h", "30/m", "2/s", "300/s")
 _SETTING_VALUES: Final[dict[str, tuple[Any, ...]]] = {
@@ -132,6 +132,8 @@ class Generator:
         for _ in range(ENTRIES):
             is_importing = self._machine.import_progress is not None
             kind = op.Import if is_importing and self._random.random() < 0.8 else pick(self._kinds)
+            if self._machine.prefixes.closed and not is_importing and self._random.random() < 0.6:
+                kind = op.MovePrefix
             if kind is op.Import and not is_importing and self._random.random() < 0.4:
                 yield steps.Backup(self._random.randrange(1, 1_000) if self._uses("forgery") else 0)
             elif kind is steps.ConcurrentSnapshot:
@@ -160,6 +162,10 @@ class Generator:
     def _operation(self, kind: Any) -> Any:
         if kind is Retry:
             return Retry(self._pick(self._used_keys[-3:]))
+        if kind is op.MovePrefix:  # mostly the next step of the move; see ``moves``
+            return op.MovePrefix(
+                op.MOVE_PREFIX, self._pick(("part",) * 9 + ("cancel", "begin", "drop")), "", 0
+            )
         operation = (
             self._modification(kind) if kind in (op.Modify, op.Transact) else self._draw(kind)
         )

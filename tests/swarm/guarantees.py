@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Final
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.handlers.fencing import misses_tasks
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.outcomes import (
     Claimed,
@@ -27,12 +28,22 @@ from raftq_cluster.core.outcomes import (
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.rates import parse_rate
 from raftq_cluster.core.tables.task_lists import DELETED
+from tests.swarm import moves
 from tests.swarm.binding import NEW_ID
 from tests.swarm.steps import require
 
 Rows = dict[str, TaskRow]
 _KEY_WINDOW_MS: Final = 300_000
 _MAX_GRACE_MS: Final = 30_000
+# Not from clients, or from the PostgreSQL backend, which has no shards.
+_PASS_THE_FENCE: Final = {
+    op.MOVE_PREFIX,
+    op.IMPORT,
+    op.COLLECT,
+    op.COLLECT_DOCS,
+    op.INSERT_COMMITTED,
+    op.SKIP_SERIALS,
+}
 _WAKE_UP_MS: Final = 10  # waiting claims hear of a rate token up to this much later
 
 
@@ -109,10 +120,15 @@ class GuaranteeChecker:
         self._awaited: dict[Task, dict[str, Task]] = {}  # as objects, because ids are reused
         self._ended: set[Task] = set()
 
+    def _served(self) -> list[Task]:
+        """Return the tasks, without the copies of those that another shard owns."""
+        is_away = self._machine.prefixes.is_away
+        return [task for task in self._machine.tasks.values() if not is_away(task.queue.name)]
+
     def _observe(self) -> tuple[Rows, Rows]:
         """Return the tasks as of the previous observation and now, after the checks that hold at all times."""
         machine, before = self._machine, self._rows
-        after = self._rows = {id_: task.row() for id_, task in machine.tasks.items()}
+        after = self._rows = {task.id: task.row() for task in self._served()}
         if before != after and machine.import_progress is None:
             for id_, row in after.items():
                 is_new_version = id_ not in before or before[id_].version != row.version
@@ -149,7 +165,7 @@ class GuaranteeChecker:
         """Check what the passing of time does to tasks."""
         machine = self._machine
         last_ms, had_outage = machine.now_ms, machine.grace.is_interrupted
-        held = [task for task in machine.tasks.values() if task.is_held()]
+        held = [task for task in self._served() if task.is_held()]
         self._marks, self._marks_seen = machine.history.marks, 0
         begin()
         now_ms = machine.now_ms
@@ -162,6 +178,8 @@ class GuaranteeChecker:
         for task in held:
             row = before[task.id]
             end_ms = max(row.at, self._grace[1] if row.modified < self._grace[0] else 0)
+            is_fenced = machine.prefixes.is_closed(row.queue)
+            require(task.is_held() or not is_fenced, "a lease expires during a move", row)
             require(task.is_held() or end_ms <= now_ms, "a lease expires early", row, now_ms)
         for id_, row in before.items():
             if id_ not in after or (is_finished(after[id_]) and not is_finished(row)):
@@ -184,7 +202,9 @@ class GuaranteeChecker:
             return
         now_ms = machine.now_ms
         claimable = {
-            name for name, queue in machine.queues.items() if queue.claimable_count(now_ms)
+            name
+            for name, queue in machine.queues.items()
+            if queue.claimable_count(now_ms) and not machine.prefixes.is_closed(name)
         }
         self._announced = (self._announced | set(applied.ready)) & claimable
         if machine.is_behind():
@@ -231,6 +251,8 @@ class GuaranteeChecker:
         """Check that a retry is not executed, and gets the first response."""
         calls, now_ms = self._handler_calls, self._machine.now_ms
         outcome = run(operation)
+        if isinstance(outcome, Refused) and outcome.code == "unavailable":  # its prefix is moving
+            return outcome
         if operation[0] in (op.FORGET, op.WITHDRAW):
             for key in operation[1] if operation[0] == op.FORGET else [operation[1]]:
                 self._responses.pop(key, None)
@@ -248,6 +270,8 @@ class GuaranteeChecker:
             self._responses[key] = (fingerprint, now_ms, outcome)
             if fingerprint == DEDUPLICATE and isinstance(outcome, Modified):
                 self._responses[key] = (fingerprint, now_ms - now_ms % 1_000, Done())
+        if self._machine.prefixes.closed and isinstance(outcome, Refused) and misses_tasks(outcome):
+            self._responses.pop(key, None)  # the tasks may be in another shard
         return outcome
 
     def _check_replay(self, operation: Any, first: Any, replay: Any) -> None:
@@ -291,11 +315,19 @@ class GuaranteeChecker:
         self._handler_calls += 1
         was_behind = operation[0] == op.CLAIM and machine.has_work_due(machine.now_ms)
         held = self._held()
+        inner, away = op.unwrap(operation), machine.prefixes.away
+        is_fenced = machine.prefixes.moving and inner[0] not in _PASS_THE_FENCE
+        fenced = is_fenced and moves.contents(machine)
         outcome: Outcome = handler(machine, operation)
-        inner = op.unwrap(operation)
-        if inner[0] == op.IMPORT:
+        if is_fenced:
+            require(
+                fenced == moves.contents(machine),
+                "an operation changes a prefix that is moving",
+                operation,
+            )
+        if inner[0] == op.IMPORT or away != machine.prefixes.away:
             self._forget_history()
-            self._rows = {id_: task.row() for id_, task in machine.tasks.items()}
+            self._rows = {task.id: task.row() for task in self._served()}
             return outcome
         before, after = self._observe()
         if isinstance(outcome, Refused):

@@ -144,7 +144,9 @@ def _check_links(machine: Machine, tasks: list[Task]) -> None:
 def _check_failures(machine: Machine, tasks: list[Task]) -> None:
     times: dict[tuple[str, str, str], list[int]] = {}
     for task in tasks:
-        if task.traits.err or task.traits.origin:
+        if (task.traits.err or task.traits.origin) and not machine.prefixes.is_away(
+            task.queue.name
+        ):
             error = (task.queue.name, task.traits.origin, mask_error(first_line(task.traits.err)))
             times.setdefault(error, []).append(task.modified)
     counted = {

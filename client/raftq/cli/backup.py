@@ -137,6 +137,7 @@ def report(
     action: str,
     id_: str,
     summary: "Footer | ImportReply",
+    shard: str,
     *,
     is_stdout_in_use: bool = False,
 ) -> None:
@@ -147,6 +148,11 @@ def report(
         counts_text = ", ".join(
             f"{counts[name]} {text}" for name, text in _COUNT_LABELS if counts[name]
         )
-        invocation.say(f"{action} {counts_text or 'an empty store'}; digest {summary.digest}")
+        where = f"shard {shard}: " if shard else ""
+        invocation.say(
+            f"{where}{action} {counts_text or 'an empty store'}; digest {summary.digest}"
+        )
     else:
-        printer.document({"id": id_, "digest": summary.digest, **counts})
+        printer.document(
+            {"id": id_, "digest": summary.digest, **counts} | ({"shard": shard} if shard else {})
+        )

@@ -170,10 +170,17 @@ def member_digest_document(member: "MemberDigest") -> Document:
     return _fields(member, ("id", "state", "digest"))
 
 
+def about_shard(reply: "ClusterReply | VerifyReply", message: str) -> str:
+    """Return a message about the nodes of one cluster, with the name of their shard if there are others."""
+    return f"shard {reply.shard} only: {message}" if reply.shard else message
+
+
 def verification_document(verification: "VerifyReply") -> Document:
     """Describe the result of ``raftq cluster verify``."""
     members = [member_digest_document(member) for member in verification.members]
-    return {"entry": verification.entry, "members": members}
+    return {"entry": verification.entry, "members": members} | (
+        {"shard": verification.shard} if verification.shard else {}
+    )
 
 
 def settings_document(row: "Settings") -> Document:

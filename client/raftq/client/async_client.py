@@ -6,7 +6,7 @@ reset the error and ``attempt``, and move each task to the queue ``to`` or, if t
 
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Final, NamedTuple, Self, TypeVar, Unpack
+from typing import Final, Literal, NamedTuple, Self, TypeVar, Unpack
 
 from msgspec import UNSET
 
@@ -741,6 +741,19 @@ class AsyncClient:
         """
         request = membership.UpgradeClusterRequest()
         return await self._calls.reply("upgrade_cluster", request, ClusterReply)
+
+    async def move_prefix(
+        self, prefix: str, shard: str, action: Literal["start", "status", "cancel"] = "start"
+    ) -> membership.MovePrefixReply:
+        """Start to move a prefix, such as ``"news"``, to another shard. The nodes finish the move by themselves.
+
+        Call again with ``"status"`` until the ``state`` is ``settled``. The move has succeeded if ``owner`` is ``shard``.
+
+        Raises:
+            ChangeRefused: the prefix is moving to a third shard, or there are no shards.
+        """
+        request = membership.MovePrefixRequest(prefix=prefix, shard=shard, action=action)
+        return await self._calls.reply("move_prefix", request, membership.MovePrefixReply)
 
     async def verify(self, entry: int = 0) -> verification.VerifyReply:
         """Check that all nodes store the same data.

@@ -61,8 +61,8 @@ async def export(
     write: Callable[[bytes], object],
     *,
     stale: bool = False,
-) -> tuple[Header, Footer]:
-    """Download an export from the first reachable node, and pass its bytes to ``write``.
+) -> list[tuple[Header, Footer]]:
+    """Download an export from the first reachable node, and pass its bytes to ``write``. Return as :func:`check`.
 
     With ``stale``, the node exports its local state even if it cannot reach a leader. The newest tasks may be missing.
 
@@ -146,8 +146,8 @@ async def _first_reachable(addresses: Sequence[Address], credentials: Credential
     return addresses[-1]
 
 
-def check(chunks: Iterator[bytes]) -> tuple[Header, Footer]:
-    """Verify an export file, and return its header and footer.
+def check(chunks: Iterator[bytes]) -> list[tuple[Header, Footer]]:
+    """Verify an export file, and return the header and footer of each shard in it.
 
     Raises:
         RaftqError: with the code ``bad_file``, if the file is damaged, incomplete or not an export file.
@@ -166,7 +166,6 @@ def _verify_chunk(reader: Reader, chunk: bytes) -> None:
         pass
 
 
-def _verify_end(reader: Reader) -> tuple[Header, Footer]:
-    footer = reader.end()
-    assert reader.header is not None
-    return reader.header, footer
+def _verify_end(reader: Reader) -> list[tuple[Header, Footer]]:
+    reader.end()
+    return reader.sections

@@ -219,6 +219,7 @@ class Client:
     promote_member = _blocking(AsyncClient.promote_member)
     replace_member = _blocking(AsyncClient.replace_member)
     transfer = _blocking(AsyncClient.transfer)
+    move_prefix = _blocking(AsyncClient.move_prefix)
     upgrade_cluster = _blocking(AsyncClient.upgrade_cluster)
     verify = _blocking(AsyncClient.verify)
     settings = _blocking(AsyncClient.settings)

@@ -117,6 +117,7 @@ _ROUTES: Final[dict[str, _Route]] = {
     "replace_member": _Route("POST", "/v1/cluster/replace"),
     "transfer": _Route("POST", "/v1/cluster/transfer"),
     "upgrade_cluster": _Route("POST", "/v1/cluster/upgrade"),
+    "move_prefix": _Route("POST", "/v1/cluster/move"),
     "verify": _Route("POST", "/v1/cluster/verify"),
 }
 

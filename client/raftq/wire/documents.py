@@ -381,9 +381,9 @@ class TasksRequest(Document):
     omit_values: bool = False
     max_value_bytes: Annotated[int, Meta(ge=0, le=2**31)] = 2**31
     # Opaque to clients, which send "0" or the ``next`` of a response.
-    cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,18}(-[0-9]{1,18})?|=[^\x00-\x20]{1,64})?$")] = (
-        ""
-    )
+    cursor: Annotated[
+        str, Meta(pattern=r"^([0-9]{1,18}(-[0-9]{1,18}){0,2}|=[^\x00-\x20]{1,64})?$")
+    ] = ""
     after: Annotated[str, Meta(max_length=64, pattern=r"^[^\x00-\x20\x7f]*$")] = ""
     consistency: Literal["linearizable", "stale"] = "linearizable"
 

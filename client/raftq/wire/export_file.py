@@ -4,11 +4,12 @@ This module turns bytes into frames and back. It uses no file or socket, and doe
 :class:`Reader` has read a file to its end, nothing in it is missing, changed or added. ``docs/backup.md`` is the page
 for users.
 
-    file     MAGIC  frame(HEADER)  frame(PART)…  frame(FOOTER)
+    file     section…
+    section  MAGIC  frame(HEADER)  frame(PART)…  frame(FOOTER)
     frame    kind (1 byte)  length of the payload (4 bytes)  CRC-32 of these and the payload (4 bytes)  payload
 
 Numbers are little-endian. Payloads are MessagePack: a :class:`Header`, arrays of records, and a :class:`Footer`, which
-contains a BLAKE2b hash of everything before its frame.
+contains a BLAKE2b hash of everything in the section before its frame. A file has one section for each shard.
 """
 
 from collections.abc import Iterator
@@ -51,6 +52,8 @@ class Header(msgspec.Struct, kw_only=True):
     cluster_id: str = ""
     index: int = 0  # the log index of the exported state
     seq: int = 0  # the highest insertion number that was assigned
+    shard: str = ""  # the shard of this section; "" without shards
+    shards: list[str] = []  # those of all sections of the file
 
 
 class RecordCounts(msgspec.Struct, kw_only=True):
@@ -74,11 +77,16 @@ class Footer(msgspec.Struct, kw_only=True):
 
 
 class ImportReply(TopLevelReply, kw_only=True):
-    """What was imported. ``digest`` is the digest of the state, which is equal in the file and in the store."""
+    """What was imported. ``digest`` is the digest of the state, which is equal in the file and in the store.
+
+    With shards, only the node's ``shard`` was imported, and ``skipped_shards`` are the others in the file.
+    """
 
     id: str
     digest: str
     counts: RecordCounts
+    shard: str = ""
+    skipped_shards: list[str] = msgspec.field(default_factory=list)
 
 
 class AbandonReply(TopLevelReply, kw_only=True):
@@ -127,11 +135,15 @@ class Reader:
     """An incremental parser that verifies a file. It buffers at most one frame and the last chunk."""
 
     def __init__(self) -> None:
+        self.sections: list[tuple[Header, Footer]] = []  # those that are complete
+        self._buffer = bytearray()
+        self._offset = 0  # the file position of the start of the buffer
+        self._begin_section()
+
+    def _begin_section(self) -> None:
         self.header: Header | None = None
         self.footer: Footer | None = None
         self._hash = blake2b(digest_size=_CHECKSUM_BYTES)
-        self._buffer = bytearray()
-        self._offset = 0  # the file position of the start of the buffer
         self._has_magic = False
         self._parts = 0
 
@@ -142,34 +154,34 @@ class Reader:
             ExportFileError: the file is damaged, is not an export file, or has another format version.
         """
         self._buffer += data
-        if not self._has_magic:
-            self._read_magic()
-        while self._has_magic:
-            frame = self._read_frame()
-            if frame is None:
-                break
+        while (self._has_magic or self._read_magic()) and (frame := self._read_frame()) is not None:
+            if self.header is not None and isinstance(frame, Footer):
+                self.sections.append((self.header, frame))
+                if len(self.sections) < len(self.sections[0][0].shards):
+                    self._begin_section()
             yield frame
 
     def end(self) -> Footer:
-        """Check that the file is complete, and return its footer. Call it after the last :meth:`feed`.
+        """Check that the file is complete, and return its last footer. Call it after the last :meth:`feed`.
 
         Raises:
             ExportFileError: the file is truncated or empty.
         """
         if self.footer is None or self._buffer:
             size = self._offset + len(self._buffer)
-            if not self._has_magic:
+            if not (self._has_magic or self.sections):
                 raise ExportFileError(_wrong_file_message(size))
             raise ExportFileError(f"the file is truncated after {size} bytes")
         return self.footer
 
-    def _read_magic(self) -> None:
+    def _read_magic(self) -> bool:
         prefix = bytes(self._buffer[: len(MAGIC)])
         if not MAGIC.startswith(prefix):
             raise ExportFileError(_wrong_file_message(len(prefix)))
         if len(prefix) == len(MAGIC):
             self._has_magic = True
             self._consume(len(MAGIC))
+        return self._has_magic
 
     def _read_frame(self) -> Frame | None:
         """Remove the next frame from the buffer and return it, or return None if it is incomplete."""

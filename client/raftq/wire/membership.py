@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType, field
 
-from raftq.wire.documents import Document, Reply
+from raftq.wire.documents import Document, Reply, TopLevelReply
 
 MemberId = Annotated[str, Meta(min_length=1, max_length=64)]
 PeerAddress = Annotated[str, Meta(min_length=3, max_length=320)]
@@ -128,6 +128,30 @@ class UpgradeClusterRequest(Document):
     All nodes must run the new version. Until this request, they behave like the old version. A new cluster starts with
     all features enabled.
     """
+
+
+class MovePrefixRequest(Document):
+    """Move the queues and namespaces whose names begin with the segment ``prefix`` to ``shard``.
+
+    The response comes at once, and the nodes finish the move by themselves. ``start`` does nothing if the move is in
+    progress or done. ``status`` only reports it. ``cancel`` keeps the prefix where it is, unless it is handed over.
+    """
+
+    prefix: Annotated[str, Meta(max_length=256, pattern=r"^[^/*\x00-\x20\x7f]+$")]
+    shard: Annotated[str, Meta(min_length=1, max_length=256)]
+    action: Literal["start", "status", "cancel"] = "start"
+
+
+class MovePrefixReply(TopLevelReply, kw_only=True):
+    """Where a prefix is. Its clients wait while it is ``copying`` or ``handing_over``.
+
+    ``tasks`` counts the tasks that the target has received. If the last move was cancelled, ``failure`` says why.
+    """
+
+    owner: str
+    state: Literal["copying", "handing_over", "cleaning_up", "settled"]
+    tasks: int
+    failure: str
 
 
 ClusterChange = (

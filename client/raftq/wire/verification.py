@@ -2,7 +2,7 @@
 
 from typing import Annotated, Literal
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from raftq.wire.documents import Document, Reply, TopLevelReply
 
@@ -41,3 +41,4 @@ class VerifyReply(TopLevelReply, kw_only=True):
 
     entry: int
     members: list[MemberDigest]
+    shard: str | UnsetType = UNSET  # the shard of these nodes, if there are several shards

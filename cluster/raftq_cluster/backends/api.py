@@ -20,6 +20,7 @@ from raftq_cluster.core.outcomes import Outcome, TaskRow
 from raftq_cluster.core.queries import Query, Tasks
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.usage import Growth
 
 # --- callbacks --------------------------------------------------------------------------------
@@ -395,8 +396,12 @@ class Backend(Protocol):
         """
         ...
 
-    def task_claims(self, id_: str) -> int | None:
-        """Return how often a task was claimed, or None if it does not exist, in this node's possibly stale state."""
+    def prefixes(self) -> tuple[PrefixRow, ...]:
+        """Return the prefixes that move or have moved, from this node's state. Only a change makes it a new object."""
+        ...
+
+    def find_task(self, id_: str) -> tuple[str, str] | None:
+        """Return a task's queue and claimant, or None if it does not exist, in this node's possibly stale state."""
         ...
 
     def next_due_ms(self) -> int | None:
@@ -461,14 +466,16 @@ class Backend(Protocol):
         """
         ...
 
-    def export(self, *, stale: bool = False) -> AsyncIterator[Sequence[Record]]:
+    def export(self, *, stale: bool = False, prefix: str = "") -> AsyncIterator[Sequence[Record]]:
         """Yield a consistent copy of the whole state, as batches of snapshot records with the head record first.
 
         The copy is at least as new as this call. With ``stale`` it may be older, and no other node is asked. A slow
         consumer does not block other requests. Close the iterator if you do not exhaust it.
 
+        With ``prefix``, yield the records of that fenced prefix instead; see ``core.snapshots.prefix_copy``.
+
         Raises:
-            BackendError: ``unavailable``.
+            BackendError: ``unavailable``; ``change_refused``: the prefix cannot be separated from the others.
         """
         ...
 

@@ -38,6 +38,7 @@ from raftq_cluster.core.operations import Claim, Operation, Tick
 from raftq_cluster.core.outcomes import NotDone, Outcome, TaskRow
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.usage import Growth
 
 # ``WaitingClaims`` identifies a claim by its process and its number. Here all claims wait in one process.
@@ -148,8 +149,11 @@ class LogBackend(ABC):
     async def load_values(self, rows: Sequence[TaskRow]) -> list[TaskRow | None]:
         return list(rows)  # all values are in memory
 
-    def task_claims(self, id_: str) -> int | None:
-        return self._machine.task_claims(id_)
+    def prefixes(self) -> tuple[PrefixRow, ...]:
+        return self._machine.prefixes.rows
+
+    def find_task(self, id_: str) -> tuple[str, str] | None:
+        return self._machine.find_task(id_)
 
     def next_due_ms(self) -> int | None:
         return self._machine.next_due_ms()
@@ -187,9 +191,11 @@ class LogBackend(ABC):
             await asyncio.sleep(0)
         return Verification(index, (MemberDigest(self._node_id, SAME, digest.result),))
 
-    async def export(self, *, stale: bool = False) -> AsyncIterator[Sequence[Record]]:
+    async def export(
+        self, *, stale: bool = False, prefix: str = ""
+    ) -> AsyncIterator[Sequence[Record]]:
         await self.read(Time(), stale=stale)  # makes the tasks that are due ready
-        with closing(export_records(self._machine)) as batches:
+        with closing(export_records(self._machine, prefix)) as batches:
             for records in batches:
                 yield records
 

@@ -12,7 +12,9 @@ from typing import NamedTuple
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.state_import import refuse_while_importing
+from raftq_cluster.core.handlers.prefix_moves import IMPOSSIBLE
 from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.snapshots.prefix_copy import InseparableError, prefix_records
 from raftq_cluster.core.snapshots.snapshot import DOC, KEY, READY, UNSORTED, WAITING, Record
 
 
@@ -25,12 +27,14 @@ class _Counts(NamedTuple):
         return f"(tasks={self.tasks}, docs={self.docs}, keys={self.keys})"
 
 
-def export_records(machine: Machine) -> Generator[Sequence[Record], None, None]:
+def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Record], None, None]:
     """Yield the records of the current state, each in a list of its own. Close the generator if you stop early.
+
+    With ``prefix``, yield only the records of that prefix, which must be fenced.
 
     Raises:
         BackendError: ``unavailable``: the state cannot be exported right now, or (after the last record) records are
-            missing.
+            missing. ``change_refused``: the prefix cannot be separated from the others.
     """
     refuse_while_importing(machine)
     # The state machine spreads these two kinds of work over several log entries. An export has no records for the rest.
@@ -38,6 +42,14 @@ def export_records(machine: Machine) -> Generator[Sequence[Record], None, None]:
     is_applying_settings = bool(machine.pending_patterns)  # to the queues that still have old ones
     if is_unblocking_dependents or is_applying_settings:
         raise BackendError("unavailable", "a bulk change of tasks or queues is in progress")
+    if prefix:
+        try:
+            yield from prefix_records(machine, prefix)
+        except InseparableError as error:
+            raise BackendError(IMPOSSIBLE, str(error)) from None
+        return
+    if moving := machine.prefixes.moving:
+        raise BackendError("unavailable", f"the prefix {moving[0]} is moving to another shard")
     expected = _Counts(len(machine.tasks), machine.docs.doc_count(), len(machine.keys))
     counts = Counter[int]()  # by the kind of the record
     # One record at a time, because a single value can have megabytes, and the caller may want to pause after it.

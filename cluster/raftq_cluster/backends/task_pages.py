@@ -4,7 +4,8 @@ Pages follow the order of insertion, but the state machine keeps no list in that
 queue, this module builds such a list (``_CachedListing``) over several event loop iterations, and caches it. Later
 pages use the cached list, so their cost does not depend on the queue's length. A task that stays in the queue is on
 exactly one page, even if it is changed meanwhile. The exception is a task that a change makes wait for another: it and
-its followers get new insertion numbers (``Task.seq``), as if they were deleted and inserted again.
+its followers get new insertion numbers (``Task.seq``), as if they were deleted and inserted again. So do
+the tasks of a prefix that moves to another shard, where the listing starts again.
 """
 
 import asyncio
@@ -15,9 +16,12 @@ from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftq_cluster.backends.api import ReadRequest, TaskPage, TaskRows
+from raftq_cluster.backends.api import BackendError, ReadRequest, TaskPage, TaskRows
+from raftq_cluster.core.handlers.fencing import moving
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.queries import Docs, GroupUse, Tasks
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 
@@ -30,19 +34,20 @@ _Listing: TypeAlias = tuple[str, str]  # the queue's name, and the id of the awa
 
 
 class _Cursor(NamedTuple):
-    """Where a listing continues. Clients get it as text, such as "1500-42". Both fields are 0 for the first page."""
+    """Where a listing continues. Clients get it as text, such as "1500-42". All fields are 0 for the first page."""
 
     last_seq: int = 0  # insertion number of the last task that earlier pages have examined
     start_index: int = 0  # the log index at which the listing began
+    moves: int = 0  # how many moves of the prefix had ended then
 
     @classmethod
     def parse(cls, text: str) -> "_Cursor":
         """Parse a cursor that ``TasksRequest`` has validated. Text without a leading number means the first page."""
-        last_seq, _, start_index = text.partition("-")
-        return cls(int(last_seq), int(start_index or 0)) if last_seq.isdecimal() else cls()
+        numbers = text.split("-")
+        return cls(*map(int, numbers)) if numbers[0].isdecimal() else cls()
 
     def __str__(self) -> str:
-        return f"{self.last_seq}-{self.start_index}"
+        return f"{self.last_seq}-{self.start_index}" + (f"-{self.moves}" if self.moves else "")
 
 
 class _Run(NamedTuple):
@@ -78,10 +83,26 @@ class TaskPages:
         self._timers: dict[_Listing, asyncio.TimerHandle] = {}  # each evicts one cached listing
 
     async def answer(self, machine: Machine, request: ReadRequest, now_ms: int) -> Any:
-        """Run a query or a page request from the current state."""
-        if not isinstance(request, TaskPage):
-            return await _run_in_steps(machine.query_in_steps(request, now_ms))
+        """Run a query or a page request from the current state.
+
+        Raises:
+            BackendError: ``unavailable``: the queue or namespace has moved to another shard.
+        """
+        name = _name_in(machine, request)
+        if isinstance(request, TaskPage):
+            moves = machine.prefixes.get(prefix_of(name)).epoch // 2
+            value = await self._page(machine, request, moves)
+        else:
+            value = await _run_in_steps(machine.query_in_steps(request, now_ms))
+        # Checked last, because entries are applied during a long query.
+        if machine.prefixes.is_away(name):
+            raise BackendError(*moving(name)[:2])
+        return value
+
+    async def _page(self, machine: Machine, request: TaskPage, moves: int) -> TaskRows:
         cursor = _Cursor.parse(request.cursor)
+        if cursor.moves != moves:
+            cursor = _Cursor(moves=moves)
         listing = (request.query.queue, request.after)
         cached = self._cache.get(listing)
         is_first_page = cursor.last_seq == 0
@@ -106,6 +127,16 @@ class TaskPages:
         if listing in self._cache:
             del self._cache[listing]
             self._timers.pop(listing).cancel()
+
+
+def _name_in(machine: Machine, request: ReadRequest) -> str:
+    """Return the queue or namespace that a request reads, or "" if it is not limited to one."""
+    if isinstance(request, TaskPage):
+        awaited = machine.tasks.get(request.after)
+        return request.query.queue or ("" if awaited is None else awaited.queue.name)
+    if isinstance(request, Tasks | GroupUse):
+        return request.queue
+    return request.namespace if isinstance(request, Docs) else ""
 
 
 async def _run_in_steps(steps: Generator[None, None, Any]) -> Any:

@@ -169,6 +169,8 @@ def check_segment(operations: Sequence[Any]) -> None:
             if len(operations) > 1:
                 raise CodecError("an import step must be alone in its segment")
             check_export(operation[4])  # Import.records
+        elif operation[0] == op.MOVE_PREFIX:
+            check_export(op.MovePrefix(*operation).records)
 
 
 def check_export(records: Sequence[Any]) -> None:

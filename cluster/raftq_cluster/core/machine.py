@@ -26,11 +26,13 @@ from raftq_cluster.core.handlers import (
     dead_lettering,
     doc_claims,
     expiry,
+    fencing,
     group_rates,
     idempotency,
     leases,
     modification,
     numbered_tasks,
+    prefix_moves,
     queue_gc,
     queue_settings,
     reads,
@@ -55,7 +57,15 @@ from raftq_cluster.core.tables.usage import Growth
 _WHILE_IMPORTING: Final = frozenset({TICK, op.VERIFY, op.IMPORT})
 # Operations without an idempotency key: those above, and these.
 _KEYLESS: Final = _WHILE_IMPORTING | frozenset(
-    {op.FORGET, op.COLLECT, op.COLLECT_DOCS, op.WITHDRAW, op.INSERT_COMMITTED, op.SKIP_SERIALS}
+    {
+        op.FORGET,
+        op.COLLECT,
+        op.COLLECT_DOCS,
+        op.WITHDRAW,
+        op.INSERT_COMMITTED,
+        op.SKIP_SERIALS,
+        op.MOVE_PREFIX,
+    }
 )
 # The most frequent operations, which ``_run_segment`` passes straight to their handlers if it can.
 _FREQUENT: Final = frozenset({op.CLAIM, op.MODIFY, dialect.SETTLE})
@@ -112,6 +122,7 @@ _HANDLERS: Final[dict[int, Handler]] = {
     op.TRANSACT: transaction.transact,
     op.CLAIM_DOCS: doc_claims.claim_docs,
     op.IMPORT: state_import.run_import,
+    op.MOVE_PREFIX: prefix_moves.move_prefix,
     op.COLLECT: queue_gc.collect,
     op.COLLECT_DOCS: queue_gc.collect_docs,
     op.INSERT_COMMITTED: database_operations.insert_committed,
@@ -179,6 +190,8 @@ class Machine(State):
         # ``pending_patterns`` and ``lost_dependent`` ignore this flag, because an import refuses the operations that
         # fill them.
         is_importing = self.import_progress is not None
+        if self.prefixes.dropping and not is_importing:  # another shard has these prefixes
+            prefix_moves.drop_some(self)
         if self.pending_patterns:  # new settings have not reached all their queues
             queue_settings.update_pending(self)
         if self.rate_limits.rate_changed and not is_importing:  # groups have a new rate
@@ -193,6 +206,8 @@ class Machine(State):
             self._recount_limited_queues(ready)
         if is_importing:  # all claims are refused
             ready = {}
+        elif self.prefixes.moving:
+            ready = {name: ready[name] for name in ready if not self.prefixes.is_closed(name)}
         wants_digest, self.wants_digest = self.wants_digest, False
         events, self.events = self.events, []
         marks, self.history.marks = self.history.marks, []
@@ -242,7 +257,7 @@ class Machine(State):
         """Run the operations of one segment. ``needs_rows`` is False if no client of this node reads the outcomes.
 
         The fast path calls a handler directly, and lets it omit the task rows unless ``self.needs_rows``. It is for
-        frequent operations without an idempotency key, while no queue has old settings.
+        frequent operations without an idempotency key, while no queue has old settings and no prefix is closed.
         """
         if self.import_progress is not None:
             return [self._run_while_importing(operation) for operation in segment]
@@ -250,7 +265,9 @@ class Machine(State):
         self.needs_rows = needs_rows
         outcomes = [
             handlers[operation[0]](self, operation)
-            if operation[0] in _FREQUENT and not operation[1] and not self.pending_patterns
+            if operation[0] in _FREQUENT
+            and not operation[1]
+            and not (self.pending_patterns or self.prefixes.closed)
             else self._run_operation(operation)
             for operation in segment
         ]
@@ -268,11 +285,18 @@ class Machine(State):
         handler = self.handlers.get(kind)
         if handler is None:
             return _UNKNOWN_KIND
+        if self.prefixes.closed:
+            operation = fencing.admit(self, operation)
+            if type(operation) is Refused:
+                return operation
         segment_needs_rows, self.needs_rows = self.needs_rows, True
         if kind in _KEYLESS or not operation[1]:
             outcome = handler(self, operation)
         else:
             outcome = idempotency.run_once(self, handler, operation)
+            if self.prefixes.closed and type(outcome) is Refused and fencing.misses_tasks(outcome):
+                # The tasks may come back before the retry.
+                self.keys.forget(record_key(operation[1]))
         self.needs_rows = segment_needs_rows
         return outcome
 
@@ -309,7 +333,7 @@ class Machine(State):
             inner = operation[_RESTRICTED_OPERATION] if kind == op.RESTRICTED else operation
             if inner[0] != op.RENEW or self.import_progress is not None:
                 return None
-            if not leases.holds_none(self, inner):
+            if self.prefixes.moving or not leases.holds_none(self, inner):
                 return None
         # A retry must get its stored response, whatever is in the queues now. So any record, even an expired
         # one, sends the operation through the log, where ``idempotency`` decides.
@@ -325,6 +349,8 @@ class Machine(State):
         for name in names:
             queue = self.queues.get(name)
             if queue is not None and queue.claimable_count(now_ms):
+                return True
+            if self.prefixes.is_closed(name):
                 return True
         return self.has_work_due(now_ms)
 
@@ -345,6 +371,7 @@ class Machine(State):
         # ``has_work_due`` ignores them. But only an entry wakes the claims that already wait.
         return self.import_progress is None and (
             must_extend_leases
+            or bool(self.prefixes.dropping)
             or self.has_work_due(self.now_ms)
             or self.rate_limits.waiting.is_due(self.now_ms)
         )
@@ -387,10 +414,12 @@ class Machine(State):
                 left[name] = min(count, claimable)
         return left
 
-    def task_claims(self, id_: str) -> int | None:
-        """Return how often a task was claimed, or None if it does not exist."""
+    def find_task(self, id_: str) -> tuple[str, str] | None:
+        """Return the queue and the claimant of a task, or None if this shard does not have it."""
         task = self.tasks.get(id_)
-        return None if task is None else task.work.claims
+        if task is None or self.prefixes.is_away(task.queue.name):
+            return None
+        return task.queue.name, task.work.claimant
 
     def growth(self, operation: op.Operation) -> list[Growth]:
         """Return how an operation would make prefixes grow."""

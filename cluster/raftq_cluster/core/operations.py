@@ -53,6 +53,7 @@ COLLECT_DOCS: Final = 13
 WHEN_FULL: Final = 14
 CHANGE_SETTINGS: Final = 15
 WITHDRAW: Final = 16
+MOVE_PREFIX: Final = 30
 # Only a database that stores the log adds these operations. Clients and other nodes cannot propose them.
 INSERT_COMMITTED: Final = 64
 SKIP_SERIALS: Final = 65
@@ -359,6 +360,26 @@ class Import(NamedTuple):
     records: Sequence[tuple[Any, ...]] = ()
 
 
+class MovePrefix(NamedTuple):
+    """A step in moving a prefix from the shard ``source`` to ``target``; see ``handlers/prefix_moves``.
+
+    ``epoch`` identifies the move, and ``attempt`` one copy of its data. For ``number`` and ``records``, see
+    :class:`Import`. ``since_ms`` is the time of the fence, and ``reason`` says why the move is cancelled.
+    """
+
+    kind: Annotated[int, MOVE_PREFIX]
+    step: Annotated[str, ("fence", "begin", "part", "seal", "release", "cancel", "open", "drop")]
+    prefix: str
+    epoch: Count
+    source: str = ""
+    target: str = ""
+    since_ms: Count = 0
+    attempt: Count = 0
+    number: Count = 0
+    records: Sequence[tuple[Any, ...]] = ()
+    reason: str = ""
+
+
 class Collect(NamedTuple):
     """Delete up to ``limit`` ready tasks of a queue, if the time in its name has come; see ``tables/gc_names``."""
 
@@ -423,7 +444,7 @@ class WhenFull(NamedTuple):
 
 Proposed: TypeAlias = (
     Claim | Modify | Renew | Settle | Configure | ChangeSettings | Tick | Forget | Withdraw | Transact
-    | ClaimDocs | Verify | Import | Collect | CollectDocs | Restricted | WhenFull
+    | ClaimDocs | Verify | Import | Collect | CollectDocs | Restricted | WhenFull | MovePrefix
 )  # fmt: skip
 """What a node may propose to the leader."""
 Operation: TypeAlias = Proposed | InsertCommitted | SkipSerials
@@ -441,6 +462,14 @@ def unwrap(operation: Any) -> Any:
     while operation[0] in _WRAPPERS:
         operation = operation[4]
     return operation
+
+
+def rewrap(operation: Any, inner: Any) -> Any:
+    """Return ``inner`` inside the wrappers of ``operation``, if it has any."""
+    if operation[0] not in _WRAPPERS:
+        return inner
+    wrapper: Any = Restricted if operation[0] == RESTRICTED else WhenFull
+    return wrapper(*operation)._replace(operation=rewrap(operation[4], inner))
 
 
 def token_with_quota(key: str) -> str:

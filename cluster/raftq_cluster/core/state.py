@@ -36,6 +36,7 @@ from raftq_cluster.core.tables.import_progress import ImportProgress
 from raftq_cluster.core.tables.job_links import LINK_BYTES, JobLinks
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
 from raftq_cluster.core.tables.numbered_queues import NumberedQueues
+from raftq_cluster.core.tables.prefixes import PrefixTable
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.queue import Queue, Task
 from raftq_cluster.core.tables.rate_tokens import RateLimits
@@ -82,6 +83,7 @@ class State:
         "now_ms",
         "numbered_queues",
         "pending_patterns",
+        "prefixes",
         "prng",
         "queues",
         "rate_limits",
@@ -126,7 +128,7 @@ class State:
         self.pending_patterns: dict[str, str] = {}
 
         # Tables that are independent of tasks, and that keep themselves consistent.
-        self.keys, self.docs = IdempotencyTable(), DocStore()
+        self.keys, self.docs, self.prefixes = IdempotencyTable(), DocStore(), PrefixTable()
 
         # Imports. ``handlers/state_import`` sets these fields.
         self.import_progress: ImportProgress | None = None  # None unless an import is in progress
@@ -179,9 +181,15 @@ class State:
                 self.save_queue(task.queue)
             kind = ARRIVED
             if task.work.claimant and task.version:
-                if self._has_grace(task):  # the lease continues; see ``lease_grace``
+                until_ms = self.grace.until_ms if self._has_grace(task) else 0
+                if self.prefixes.rows:
+                    moved_ms = self.prefixes.lease_end_ms(
+                        task.queue.name, task.modified, self.now_ms
+                    )
+                    until_ms = max(until_ms, moved_ms)
+                if until_ms > self.now_ms:  # the lease continues; see ``lease_grace``
                     self.save(task)
-                    task.at = self.grace.until_ms
+                    task.at = until_ms
                     self.timers.add(task)
                     continue
                 task.queue.count_held(task, -1)
@@ -385,6 +393,11 @@ class State:
         self.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
         if self.copies is not None:
             self.save(task)
+        self._remove_task(task)
+
+    def evict(self, task: Task) -> None:
+        """Remove a task that lives on in another shard. It has not ended, so there is no event."""
+        self.take_out(task)
         self._remove_task(task)
 
     def _remove_task(self, task: Task) -> None:

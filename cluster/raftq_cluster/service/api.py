@@ -15,6 +15,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol
 
 from raftq.wire.export_file import AbandonReply, ImportReply
+from raftq.wire.membership import MovePrefixReply, MovePrefixRequest
 from raftq_cluster.backends.api import (
     MemberChange,
     ReadRequest,
@@ -141,6 +142,10 @@ class ServiceApi(Protocol):
 
     async def verify(self, entry: int) -> Verification:
         """Compare the states of all nodes. ``entry`` is 0 to start, or the log index of a verification to poll."""
+        ...
+
+    async def move_prefix(self, request: MovePrefixRequest) -> tuple[int, MovePrefixReply]:
+        """Start, cancel or report the move of a prefix to another shard. Return a log index and its progress."""
         ...
 
     def export(self, *, stale: bool = False) -> AsyncIterator[bytes]:

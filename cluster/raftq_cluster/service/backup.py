@@ -53,10 +53,13 @@ MAX_RECORDS: Final = 4_096
 _COPY_CHUNK_BYTES: Final = 256 * 2**10
 
 
-async def export_file(backend: Backend, *, stale: bool = False) -> AsyncIterator[bytes]:
+async def export_file(
+    backend: Backend, *, stale: bool = False, shard: str = "", shards: Sequence[str] = ()
+) -> AsyncIterator[bytes]:
     """Yield the chunks of a file with the whole current state. If you stop early, close the iterator.
 
-    With ``stale``, export this node's state without asking the leader. It may lack the latest changes.
+    With ``stale``, export this node's state without asking the leader. It may lack the latest changes. With ``shard``, the
+    chunks are one section of a file that covers ``shards``.
 
     Raises:
         Refusal: ``unavailable``.
@@ -67,7 +70,7 @@ async def export_file(backend: Backend, *, stale: bool = False) -> AsyncIterator
         async for batch in records:
             for record in batch:
                 if record[0] == snapshot.HEAD:
-                    yield writer.header(_header(backend, record))
+                    yield writer.header(_header(backend, record, shard, shards))
                 elif part := parts.add(record):
                     yield writer.part(encode_chunk(part))
                     await asyncio.sleep(0)  # or a fast client would block the event loop
@@ -80,7 +83,7 @@ async def export_file(backend: Backend, *, stale: bool = False) -> AsyncIterator
         await records.aclose()  # type: ignore[attr-defined] # ``export`` is a generator
 
 
-def _header(backend: Backend, head: Record) -> Header:
+def _header(backend: Backend, head: Record, shard: str, shards: Sequence[str]) -> Header:
     _kind, records_version, index, now_ms, seq, _chain = head
     status = backend.status()
     return Header(
@@ -93,6 +96,8 @@ def _header(backend: Backend, head: Record) -> Header:
         cluster_id=status.cluster_id,
         index=index,
         seq=seq,
+        shard=shard,
+        shards=list(shards),
     )
 
 
@@ -104,6 +109,8 @@ class IncomingFile:
         check_capacity: raises a ``Refusal`` if the node is full.
         is_paused: whether all queues are to be paused afterwards.
         replaces: whether the existing data is to be deleted first.
+        shard: this node's shard, whose section is imported; "" without shards.
+        is_default_shard: whether a file without shards may replace the data.
     """
 
     def __init__(
@@ -113,6 +120,8 @@ class IncomingFile:
         *,
         is_paused: bool,
         replaces: bool,
+        shard: str = "",
+        is_default_shard: bool = True,
     ) -> None:
         self._chunks = chunks
         self._check_capacity = check_capacity
@@ -120,20 +129,35 @@ class IncomingFile:
         self._frames: list[Frame] = []
         self.is_paused = is_paused
         self.replaces = replaces
+        self._shard, self._is_default_shard = shard, is_default_shard
         # ``open`` sets these from the header.
         self.id = ""
         self.seq = 0  # the last insertion number of the exporting store
+        self._footer: Footer | None = None  # of the section that is imported
 
     async def open(self) -> Header:
-        """Read the header.
+        """Read up to the header of the section that belongs to this node's shard.
 
         Raises:
-            Refusal: ``bad_request``: this is not an export file that this version can read.
+            Refusal: ``bad_request``: this is not an export file that this version can read; ``import_refused``: it has
+                the data of other shards.
         """
-        frame = await self._read_frame()
-        if frame is None:
-            self._check_complete()  # always raises here, because the file has no footer
-        assert isinstance(frame, Header), "a file begins with its header"
+        frame = await self._next_header()
+        shard = self._shard
+        if frame.shards:
+            is_own = shard in frame.shards if shard else len(frame.shards) == 1
+        else:  # a store without shards is what the default shard was at first
+            is_own = self._is_default_shard or not self.replaces
+        if not is_own:
+            source = (
+                f"the shards {', '.join(frame.shards)}"
+                if frame.shards
+                else "a store without shards"
+            )
+            here = f"belongs to the shard {shard}" if shard else "runs without --shards"
+            raise Refusal("import_refused", f"the file is from {source}, and this node {here}")
+        while shard and frame.shard not in (shard, ""):
+            frame = await self._next_header()
         if frame.records != snapshot.VERSION:
             raise _bad_request(
                 f"the file holds records of version {frame.records} (written by raftq"
@@ -146,6 +170,13 @@ class IncomingFile:
         self.id, self.seq = frame.id, frame.seq
         return frame
 
+    async def _next_header(self) -> Header:
+        while not isinstance(frame := await self._read_frame(), Header):
+            if frame is None:
+                self._check_complete()
+                raise _bad_request("the file lacks a section that its header lists")
+        return frame
+
     async def parts(self) -> AsyncIterator[list[Record]]:
         """Yield the validated records of each part.
 
@@ -155,9 +186,16 @@ class IncomingFile:
         """
         # Continue reading after the footer, so that the reader refuses any bytes that follow it.
         while (frame := await self._read_frame()) is not None:
-            if isinstance(frame, Part):
+            if self._footer is not None:  # the section of another shard
+                continue
+            if isinstance(frame, Footer):
+                self._footer = frame
+            elif isinstance(frame, Part):
                 self._check_capacity()
-                yield _decode_part(frame)
+                # Without shards, a prefix that has moved away would stay unavailable.
+                yield [
+                    one for one in _decode_part(frame) if self._shard or one[0] != snapshot.PREFIX
+                ]
         self._check_complete()
 
     def digest(self) -> str:
@@ -166,7 +204,8 @@ class IncomingFile:
 
     def footer(self) -> Footer:
         """Return the footer. Call it only after the whole file has been read."""
-        return self._reader.end()
+        assert self._footer is not None
+        return self._footer
 
     def _check_complete(self) -> None:
         try:

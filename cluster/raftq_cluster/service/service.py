@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from raftq.wire.export_file import AbandonReply, ImportReply
+from raftq.wire.membership import MovePrefixReply, MovePrefixRequest
 from raftq_cluster.backends.api import (
     Backend,
     BackendError,
@@ -38,6 +39,7 @@ from raftq_cluster.core.operations import Claim, Forget, Operation, is_new_work
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused, store_full
 from raftq_cluster.core.queries import AllSettings, Tasks, Time
 from raftq_cluster.core.rules import CHANGES
+from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.usage import Growth
 from raftq_cluster.history.keeper import History
 from raftq_cluster.service.api import Shards
@@ -88,7 +90,8 @@ class Service:
         self.limits = limits or Limits()
         self.new_id: Callable[[], str] = ids or id_source()
         self._backend = backend
-        self.task_claims: Final = backend.task_claims
+        self.find_task: Final = backend.find_task
+        self.prefixes: Final = backend.prefixes
         self.quotas: Final = Quotas(self.limits)
         self.storage: Final = StorageQuotas(backend, self.limits)
         self._waiters = Waiters(backend, self.submit, self.quotas.waiters)
@@ -395,7 +398,31 @@ class Service:
         """
         return await self._call_backend(self._backend.verify(entry))
 
-    async def export(self, *, stale: bool = False, tenant: str = NO_TOKEN) -> AsyncIterator[bytes]:
+    async def move_prefix(self, request: MovePrefixRequest) -> tuple[int, MovePrefixReply]:
+        """Raise ``change_refused``. ``ShardedService`` overrides this."""
+        raise Refusal(
+            "change_refused", f"there is no shard {request.shard}: this node runs without --shards"
+        )
+
+    async def export_prefix(self, prefix: str) -> AsyncIterator[Sequence[Record]]:
+        """Yield the records of a fenced prefix. Raises ``Refusal`` as :meth:`Backend.export` describes."""
+        batches = self._backend.export(prefix=prefix)
+        try:
+            async for batch in batches:
+                yield batch
+        except BackendError as error:
+            raise Refusal(error.code, error.detail) from error
+        finally:
+            await batches.aclose()  # type: ignore[attr-defined] # it is a generator
+
+    async def export(
+        self,
+        *,
+        stale: bool = False,
+        tenant: str = NO_TOKEN,
+        shard: str = "",
+        shards: Sequence[str] = (),
+    ) -> AsyncIterator[bytes]:
         """Yield the whole state as a file, in chunks; see :func:`export_file`. If you stop early, close the iterator.
 
         Raises:
@@ -406,7 +433,7 @@ class Service:
         refused = self.quotas.exports.acquire(tenant)
         if refused is not None:
             raise refusal_of(refused)
-        pieces = export_file(self._backend, stale=stale)
+        pieces = export_file(self._backend, stale=stale, shard=shard, shards=shards)
         try:
             async for piece in pieces:
                 yield piece
@@ -415,11 +442,18 @@ class Service:
             await pieces.aclose()  # type: ignore[attr-defined] # it is a generator
 
     async def import_state(
-        self, chunks: AsyncIterator[bytes], *, is_paused: bool = False, replaces: bool = False
+        self,
+        chunks: AsyncIterator[bytes],
+        *,
+        is_paused: bool = False,
+        replaces: bool = False,
+        shard: str = "",
+        is_default_shard: bool = True,
     ) -> ImportReply:
         """Import the state from an export file. ``is_paused`` pauses all queues; ``replaces`` deletes existing data.
 
         Nothing is deleted until the whole file has been verified.
+        A node of a ``shard`` imports only the section of that shard; see :meth:`IncomingFile.open`.
 
         Raises:
             Refusal: ``bad_request``, ``invalid``: the file is damaged or invalid; ``import_refused``;
@@ -428,7 +462,13 @@ class Service:
         # Imported late, because raftq.testing uses this module where msgpack may not be installed.
         from raftq_cluster.service.backup import IncomingFile, verified_copy  # noqa: PLC0415
 
-        read = partial(IncomingFile, is_paused=is_paused, replaces=replaces)
+        read = partial(
+            IncomingFile,
+            is_paused=is_paused,
+            replaces=replaces,
+            shard=shard,
+            is_default_shard=is_default_shard,
+        )
         async with AsyncExitStack() as stack:
             if replaces:
                 # A full store may be replaced, but the copy must not take the disk space that the log needs.
@@ -437,10 +477,16 @@ class Service:
                 chunks = await stack.enter_async_context(copy)
                 _log.warning("the file is verified: an import now replaces all data")
             incoming = read(chunks, self._check_capacity)
-            await incoming.open()
+            header = await incoming.open()
             await self._call_backend(self._backend.import_state(incoming))
         footer = incoming.footer()
-        return ImportReply(id=incoming.id, digest=footer.digest, counts=footer.counts)
+        return ImportReply(
+            id=incoming.id,
+            digest=footer.digest,
+            counts=footer.counts,
+            shard=shard,
+            skipped_shards=[one for one in header.shards if one != header.shard],
+        )
 
     async def abandon_import(self) -> AbandonReply:
         """Delete the data of an unfinished import.

@@ -394,7 +394,14 @@ async def _cluster(service: ServiceApi, _document: membership.ClusterRequest, _:
 
 async def _verify(service: ServiceApi, document: verification.VerifyRequest, _: Format) -> Result:
     result = await service.verify(document.entry)
-    return service.cluster().index, responses.verification_document(result)
+    status = service.cluster()
+    return status.index, responses.verification_document(result, status.shard)
+
+
+async def _move_prefix(
+    service: ServiceApi, document: membership.MovePrefixRequest, _: Format
+) -> Result:
+    return await service.move_prefix(document)
 
 
 def _member_change_runner(
@@ -476,6 +483,9 @@ _ALL: Final[tuple[Verb, ...]] = (
         QueryVerb(name, request, membership.ClusterReply, _member_change_runner(change_of))
         for name, request, change_of in _CHANGES_OF_MEMBERS
     ],
+    QueryVerb(
+        "move_prefix", membership.MovePrefixRequest, membership.MovePrefixReply, _move_prefix
+    ),
     QueryVerb("verify", verification.VerifyRequest, verification.VerifyReply, _verify),
 )
 

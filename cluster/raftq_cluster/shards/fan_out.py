@@ -15,19 +15,17 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import MISSING, Claimed, Done, NotDone, Outcome, Refused, Renewed
 from raftq_cluster.service.waiters import found_nothing
 from raftq_cluster.shards.merging import in_order_of
-from raftq_cluster.shards.routing_keys import parts_of, with_field
-from raftq_cluster.shards.shard_file import ShardFile
+from raftq_cluster.shards.owners import Owners
 
 IndexedOutcome: TypeAlias = tuple[int, Outcome]  # with the log index of the shard that responded
 RunIn: TypeAlias = Callable[[str, op.Operation], Awaitable[IndexedOutcome]]
 
 
-def claims_by_shard(claim: op.Claim, file: ShardFile) -> dict[str, op.Claim]:
+def claims_by_shard(claim: op.Claim, owners: Owners) -> dict[str, op.Claim]:
     """Split a claim by shard, in random order. A retry with the same idempotency key gets the same order."""
     queues = defaultdict[str, list[str]](list)
-    for part in parts_of(claim):
-        for shard in part.owners(file):
-            queues[shard].append(part.name)
+    for name in claim.queues:
+        queues[owners.of(name)].append(name)
     claims = [(shard, claim._replace(queues=tuple(names))) for shard, names in queues.items()]
     Random(claim.key or None).shuffle(claims)  # noqa: S311 - not used for security
     return dict(claims)
@@ -57,7 +55,8 @@ async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -
     outcome is ``Renewed``, even if another shard has refused or is unavailable. The tasks of that other shard, and
     those that were not located, are listed neither as renewed nor as lost: their versions and leases stay as they were.
     """
-    targets = op.unwrap(operation).targets
+    renewal = op.unwrap(operation)
+    targets = renewal.targets
     by_shard = defaultdict[str, list[Any]](list)
     for id_, version in targets:
         if id_ in task_shards:
@@ -65,7 +64,10 @@ async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -
     if not by_shard:
         return 0, NotDone("unavailable", "no shard is available")
     responses = await asyncio.gather(
-        *[run_in(shard, with_field(operation, targets=some)) for shard, some in by_shard.items()]
+        *[
+            run_in(shard, op.rewrap(operation, renewal._replace(targets=some)))
+            for shard, some in by_shard.items()
+        ]
     )
     for index, outcome in responses:
         if is_unknown(outcome):
@@ -73,11 +75,14 @@ async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -
     done = [outcome for _, outcome in responses if isinstance(outcome, Renewed)]
     if not done:
         return responses[0]
+    # By id, because after a move both shards can replay an earlier attempt.
+    renewed = {row.id: row for outcome in done for row in outcome.renewed}
+    lost = {row.id: row for outcome in done for row in outcome.lost if row.id not in renewed}
     ids = [id_ for id_, _ in targets]
-    renewed = in_order_of(ids, [outcome.renewed for outcome in done])
-    lost = in_order_of(ids, [outcome.lost for outcome in done])
     first_index, _ = responses[0]
-    return first_index, Renewed(tuple(renewed), tuple(lost))
+    return first_index, Renewed(
+        *[tuple(in_order_of(ids, [rows.values()])) for rows in (renewed, lost)]
+    )
 
 
 async def change_settings(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:

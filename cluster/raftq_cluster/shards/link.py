@@ -5,7 +5,7 @@ with an unknown outcome. The client then retries with the same idempotency key, 
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import count
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -21,12 +21,13 @@ from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.codec.entries import encode_segment
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome
+from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import Result, Verb
 from raftq_cluster.service.waiters import WOKEN, release_operations
 from raftq_cluster.shards import wire
 from raftq_cluster.shards.connection import ShardConnection
-from raftq_cluster.shards.shard_file import ShardFile
+from raftq_cluster.shards.owners import Owners
 from raftq_cluster.shards.wire import ShardStatus
 
 STATUS_S: Final = 1.0  # between two status requests, which also serve as heartbeats
@@ -49,11 +50,11 @@ class _Request(NamedTuple):
 class Link:
     """The client side of the connection to one other shard. It reconnects by itself, and follows the leader."""
 
-    def __init__(self, name: str, file: ShardFile, connect: Connect) -> None:
+    def __init__(self, name: str, owners: Owners, connect: Connect) -> None:
         self.last_error = ""  # the error of the last failed connection attempt
         self._status = ShardStatus()
         self._name = name
-        self._file = file
+        self._owners, self._file = owners, owners.file
         self._connect = connect
         self._stopping_address = ""  # the address of a node that has announced that it is stopping
         self._address = ""  # the address of the node to which requests go
@@ -143,7 +144,8 @@ class Link:
     def _on_status(self, _index: int, results: Sequence[Any]) -> None:
         if not isinstance(results[0], NotDone):
             leader = self._status.leader_address
-            self._status = ShardStatus(*results[0][:4])  # a later version may add fields
+            self._status = ShardStatus(*results[0][:6])  # a later version may add fields
+            self._owners.report(self._name, list(map(PrefixRow._make, self._status.prefixes)))
             if self._status.leader_address != leader:
                 self._stopping_address = ""
                 self._changed.set()
@@ -152,6 +154,10 @@ class Link:
         if kind == wire.LEAVING and connection is self._current:
             self._stopping_address = self._address
             self._stop_using(connection)
+        elif kind == wire.STATUS:
+            self._on_status(0, [body])
+        elif kind == wire.CHUNK:
+            self._pending[number].sink(0, [body])
         elif request := self._pending.get(number):
             # If decoding fails, the request is still pending, and ends with the connection.
             request.results.extend(wire.unpack_response(kind, *body))
@@ -220,7 +226,21 @@ class Link:
     async def read(self, query: Any, *, stale: bool = False) -> ReadResult:
         """Run a query of ``wire.QUERIES``. Raises as ``Service.read``."""
         index, rows = await self._request(wire.READ, (type(query).__name__, query, stale))
-        return ReadResult(index, list(map(wire.ROWS[type(query)]._make, rows)))
+        row_class = wire.ROWS.get(type(query))
+        return ReadResult(index, rows if row_class is None else list(map(row_class._make, rows)))
+
+    async def export(self, *, shards: Sequence[str]) -> AsyncIterator[bytes]:
+        """Yield the shard's section of an export file. Raises as ``Service.export``."""
+        inbox = asyncio.Queue[Any]()
+        number = self._send(wire.EXPORT, (shards,), lambda _, results: inbox.put_nowait(results[0]))
+        try:
+            while isinstance(result := await inbox.get(), bytes):
+                yield result
+                if request := self._pending.get(number):
+                    request.connection.send(number, wire.CHUNK, None)
+        finally:
+            self._cancel(number)
+        self._raise_if_failed(result)
 
     async def call(
         self, principal: Principal | None, verb: Verb, document: Any, fmt: Format
@@ -239,10 +259,13 @@ class Link:
         except asyncio.CancelledError:
             self._cancel(number)
             raise
+        self._raise_if_failed(result)
+        return index, result
+
+    def _raise_if_failed(self, result: Any) -> None:
         if isinstance(result, Refusal):
             raise result
         # If ``end_waits`` has cancelled the request, the other node responds with an empty claim.
         if isinstance(result, NotDone | Claimed):
             why = getattr(result, "detail", f"the shard {self._name} has not responded")
             raise Refusal("unavailable", why)  # never unknown, because a read changes nothing
-        return index, result

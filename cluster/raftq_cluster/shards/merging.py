@@ -1,8 +1,7 @@
 """Merge the responses of several shards to the same read. Pure.
 
 ``merge_replies`` is for the replies to a verb, such as "queues". ``merge_rows`` is for the rows of a query, which the
-dialects use. Most queues are in one shard, so their lists are only joined and sorted. But while a queue moves (see
-``prefix_moves``), two shards respond: first its new shard, then its old one.
+dialects use. Each queue is in one shard, so lists are only joined and sorted.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -17,7 +16,6 @@ from raftq.wire.documents import TasksReply, TasksRequest
 from raftq.wire.history import SearchReply
 from raftq.wire.queues import QueuesReply, QueuesRequest
 from raftq_cluster.core import queries
-from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.service.history import add_periods
 
 _by_name: Final = attrgetter("name")
@@ -32,8 +30,7 @@ _PLAIN_LISTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     ),
     "workers": ("workers", lambda worker: -worker.last_seen_at),
 }
-# The fields that are added up: of a queue, of the total of all queues, and of a reply to "series".
-_QUEUE_COUNTS: Final = ("tasks", "ready", "claimed", "delayed")
+# The fields that are added up: of the total of all queues, and of a reply to "series".
 _TOTALS: Final = ("queues", "ready", "paused", "claimed", "delayed", "failed", "finished")
 _SERIES: Final = ("inserted", "claimed", "done", "retried", "failed")
 
@@ -63,8 +60,6 @@ def merge_rows(query: Any, lists: Iterable[Iterable[Any]]) -> list[Any]:
     """Merge the rows of a query for ``Tasks``, ``Queues`` or ``Namespaces``."""
     if isinstance(query, queries.Tasks):
         return in_order_of(query.ids, lists)
-    if isinstance(query, queries.Queues):
-        return _merge_queues(lists, QueueStats._replace)
     return sorted(chain(*lists), key=_by_name)
 
 
@@ -81,13 +76,8 @@ def _merge_task_replies(request: TasksRequest, replies: Sequence[TasksReply]) ->
     is_paged = bool(request.cursor)  # a client asks for the first page with the cursor "0"
     # A page can exceed the limit. If it were cut, the next page would skip the dropped tasks.
     limit = None if is_paged else request.limit
-    if request.queue:
-        # The queue is moving. A cursor belongs to one shard, so the listing continues only in the new shard, and shows
-        # no more than this first page of the old one (see ``VerbRouter._shards_for``).
-        cursor = replies[0].next
-    else:
-        # The request names ids, which have no pages, or lists the tasks that wait for one task, which share its shard.
-        cursor = next((reply.next for reply in replies if reply.next), UNSET)
+    # The request names ids, which have no pages, or lists the tasks that wait for one task, which share its shard.
+    cursor = next((reply.next for reply in replies if reply.next), UNSET)
     return replace(replies[0], tasks=tasks[:limit], next=cursor)
 
 
@@ -121,32 +111,14 @@ def _with_newest_records(
 
 def _merge_queue_replies(request: QueuesRequest, replies: Sequence[QueuesReply]) -> QueuesReply:
     merged = replies[0]
-    queues = _merge_queues([reply.queues for reply in replies], replace)
+    queues = sorted(chain(*[reply.queues for reply in replies]), key=_by_name)
     if request.sort == "tasks":  # the largest queues come first, and the reply has a total
         queues.sort(key=lambda queue: -queue.tasks)
         totals: list[Any] = [reply.total for reply in replies]
-        merged = replace(merged, total=replace(totals[0], **_sums(totals, _TOTALS)))
+        sums = {name: sum(getattr(total, name) for total in totals) for name in _TOTALS}
+        oldest = min(filter(None, [total.oldest_ready_at for total in totals]), default=None)
+        merged = replace(merged, total=replace(totals[0], **sums, oldest_ready_at=oldest))
     return replace(merged, queues=queues[: request.limit])
-
-
-def _merge_queues(lists: Iterable[Iterable[Any]], copy_with: Callable[..., Any]) -> list[Any]:
-    """Return the queues by name, with the counts of a moving queue added up. ``copy_with`` replaces their fields."""
-    merged: dict[str, Any] = {}
-    for queue in chain(*lists):
-        if (other := merged.get(queue.name)) is None:
-            merged[queue.name] = queue
-        else:
-            sums = _sums([other, queue], _QUEUE_COUNTS)
-            max_claims = max(other.max_claims, queue.max_claims)
-            merged[queue.name] = copy_with(other, **sums, max_claims=max_claims)
-    return sorted(merged.values(), key=_by_name)
-
-
-def _sums(items: Sequence[Any], fields: Iterable[str]) -> dict[str, Any]:
-    """Return the sums of some fields, and the earliest ``oldest_ready_at``."""
-    oldest = min(filter(None, [item.oldest_ready_at for item in items]), default=None)
-    sums = {name: sum(getattr(item, name) for item in items) for name in fields}
-    return {**sums, "oldest_ready_at": oldest}
 
 
 def _add_series(replies: Sequence[Any], field: str) -> list[int]:

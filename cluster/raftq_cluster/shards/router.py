@@ -12,7 +12,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Coroutine, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 import structlog
 
@@ -20,21 +20,20 @@ from raftq_cluster.backends.api import UNKNOWN, Sink
 from raftq_cluster.backends.raft.proposals.proposals import JoiningSink
 from raftq_cluster.backends.sinks import discard_outcomes, submitted
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.outcomes import NotDone, Outcome, Refused
+from raftq_cluster.core.handlers.fencing import misses_tasks
+from raftq_cluster.core.outcomes import MISSING, NotDone, Outcome, Refused, Renewed
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.routing_keys import pattern_of
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
-from raftq_cluster.shards import fan_out, prefix_moves
+from raftq_cluster.shards import fan_out
 from raftq_cluster.shards.fan_out import IndexedOutcome
 from raftq_cluster.shards.link import Connect, Link
+from raftq_cluster.shards.owners import IN_TRANSIT, Owners
 from raftq_cluster.shards.placement import common_shard, find_shard, known_shards
-from raftq_cluster.shards.routing_keys import parts_of, pattern_of
 from raftq_cluster.shards.shard_file import ShardFile
-from raftq_cluster.shards.task_locator import Locator
+from raftq_cluster.shards.task_locator import Locator, grants_of, holder_of
 from raftq_cluster.shards.wire import refusal_as_outcome
-
-# The outcome of an insert that reaches the old shard of a moving queue after an earlier attempt was fenced there (see
-# ``prefix_moves``). It is unknown, because the new shard may have executed the insert.
-MOVED: Final = NotDone(UNKNOWN, "this queue is moving to another shard: retry")
 
 _log = structlog.get_logger(__name__)
 
@@ -50,33 +49,42 @@ class Router:
 
     def __init__(self, own: Service, file: ShardFile, connect: Connect) -> None:
         self.file = file
+        self.owners = Owners(file, own.prefixes)
         self._own = own
         self._connect = connect
         self.links: dict[str, Link] = {}
-        self.locator = Locator(own, file, self.shard)
-        self._reconciler = prefix_moves.Reconciler(own, file, self.links)
+        self.locator = Locator(own, self.owners, self.shard)
         self._tasks: set[asyncio.Task[None]] = set()
-        file.on_change = self._apply_file
-        self._apply_file()
+        self.owners.listeners.append(self._on_new_owners)
+        self._on_new_owners()
 
     # --- the shards -------------------------------------------------------------------------------
 
-    def _apply_file(self) -> None:
-        for name in self.file.shards.keys() - self.links.keys() - {self.file.own}:
-            self.links[name] = Link(name, self.file, self._connect)
+    def _on_new_owners(self) -> None:
+        for shard in self.file.shards:
+            self.shard(shard)  # connects to a new one
         self.locator.seen.clear()
         # A queue may have moved to another shard. End the waiting claims, so that their clients retry and wait there.
         self.end_waits()
-        self._reconciler.restart()
 
     async def stop(self) -> None:
         """Close the connections to all shards. Requests in flight there get an unknown outcome."""
-        self._reconciler.stop()
+        self.file.on_change = lambda: None
         await asyncio.gather(*[link.stop() for link in self.links.values()])
 
     def shard(self, shard: str) -> Service | Link:
         """Return the service of a shard, or the link to it."""
-        return self._own if shard == self.file.own else self.links[shard]
+        return self._own if shard == self.file.own else self.link(shard)
+
+    def link(self, shard: str) -> Link:
+        """Return the link to another shard."""
+        if shard not in self.links:
+            self.links[shard] = Link(shard, self.owners, self._connect)
+        return self.links[shard]
+
+    def is_banned(self, node_id: str) -> bool:
+        """Return whether any shard has banned a node."""
+        return any(node_id in self.shard(shard).status().banned for shard in self.file.shards)
 
     def with_leader(self, shards: Collection[str]) -> Collection[str]:
         """Leave out the shards without a leader, which would respond only after seconds, unless none has one."""
@@ -89,22 +97,25 @@ class Router:
             link.end_waits()
 
     def warnings(self) -> list[str]:
-        """Return warnings about unreachable shards, and about data left here that belongs to another shard."""
-        return self._reconciler.warnings() + [
-            f"no node of the shard {name} can be reached, so its queues ({prefixes}) cannot be used here: {self.links[name].last_error}"
-            for name, prefixes in self.file.owned().items()
-            if name != self.file.own and not self.links[name].is_up
+        """Return warnings about unreachable shards."""
+        return [
+            f"no node of the shard {name} can be reached, so its queues ({prefixes}) cannot be used here: {self.link(name).last_error}"
+            for name, prefixes in self.owners.described().items()
+            if name != self.file.own and not self.link(name).is_up
         ]
 
     # --- the fast path ----------------------------------------------------------------------------
 
     def sink_for(self, shard: str, sink: Sink) -> Sink:
-        """Wrap a sink for the outcomes of ``shard``, to update the locator's cache and to report ``MOVED``."""
+        """Wrap a sink for the outcomes of ``shard``, to update the locator's cache and to allow for moves."""
+        version = self.owners.version
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
             self.locator.remember(shard, outcomes)
+            if not self.owners.is_unchanged_since(version):
+                outcomes = list(map(_without_missing_tasks, outcomes))
             if Refused in map(type, outcomes):
-                outcomes = [MOVED if prefix_moves.is_fenced(item) else item for item in outcomes]
+                outcomes = list(map(_retryable_as_not_done, outcomes))
             sink(index, outcomes)
 
         return on_outcomes
@@ -154,13 +165,18 @@ class Router:
 
     async def _execute_into(self, sink: Sink, operation: Any) -> None:
         """Execute an operation, and give ``sink`` its outcome. An error becomes an outcome too."""
+        version = self.owners.version
         try:
             index, outcome = await self._execute(operation)
         except Refusal as refusal:
             index, outcome = 0, refusal_as_outcome(refusal)
+            if version != self.owners.version:  # it may mix the owners from before and after a move
+                outcome = IN_TRANSIT
         except Exception:  # noqa: BLE001 - a bug must not leave the client without a response
             _log.exception("an operation for the shards failed")
             index, outcome = 0, NotDone(UNKNOWN, "the node has an internal error")
+        if not self.owners.is_unchanged_since(version):
+            outcome = _without_missing_tasks(outcome)
         sink(index, [outcome])
 
     async def _execute(self, operation: Any) -> IndexedOutcome:
@@ -168,7 +184,7 @@ class Router:
         kind = op.unwrap(operation)[0]
         # These four kinds can concern several shards.
         if kind == op.CLAIM:
-            claims = fan_out.claims_by_shard(operation, self.file)
+            claims = fan_out.claims_by_shard(operation, self.owners)
             claims = {shard: claims[shard] for shard in self.with_leader(claims)}
             return await fan_out.claim(self.run_in, claims)
         if kind == op.RENEW:
@@ -176,44 +192,46 @@ class Router:
                 self.run_in, operation, await self._renewal_shards(operation)
             )
         if pattern := pattern_of(operation):  # a change of settings
-            return await fan_out.change_settings(
-                self.run_in, operation, self.file.matching([pattern])
-            )
+            # Each shard has the patterns that match several prefixes, because any of these can move to it.
+            is_wide = prefix_of(pattern).endswith("*")
+            shards = self.file.shards if is_wide else [self.owners.of(pattern)]
+            return await fan_out.change_settings(self.run_in, operation, shards)
         if kind == op.FORGET:
             # Any shard may have the idempotency keys. If one misses this, it only keeps them until they expire.
             for link in self.links.values():
                 link.submit([operation], discard_outcomes)
             return await self.run_in(self.file.own, operation)
         # Any other operation is atomic, so one shard must execute all of it.
-        if shard := await find_shard(self.locator, operation):
-            response = await self._fence_in_old_shards(shard, operation)
-            return response or await self.run_in(shard, operation)
+        if shard := await find_shard(self.locator, operation, grants_of(operation)):
+            return await self.run_in(shard, operation)
         leaders_first = dict.fromkeys([*self.with_leader(self.file.shards), *self.file.shards])
         return await fan_out.try_each(self.run_in, operation, leaders_first)
 
     async def _renewal_shards(self, renewal: Any) -> dict[str, str]:
         """Return the shard for each id in a renewal. Omit the tasks that may be in a shard that does not respond."""
-        ids = [id_ for id_, _version in op.unwrap(renewal).targets]
-        shards, undecided = await self.locator.locate(ids)
+        renew = op.unwrap(renewal)
+        ids, holder = [id_ for id_, _version in renew.targets], holder_of(renew.claimant)
+        shards, undecided = await self.locator.locate(ids, (), holder, grants_of(renewal))
         # A task that no shard has goes to this node's shard, which reports it as lost.
         return {id_: shards.get(id_, self.file.own) for id_ in ids if id_ not in undecided}
-
-    async def _fence_in_old_shards(self, shard: str, operation: Any) -> IndexedOutcome | None:
-        """Fence inserts into moving queues, so that their old shards never execute them (see ``prefix_moves``).
-
-        Return None if ``shard`` may now execute the operation. Otherwise return the outcome for the client: what an old
-        shard has stored for an earlier attempt, or its refusal or failure.
-        """
-        queues = [part.name for part in parts_of(operation) if part.insert_position is not None]
-        for old in {self.file.old_owner(queue) for queue in queues} - {shard}:
-            # This bypasses ``sink_for``, which would turn the expected refusal into ``MOVED``.
-            fencing = prefix_moves.fencing_copy(operation)
-            index, (outcome,) = await submitted(self.shard(old).submit, [fencing])
-            if (response := prefix_moves.outcome_from_old_shard(outcome)) is not None:
-                return index, response
-        return None
 
     async def run_in(self, shard: str, operation: op.Operation) -> IndexedOutcome:
         """Execute an operation in ``shard``."""
         index, (outcome,) = await submitted(partial(self._submit_to, shard), [operation])
         return index, outcome
+
+
+def _without_missing_tasks(outcome: Outcome) -> Outcome:
+    """Retract what an outcome says about missing tasks, because they may have been handed over meanwhile."""
+    if not misses_tasks(outcome):
+        return outcome
+    if isinstance(outcome, Renewed) and outcome.renewed:
+        return outcome._replace(lost=tuple(one for one in outcome.lost if one.reason != MISSING))
+    return IN_TRANSIT
+
+
+def _retryable_as_not_done(outcome: Outcome) -> Outcome:
+    """Let a shard that has fenced a prefix count as unavailable, so that a waiting claim goes on in the others."""
+    if isinstance(outcome, Refused) and outcome.code == "unavailable":
+        return NotDone(outcome.code, outcome.detail)
+    return outcome

@@ -17,6 +17,7 @@ waiter.
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import aclosing
 from functools import partial
 from typing import Any, Final
 
@@ -25,7 +26,10 @@ import structlog
 from raftq.wire.formats import Format, decode, encode
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.outcomes import NotDone, Outcome
+from raftq_cluster.core.handlers.fencing import moving
+from raftq_cluster.core.outcomes import STORE_FULL, NotDone, Outcome, Refused
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.routing_keys import parts_of
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import INTERNAL, Refusal
@@ -34,8 +38,7 @@ from raftq_cluster.service.verbs import VERBS, call, check_listing
 from raftq_cluster.service.waiters import NO_TASKS, WOKEN
 from raftq_cluster.shards import wire
 from raftq_cluster.shards.connection import ShardConnection
-from raftq_cluster.shards.routing_keys import parts_of
-from raftq_cluster.shards.shard_file import ShardFile
+from raftq_cluster.shards.owners import Owners
 
 _NO_INDEX: Final = 0  # the log index in a response that is not based on the log
 
@@ -48,22 +51,39 @@ class ShardServer:
     def __init__(
         self,
         service: Service,
-        file: ShardFile,
+        owners: Owners,
         restricted: Callable[..., AuthorizedService] = AuthorizedService,
     ) -> None:
         self._service = service
-        self._file = file
+        self._owners = owners
         self._restricted = restricted
         self._waits = AuthorizedWaits(service)
         # The cancel function of each waiting claim and running read, by connection and request number. All take the
         # optional argument ``is_gone``, which says that a claim's worker has ended; reads ignore it.
         self._running: dict[ShardConnection, dict[int, Callable[..., object]]] = {}
+        self._chunk_wanted: dict[
+            tuple[ShardConnection, int], asyncio.Event
+        ] = {}  # for each running export
+        # The version of ``owners`` that each connection knows. One that has sent nothing may still be in its handshake.
+        self._announced: dict[ShardConnection, int] = {}
+        owners.listeners.append(self._announce_to_all)
 
     def connection(self) -> ShardConnection:
         """Return the protocol for a new incoming connection."""
         connection = ShardConnection(self._on_frame, self._on_lost, is_server=True)
         self._running[connection] = {}
         return connection
+
+    def _announce_to_all(self) -> None:
+        for connection in self._announced:
+            self._announce(connection)
+
+    def _announce(self, connection: ShardConnection) -> None:
+        """Send the status if a move has entered another phase. It must precede the responses that reflect this."""
+        self._owners.refresh()
+        if self._announced.get(connection) != self._owners.version and connection.is_open:
+            self._announced[connection] = self._owners.version
+            connection.send(0, wire.STATUS, self._status())
 
     def drain(self) -> None:
         """Tell the connected nodes to switch to another node of this shard."""
@@ -76,6 +96,7 @@ class ShardServer:
             connection.abort()
 
     def _on_lost(self, connection: ShardConnection) -> None:
+        self._announced.pop(connection, None)
         for cancel in list(self._running.pop(connection).values()):
             cancel()  # a cancelled claim releases any task that it still gets
         # The other node can no longer send ``WAKE`` for a claim that was woken. Any waiter here could then sleep
@@ -91,8 +112,11 @@ class ShardServer:
         elif kind == wire.CANCEL:
             self._cancel(connection, number, is_gone=body)
         elif kind == wire.STATUS:
+            self._announced.setdefault(connection, self._owners.version)
             connection.send(number, wire.RESPONSE, (_NO_INDEX, self._status()))
-        else:  # READ or CALL, which can take a while
+        elif kind == wire.CHUNK:
+            self._chunk_wanted.get((connection, number), asyncio.Event()).set()
+        else:  # READ, CALL or EXPORT, which can take a while
             task = asyncio.create_task(self._respond(connection, number, kind, body))
             self._running[connection][number] = lambda **_: task.cancel()
 
@@ -110,7 +134,14 @@ class ShardServer:
         status = self._service.status()
         addresses = {member.id: member.peer for member in status.members if member.peer}
         leader_address, members = addresses.get(status.leader, ""), tuple(addresses.values())
-        return wire.ShardStatus(status.cluster_id, status.leader, leader_address, members)
+        return wire.ShardStatus(
+            status.cluster_id,
+            status.leader,
+            leader_address,
+            members,
+            status.banned,
+            self._service.prefixes(),
+        )
 
     def _submit(
         self,
@@ -122,8 +153,8 @@ class ShardServer:
         """Submit the encoded operations in ``segment``. With ``wait``, they are a single waiting claim."""
         operations = wire.unpack_operations(segment)
         sink = partial(self._send_outcomes, connection, number)
-        if why := self._refusal_reason(operations):
-            sink(_NO_INDEX, [NotDone("unavailable", why)] * len(operations))
+        if refusal := self._refusal(operations):
+            sink(_NO_INDEX, [refusal] * len(operations))
         elif wait is None:
             self._service.submit(operations, sink)
         else:
@@ -138,17 +169,32 @@ class ShardServer:
             if number in running:
                 running[number] = cancel
 
-    def _refusal_reason(self, operations: Sequence[op.Operation]) -> str:
-        """Return why this shard cannot execute the operations now, or "". A retry by the client is routed again."""
+    def _refusal(self, operations: Sequence[op.Operation]) -> Outcome | None:
+        """Return why this shard cannot execute the operations now. A retry by the client is routed again."""
+        owners = self._owners
+        owners.refresh()
+        if (
+            any(type(one) is op.MovePrefix and one.records for one in operations)
+            and self._service.is_full()
+        ):
+            return Refused(STORE_FULL, f"the shard {owners.own} is full")
         names = {part.name for item in operations for part in parts_of(item) if part.name}
-        owns_all = all(self._file.own in self._file.owners(name) for name in names)
-        return "" if owns_all else "the nodes have different --shards files"
+        for name in names:
+            if owners.of(name) != owners.own:
+                has_moved = prefix_of(name) in owners.latest
+                return (
+                    moving(name)
+                    if has_moved
+                    else NotDone("unavailable", "the nodes have different --shards files")
+                )
+        return None
 
     def _send_outcomes(
         self, connection: ShardConnection, number: int, index: int, outcomes: Sequence[Outcome]
     ) -> None:
         """Send outcomes in one frame. If ``send`` finds that too large, send each in a frame of its own."""
         self._running.get(connection, {}).pop(number, None)
+        self._announce(connection)
         packed = [wire.pack_outcome(outcome) for outcome in outcomes]
         if connection.send(number, wire.DONE, (index, packed)):
             return
@@ -163,16 +209,23 @@ class ShardServer:
     async def _respond(
         self, connection: ShardConnection, number: int, kind: str, body: Any
     ) -> None:
-        """Run a ``READ`` or a ``CALL``, and send its result or refusal."""
+        """Run a ``READ``, ``CALL`` or ``EXPORT``, and send its result or refusal."""
         try:
-            run: Any = {wire.READ: self._run_query, wire.CALL: self._call_verb}[kind]
+            export = partial(self._export, connection, number)
+            run: Any = {
+                wire.READ: self._run_query,
+                wire.CALL: self._call_verb,
+                wire.EXPORT: export,
+            }[kind]
             response = await run(*body)
+            self._announce(connection)
             if not connection.send(number, wire.RESPONSE, response):  # too large for one frame
                 raise Refusal("too_large", "the response is too large: request fewer items")  # noqa: TRY301
         except Exception as error:  # noqa: BLE001 - a bug in one read must not affect the others
             refusal = error if isinstance(error, Refusal) else INTERNAL
             if refusal is INTERNAL:
                 _log.exception("a read for another shard failed")
+            self._announce(connection)
             outcome = wire.pack_outcome(wire.refusal_as_outcome(refusal))
             connection.send(number, wire.REFUSAL, (refusal.index, outcome, refusal.field))
         finally:
@@ -183,6 +236,23 @@ class ShardServer:
         if name in {"Tasks", "Docs"}:
             check_listing(response.value, self._service.limits)
         return response.index, response.value
+
+    async def _export(
+        self, connection: ShardConnection, number: int, shards: Sequence[str]
+    ) -> tuple[int, None]:
+        wanted = self._chunk_wanted[connection, number] = asyncio.Event()
+        try:
+            async with aclosing(
+                self._service.export(shard=self._owners.own, shards=shards)
+            ) as chunks:  # type: ignore[type-var] # it is a generator
+                async for chunk in chunks:
+                    self._announce(connection)
+                    connection.send(number, wire.CHUNK, chunk)
+                    await wanted.wait()
+                    wanted.clear()
+        finally:
+            del self._chunk_wanted[connection, number]
+        return _NO_INDEX, None
 
     async def _call_verb(
         self, name: str, data: bytes, fmt: Format, token: Sequence[Any] | None

@@ -8,16 +8,23 @@ Such a node has two services. ``own``, a plain ``Service``, works on this node's
 - The dialects read with queries instead of verbs. ``read`` sends those to the shards.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import aclosing
 from dataclasses import replace
+from typing import Any
 
+from raftq.wire.export_file import ImportReply
+from raftq.wire.membership import MovePrefixReply, MovePrefixRequest
 from raftq_cluster.backends.api import ReadRequest, ReadResult, Sink, Status
 from raftq_cluster.core import queries
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Claimed, Outcome
 from raftq_cluster.service.quotas import NO_TOKEN
+from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.service import Service
 from raftq_cluster.shards.merging import merge_rows
+from raftq_cluster.shards.mover import Mover
+from raftq_cluster.shards.owners import IN_TRANSIT
 from raftq_cluster.shards.placement import known_shards
 from raftq_cluster.shards.router import Router
 from raftq_cluster.shards.scatter_gather import gather_responses, has_all
@@ -34,10 +41,11 @@ class ShardedService(Service):
     """
 
     # The only attributes that are not shared. List each new attribute of this class here, or ``own`` gets it too.
-    __slots__ = ("_router", "_server", "shards")
+    __slots__ = ("_mover", "_router", "_server", "shards")
 
-    def __init__(self, own: Service, router: Router, server: ShardServer) -> None:
+    def __init__(self, own: Service, router: Router, server: ShardServer, mover: Mover) -> None:
         self.__dict__ = own.__dict__
+        self._mover = mover
         self._router = router
         self._server = server
         self.shards = VerbRouter(router, server)
@@ -65,15 +73,52 @@ class ShardedService(Service):
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
         if isinstance(outcome, Claimed) and outcome.tasks:
-            # The locator remembers in which other shard it has seen a task. Any other task is in this node's shard.
-            shard = self._router.locator.seen.get(outcome.tasks[0].id, self._router.file.own)
+            shard = self._router.owners.of(outcome.tasks[0].queue)
             self._router.shard(shard).give_back(claim, outcome)
 
     def cluster(self) -> Status:
         """Return the status with the shards and the default shard's cluster id, so that clients retry at any node."""
         file, status = self._router.file, super().cluster()
         cluster_id = self._router.shard(file.default_shard).status().cluster_id
-        return replace(status, cluster_id=cluster_id, shard=file.own, shards=file.owned())
+        return replace(
+            status, cluster_id=cluster_id, shard=file.own, shards=self._router.owners.described()
+        )
+
+    async def move_prefix(self, request: MovePrefixRequest) -> tuple[int, MovePrefixReply]:
+        return await self._mover.move(request)
+
+    async def export(  # type: ignore[override] # it chooses the shards itself
+        self, *, stale: bool = False, tenant: str = NO_TOKEN
+    ) -> AsyncIterator[bytes]:
+        """Yield a file with one section for each shard. With ``stale``, it has only this node's shard."""
+        owners = self._router.owners
+        shards = [owners.own] if stale else list(dict.fromkeys([owners.own, *owners.file.shards]))
+        if not stale:  # fail early if a shard is down, and learn of all moves so far
+            reads = {shard: self._router.shard(shard).read(queries.Time()) for shard in shards}
+            await gather_responses(reads, is_partial=False)
+        owners.refresh()
+        version = owners.version
+        for shard in shards:
+            section: Any = (
+                super().export(stale=stale, tenant=tenant, shard=shard, shards=shards)
+                if shard == owners.own
+                else self._router.link(shard).export(shards=shards)
+            )
+            async with aclosing(section):
+                async for chunk in section:
+                    if not (stale or owners.is_unchanged_since(version)):
+                        raise Refusal(
+                            "unavailable",
+                            "a prefix has moved during the export, which could omit it",
+                        )
+                    yield chunk
+
+    async def import_state(self, chunks: AsyncIterator[bytes], **options: Any) -> ImportReply:
+        file = self._router.file
+        is_default = file.own == file.default_shard
+        return await super().import_state(
+            chunks, **options, shard=file.own, is_default_shard=is_default
+        )
 
     def drain(self) -> None:
         super().drain()
@@ -84,29 +129,39 @@ class ShardedService(Service):
         self, query: ReadRequest, *, stale: bool = False, tenant: str = NO_TOKEN
     ) -> ReadResult:
         """Run a dialect's query on the shards that it concerns, and merge the rows."""
-        file = self._router.file
+        owners = self._router.owners
         shards: Collection[str]
         ids: Sequence[str] = ()
         if isinstance(query, queries.Tasks):
-            # A queue has two shards while it is moved from one to the other (see ``prefix_moves``).
-            shards = file.owners(query.queue) if query.queue else file.shards
-            ids = query.ids
-        elif isinstance(query, queries.Docs):  # docs are in one shard: in a move, the old one
-            shards = [file.old_owner(query.namespace)]
+            shards, ids = [owners.of(query.queue)] if query.queue else owners.file.shards, query.ids
+        elif isinstance(query, queries.Docs):
+            shards = [owners.of(query.namespace)]
         elif isinstance(query, queries.Queues | queries.Namespaces):
-            shards = file.matching(query.names, query.prefixes)
+            shards = owners.matching(query.names, query.prefixes)
         else:
             return await super().read(query, stale=stale, tenant=tenant)
-        if list(shards) == [file.own]:
-            return await super().read(query, stale=stale, tenant=tenant)
-        # ``tenant`` cannot be sent to another shard, so all shards count this read as one without a token.
-        # A query by ids ends as soon as all are found. Any other query waits for all shards.
+        # ``tenant`` cannot be sent to another shard, which counts this read as one without a token.
+        read_own, version = super().read, owners.version
+        reads = {
+            shard: read_own(query, stale=stale, tenant=tenant)
+            if shard == owners.own
+            else self._router.link(shard).read(query, stale=stale)
+            for shard in shards
+        }
+        # A query by ids ends as soon as all are found, unless a token may not see those that were found.
+        sought = ids if tenant == NO_TOKEN else ()
         responses = await gather_responses(
-            {shard: self._router.shard(shard).read(query, stale=stale) for shard in shards},
+            reads,
             is_partial=stale,
-            is_enough=lambda results: has_all(ids, (response.value for response in results)),
+            is_enough=lambda results: has_all(sought, (one.value for one in results)),
         )
+        # For a named queue or namespace, only its owner responds.
+        is_named = any(getattr(query, name, "") for name in ("queue", "namespace"))
+        if not (stale or is_named or owners.is_unchanged_since(version)):
+            raise refusal_of(IN_TRANSIT)
         lists = [response.value for response in responses.values()]
         rows = merge_rows(query, lists) if len(shards) > 1 else lists[0]
+        # With a token, ``AuthorizedService`` applies the limit after it has removed the hidden tasks.
+        limit = None if ids and not sought else query.limit
         # Each shard has its own log, so no log index fits merged rows. They get that of the first shard.
-        return ReadResult(next(iter(responses.values())).index, rows[: query.limit])
+        return ReadResult(next(iter(responses.values())).index, rows[:limit])

@@ -3,14 +3,13 @@
 Querying all shards (``locate``) always works, but is too slow for the usual request, in which a worker finishes the
 task that it has just claimed. So ``shard_to_change`` and ``shard_to_read`` first try three things that need no request:
 
-1. The id can contain the queue, and the shards file gives a queue's shard. A job that was enqueued with a key has such
-   an id: ``/shop/send_mail:welcome-7``. This fails while the queue moves between two shards (see ``prefix_moves``).
-2. The cache ``seen`` has the tasks that other shards have returned to this node, for example for a claim.
-3. The task can be in this node's own state.
+1. The id can contain the queue, as that of a schedule does: ``/shop/send_mail:schedule``.
+2. The task can be in this node's own state.
+3. The cache ``seen`` has the tasks that other shards have returned to this node, for example for a claim.
 
-Steps 2 and 3 are guesses, because clients choose ids, and so two shards can have different tasks with the same id. Only
-``locate`` notices that. To keep a change from hitting the wrong task, step 3 counts for a change only if the task was
-ever claimed, as a worker's task was.
+Steps 2 and 3 are guesses, because clients choose ids, and so two shards can have different tasks with the same id. So a
+guess counts for a change only if the caller holds that task. And a task in a queue on which the caller has no
+permission never counts: it must neither hide the caller's task nor appear in an error.
 """
 
 from collections import defaultdict
@@ -18,14 +17,16 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
+from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers.named_ids import queues_in
+from raftq_cluster.core.permissions import ALL, Grants, allows
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.shards.link import Link
+from raftq_cluster.shards.owners import Owners
 from raftq_cluster.shards.scatter_gather import gather_responses
-from raftq_cluster.shards.shard_file import ShardFile
 
 MAX_SEEN: Final = 100_000  # tasks in the cache; when it is full, the older half is dropped
 # Outcomes with tasks in the first field.
@@ -39,104 +40,123 @@ class Located(NamedTuple):
     undecided: set[str]  # the ids that were not found while a shard was unavailable
 
 
+def holder_of(claimant: str) -> str:
+    """Return the claimant under whose name an operation changes tasks; see ``op.Modify``."""
+    return claimant.partition(" ")[0] or op.ANONYMOUS
+
+
+def grants_of(operation: Any) -> Grants | None:
+    """Return the permissions of an operation's caller, or None if they cover its tasks in all queues."""
+    return operation.grants if isinstance(operation, op.Restricted) else None
+
+
 class Locator:
     """Finds tasks. ``own`` is the service of this node's shard, and ``shard`` returns a service or link by name."""
 
     def __init__(
-        self, own: Service, file: ShardFile, shard: Callable[[str], Service | Link]
+        self, own: Service, owners: Owners, shard: Callable[[str], Service | Link]
     ) -> None:
-        self.seen: dict[str, str] = {}  # id of a task -> the other shard where it was seen last
-        self.file = file
+        self.seen: dict[
+            str, tuple[str, str]
+        ] = {}  # id of a task in another shard -> its queue and claimant
+        self.owners = owners
         self._own, self._shard = own, shard
 
-    def shard_to_change(self, id_: str) -> str:
+    def shard_to_change(self, id_: str, holder: str, grants: Grants | None) -> str:
         """Return the shard of a task that is to be changed, or "" if all shards must be queried."""
-        if ":" in id_ and (queue := _queue_in(id_)):  # the first test saves a call
-            return self.file.sole_owner(queue)
-        # ``task_claims`` is how often this shard's task was claimed, or None if there is no such task.
-        return self.seen.get(id_) or (self.file.own if self._own.task_claims(id_) else "")
+        if ":" in id_ and (queue := next(queues_in(id_), "")):  # the first test saves a call
+            return self.owners.of(queue)
+        for guess in (self._own.find_task(id_), self.seen.get(id_)):
+            if (
+                guess
+                and holder in (guess[1], "")
+                and (grants is None or allows(grants, ALL, guess[0]))
+            ):
+                return self.owners.of(guess[0])
+        return ""
 
-    def shard_to_read(self, id_: str) -> str:
+    def shard_to_read(self, id_: str, grants: Grants | None) -> str:
         """Return the shard of a task that is only read or waited for, or "" if all shards must be queried."""
-        if queue := _queue_in(id_):
-            return self.file.sole_owner(queue)
-        exists_here = self._own.task_claims(id_) is not None
-        return self.seen.get(id_) or (self.file.own if exists_here else "")
+        return self.shard_to_change(id_, "", grants)
 
     def remember(self, shard: str, outcomes: Sequence[Any]) -> None:
         """Update the cache with the tasks in outcomes from ``shard``."""
-        if shard == self.file.own and not self.seen:
+        if shard == self.owners.own and not self.seen:
             return
-        ids = [row.id for outcome in outcomes if type(outcome) in _WITH_TASKS for row in outcome[0]]
-        if shard == self.file.own:
-            for id_ in self.seen.keys() & ids:  # another shard has used the same id
-                del self.seen[id_]
+        rows = [row for outcome in outcomes if type(outcome) in _WITH_TASKS for row in outcome[0]]
+        if shard == self.owners.own:
+            for row in rows:  # another shard may have used the same id
+                self.seen.pop(row.id, None)
         else:
-            self.seen.update(dict.fromkeys(ids, shard))
+            self.seen.update({row.id: (row.queue, row.claimant) for row in rows})
             if len(self.seen) > MAX_SEEN:
                 self.seen = dict(islice(self.seen.items(), MAX_SEEN // 2, None))
 
-    async def locate(self, to_change: Collection[str], awaited: Collection[str] = ()) -> Located:
+    async def locate(
+        self,
+        to_change: Collection[str],
+        awaited: Collection[str],
+        holder: str,
+        grants: Grants | None,
+    ) -> Located:
         """Find the tasks that an operation changes, and those that it makes other tasks wait for (``after``).
 
         Raises:
             Refusal: two shards have the same id, or a shard that is needed is unavailable.
         """
-        guesses = {id_: self.shard_to_read(id_) for id_ in awaited}
-        guesses |= {id_: self.shard_to_change(id_) for id_ in to_change}
+        guesses = {id_: self.shard_to_read(id_, grants) for id_ in awaited}
+        guesses |= {id_: self.shard_to_change(id_, holder, grants) for id_ in to_change}
         task_shards = {id_: shard for id_, shard in guesses.items() if shard}
         sought = tuple(id_ for id_ in guesses if id_ not in task_shards)
         if not sought:
             return Located(task_shards, set())
         # An awaited task that is overlooked counts as ended, and its dependent would start early.
         is_lax = not awaited
-        found, all_responded = await self._query_all_shards(sought, stale=is_lax, is_partial=is_lax)
+        found, all_responded = await self._query_all_shards(
+            sought, grants, stale=is_lax, is_partial=is_lax
+        )
         missing = tuple(id_ for id_ in sought if id_ not in found)
         if missing and all_responded and is_lax:
             # A stale state can lack a new task, whose worker would consider it lost. So read the current state,
             # unless a shard has no leader: waiting for one would hold up the renewal of the other tasks.
-            all_responded = all(self._shard(name).status().leader for name in self.file.shards)
+            all_responded = all(
+                self._shard(name).status().leader for name in self.owners.file.shards
+            )
             if all_responded:
                 new, all_responded = await self._query_all_shards(
-                    missing, stale=False, is_partial=True
+                    missing, grants, stale=False, is_partial=True
                 )
                 found |= new
-        for id_, shards in found.items():
-            task_shards[id_] = self._choose(id_, shards, will_change=id_ in to_change)
+        task_shards |= {id_: _choose(id_, claimants, holder) for id_, claimants in found.items()}
         return Located(task_shards, set() if all_responded else set(sought).difference(found))
 
     async def _query_all_shards(
-        self, ids: tuple[str, ...], *, stale: bool, is_partial: bool
-    ) -> tuple[dict[str, list[str]], bool]:
-        """Return the shards that have each id, and whether all shards have responded.
+        self, ids: tuple[str, ...], grants: Grants | None, *, stale: bool, is_partial: bool
+    ) -> tuple[dict[str, dict[str, str]], bool]:
+        """Return the claimant of each id in each shard that has it, and whether all shards have responded.
 
         With ``is_partial``, shards that are unavailable are skipped. Otherwise their refusal is raised.
         """
         query = queries.Tasks("", "", ids, len(ids), omit_values=True)
-        reads = {name: self._shard(name).read(query, stale=stale) for name in self.file.shards}
+        reads = {
+            name: self._shard(name).read(query, stale=stale) for name in self.owners.file.shards
+        }
         responses = await gather_responses(reads, is_partial=is_partial)
-        found = defaultdict[str, list[str]](list)
+        found = defaultdict[str, dict[str, str]](dict)
         for shard, response in responses.items():
-            for id_, *_ in response.value:
-                found[id_].append(shard)
+            for row in response.value:
+                # A node that lags can still have a task whose prefix has moved.
+                if self.owners.of(row.queue) == shard and (
+                    grants is None or allows(grants, ALL, row.queue)
+                ):
+                    found[row.id][shard] = row.claimant
         return found, len(responses) == len(reads)
 
-    def _choose(self, id_: str, shards: Sequence[str], *, will_change: bool) -> str:
-        """Return which of the shards that have a task with this id is meant, or refuse the request."""
-        if len(shards) == 1:
-            return shards[0]
-        # While a queue moves, a job with a key can be in both of its shards through no fault of the client. So guess
-        # as in steps 2 and 3: the shard where it was seen last, or else this one.
-        if _queue_in(id_):
-            was_claimed_here = bool(self._own.task_claims(id_))
-            own_counts = was_claimed_here or not will_change
-            guess = self.seen.get(id_) or (self.file.own if own_counts else "")
-            if guess in shards:
-                return guess
-        why = f"the shards {shards[0]} and {shards[1]} both have a task {id_}"
-        raise Refusal("invalid", f"{why}: choose ids that are unique in all shards")
 
-
-def _queue_in(id_: str) -> str:
-    """Return the queue that an id contains, or "": ``/shop/send_mail`` for ``/shop/send_mail:welcome-7``."""
-    return next(queues_in(id_), "")
+def _choose(id_: str, claimants: dict[str, str], holder: str) -> str:
+    """Return which of the shards that have a task with this id is meant, or refuse the request."""
+    shards = [shard for shard in claimants if claimants[shard] == holder] or list(claimants)
+    if len(shards) == 1:
+        return shards[0]
+    why = f"the shards {shards[0]} and {shards[1]} both have a task {id_}"
+    raise Refusal("invalid", f"{why}: choose ids that are unique in all shards")

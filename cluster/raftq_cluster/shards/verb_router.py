@@ -1,8 +1,7 @@
 """Run a read-only verb, such as "tasks" or a dry run of "modify", in the shards that can have the data.
 
 Each of these shards runs the whole verb itself, because only it knows its events and workers.
-It applies the permissions of the client's token. A moving queue has two shards: ``ShardFile.owners`` gives its new
-shard and then its old one (see ``prefix_moves``).
+It applies the permissions of the client's token.
 
 To make a new verb work across shards, list it in ``wire.FORWARDED_VERBS``. Add a case to ``VerbRouter._shards_for``
 unless all shards are to be asked. Then list it in ``_SINGLE_ITEM_VERBS``, or give it a rule in
@@ -12,14 +11,20 @@ unless all shards are to be asked. Then list it in ``_SINGLE_ITEM_VERBS``, or gi
 from collections.abc import Awaitable, Collection, Mapping
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from raftq.wire.events import HistoryReply
 from raftq.wire.formats import Format
 from raftq_cluster.auth.tokens import Principal
-from raftq_cluster.backends.api import FIRST_PAGE
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.permissions import Grants
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.events.view import EVENTS_GONE
+from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.verbs import OperationVerb, Result, Verb, call
 from raftq_cluster.shards.merging import merge_replies
+from raftq_cluster.shards.owners import IN_TRANSIT
 from raftq_cluster.shards.placement import find_shard
 from raftq_cluster.shards.router import Router
 from raftq_cluster.shards.scatter_gather import gather_responses, has_all
@@ -40,15 +45,61 @@ class VerbRouter:
 
     async def ask(self, client: ServiceApi, verb: Verb, document: Any, fmt: Format) -> Result:
         """Run a query verb or a dry run for a client of this node. Raises as ``verbs.call``."""
+        # The other verbs are about this node's shard, for example about its members.
+        if verb.name not in FORWARDED_VERBS:
+            return await verb.run(client, document, fmt)  # type: ignore[union-attr] # only "modify" has dry runs
+        if verb.name == "events" and document.prefix and not document.id:
+            return await self._events_of_prefix(client, verb, document, fmt)
+        owners = self._router.owners
+        version = owners.version
+        try:
+            result = await self._ask_shards(client, verb, document, fmt)
+        except Refusal as refusal:
+            if refusal.code in ("task_not_found", "dependency") and not owners.is_unchanged_since(
+                version
+            ):
+                raise refusal_of(IN_TRANSIT) from None
+            raise
+        if _can_miss_moved_data(verb.name, document) and not owners.is_unchanged_since(version):
+            raise refusal_of(IN_TRANSIT)
+        return result
+
+    async def _events_of_prefix(
+        self, client: ServiceApi, verb: Verb, document: Any, fmt: Format
+    ) -> Result:
+        """Read events. A cursor is a position in one shard's log, so it ends with the number of the prefix's moves."""
+        row = self._router.owners.latest.get(prefix_of(document.prefix[0]))
+        suffix = f"-{row.epoch // 2}" if row is not None and row.epoch > 1 else ""
+        position = "-".join(document.after.split("-")[:2])
+        if position not in ("", "0") and document.after != position + suffix:
+            raise Refusal(
+                EVENTS_GONE,
+                "the prefix has moved to another shard: read the current tasks, and start again",
+            )
+        reply: Any
+        index, reply = await self._ask_shards(client, verb, replace(document, after=position), fmt)
+        events = (
+            [replace(event, cursor=event.cursor + suffix) for event in reply.events]
+            if suffix
+            else reply.events
+        )
+        return index, replace(reply, events=events, cursor=reply.cursor + suffix)
+
+    async def _ask_shards(
+        self, client: ServiceApi, verb: Verb, document: Any, fmt: Format
+    ) -> Result:
+        permissions = client.principal if isinstance(client, AuthorizedService) else None
+        grants = None if permissions is None else permissions.grants
         shards: Collection[str]
         if isinstance(verb, OperationVerb):  # a dry run goes where the operation would go
             operation = verb.build(client, document, fmt)
-            shards = [await find_shard(self._router.locator, operation) or self._router.file.own]
-        elif verb.name in FORWARDED_VERBS:
-            shards = self._shards_for(verb.name, document)
-        else:  # it is about this node's shard, for example about its members
-            return await verb.run(client, document, fmt)
-        permissions = client.principal if isinstance(client, AuthorizedService) else None
+            if type(client) is not AuthorizedService:  # a policy agent may grant more
+                grants = None
+            shards = [
+                await find_shard(self._router.locator, operation, grants) or self._router.file.own
+            ]
+        else:
+            shards = self._shards_for(verb.name, document, grants)
         requests = {
             shard: self._call_shard(shard, permissions, verb, document, fmt) for shard in shards
         }
@@ -58,45 +109,35 @@ class VerbRouter:
             return await _first_found(requests)
         return await self._merged(verb.name, document, requests)
 
-    def _shards_for(self, verb: str, document: Any) -> Collection[str]:
+    def _shards_for(self, verb: str, document: Any, grants: Grants | None) -> Collection[str]:
         """Return the shards that can have the data for a request."""
-        file, locator = self._router.file, self._router.locator
-        shards: Collection[str]
+        owners, locator = self._router.owners, self._router.locator
         match verb:
-            case "docs":  # docs stay in the old shard during a move
-                shards = [file.old_owner(document.namespace)]
-            case "tasks" if document.queue and document.cursor not in ("", FIRST_PAGE):
-                # While a queue moves, only the first page includes the tasks that are left in the old shard.
-                new_shard, *_ = file.owners(document.queue)
-                shards = [new_shard]
+            case "docs":
+                shard = owners.of(document.namespace)
             case "tasks" | "failure" | "series" if document.queue:
-                shards = file.owners(document.queue)
+                shard = owners.of(document.queue)
             case "tasks" if document.after:  # those that wait for the task with this id
-                shards = self._shards_of_task(document.after)
+                shard = locator.shard_to_read(document.after, grants)
             case "task" | "reason" | "history":
-                shards = self._shards_of_task(document.id)
+                shard = locator.shard_to_read(document.id, grants)
             case "events":
                 # A cursor belongs to one shard, so ask only the first shard that an id or a prefix leads to.
-                named = [locator.shard_to_read(id_) for id_ in document.id]
-                named += [file.owners(prefix)[0] for prefix in document.prefix]
-                shards = [next(filter(None, named), file.own)]
+                named = [locator.shard_to_read(id_, grants) for id_ in document.id]
+                shard = next(filter(None, [*named, *map(owners.of, document.prefix)]), owners.own)
             case "search_history" | "history_stats" | "delete_history":
-                shards = file.shards  # records stay where they were written when their prefix moves
+                shard = ""  # records stay where they were written when their prefix moves
             case _:  # all shards, unless the request selects names
-                shards = file.matching(
+                return owners.matching(
                     getattr(document, "exact", ()), getattr(document, "prefix", ())
                 )
-        return shards
-
-    def _shards_of_task(self, id_: str) -> Collection[str]:
-        shard = self._router.locator.shard_to_read(id_)
-        return [shard] if shard else self._router.file.shards
+        return [shard] if shard else owners.file.shards
 
     async def _call_shard(
         self, shard: str, permissions: Principal | None, verb: Verb, document: Any, fmt: Format
     ) -> Result:
         if shard != self._router.file.own:
-            return await self._router.links[shard].call(permissions, verb, document, fmt)
+            return await self._router.link(shard).call(permissions, verb, document, fmt)
         return await call(self._server.service_for(permissions), verb, document, fmt)
 
     async def _merged(
@@ -119,6 +160,14 @@ class VerbRouter:
         indexes, replies = zip(*responses.values(), strict=True)
         # Each shard has its own log, so no log index fits the merged reply. It gets that of the first shard.
         return indexes[0], merge_replies(verb, document, replies)
+
+
+def _can_miss_moved_data(verb: str, document: Any) -> bool:
+    """Return whether a verb lists stored data and must be complete. A former owner refuses to read a named queue."""
+    is_listing = verb in {"queues", "namespaces", "failures", "settings"} or (
+        verb == "tasks" and not document.queue
+    )
+    return is_listing and document.consistency != "stale"
 
 
 async def _first_found(requests: Mapping[str, Awaitable[Result]]) -> Result:

@@ -50,7 +50,7 @@ class CrossShardWait:
     def __init__(self, router: Router, claim: Claim, wait_ms: int, sink: Sink, tenant: str) -> None:
         self._router, self._wait_ms, self._tenant = router, wait_ms, tenant
         self._sink, self._is_cancelled = sink, False
-        self._claims = claims_by_shard(claim, router.file)
+        self._claims = claims_by_shard(claim, router.owners)
         self._watches: dict[str, Callable[..., None]] = {}  # their cancel functions, by shard
         self._woken: set[str] = set()  # shards whose wake-up this claim holds
         self._failing: set[str] = set()  # shards that were unavailable; a timer retries each

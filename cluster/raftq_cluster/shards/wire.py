@@ -16,7 +16,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core import queries
 from raftq_cluster.core.dialect_operations import SETTLE, Settle
-from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.stored_outcomes import OUTCOMES, REFUSED
 from raftq_cluster.core.tables.stored_outcomes import unpack_outcome as unpack_stored_outcome
 from raftq_cluster.service.refusals import Refusal, refusal_of
@@ -37,24 +37,30 @@ CANCEL: Final = "end"
 # was woken but will not take the task (see ``waiting_claims``). Body: a segment with that claim. There is no response.
 WAKE: Final = "wake"
 # Report the ``ShardStatus``. Body: None. The link sends this periodically, so it is also a heartbeat.
+# The server also sends it unsolicited, as the body, when a move has entered another phase (see ``owners``).
 STATUS: Final = "status"
+# Export the shard. Body: (the names of all shards in the file,). The server sends each ``CHUNK`` when it is asked.
+EXPORT: Final = "export"
 
 # The kinds of frames that a server sends, with their bodies.
 
 DONE: Final = "done"  # for SUBMIT: (log index, outcomes)
 PART: Final = "part"  # like DONE, with the first outcomes, if one frame is too small for all
-RESPONSE: Final = "response"  # for READ, CALL or STATUS: (log index, the rows, reply or status)
-# Refuses READ or CALL: (log index, the refusal as an outcome, the name of the request's field that is wrong or "").
+RESPONSE: Final = (
+    "response"  # for READ, CALL, STATUS or EXPORT: (log index, the rows, reply or status)
+)
+# Refuses READ, CALL or EXPORT: (log index, the refusal as an outcome, the name of the request's field that is wrong or "").
 REFUSAL: Final = "refusal"
+CHUNK: Final = "chunk"  # for EXPORT: bytes. From the link, without a body: send the next ones.
 LEAVING: Final = "leaving"  # unsolicited: this node is stopping, so use another one
 
 # The number of each class of outcomes. ``OUTCOMES`` lacks ``NotDone``, because the state machine never returns that.
 _NUMBERS: Final = {out.NotDone: 0} | {type_: number for number, (type_, _) in OUTCOMES.items()}
-# The classes of the operations that clients can submit, by kind.
+# The classes of the operations that other shards can submit, by kind.
 _OPERATIONS: Final[Mapping[int, Any]] = {
     op.CLAIM: op.Claim, op.MODIFY: op.Modify, op.RENEW: op.Renew, SETTLE: Settle, op.CONFIGURE: op.Configure,
     op.CHANGE_SETTINGS: op.ChangeSettings, op.FORGET: op.Forget, op.TRANSACT: op.Transact,
-    op.CLAIM_DOCS: op.ClaimDocs, op.RESTRICTED: op.Restricted, op.WITHDRAW: op.Withdraw,
+    op.CLAIM_DOCS: op.ClaimDocs, op.RESTRICTED: op.Restricted, op.WITHDRAW: op.Withdraw, op.MOVE_PREFIX: op.MovePrefix,
 }  # fmt: skip
 # The queries that another shard may send, with the class of their rows.
 ROWS: Final[Mapping[type, Any]] = {
@@ -62,9 +68,8 @@ ROWS: Final[Mapping[type, Any]] = {
     queries.Queues: out.QueueStats,
     queries.Docs: out.DocRow,
     queries.Namespaces: out.NamespaceStats,
-    queries.AllSettings: SettingsRow,
 }
-QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in ROWS}
+QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in (*ROWS, queries.Time)}
 # The verbs that another shard may forward. None changes the membership; "modify" is for dry runs.
 FORWARDED_VERBS: Final = {
     "task", "reason", "history", "failure", "tasks", "queues", "namespaces", "docs", "settings", "failures", "problems",
@@ -79,6 +84,8 @@ class ShardStatus(NamedTuple):
     leader: str = ""  # id of the node; "" if there is none
     leader_address: str = ""  # where other nodes reach the leader
     members: tuple[str, ...] = ()  # addresses
+    banned: tuple[str, ...] = ()  # node ids
+    prefixes: tuple[PrefixRow, ...] = ()
 
 
 def unpack_operations(segment: bytes) -> list[Any]:

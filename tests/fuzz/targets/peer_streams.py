@@ -22,8 +22,9 @@ from raftq_cluster.backends.raft.transport.handshake import (
     HelloRefused,
     pack,
 )
-from raftq_cluster.backends.raft.transport.inbound import InboundConnection, ShardAcceptor
+from raftq_cluster.backends.raft.transport.inbound import InboundConnection
 from raftq_cluster.backends.raft.transport.outbound import HelloReplyCheck, OutboundConnection
+from raftq_cluster.backends.raft.transport.shard_gate import ShardGate
 from raftq_cluster.backends.raft.transport.trust import Trust
 from tests.fuzz.source import Source
 from tests.support.in_process.text_transport import FakeTransport
@@ -45,7 +46,7 @@ class Host:
         self.callbacks: Any = self
         self.frames: list[bytes] = []
         self.error_log: list[str] = []
-        self.shards: ShardAcceptor | None = None
+        self.shards: ShardGate | None = None
         self.identified_as = ""
         self.has_left = False
 

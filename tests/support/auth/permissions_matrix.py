@@ -114,6 +114,7 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "transfer": (requires({}, "admin", "*"),),
     "upgrade_cluster": (requires({}, "admin", "*"),),
     "ban_member": (requires({"id": "n9"}, "admin", "*"),),
+    "move_prefix": (requires({"prefix": "a", "shard": "none"}, "admin", "*"),),
     "verify": (requires({}, "admin", "*"),),
 }
 

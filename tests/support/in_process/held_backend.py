@@ -34,6 +34,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import NotDone, Outcome, TaskRow
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.usage import Growth
 
 START_MS = 1_700_000_000_000
@@ -124,8 +125,11 @@ class HeldBackend:
     async def load_values(self, rows: Sequence[TaskRow]) -> list[TaskRow | None]:
         return await self._memory.load_values(rows)
 
-    def task_claims(self, id_: str) -> int | None:
-        return self._memory.task_claims(id_)
+    def prefixes(self) -> tuple[PrefixRow, ...]:
+        return self._memory.prefixes()
+
+    def find_task(self, id_: str) -> tuple[str, str] | None:
+        return self._memory.find_task(id_)
 
     def next_due_ms(self) -> int | None:
         return self._memory.next_due_ms()
@@ -160,8 +164,8 @@ class HeldBackend:
             raise self.read_failure
         return await self._memory.verify(entry)
 
-    def export(self, *, stale: bool = False) -> AsyncIterator[Sequence[Record]]:
-        return self._memory.export(stale=stale)
+    def export(self, *, stale: bool = False, prefix: str = "") -> AsyncIterator[Sequence[Record]]:
+        return self._memory.export(stale=stale, prefix=prefix)
 
     async def import_state(self, incoming: ImportSource) -> None:
         await self._memory.import_state(incoming)

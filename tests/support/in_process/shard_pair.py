@@ -18,6 +18,7 @@ from raftq import AsyncClient
 from raftq.errors import error_of
 from raftq.transport.api import CallResult
 from raftq.wire.formats import decode, encode
+from raftq.wire.membership import MovePrefixReply, MovePrefixRequest
 from raftq_cluster.backends.api import Backend
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
@@ -27,6 +28,7 @@ from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.verbs import VERBS, call
+from raftq_cluster.shards.mover import Mover
 from raftq_cluster.shards.router import Router
 from raftq_cluster.shards.server import ShardServer
 from raftq_cluster.shards.shard_file import ShardFile
@@ -61,6 +63,7 @@ class Node(NamedTuple):
     own: Service
     server: ShardServer
     router: Router
+    mover: Mover
 
 
 class JoinedShards:
@@ -78,9 +81,9 @@ class JoinedShards:
         """Return a service that knows no other shards."""
         return self.nodes[name].own
 
-    def tell(self, name: str, was: str = "", **prefixes: str) -> None:
-        """Give the node of a shard another file. ``was`` says where prefixes of the last shard were before."""
-        text = file_text({"main": "", **prefixes}) + (f"was = {{ {was} }}\n" if was else "")
+    def tell(self, name: str, **prefixes: str) -> None:
+        """Give the node of a shard another file."""
+        text = file_text({"main": "", **prefixes})
         (self._folder / f"{name}.toml").write_text(text)
         self.nodes[name].router.file.refresh(always=True)
 
@@ -150,14 +153,17 @@ async def _joined(
         shards = JoinedShards(folder)
         for name, own in services.items():
             router = Router(own, shard_file(folder, name, file_text(prefixes)), shards.connect)
-            server = ShardServer(own, router.file)
-            shards.nodes[name] = Node(ShardedService(own, router, server), own, server, router)
+            server, mover = ShardServer(own, router.owners), Mover(own, router)
+            shards.nodes[name] = Node(
+                ShardedService(own, router, server, mover), own, server, router, mover
+            )
         try:
             await shards.until_joined()
             yield shards
         finally:
             shards.away |= shards.nodes.keys()  # nobody reconnects to a node that stops later
             for node in shards.nodes.values():
+                await node.mover.stop()
                 await node.router.stop()
             for node in shards.nodes.values():
                 node.server.stop()
@@ -190,6 +196,20 @@ async def do(service: Service, operation: Operation) -> Any:
     """Submit an operation, and return its outcome."""
     _, (outcome,) = await service.run([operation])
     return outcome
+
+
+async def moved(shards: JoinedShards, prefix: str, shard: str) -> MovePrefixReply:
+    """Move a prefix, and wait until each shard knows that the move has ended."""
+    request = MovePrefixRequest(prefix=prefix, shard=shard)
+    await shards["main"].move_prefix(request)
+    request.action = "status"
+    async with asyncio.timeout(60):
+        while True:
+            replies = [
+                (await node.service.move_prefix(request))[1] for node in shards.nodes.values()
+            ]
+            if all(reply.state == "settled" for reply in replies):
+                return replies[0]
 
 
 async def put(service: Service, *tasks: tuple[str, str]) -> Any:

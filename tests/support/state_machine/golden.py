@@ -134,6 +134,9 @@ def _later_operations() -> dict[str, Any]:
         "import ends": op.Import(op.IMPORT, state_import.END, EXPORT_ID, 1),
         "import is abandoned": op.Import(op.IMPORT, state_import.ABANDON, ""),
         "withdraw": op.Withdraw(op.WITHDRAW, "k1"),
+        "move a prefix": op.MovePrefix(
+            op.MOVE_PREFIX, "begin", "é", 1, "main", "mail", START_MS, 2**48
+        ),
     }
 
 

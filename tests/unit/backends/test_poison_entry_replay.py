@@ -48,7 +48,7 @@ def test_replay_gives_the_claims_of_a_split_entry_the_same_tasks(monkeypatch):
     _, machine = replay(2, *log)
 
     def claimed(state):
-        return {id_ for id_ in state.tasks if state.task_claims(id_)}
+        return {id_ for id_, task in state.tasks.items() if task.work.claims}
 
     assert len(claimed(machine)) == 2
     assert claimed(machine) == claimed(healthy)

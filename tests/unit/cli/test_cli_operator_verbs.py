@@ -10,12 +10,13 @@ from tests.support.client.raftq_command import NOW_MS, cluster, invoke, queue, t
 from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli.verbs import check as check_verb
+from raftq.cli.verbs import move_prefix, verify
 from raftq.cli.verbs import top as top_verb
-from raftq.cli.verbs import verify
 from raftq.cli.verbs.tail import KINDS
-from raftq.errors import ConnectionLost, CursorExpired
+from raftq.errors import ConnectionLost, CursorExpired, Unavailable
 from raftq.wire.diagnosis import Problem, Worker
 from raftq.wire.events import Event, EventsReply, HistoryReply, Kind, Percentiles, QueueDurations
+from raftq.wire.membership import MovePrefixReply
 from raftq.wire.queue_settings import Settings
 from raftq.wire.verification import MemberDigest, VerifyReply
 
@@ -166,6 +167,26 @@ def test_cluster_verify_polls_until_no_node_is_pending():
     assert [call[1] for call in client.calls] == [(), (42,), (42,)]
     assert ran.code == 0
     assert ran.out.splitlines()[1].split() == ["n1", "same", "ab"]
+
+
+@pytest.mark.parametrize("verb", ["verify", "wait", "transfer"])
+def test_cluster_command_names_the_shard_that_it_covers(verb):
+    status, result = cluster(shard="mail"), digests(n1="same")
+    status.members, result.shard = status.members[:1], "mail"
+    client = RecordingClient(cluster=status, transfer=status, verify=result)
+    assert "shard mail only: " in invoke(client, "cluster", verb).err
+
+
+@pytest.mark.parametrize(("owner", "failure", "code"), [("mail", "", 0), ("main", "it is full", 1)])
+def test_cluster_move_shows_progress_and_outlasts_a_failover(monkeypatch, owner, failure, code):
+    monkeypatch.setattr(move_prefix, "POLL_S", 0)
+    copying = MovePrefixReply(owner="main", state="copying", tasks=7, failure="")
+    settled = MovePrefixReply(owner=owner, state="settled", tasks=9, failure=failure)
+    move = Mock(side_effect=[copying, copying, Unavailable("no leader"), settled])
+    ran = invoke(RecordingClient(move_prefix=move), "cluster", "move", "/news", "mail")
+    assert [call.args[2] for call in move.call_args_list] == ["start", "status", "status", "status"]
+    assert (ran.code, ran.err.count("copying: 7 tasks"), "no leader" in ran.err) == (code, 1, True)
+    assert f"the shard {owner} owns news{failure and ': ' + failure}" in ran.err
 
 
 def test_cluster_verify_times_out(monkeypatch):

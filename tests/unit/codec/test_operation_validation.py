@@ -90,6 +90,7 @@ GOOD = [
     op.Restricted(op.RESTRICTED, "", b"", (("/a", 1),), claim_docs(held("k"))),
     op.WhenFull(op.WHEN_FULL, "", b"", ("max_stored_bytes", 7), transact()),
     op.Verify(),
+    op.MovePrefix(op.MOVE_PREFIX, "fence", "a", 1, "main", "mail"),
 ]  # fmt: skip
 
 

@@ -297,10 +297,10 @@ def test_answer_without_entry_serves_empty_claim_with_new_key() -> None:
     assert table.machine.outcomes_without_entry([keyed], table.now_ms) == [Claimed(())]
 
 
-def test_task_claims_returns_claim_count() -> None:
+def test_find_task_returns_queue_and_claimant() -> None:
     table = TaskTable()
     row = table.insert("/a")
-    assert table.machine.task_claims(row.id) == 0
+    assert table.machine.find_task(row.id) == (row.queue, "")
     table.claim("/a")
-    assert table.machine.task_claims(row.id) == 1
-    assert table.machine.task_claims("unknown") is None
+    assert table.machine.find_task(row.id) == (row.queue, "w1")
+    assert table.machine.find_task("unknown") is None

@@ -11,6 +11,7 @@ from raftq_cluster.backends.raft.transport.api import PeerRequestError
 pytestmark = pytest.mark.asyncio
 
 SECRET = b"of the shards"
+NOBODY = frozenset().__contains__  # is banned
 
 
 class Echo(asyncio.Protocol):
@@ -19,6 +20,10 @@ class Echo(asyncio.Protocol):
     def __init__(self, *, says: bytes = b"") -> None:
         self.says = says
         self.heard: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self.lost = asyncio.Event()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.lost.set()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
@@ -38,7 +43,7 @@ async def test_connect_to_shard_succeeds_with_shard_secret(has_tls, tmp_path):
     one = await Node("n1", tls).start()
     other = await Node("n1", tls, secret=lambda: b"another cluster's").start()
     for node in (one, other):
-        node.network.open_to_shards(lambda: SECRET, Echo)
+        node.network.open_to_shards(lambda: SECRET, Echo, NOBODY)
     caller = Echo(says=b"a request")
     await one.network.connect_to_shard(other.network.address, caller)
     assert await caller.heard == b"a request"
@@ -50,8 +55,8 @@ async def test_connect_to_shard_succeeds_with_shard_secret(has_tls, tmp_path):
 @pytest.mark.parametrize("secret", [b"a wrong one", b""])
 async def test_connect_to_shard_rejects_member_without_shard_secret(secret):
     one, other = await Node("n1").start(), await Node("n2").start()  # of one cluster
-    one.network.open_to_shards(lambda: secret, Echo)
-    other.network.open_to_shards(lambda: SECRET, Echo)
+    one.network.open_to_shards(lambda: secret, Echo, NOBODY)
+    other.network.open_to_shards(lambda: SECRET, Echo, NOBODY)
     with pytest.raises(PeerRequestError):
         await one.network.connect_to_shard(other.network.address, Echo())
     for node in (one, other):
@@ -60,7 +65,7 @@ async def test_connect_to_shard_rejects_member_without_shard_secret(secret):
 
 async def test_connect_to_shard_raises_tls_requirement_without_logging(caplog):
     node = await Node("n1").start()
-    node.network.open_to_shards(lambda: SECRET, Echo)
+    node.network.open_to_shards(lambda: SECRET, Echo, NOBODY)
     with pytest.raises(PeerRequestError, match="another machine"):
         await node.network.connect_to_shard("192.0.2.1:7678", Echo())
     assert not caplog.messages
@@ -69,7 +74,7 @@ async def test_connect_to_shard_raises_tls_requirement_without_logging(caplog):
 
 async def test_connect_to_shard_is_rejected_by_unsharded_node():
     one, other = await Node("n1").start(), await Node("n2").start()
-    one.network.open_to_shards(lambda: SECRET, Echo)
+    one.network.open_to_shards(lambda: SECRET, Echo, NOBODY)
     with pytest.raises(PeerRequestError):
         await one.network.connect_to_shard(other.network.address, Echo())
     for node in (one, other):
@@ -78,8 +83,43 @@ async def test_connect_to_shard_is_rejected_by_unsharded_node():
 
 async def test_shard_secret_does_not_allow_join():
     one, other = await Node("n1", secret=lambda: SECRET).start(), await Node("n2").start()
-    other.network.open_to_shards(lambda: SECRET, Echo)
+    other.network.open_to_shards(lambda: SECRET, Echo, NOBODY)
     with pytest.raises(PeerRequestError):
         await one.network.ask(other.network.address, b"let me join", timeout_s=60)
     for node in (one, other):
+        await node.network.stop()
+
+
+@pytest.mark.parametrize("side", ["n1", "n2"])
+@pytest.mark.parametrize("change", ["ban", "secret", "authority"])
+async def test_open_shard_connection_ends_with_its_credentials(side, change, tmp_path, monkeypatch):
+    monkeypatch.setattr("raftq_cluster.backends.raft.transport.shard_gate.RECHECK_S", 0.001)
+    authority = Authority(tmp_path)
+    nodes = {name: await Node(name, authority.certify(name)).start() for name in ("n1", "n2")}
+    secrets, banned = dict.fromkeys(nodes, SECRET), {name: set() for name in nodes}
+    for name, node in nodes.items():
+        node.network.open_to_shards(
+            lambda name=name: secrets[name], Echo, banned[name].__contains__
+        )
+    caller = Echo(says=b"a request")
+    await nodes["n1"].network.connect_to_shard(nodes["n2"].network.address, caller)
+    await caller.heard
+    if change == "ban":
+        banned[side].update(nodes.keys() - {side})
+    elif change == "secret":
+        secrets[side] = b"a new one"
+    else:
+        (tmp_path / "new").mkdir()
+        for new, old in zip(
+            Authority(tmp_path / "new").certify(side), nodes[side].network._tls_files, strict=True
+        ):
+            new.replace(old)
+    async with asyncio.timeout(60):
+        await caller.lost.wait()
+    if change != "authority":
+        with pytest.raises(
+            PeerRequestError, match="banned" if change == "ban" else "another secret"
+        ):
+            await nodes["n1"].network.connect_to_shard(nodes["n2"].network.address, Echo())
+    for node in nodes.values():
         await node.network.stop()

@@ -62,16 +62,6 @@ async def test_tasks_by_id_fails_rather_than_omit_task_of_unavailable_shard():
             await shards["main"].read(by_id("a", "b"))
 
 
-async def test_queues_query_lists_migrating_queue_once():
-    async with joined_shards(mail="mail") as shards:
-        await put(shards["main"], ("/sms", "old"))
-        for name in ("main", "mail"):
-            shards.tell(name, mail="mail, sms", was="sms = 'main'")
-        await put(shards["main"], ("/sms", "new"))
-        (row,) = (await shards["main"].read(queries.Queues((), (), 10))).value
-        assert (row.name, row.tasks, row.ready) == ("/sms", 2, 2)
-
-
 async def test_query_too_large_to_forward_is_not_retryable(monkeypatch):
     async with joined_shards(mail="mail") as shards:
         monkeypatch.setattr("raftq_cluster.shards.connection.MAX_FRAME_BYTES", 1_000)

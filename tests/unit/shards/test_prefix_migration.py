@@ -1,7 +1,7 @@
-"""A prefix that moves to another shard online: nothing is lost, duplicated or unreachable."""
+"""A prefix that moves to another shard online: nothing is lost, duplicated, reordered or omitted from a response."""
 
 import asyncio
-from types import SimpleNamespace
+from contextlib import asynccontextmanager
 
 import pytest
 from tests.support.in_process.node import until
@@ -12,213 +12,215 @@ from tests.support.in_process.shard_pair import (
     do,
     ids_in,
     joined_shards,
+    moved,
     put,
 )
-from tests.support.state_machine.task_table import change, claim, configure, modify, settle, target
+from tests.support.state_machine.task_table import claim, configure, modify, renew, target
 
-from raftq import Insert
-from raftq.jobs.workflows.children import enqueue_children
-from raftq.wire.diagnosis import FailureRequest
-from raftq.wire.docs import DocsRequest
+import raftq
 from raftq.wire.documents import TasksRequest
-from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.outcomes import Claimed, DocsClaimed, Modified, Settled
-from raftq_cluster.core.queries import AllSettings
+from raftq_cluster.core.outcomes import Claimed, Modified, NotDone
+from raftq_cluster.core.queries import Queues
+from raftq_cluster.core.snapshots import export
+from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS, call
-from raftq_cluster.shards.prefix_moves import copy_settings
 
 pytestmark = pytest.mark.asyncio
 
-NEW = {"mail": "mail, sms", "was": "sms = 'main'"}  # main had sms before
-INSERT = modify(inserts=[op.Insert("/sms", "x", is_new_id=True)], key="k", fingerprint=b"1")
+INSERT = modify(inserts=[op.Insert("/news", "x", is_new_id=True)], key="k", fingerprint=b"1")
 
 
-def move(shards, *nodes):
-    """Let these nodes read the new file."""
-    for name in nodes or ("main", "mail"):
-        shards.tell(name, **NEW)
+@pytest.fixture(autouse=True)
+def quick_rounds(monkeypatch):
+    monkeypatch.setattr("raftq_cluster.shards.mover.ROUND_S", 0.005)
+    monkeypatch.setattr(export, "MAX_PART_RECORDS", 4)
 
 
-async def test_prefix_move_serves_old_tasks_and_inserts_into_new_shard():
+@asynccontextmanager
+async def stalled(shards, name, step, *, is_applied=False):
+    """Start to move ``news`` to ``mail``. Within the block, a shard's responses to one step are lost."""
+    own, lost = shards.own(name), []
+    submit = own._backend.submit
+
+    def lose_step(operations, sink):
+        if getattr(operations[0], "step", "") != step:
+            return submit(operations, sink)
+        lost.append(step)
+        if is_applied:
+            submit(operations, lambda *_: None)
+        return sink(0, [NotDone("outcome_unknown")])
+
+    own._backend.submit = lose_step
+    await client_of(shards["main"]).move_prefix("news", "mail")
+    await until(lambda: lost)
+    yield
+    own._backend.submit = submit
+
+
+STEPS = [("mail", "begin"), ("mail", "part"), ("mail", "seal"), ("main", "release"), ("mail", "open"), ("main", "drop")]  # fmt: skip
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize(("name", "step"), STEPS)
+async def test_move_finishes_after_failure_at_any_step_and_never_reports_a_task_missing(
+    name, step, is_applied
+):
+    ids = [str(number) for number in range(10)]
+    async with joined_shards(mail="mail", sms="sms") as shards:
+        await put(shards["main"], *[("/news", id_) for id_ in ids])
+        task = await claimed(shards["sms"], "/news")
+        async with stalled(shards, name, step, is_applied=is_applied):
+            for node in shards.nodes:
+                client = client_of(shards[node])
+                for read, expected in (
+                    (client.tasks("/news"), 10),
+                    (client.tasks(id=ids), 10),
+                    (client.queues(), 1),
+                    (shards[node].read(Queues((), (), 9)), 1),
+                    (client.task(task.id), 1),
+                ):
+                    (result,) = await asyncio.gather(read, return_exceptions=True)
+                    if not isinstance(result, raftq.Unavailable | Refusal):
+                        rows = (
+                            [result]
+                            if isinstance(result, raftq.Task)
+                            else getattr(result, "value", result)
+                        )
+                        assert len(rows) == expected
+                outcome = await do(shards[node], modify(depends=[target(task)]))
+                assert isinstance(outcome, Modified) or outcome.code == "unavailable"
+        await moved(shards, "news", "mail")
+        assert sorted(await ids_in(shards.own("mail"), "/news")) == ids
+        assert shards.own("main").load().tasks == 0
+        assert (await do(shards["sms"], renew(target(task)))).renewed
+
+
+async def test_move_keeps_fifo_order_and_max_running():
     async with joined_shards(mail="mail") as shards:
-        await put(shards["main"], ("/sms", "old"))
-        move(shards)
-        await put(shards["main"], ("/sms", "new"))
-        assert await ids_in(shards.own("mail"), "/sms") == ["new"]
-        for _ in range(2):
-            task = await claimed(shards["mail"], "/sms")
-            assert isinstance(await do(shards["mail"], modify(deletes=[target(task)])), Modified)
-        assert await ids_in(shards["main"], "/sms") == []
+        await do(shards["main"], configure("/news", order="fifo")._replace(max_running=1))
+        await put(shards["main"], *[("/news", str(number)) for number in range(10)])
+        task = await claimed(shards["main"], "/news")
+        await moved(shards, "news", "mail")
+        await put(shards["main"], *[("/news", str(number)) for number in range(10, 20)])
+        for number in range(19):
+            assert (task.id, await do(shards["main"], claim("/news"))) == (str(number), Claimed(()))
+            assert await do(shards["main"], modify(deletes=[target(task)])) == Modified((), ())
+            task = await claimed(shards["main"], "/news")
+
+
+async def test_move_leaves_no_setting_behind():
+    async with joined_shards(mail="mail", sms="sms") as shards, client_of(shards["main"]) as client:
+        for pattern in ("/news/out", "/new*"):
+            await do(shards["main"], configure(pattern, paused=True))
+        for shard in ("mail", "sms"):
+            await moved(shards, "news", shard)
+        assert len(await client.settings()) == 2
+        for pattern in ("/news/out", "/new*"):
+            await do(shards["main"], configure(pattern))
+        assert await client.settings() == []
+
+
+async def test_move_does_not_cut_a_listing_short():
+    async with joined_shards(mail="mail") as shards:
+        await put(shards["main"], *[("/other", f"o{number}") for number in range(9)])
+        await put(shards["main"], *[("/news", id_) for id_ in "abcde"])
+        request, ids = TasksRequest(queue="/news", limit=2, cursor="0"), set()
+        while request.cursor:
+            _, reply = await call(shards["main"], VERBS["tasks"], request, "json")
+            ids |= {task.id for task in reply.tasks}
+            request.cursor = reply.next or ""
+            await moved(shards, "news", "mail")
+        assert ids == set("abcde")
+
+
+async def test_move_expires_event_cursor_instead_of_skipping_events():
+    async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
+        cursor = (await client.events(prefix="/news")).cursor
+        await moved(shards, "news", "mail")
+        with pytest.raises(raftq.CursorExpired, match="has moved"):
+            await client.events(prefix="/news", after=cursor)
+        cursor = (await client.events(prefix="/news")).cursor
+        await put(shards["main"], ("/news", "x"))
+        (event,) = (await client.events(prefix="/news", after=cursor)).events
+        assert (await client.events(prefix="/news", after=event.cursor)).events == []
 
 
 @pytest.mark.parametrize("node", ["main", "mail"])
-async def test_prefix_move_keeps_insert_retry_idempotent(node):
+async def test_move_keeps_retries_idempotent(node):
     async with joined_shards(mail="mail") as shards:
-        first = await do(shards["main"], INSERT)
-        move(shards)
-        assert await do(shards[node], INSERT) == first
-        assert await ids_in(shards["main"], "/sms") == ["x"]
+        inserted = await do(shards["main"], INSERT)
+        delete = modify(deletes=[target(inserted.inserted[0])], key="d")
+        await do(shards["main"], delete)
+        await moved(shards, "news", "mail")
+        assert [await do(shards[node], one) for one in (INSERT, delete)] == [
+            inserted,
+            Modified((), ()),
+        ]
+        assert await ids_in(shards[node], "/news") == []
 
 
-async def test_prefix_move_keeps_retry_idempotent_on_node_with_old_file():
+async def test_node_that_missed_a_move_does_not_report_a_task_lost():
+    async with joined_shards(mail="mail", sms="sms") as shards:
+        await put(shards["main"], ("/news", "x"), ("/shop", "y"))
+        tasks = [await claimed(shards["sms"], queue) for queue in ("/news", "/shop")]
+        owners = shards.nodes["sms"].router.owners
+        owners.report = lambda *_: None
+        await moved(shards, "news", "mail")
+        del owners.report
+        shards.nodes["main"].server._announced.clear()
+        renewed, lost = await do(shards["sms"], renew(*map(target, tasks)))
+        assert ([row.id for row in renewed], lost) == (["y"], ())
+        assert (await do(shards["sms"], renew(target(tasks[0])))).renewed
+
+
+async def test_move_ends_long_poll_so_worker_asks_again():
     async with joined_shards(mail="mail") as shards:
-        move(shards, "mail")
-        assert isinstance(await do(shards["mail"], INSERT), Modified)
-        assert (await do(shards["main"], INSERT)).code == "outcome_unknown"
-        move(shards, "main")
-        assert isinstance(await do(shards["main"], INSERT), Modified)
-        assert await ids_in(shards["main"], "/sms") == ["x"]
+        waiting = asyncio.create_task(shards["main"].wait_claim(claim("/news"), LONG_MS))
+        await until(shards.own("main").waiting)
+        await moved(shards, "news", "mail")
+        assert (await waiting)[1] == Claimed(())
 
 
-async def test_prefix_move_keeps_job_key_in_old_shard_taken():
-    async with joined_shards(mail="mail") as shards:
-        await put(shards["main"], ("/sms/send", "/sms/send:7"))
-        move(shards)
-        refused = await put(shards["mail"], ("/sms/send", "/sms/send:7"))
-        assert [(part.id, part.reason) for part in refused.failed] == [("/sms/send:7", "exists")]
+async def test_move_can_be_cancelled_while_target_is_down():
+    async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
+        await put(shards["main"], ("/news", "x"))
+        async with stalled(shards, "mail", "seal"):
+            assert "news is moving to the shard mail" in shards.nodes["main"].mover.warnings()[0]
+            with pytest.raises(raftq.ChangeRefused, match="is moving to the shard mail"):
+                await client.move_prefix("news", "main")
+            shards.lose("mail")
+            reply = await client.move_prefix("news", "mail", "cancel")
+        assert (reply.owner, reply.failure) == ("main", "an operator has cancelled the move")
+        assert (await claimed(shards["main"], "/news")).id == "x"
+        await until(lambda: not shards.own("mail").load().tasks)
+        with pytest.raises(raftq.Unavailable):
+            await client.move_prefix("news", "mail")
+        assert (await put(shards["main"], ("/news", "y"))).inserted
 
 
-async def test_prefix_move_lets_jobs_with_same_key_in_both_shards_finish():
-    async with joined_shards(mail="mail") as shards:
-        move(shards)
-        for name in ("main", "mail"):
-            await put(shards.own(name), ("/sms/send", "/sms/send:7"))
-        for _ in range(2):
-            task = await claimed(shards["main"], "/sms/send")
-            assert isinstance(await do(shards["main"], modify(deletes=[target(task)])), Modified)
-        assert await ids_in(shards["main"], "/sms/send") == []
+@pytest.mark.parametrize("why", ["has a task 'x' too", "waits for x", "is full"])
+async def test_move_is_cancelled_with_reason_if_impossible(why):
+    async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
+        await put(shards["main"], ("/news", "x"))
+        if why == "waits for x":
+            await client.put_many([raftq.Insert("/shop", after=["x"])])
+        elif why == "is full":
+            shards.own("mail").is_full = lambda: True
+        else:
+            await put(shards["main"], ("/mail", "x"))
+        reply = await moved(shards, "news", "mail")
+        assert (reply.owner, why in reply.failure) == ("main", True)
+        assert (await claimed(shards["mail"], "/news")).id == "x"
+        with pytest.raises(raftq.InvalidRequest, match="there is no shard post, only main, mail"):
+            await client.move_prefix("news", "post")
 
 
-async def test_prefix_move_rejects_delete_of_ambiguous_id():
-    async with joined_shards(mail="mail") as shards:
-        move(shards)
-        for name in ("main", "mail"):
-            await put(shards.own(name), ("/sms/send", "/sms/send:7"))
-        refused = await do(shards["main"], modify(deletes=[op.Target("/sms/send:7", 0)]))
-        assert "both have a task /sms/send:7" in refused.detail
-
-
-@pytest.mark.parametrize("node", ["main", "mail"])
-async def test_prefix_move_allows_dependency_on_task_in_old_shard(node):
-    async with joined_shards(mail="mail") as shards, client_of(shards[node]) as client:
-        await put(shards["main"], ("/sms", "old"))
-        move(shards)
-        await client.put_many([Insert("/sms/next", id="new", after=["old"])])
-        assert await client.claim("/sms/next") == []
-        await client.delete(await client.task("old"))
-        assert [task.id for task in await client.claim("/sms/next")] == ["new"]
-
-
-async def test_prefix_move_keeps_child_jobs_in_shard_of_parent():
-    async with joined_shards(mail="mail") as shards, client_of(shards["mail"]) as client:
-        await put(shards["main"], ("/sms/all", "job"))
-        move(shards)
-        await enqueue_children(client, "job", [Insert("/sms/one", id="part")])
-        assert await ids_in(shards.own("main"), "/sms/one") == ["part"]
-
-
-async def test_prefix_move_lists_queue_once():
-    async with joined_shards(mail="mail") as shards, client_of(shards["mail"]) as client:
-        await client.put("/sms", 1)
-        move(shards)
-        await client.put("/sms", 2)
-        assert [(queue.name, queue.tasks) for queue in await client.queues()] == [("/sms", 2)]
-
-
-async def test_prefix_move_leaves_docs_and_integer_ids_in_place():
-    numbered = modify(inserts=[op.Insert("/sms", "x", serial=True, is_new_id=True)])
-    docs = op.ClaimDocs(
-        op.CLAIM_DOCS, "", b"", "w1", [op.SetClaim("/sms", "k")], 9_000, ("", 0, "")
-    )
-    async with joined_shards(mail="mail") as shards:
-        move(shards)
-        await do(shards["mail"], numbered)
-        assert await ids_in(shards.own("main"), "/sms") == ["x"]
-        await claimed(shards["mail"], "/sms", serial=True)
-        assert isinstance(await do(shards["mail"], settle(dialect.ACK, "/sms", 1)), Settled)
-        assert isinstance(await do(shards["mail"], docs), DocsClaimed)
-
-
-async def test_prefix_move_copies_queue_settings():
-    async with joined_shards(mail="mail") as shards:
-        for pattern in ("/sms/*", "/shop/*", "*"):
-            await do(shards.own("main"), configure(pattern, paused=True))
-        move(shards)
-        async with asyncio.timeout(60):
-            while not (found := (await shards.own("mail").read(AllSettings())).value):
-                await asyncio.sleep(0)
-        assert [row.pattern for row in found] == ["*", "/sms/*"]
-
-
-async def test_prefix_move_does_not_restore_concurrently_deleted_settings():
-    async with joined_shards(mail="mail") as shards:
-        await do(shards.own("main"), configure("/sms/*", paused=True))
-        move(shards)
-        node = shards.nodes["mail"]
-        node.router._reconciler.stop()  # this test alone decides when settings are copied
-        await copy_settings(node.own, node.router.file, node.router.links)
-
-        def deleting_after_each_read(service):
-            async def read(query):
-                answer = await service.read(query)
-                await do(node.service, configure("/sms/*"))
-                return answer
-
-            return SimpleNamespace(read=read, run=service.run)
-
-        own, old = map(deleting_after_each_read, (node.own, shards.own("main")))
-        await copy_settings(own, node.router.file, {"main": old})
-        assert (await node.own.read(AllSettings())).value == []
-
-
-async def test_router_warns_about_unreachable_tasks():
+async def test_mover_warns_about_tasks_that_the_shards_file_makes_unreachable():
     async with joined_shards(mail="mail") as shards:
         await put(shards["main"], ("/sms", "x"))
         for name in ("main", "mail"):
             shards.tell(name, mail="mail, sms")
-        router = shards.nodes["main"].router
-        await until(router.warnings)
-        assert "/sms is still in the shard main and belongs to another" in router.warnings()[0]
-
-
-async def test_prefix_move_pages_through_tasks_of_both_shards():
-    async with joined_shards(mail="mail") as shards:
-        await put(shards["main"], ("/sms", "old"))
-        move(shards)
-        await put(shards["main"], ("/sms", "new"), ("/sms", "newer"))
-        asked = TasksRequest(queue="/sms", limit=1, cursor="0")
-        ids = []
-        while asked.cursor:
-            _, reply = await call(shards["main"], VERBS["tasks"], asked, "json")
-            ids += [task.id for task in reply.tasks]
-            asked.cursor = reply.next or ""
-        assert sorted(ids) == ["new", "newer", "old"]
-
-
-async def test_prefix_move_finds_failures_and_docs():
-    doc = op.DocParts([op.DocInsert("/sms", "k", "", "d")])
-    async with joined_shards(mail="mail") as shards:
-        await put(shards["main"], ("/sms", "x"))
-        task = await claimed(shards["main"], "/sms")
-        failed = change(task, queue="/sms/err", err="no such number")
-        await do(shards["main"], modify(changes=[failed]))
-        await do(
-            shards["main"],
-            op.Transact(op.TRANSACT, "", b"", "w1", (), (), (), (), (), (), doc),
-        )
-        move(shards)
-        asked = FailureRequest(queue="/sms/err"), "json"
-        _, reply = await call(shards["mail"], VERBS["failure"], *asked)
-        assert reply.failure.tasks == 1
-        _, reply = await call(shards["mail"], VERBS["docs"], DocsRequest(namespace="/sms"), "json")
-        assert [found.id for found in reply.docs] == ["d"]
-
-
-async def test_prefix_move_ends_long_poll_so_worker_asks_again():
-    async with joined_shards(mail="mail") as shards:
-        waiting = asyncio.create_task(shards["main"].wait_claim(claim("/sms"), LONG_MS))
-        while not shards.own("main").waiting():
-            await asyncio.sleep(0)
-        move(shards)
-        assert (await waiting)[1] == Claimed(())  # so it asks again
+        mover = shards.nodes["main"].mover
+        await until(mover.warnings)
+        assert "/sms is still in the shard main and belongs to another" in mover.warnings()[0]

@@ -4,6 +4,8 @@ import pytest
 from tests.support.in_process.shard_pair import SECRET, file_text, shard_file
 
 from raftq_cluster.config import StartError
+from raftq_cluster.core.tables.prefixes import GONE, OWNED, PrefixRow
+from raftq_cluster.shards.owners import Owners
 from raftq_cluster.shards.shard_file import MAX_FILE_BYTES
 
 TEXT = file_text({"main": "", "mail": "mail, sms"})
@@ -12,7 +14,8 @@ TEXT = file_text({"main": "", "mail": "mail, sms"})
 def test_shard_file_assigns_owner_by_first_prefix(tmp_path):
     file = shard_file(tmp_path, "main", TEXT)
     owners = {
-        name: file.sole_owner(name) for name in ("/mail/out/err", "mail", "/sms", "/mailing", "x")
+        name: Owners(file, tuple).of(name)
+        for name in ("/mail/out/err", "mail", "/sms", "/mailing", "x")
     }
     assert owners == {
         "/mail/out/err": "mail",
@@ -35,14 +38,17 @@ def test_shard_file_assigns_owner_by_first_prefix(tmp_path):
     ],
 )
 def test_matching_returns_every_shard_that_pattern_can_reach(tmp_path, pattern, shards):
-    assert shard_file(tmp_path, "main", TEXT).matching([pattern]) == shards
+    assert Owners(shard_file(tmp_path, "main", TEXT), tuple).matching([pattern]) == shards
 
 
-def test_owners_returns_both_shards_for_moved_prefix(tmp_path):
-    file = shard_file(tmp_path, "main", TEXT + 'was = { sms = "main" }\n')
-    assert file.owners("/sms/out") == ("mail", "main")
-    assert file.owners("/mail") == ("mail",)
-    assert file.matching(["/sms/*"]) == {"mail", "main"}
+def test_owners_prefers_the_latest_move_to_the_file(tmp_path):
+    owners = Owners(
+        shard_file(tmp_path, "main", TEXT + '[new]\nnodes = ["h:1"]\nprefixes = []\n'), tuple
+    )
+    assert owners.described() == {"main": "all others", "mail": "mail, sms", "new": "none"}
+    owners.report("new", [PrefixRow("sms", 4, OWNED, "new")])
+    owners.report("mail", [PrefixRow("sms", 2, GONE, "main")])
+    assert (owners.of("/sms/out"), owners.matching(["/sms/*"])) == ("new", {"new"})
 
 
 @pytest.mark.parametrize(
@@ -63,7 +69,6 @@ def test_owners_returns_both_shards_for_moved_prefix(tmp_path):
         ),
         (TEXT.replace("mail:1", "mail:65536"), "'mail:65536', of the shard mail, is not HOST:"),
         (TEXT + '[more]\nnodes = []\nprefixes = ["x"]\n', "the shard more has no nodes"),
-        (TEXT + 'was = { sms = "none" }\n', "mail cannot have taken the prefix 'sms' from 'none'"),
         (TEXT + "prefix = 1\n", "unknown field `prefix`"),
         ("[main", "main.toml: "),
     ],
@@ -78,12 +83,12 @@ def test_shard_file_rejects_file_readable_by_others(tmp_path):
     (tmp_path / "main.toml").chmod(0o644)
     file.refresh()
     assert "chmod 600" in file.failure
-    assert file.sole_owner("/mail") == "mail"
+    assert Owners(file, tuple).of("/mail") == "mail"
 
 
 def test_shard_file_refresh_loads_changes(tmp_path):
     file = shard_file(tmp_path, "main", TEXT)
-    assert file.sole_owner("/shop") == "main"
+    assert Owners(file, tuple).of("/shop") == "main"
     (tmp_path / "main.toml").write_text(TEXT.replace("'sms'", "'sms', 'shop'"))
     file.refresh()
-    assert (file.sole_owner("/shop"), file.failure) == ("mail", "")
+    assert (Owners(file, tuple).of("/shop"), file.failure) == ("mail", "")

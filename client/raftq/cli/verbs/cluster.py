@@ -20,6 +20,7 @@ _VERBS: Final = {
         "promote": Entry("members:promote", "Promote a learner to voter"),
         "replace": Entry("members:replace", "Replace a member with another node"),
         "transfer": Entry("members:transfer", "Transfer leadership to another node"),
+        "move": Entry("move_prefix:move", "Move a prefix to another shard"),
         "upgrade": Entry("members:upgrade", "Enable the new features of this version"),
     }
 }

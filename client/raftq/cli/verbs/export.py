@@ -20,7 +20,7 @@ from raftq.cli.invocation import Invocation, connection_options, output_option
 @click.option(
     "--stale",
     is_flag=True,
-    help="Export this node's replica without a quorum. It may lack new tasks and contain finished ones.",
+    help="Export this node's replica without a quorum. It may lack new tasks and contain finished ones, and has no other shard.",
 )
 @output_option
 @connection_options
@@ -28,7 +28,7 @@ from raftq.cli.invocation import Invocation, connection_options, output_option
 def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> None:
     """Write all tasks, docs and settings into FILE, or to stdout (-).
 
-    The cluster stays online. FILE exists only when the export is complete. It contains the values of all tasks, so
+    The cluster stays online. If it has shards, FILE has all of them. FILE exists only when the export is complete. It contains the values of all tasks, so
     protect it like the nodes' data. With tokens, this needs admin on *.
     """
     import asyncio
@@ -44,5 +44,8 @@ def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> N
 
     credentials, addresses = resolve_nodes(invocation)
     with os_errors_as_bad_file(path), opened_for_writing(path, force=force) as write:
-        header, footer = asyncio.run(backup.export(addresses, credentials, write, stale=stale))
-    report(invocation, "exported", header.id, footer, is_stdout_in_use=path == STDIO)
+        sections = asyncio.run(backup.export(addresses, credentials, write, stale=stale))
+    for header, footer in sections:
+        report(
+            invocation, "exported", header.id, footer, header.shard, is_stdout_in_use=path == STDIO
+        )

@@ -55,7 +55,7 @@ def command(
     """Load FILE, or stdin (-), into an empty store.
 
     The command succeeds only if the store then has the same digest as the file. If an import stops with an error, run
-    it again with the same file: it resumes. With tokens, this needs admin on *.
+    it again with the same file: it resumes. With shards, the store is the node's own shard. With tokens, this needs admin on *.
     """
     has_import_arguments = path or is_dry_run or is_paused or replaces
     if (abandon and has_import_arguments) or not (abandon or path):
@@ -84,9 +84,10 @@ def _import(
     with os_errors_as_bad_file(path):
         # Check a whole file before the import begins. That is not possible for stdin, which can be read only once.
         if is_dry_run or path != STDIO:
-            header, footer = backup.check(read_chunks(path))
+            sections = backup.check(read_chunks(path))
             if is_dry_run:
-                report(invocation, "checked", header.id, footer)
+                for header, footer in sections:
+                    report(invocation, "checked", header.id, footer, header.shard)
                 return
         credentials, addresses = resolve_nodes(invocation)
         if replaces:
@@ -97,9 +98,15 @@ def _import(
             addresses, credentials, read_chunks_async(path), is_paused=is_paused, replaces=replaces
         )
         reply = asyncio.run(importing)
-    report(invocation, "imported", reply.id, reply)
+    report(invocation, "imported", reply.id, reply, reply.shard)
+    if reply.skipped_shards:
+        skipped = ", ".join(reply.skipped_shards)
+        invocation.say(
+            f"not imported: {skipped}; repeat this command at a node of each of these shards"
+        )
     if is_paused:
-        invocation.say("all queues are paused; to resume them: raftq queues set '*' --open")
+        which = f"all queues of the shard {reply.shard}" if reply.shard else "all queues"
+        invocation.say(f"{which} are paused; to resume them: raftq queues set '*' --open")
 
 
 def _abandon(invocation: Invocation) -> None:

@@ -47,7 +47,7 @@ def _nodes_in_state(result: "VerifyReply", *states: str) -> list[str]:
 
 def _show(invocation: Invocation, result: "VerifyReply") -> None:
     from raftq.cli.columns import VERIFIED
-    from raftq.cli.documents import verification_document
+    from raftq.cli.documents import about_shard, verification_document
 
     printer = invocation.printer
     if printer.is_table:
@@ -62,4 +62,6 @@ def _show(invocation: Invocation, result: "VerifyReply") -> None:
     if unchecked:
         invocation.say(f"nodes that could not be checked: {', '.join(unchecked)}")
     if not different and not unchecked:
-        invocation.say(f"all nodes have the same data at log index {result.entry}")
+        invocation.say(
+            about_shard(result, f"all nodes have the same data at log index {result.entry}")
+        )

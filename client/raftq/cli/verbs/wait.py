@@ -57,6 +57,7 @@ def wait(invocation: Invocation, timeout_s: float, leaving: str) -> int:
     stopped, and succeeds. It also succeeds immediately if NODE is a learner or not a member, or if there are only one
     or two voters, because waiting would not help.
     """
+    from raftq.cli.documents import about_shard
     from raftq.errors import ConnectionLost, RaftqError
 
     began_s = time.monotonic()
@@ -81,7 +82,7 @@ def wait(invocation: Invocation, timeout_s: float, leaving: str) -> int:
                 missing = [] if cluster.leader else ["there is no leader"]
                 missing += [f"{node} {state}" for node, state in behind.items() if node != leaving]
                 if not missing:
-                    invocation.say("all nodes have caught up")
+                    invocation.say(about_shard(cluster, "all nodes have caught up"))
                     return OK
             if time.monotonic() - began_s >= timeout_s:
                 invocation.say("; ".join(missing))

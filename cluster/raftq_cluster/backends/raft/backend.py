@@ -46,6 +46,7 @@ from raftq_cluster.core.operations import CLAIM, RENEW, RESTRICTED, Claim, Opera
 from raftq_cluster.core.outcomes import Done, NotDone, Outcome, TaskRow
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.usage import Growth
 
 # How long a read waits for the leader's confirmation before it fails. Clients have deadlines of about this length.
@@ -237,8 +238,11 @@ class RaftBackend:
     async def load_values(self, rows: Sequence[TaskRow]) -> list[TaskRow | None]:
         return list(rows)
 
-    def task_claims(self, id_: str) -> int | None:
-        return None if self._node is None else self._node.applier.machine.task_claims(id_)
+    def prefixes(self) -> tuple[PrefixRow, ...]:
+        return () if self._node is None else self._node.applier.machine.prefixes.rows
+
+    def find_task(self, id_: str) -> tuple[str, str] | None:
+        return None if self._node is None else self._node.applier.machine.find_task(id_)
 
     def next_due_ms(self) -> int | None:
         return None if self._node is None else self._node.applier.machine.next_due_ms()
@@ -306,9 +310,11 @@ class RaftBackend:
         """Report the digests at the log index ``entry``. With 0, log a new ``Verify`` and use its index."""
         return await self._started_node().digests.report(entry or await self._log_verify())
 
-    async def export(self, *, stale: bool = False) -> AsyncIterator[Sequence[Record]]:
+    async def export(
+        self, *, stale: bool = False, prefix: str = ""
+    ) -> AsyncIterator[Sequence[Record]]:
         await self.read(Time(), stale=stale)  # brings the state up to date, unless stale
-        with closing(export_records(self._machine())) as batches:
+        with closing(export_records(self._machine(), prefix)) as batches:
             for records in batches:
                 yield records
 

@@ -12,7 +12,13 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from raftq_cluster.core import queries
-from raftq_cluster.core.handlers import authorization, group_rates, modification, transaction
+from raftq_cluster.core.handlers import (
+    authorization,
+    fencing,
+    group_rates,
+    modification,
+    transaction,
+)
 from raftq_cluster.core.handlers.queue_gc import collectable
 from raftq_cluster.core.handlers.queue_settings import current_stats
 from raftq_cluster.core.operations import TRANSACT
@@ -56,14 +62,16 @@ def run_query(state: State, query: queries.Query, now_ms: int) -> Generator[None
 
 
 def _queues(state: State, query: queries.Queues, _: int) -> Generator[None, None, list[QueueStats]]:
-    names = islice(state.queues.matching(query.prefixes, query.names), query.limit)
+    names = islice(
+        state.prefixes.readable(state.queues.matching(query.prefixes, query.names)), query.limit
+    )
     return _queue_rows(state, list(names))
 
 
 def _largest_queues(
     state: State, query: queries.LargestQueues, _: int
 ) -> Generator[None, None, tuple[QueueTotals, list[QueueStats]]]:
-    names = list(state.queues.matching(query.prefixes, query.names))
+    names = list(state.prefixes.readable(state.queues.matching(query.prefixes, query.names)))
     total = QueueTotals()
     largest = list[tuple[int, str]]()  # (-size, name), so that the largest queue sorts first
     for begin in range(0, len(names), MAX_SCANNED):
@@ -89,6 +97,7 @@ def _stuck_queues(
             for queue in queues
             if (at := queue.oldest_ready_at()) is not None
             and (queue.paused or at < query.since_ms)
+            and not state.prefixes.is_away(queue.name)
             and not queue.name.endswith(DEAD_LETTER_SUFFIX)
             and (query.grants is None or allows(query.grants, READ, queue.name))
         ]
@@ -134,6 +143,8 @@ def _tasks(state: State, query: queries.Tasks, _: int) -> Generator[None, None, 
     batch_size = min(max(limit, MIN_TASK_BATCH), MAX_TASK_BATCH)
     while len(rows) < limit and (batch := list(islice(candidates, batch_size))):
         tasks = [task for task in batch if task is not None and task.pos != DELETED]
+        if state.prefixes.moving:
+            tasks = [task for task in tasks if not state.prefixes.is_away(task.queue.name)]
         # Filter cheaply first, because most tasks do not match and this is 20 times as fast as ``_matches``.
         if query.claimant:
             tasks = [task for task in tasks if task.work.claimant == query.claimant]
@@ -205,7 +216,7 @@ def _namespaces(
     now_ms = max(state.now_ms, now_ms)
     rows: list[NamespaceStats] = []
     scanned = 0  # sets scanned in this batch
-    for name in state.docs.names(query):
+    for name in state.prefixes.readable(state.docs.names(query)):
         total = claimed = set_count = 0
         for doc_set in list(state.docs.sets_of(name)):
             if scanned == MAX_ROWS:
@@ -266,7 +277,8 @@ def _top_failures(
         if begin:
             yield
         for key in keys[begin : begin + MAX_SCANNED]:
-            position = rank(key) if key in table.tasks else None
+            is_listed = key in table.tasks and not state.prefixes.is_away(key.queue)
+            position = rank(key) if is_listed else None
             if position is not None and (
                 query.grants is None or allows(query.grants, READ, key.queue)
             ):
@@ -281,6 +293,8 @@ def _top_failures(
 def dry_run(state: State, query: queries.DryRun, _: int = 0) -> Outcome:
     """Return the outcome that a modification would have, without changing anything."""
     modify = query.modify
+    if state.prefixes.closed and (refused := fencing.refusal(state, modify)):
+        return refused
     hidden: set[str] | Refused = set()
     if query.grants is not None:
         hidden = authorization.check_modification(state, query.grants, modify)
@@ -292,7 +306,7 @@ def dry_run(state: State, query: queries.DryRun, _: int = 0) -> Outcome:
 
 
 def _settings(state: State, _query: queries.AllSettings, _: int) -> list[SettingsRow]:
-    return state.settings.rows()
+    return [row for row in state.settings.rows() if not state.prefixes.is_away(row.pattern)]
 
 
 def _time(state: State, _query: queries.Time, now_ms: int) -> int:

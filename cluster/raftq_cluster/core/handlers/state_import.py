@@ -32,6 +32,7 @@ from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.import_progress import ImportProgress
 from raftq_cluster.core.tables.job_links import JobLinks
 from raftq_cluster.core.tables.numbered_queues import NumberedQueues
+from raftq_cluster.core.tables.prefixes import PrefixTable
 from raftq_cluster.core.tables.rate_tokens import RateLimits
 from raftq_cluster.core.tables.settings import MAX_PATTERNS, SettingsTable
 from raftq_cluster.core.tables.sorted_list import Deadlines
@@ -52,12 +53,15 @@ UNFINISHED: Final = Refused(
 _UNKNOWN_ACTION: Final = Refused("invalid", "unknown step of an import")
 _NO_IMPORT: Final = Refused(REFUSED, "this import is not in progress")
 _IMPORTED_ALREADY: Final = Refused(REFUSED, "this file was imported here already")
+_MOVING: Final = Refused(REFUSED, "a prefix is moving into or out of this shard")
 _EARLIER_PART: Final = Refused("unavailable", "an earlier part of the import is missing")
 
 
 def run_import(state: State, operation: Import) -> Outcome:
     """Do one step of an import."""
     _, name, id_, number, records = operation
+    if state.prefixes.moving and state.import_progress is None:
+        return _MOVING
     step = _STEPS.get(name)
     return _UNKNOWN_ACTION if step is None else step(state, id_, number, records)
 
@@ -221,6 +225,7 @@ def discard(state: State) -> None:
     state.numbered_queues = NumberedQueues()
     state.settings = SettingsTable()
     state.pending_patterns = {}
+    state.prefixes = PrefixTable()
     state.links = JobLinks()
     state.keys = IdempotencyTable(state.copies)
     state.rate_limits = RateLimits()

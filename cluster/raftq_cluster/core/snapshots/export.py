@@ -27,6 +27,7 @@ from raftq_cluster.core.snapshots.snapshot import (
     IMPORT,
     KEY,
     LOCKED_BY,
+    PREFIX,
     QUEUE,
     QUEUE_THROTTLED,
     RATE_CHANGED,
@@ -59,8 +60,8 @@ _NOT_EXPORTED: Final = (
     END,
 )
 # Kinds that are exported, but can differ after an import. The importing store merges ``FIRST_VERSIONS`` with its own,
-# and the rate tokens in ``TOKEN_BUCKET`` depend on its clock.
-_NOT_HASHED: Final = (FIRST_VERSIONS, TOKEN_BUCKET)
+# and the rate tokens in ``TOKEN_BUCKET`` depend on its clock. A store without shards ignores ``PREFIX``.
+_NOT_HASHED: Final = (FIRST_VERSIONS, TOKEN_BUCKET, PREFIX)
 # Kinds that are counted, with the names of their counts.
 _COUNTED: Final = {
     SETTING: "settings",

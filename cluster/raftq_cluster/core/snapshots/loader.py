@@ -19,6 +19,7 @@ from raftq_cluster.core.state import MachineError, State
 from raftq_cluster.core.tables.docs import Doc, DocSet, Lock
 from raftq_cluster.core.tables.idempotency import IdempotencyRecord
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
+from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.queue import Queue, Task, make_task
 from raftq_cluster.core.tables.settings import SettingsRow
 
@@ -57,6 +58,7 @@ class RecordLoader:
             snapshot.DOC: self._load_doc,
             snapshot.KEY: self._load_key,
             snapshot.FIRST_VERSIONS: self._load_first_versions,
+            snapshot.PREFIX: lambda record: state.prefixes.put(PrefixRow(*record[1:])),
             snapshot.TOKEN_BUCKET: self._load_token_bucket,
             snapshot.OLD_SETTINGS: self._load_old_settings,
             snapshot.CHANGED_PATTERN: self._load_changed_pattern,

@@ -20,9 +20,10 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import matches
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite
-from raftq_cluster.core.tables.docs import DocSet
+from raftq_cluster.core.tables.docs import Doc, DocSet
 from raftq_cluster.core.tables.first_versions import SLOTS
 from raftq_cluster.core.tables.idempotency import Block
+from raftq_cluster.core.tables.prefixes import PHASES
 from raftq_cluster.core.tables.queue import Queue, SavedQueue
 from raftq_cluster.core.tables.settings import SettingsRow
 
@@ -46,6 +47,7 @@ FIRST_VERSIONS: Final = 10  # where versions and serials start if a name is reus
 TOKEN_BUCKET: Final = 11  # the used rate tokens of a queue or group; see ``tables/rate_tokens``
 LOCKED_BY: Final = 16  # after a ``DOC_SET``: the name of the access token that last locked the set
 GRACE: Final = 17  # only while leases are extended because of an outage; see ``tables/lease_grace``
+PREFIX: Final = 30  # a prefix that moves or has moved between shards
 
 # One log entry does a limited amount of work. These kinds describe what is left for later entries.
 UNSORTED: Final = 12  # a ready task that is not yet sorted into its queue's new order
@@ -86,6 +88,10 @@ RECORDS: Final[Mapping[int, Any]] = {
     LOCKED_BY: tuple[str],
     # end of the last outage, time until which leases are extended, whether a new outage was noted after the last entry
     GRACE: tuple[Count, Count, bool],
+    # a ``PrefixRow``
+    PREFIX: tuple[
+        str, Count, Annotated[str, PHASES], str, str, Count, Count, Count, Count, Count, str
+    ],
     UNSORTED: _Task,
     QUEUE_THROTTLED: tuple[str, Moment],  # name, time of the wake-up
     GROUP_THROTTLED: tuple[str, Moment],  # "QUEUE GROUP", time of the wake-up
@@ -127,7 +133,8 @@ class Snapshot:
             [(HEAD, VERSION, state.index, state.now_ms, state.seq, state.applied_hash)],
             import_records(state),
             ((GRACE, *grace) for grace in state.grace.records(state.now_ms)),
-            _first_version_records(state),
+            first_version_records(state),
+            ((PREFIX, *row) for row in state.prefixes.rows),
             # Rate tokens and settings, which must be known when the queues are created.
             # Used tokens are in ``rate_limits`` for groups and empty queues, and in ``Queue.empty_at_us`` for the rest.
             ((TOKEN_BUCKET, *bucket) for bucket in limits.items()),
@@ -211,8 +218,7 @@ class Snapshot:
             yield (DOC_SET, *header)
             if access_token:
                 yield (LOCKED_BY, access_token)
-            for doc in members:
-                yield (DOC, doc[0], *doc[2:])  # without Doc.key, which the set's record has
+            yield from map(doc_record, members)
 
     def _key_records(self, blocks: list[Block]) -> Iterator[Record]:
         for block in blocks:
@@ -237,7 +243,13 @@ def import_records(state: State) -> list[Record]:
     return [(IMPORT, state.imported, 0, "", True)] if state.imported else []
 
 
-def _first_version_records(state: State) -> list[Record]:
+def doc_record(doc: Doc) -> Record:
+    """Return the record of a doc. It lacks ``Doc.key``, which the record of its set has."""
+    return (DOC, doc[0], *doc[2:])
+
+
+def first_version_records(state: State) -> list[Record]:
+    """Return the ``FIRST_VERSIONS`` record, or an empty list if everything starts at 0."""
     first = (
         state.docs.first_version,
         state.first_versions.items(),

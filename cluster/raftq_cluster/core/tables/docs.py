@@ -144,18 +144,18 @@ class DocStore:
     __slots__ = (
         "_empty",
         "_empty_by_token",
-        "_namespaces",
         "bytes_by_prefix",
         "copies",
         "deletion_heap",
         "first_version",
         "gc_index",
+        "namespaces",
         "size_bytes",
     )
 
     def __init__(self) -> None:
         self.copies: CopyOnWrite | None = None  # for the newest snapshot in progress
-        self._namespaces = ByName[Namespace]()
+        self.namespaces = ByName[Namespace]()
         self._empty = 0  # number of sets without docs
         self._empty_by_token: dict[str, int] = {}
         # A heap of (deletion time, namespace, key) for empty sets. Items of sets that have changed since are skipped.
@@ -168,15 +168,15 @@ class DocStore:
         self.first_version = 0
 
     def find(self, namespace: str, id_: str) -> Doc | None:
-        space = self._namespaces.get(namespace)
+        space = self.namespaces.get(namespace)
         return None if space is None else space.docs.get(id_)
 
     def doc_count(self) -> int:
         """Count all docs. The time is proportional to the number of namespaces."""
-        return sum([len(space.docs) for space in self._namespaces.values()])
+        return sum([len(space.docs) for space in self.namespaces.values()])
 
     def set_of(self, namespace: str, key: str) -> DocSet | None:
-        space = self._namespaces.get(namespace)
+        space = self.namespaces.get(namespace)
         return None if space is None else space.sets.get(key)
 
     def has_capacity_for(self, empty_sets: int) -> bool:
@@ -205,9 +205,9 @@ class DocStore:
         """Set the lock of a set, creating the set if needed. The caller must add docs, or the set is never deleted."""
         doc_set = self.set_of(namespace, key)
         if doc_set is None:
-            space = self._namespaces.get(namespace)
+            space = self.namespaces.get(namespace)
             if space is None:
-                space = self._namespaces[namespace] = Namespace(namespace)
+                space = self.namespaces[namespace] = Namespace(namespace)
                 if space.deletable_from_ms is not None:
                     self.gc_index.add(namespace, space.deletable_from_ms)
             doc_set = space.sets[key] = DocSet(space, key, lock)
@@ -244,6 +244,17 @@ class DocStore:
         self._count_bytes(doc_set, -doc_set.docs.pop(id_).size_bytes())
         if not doc_set.count():
             self._count_empty(doc_set, 1)
+
+    def evict(self, namespace: str, limit: int) -> int:
+        """Delete up to ``limit`` docs of a namespace's first set, or the set if it is empty. Return how many items."""
+        sets = self.namespaces[namespace].sets
+        doc_set = sets[next(sets.since(""))]
+        ids = list(islice(doc_set.docs, limit))
+        for id_ in ids:
+            self.delete_doc(doc_set, id_)
+        if not doc_set.count():
+            self._remove(doc_set)
+        return len(ids) or 1
 
     def charge_to_token(self, doc_set: DocSet, token: str) -> None:
         """Charge a set to a token's quota whenever the set is empty; "" means no token."""
@@ -307,13 +318,13 @@ class DocStore:
         self._count_empty(doc_set, -1)
         self._count_bytes(doc_set, -SET_BYTES - len(doc_set.key))
         if not space.sets:
-            del self._namespaces[space.name]
+            del self.namespaces[space.name]
             if space.deletable_from_ms is not None:
                 self.gc_index.remove(space.name, space.deletable_from_ms)
 
     def tables(self) -> list[MutableMapping[str, Any]]:
         """Return the large tables. If an import drops this store, later log entries empty them incrementally."""
-        spaces = self._namespaces.values()
+        spaces = self.namespaces.values()
         return [
             *self.gc_index.buckets(),
             *[table for space in spaces for table in (space.sets, space.docs)],
@@ -321,7 +332,7 @@ class DocStore:
 
     def free_memory(self) -> None:
         """Free all docs now, for ``State.free_memory``. The store is unusable afterwards."""
-        for space in self._namespaces.values():
+        for space in self.namespaces.values():
             while space.sets:
                 space.sets.popitem()
             while space.docs:
@@ -331,16 +342,16 @@ class DocStore:
 
     def sets(self) -> list[DocSet]:
         """Return all sets, in arbitrary order."""
-        return [*chain.from_iterable([space.sets.values() for space in self._namespaces.values()])]
+        return [*chain.from_iterable([space.sets.values() for space in self.namespaces.values()])]
 
     def sets_of(self, namespace: str) -> Collection[DocSet]:
         """Return the sets of a namespace; none if it does not exist."""
-        space = self._namespaces.get(namespace)
+        space = self.namespaces.get(namespace)
         return () if space is None else space.sets.values()
 
     def find_docs(self, query: Docs) -> list[tuple[Doc, Lock]]:
         """Return the docs that a query asks for, with the locks of their sets."""
-        space = self._namespaces.get(query.namespace)
+        space = self.namespaces.get(query.namespace)
         if space is None:
             return []
         if query.ids:
@@ -358,7 +369,7 @@ class DocStore:
 
     def names(self, query: Namespaces) -> list[str]:
         """Return the names of the namespaces that match a query, including those without docs."""
-        return list(self._namespaces.matching(query.prefixes, query.names))
+        return list(self.namespaces.matching(query.prefixes, query.names))
 
 
 def _selected_sets(space: Namespace, query: Docs) -> Iterator[DocSet]:

@@ -54,8 +54,12 @@ class NumberedQueues:
     def fold(self) -> None:
         """Fold the oldest queues beyond ``MAX_KEPT``. ``State`` calls this when it deletes expired data."""
         for _ in range(min(MAX_FOLDS_PER_ENTRY, len(self.kept) - MAX_KEPT)):
-            name, (next_serial, _) = self.kept.popitem(last=False)
-            self.first_serials.end(name, next_serial - 1)  # ``end`` adds 1
+            self.fold_queue(next(iter(self.kept)))
+
+    def fold_queue(self, name: str) -> None:
+        """Stop keeping a queue, and remember only a lower bound for its next serial."""
+        next_serial, _ = self.kept.pop(name)
+        self.first_serials.end(name, next_serial - 1)  # ``end`` adds 1
 
     def skip(self, count: int) -> None:
         """Skip the next ``count`` serials of all kept and folded queues, for the operation ``SkipSerials``.

@@ -415,15 +415,17 @@ class Queue(Owner):
         self.waiting = WaitingTasks()
         self.ready, self.groups = ReadyTasks(self), None
 
+    def bucket(self) -> tuple[str, int, int] | None:
+        """Return the used rate tokens as arguments for ``RateLimits.store_bucket``; None if no token was used."""
+        if self.rate is None or not self.empty_at_us:
+            return None
+        return self.name, self.empty_at_us, self.rate.full_ms(self.empty_at_us)
+
     def saved(self) -> "SavedQueue":
         """Return the queue's current data for a snapshot."""
-        # The time at which the rate's token bucket is full again; 0 if no token was spent.
-        full_ms = 0
-        if self.rate is not None and self.empty_at_us:
-            full_ms = self.rate.full_ms(self.empty_at_us)
         return SavedQueue(
             header=(self.name, self.next_serial, self.made_by_taskq),
-            bucket=(self.name, self.empty_at_us, full_ms) if full_ms else None,
+            bucket=self.bucket(),
             effective=self.effective,
             ready=self.ready.marked_view(),
             waiting=self.waiting.view(),

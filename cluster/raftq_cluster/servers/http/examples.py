@@ -349,6 +349,10 @@ EXAMPLES: Final[dict[str, Example]] = {
     "replace_member": Example({"id": "n3", "by": "127.0.0.1:7708"}, _CLUSTER),
     "transfer": Example({"to": "n1"}, _CLUSTER),
     "upgrade_cluster": Example({}, _CLUSTER),
+    "move_prefix": Example(
+        {"prefix": "news", "shard": "mail"},
+        {"owner": "main", "state": "copying", "tasks": 1200, "failure": ""},
+    ),
     "verify": Example(
         {},
         {

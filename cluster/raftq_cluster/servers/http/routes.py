@@ -237,6 +237,13 @@ VERB_ROUTES: Final = (
         errors=(*_BODY_ERRORS, "unavailable", "outcome_unknown"),
         summary="Verify that all replicas are consistent",
     ),
+    VerbRoute(
+        method="POST",
+        path="/v1/cluster/move",
+        verb="move_prefix",
+        errors=(*_BODY_ERRORS, "change_refused", "store_full", "unavailable", "outcome_unknown"),
+        summary="Move a prefix to another shard",
+    ),
     VerbRoute(path="/v1/settings", verb="settings", summary="List the settings of queues"),
     VerbRoute(
         method="PUT",
@@ -252,7 +259,9 @@ OPERATOR_ROUTES: Final = (
         path="/v1/backup",
         endpoint="backup",
         needs_token=True,
-        parameters=(("stale", "Export this node's local state, which may be stale."),),
+        parameters=(
+            ("stale", "Export this node's local state, which may be stale, and no other shard."),
+        ),
         media_types=(MEDIA_TYPE,),
         errors=_EXPORT_AND_IMPORT_ERRORS,
         summary="Export the full state as one file",

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftq.wire.export_file import AbandonReply, ImportReply
+from raftq.wire.membership import MovePrefixReply, MovePrefixRequest
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import (
@@ -341,8 +342,6 @@ class AuthorizedService:
                 self._require(permissions.ADMIN, EVERYWHERE)
 
     async def _read_tasks(self, query: queries.Tasks, *, stale: bool) -> ReadResult:
-        if covers(self._grants, permissions.READ, EVERYWHERE):
-            return await self._read(query, stale=stale)
         if query.queue:
             self._require(permissions.READ, query.queue)
             return await self._read(query, stale=stale)
@@ -446,6 +445,11 @@ class AuthorizedService:
         """Compare the states of all nodes. Raises ``forbidden`` without admin everywhere."""
         self._require(permissions.ADMIN, EVERYWHERE)
         return await self._service.verify(entry)
+
+    async def move_prefix(self, request: MovePrefixRequest) -> tuple[int, MovePrefixReply]:
+        """Move a prefix to another shard. Raises ``forbidden`` without admin everywhere."""
+        self._require(permissions.ADMIN, EVERYWHERE)
+        return await self._service.move_prefix(request)
 
     def export(self, *, stale: bool = False) -> AsyncIterator[bytes]:
         """Export the whole state as a file. Raises ``forbidden`` without admin everywhere."""

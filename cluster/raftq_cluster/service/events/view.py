@@ -347,9 +347,9 @@ def _is_position(after: str) -> bool:
 
 
 def parse_cursor(text: str) -> Cursor:
-    """Parse "INDEX-NUMBER" or "INDEX"."""
-    index, _, number = text.partition("-")
-    return int(index), int(number or 0)
+    """Parse "INDEX-NUMBER" or "INDEX". A third number is for ``shards/verb_router``."""
+    index, number, *_ = f"{text}-0".split("-")
+    return int(index), int(number)
 
 
 def cursor_text(cursor: Cursor) -> str:

@@ -208,10 +208,10 @@ def _present_fields(row: QueueStats | SettingsRow) -> dict[str, Any]:
     return {name: value for name, value in row._asdict().items() if value is not None}
 
 
-def verification_document(verification: Verification) -> VerifyReply:
+def verification_document(verification: Verification, shard: str) -> VerifyReply:
     """Return the document with the state digest of each node."""
     members = [MemberDigest(**member._asdict()) for member in verification.members]
-    return VerifyReply(entry=verification.entry, members=members)
+    return VerifyReply(entry=verification.entry, members=members, shard=shard or UNSET)
 
 
 def cluster_document(status: Status) -> membership.ClusterReply:

@@ -8,7 +8,7 @@ carries one request and its response (see ``Network.ask``), or is handed over to
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
 from raftq_cluster.backends.raft.transport.api import (
     MAX_FRAME_BYTES,
@@ -32,6 +32,7 @@ from raftq_cluster.backends.raft.transport.handshake import (
     pack,
     read_hello,
 )
+from raftq_cluster.backends.raft.transport.shard_gate import ShardGate
 from raftq_cluster.backends.raft.transport.trust import Trust
 
 HANDSHAKE_S: Final = 2.0
@@ -42,20 +43,12 @@ _SHARD_MISMATCH: Final = (
 RESPONSE_S: Final = 15.0  # timeout of a request; long, because a join waits for a commit
 
 
-class ShardAcceptor(NamedTuple):
-    """How to accept connections from nodes of other shards. They forward requests and are not cluster members."""
-
-    trust: Trust
-    serve: Callable[[], asyncio.Protocol]
-    """Creates the protocol that takes over a connection after the handshake."""
-
-
 class InboundCallbacks(Protocol):
     """What an accepted connection needs from the network that owns it."""
 
     callbacks: PeerCallbacks
     trust: Trust
-    shards: ShardAcceptor | None
+    shards: ShardGate | None
 
     @property
     def address(self) -> str:
@@ -97,6 +90,7 @@ class InboundConnection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._hello: Hello | None = None
+        self._shard_credentials: object = None  # see ``ShardGate.watch``
         self._signer: FrameSigner | None = None
         self.peer = ""  # the member's id, once the handshake is complete
         self.is_replaced = False  # the member has a newer connection, so frames here are dropped
@@ -143,6 +137,7 @@ class InboundConnection(asyncio.Protocol):
         hello = read_hello(frame)
         if hello.purpose == SHARD and self._network.shards is not None:
             self._trust = self._network.shards.trust  # shards have a secret of their own
+            self._shard_credentials = self._network.shards.credentials()
         secret = self._trust.secret
         if not hello.nonce or secret is None:
             self._accept_or_refuse(hello)
@@ -198,13 +193,13 @@ class InboundConnection(asyncio.Protocol):
             self._frame_handler = self._on_frame
             self._network.on_identified(self, hello)
         elif hello.purpose == SHARD:
-            self._hand_over()
+            self._hand_over(hello)
         else:
             self._reader.limit = MAX_REQUEST_BYTES
             self._frame_handler = self._on_request
             self._timer = self._loop.call_later(RESPONSE_S, self.abort)
 
-    def _hand_over(self) -> None:
+    def _hand_over(self, hello: Hello) -> None:
         """Hand the connection over to the shard protocol."""
         assert self._network.shards is not None
         assert self._transport is not None
@@ -214,6 +209,7 @@ class InboundConnection(asyncio.Protocol):
         protocol = self._network.shards.serve()
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
+        self._network.shards.watch(transport, hello.node_id, self._shard_credentials)
 
     def _refuse(self, error: PeerError) -> None:
         """Tell the peer why it is refused, and close the connection. A final refusal shuts the peer down."""
@@ -232,6 +228,9 @@ class InboundConnection(asyncio.Protocol):
             if not identity.node_id:
                 raise PeerError("this node is still starting")
             raise PeerError(f"this is node {identity.node_id}, not {hello.to}")
+        gate = self._network.shards
+        if hello.purpose == SHARD and gate is not None and (refusal := gate.refusal(hello.node_id)):
+            raise PeerError(refusal)
         if hello.purpose == PEER:
             callbacks = self._network.callbacks
             refusal = callbacks.check_admission(hello.identity) or self._network.check_running(

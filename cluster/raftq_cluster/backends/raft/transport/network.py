@@ -17,11 +17,12 @@ from typing import Final, cast
 from raftq_cluster.backends.raft.transport.api import PeerCallbacks, PeerIdentity, PeerRequestError
 from raftq_cluster.backends.raft.transport.framing import frame_header
 from raftq_cluster.backends.raft.transport.handshake import Hello, HelloRefused, pack
-from raftq_cluster.backends.raft.transport.inbound import InboundConnection, ShardAcceptor
+from raftq_cluster.backends.raft.transport.inbound import InboundConnection
 from raftq_cluster.backends.raft.transport.outbound import (
     Connector,
     PersistentConnection,
 )
+from raftq_cluster.backends.raft.transport.shard_gate import ShardGate
 from raftq_cluster.backends.raft.transport.tls import PeerTls, TlsContexts
 from raftq_cluster.backends.raft.transport.trust import Secret, Trust
 from raftq_cluster.config import StartError, describe_listen_error
@@ -95,7 +96,7 @@ class PeerNetwork:
         self._contexts: TlsContexts | None = None  # loaded from those files by ``start``
         self._insecure = insecure
         self.trust = Trust(secret, tls is not None)
-        self.shards: ShardAcceptor | None = None  # set by ``open_to_shards``
+        self.shards: ShardGate | None = None  # set by ``open_to_shards``
 
         # Receiving. An accepted connection is pending until it turns out to be a member's.
         self._server: Listener | None = None
@@ -272,17 +273,28 @@ class PeerNetwork:
 
     # --- other shards --------------------------------------------------------------------------
 
-    def open_to_shards(self, secret: Secret, serve: Callable[[], asyncio.Protocol]) -> None:
+    def open_to_shards(
+        self,
+        secret: Secret,
+        serve: Callable[[], asyncio.Protocol],
+        is_banned: Callable[[str], bool],
+    ) -> None:
         """Accept connections from nodes of other shards that know ``secret``. It does not let them join the cluster."""
-        self.shards = ShardAcceptor(Trust(secret, self.trust.uses_tls), serve)
+        self.shards = ShardGate(
+            Trust(secret, self.trust.uses_tls),
+            serve,
+            is_banned,
+            lambda: (secret(), self._client_context()),
+        )
 
     async def connect_to_shard(self, address: str, protocol: asyncio.Protocol) -> None:
         """Connect to a node of another shard and hand the connection to ``protocol``. Raises ``PeerRequestError``."""
-        assert self.shards is not None
+        gate = self.shards
+        assert gate is not None
         if not self._may_dial(address):
             raise PeerRequestError(f"{address} is another machine, and peers are not authenticated")
-        connector = self._make_connector(reason_to_refuse=lambda _: "", trust=self.shards.trust)
-        await connector.hand_over(address, protocol)
+        connector = self._make_connector(lambda peer: gate.refusal(peer.node_id), gate.trust)
+        await connector.hand_over(address, protocol, gate)
 
     # --- for accepted connections (InboundCallbacks) -------------------------------------------
 

@@ -45,6 +45,7 @@ from raftq_cluster.backends.raft.transport.handshake import (
     read_hello_reply,
 )
 from raftq_cluster.backends.raft.transport.inbound import MAX_REQUEST_BYTES
+from raftq_cluster.backends.raft.transport.shard_gate import ShardGate
 from raftq_cluster.backends.raft.transport.trust import Trust
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import Address, is_loopback
@@ -104,9 +105,9 @@ class HelloReplyCheck:
         self._trust.authenticate(accepted.node_id, certificate, knows_secret=knows_secret)
         if _is_relayed(address, accepted.address):
             raise PeerError(f"another program relays connections to {accepted.address}")
-        if not hello.to:  # any node will do
+        if hello.purpose != SHARD and not hello.to:  # any node will do
             return
-        if (accepted.node_id, accepted.cluster_id) != (hello.to, hello.cluster_id):
+        if hello.to and (accepted.node_id, accepted.cluster_id) != (hello.to, hello.cluster_id):
             raise PeerError(f"{address} is node {accepted.node_id}, not {hello.to} of our cluster")
         reason = self._reason_to_refuse(accepted.identity)
         if reason:
@@ -139,6 +140,7 @@ class OutboundConnection(asyncio.Protocol):
         self._secret = secret
         self._expects_challenge = bool(secret)
         self._signer: FrameSigner | None = None  # set if the peer has sent a challenge
+        self.peer = ""  # the id of the other node, once it has accepted
         self.is_ready = False
         # What the owner can await: the end of the handshake, the response to ``ask``, and the end of the connection.
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -195,6 +197,7 @@ class OutboundConnection(asyncio.Protocol):
             self._check.authenticate_rejection(certificate, knows_secret=knows_secret)
             raise
         self._check.check_acceptance(accepted, certificate, knows_secret=knows_secret)
+        self.peer = accepted.node_id
         self._reader.limit = MAX_REQUEST_BYTES  # only the response to ``ask`` can follow
         self.is_ready = True
         if not self.ready.done():
@@ -237,12 +240,13 @@ class OutboundConnection(asyncio.Protocol):
             except RuntimeError:  # uvloop raises this if the transport has just closed
                 pass
 
-    def hand_over(self, protocol: asyncio.Protocol) -> None:
+    def hand_over(self, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Hand the connection over to another protocol. Any data received since the handshake would be lost."""
         assert self._transport is not None
         transport, self._transport = self._transport, None
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
+        return transport
 
     def abort(self) -> None:
         """Close the connection at once, discarding buffered data."""
@@ -324,10 +328,12 @@ class Connector:
             raise
         return connection
 
-    async def hand_over(self, address: str, protocol: asyncio.Protocol) -> None:
+    async def hand_over(self, address: str, protocol: asyncio.Protocol, gate: ShardGate) -> None:
         """Connect to a node of another shard and hand the connection to ``protocol``. Raises ``PeerRequestError``."""
         try:
-            (await self.connect(address, SHARD, "")).hand_over(protocol)
+            credentials = gate.credentials()
+            connection = await self.connect(address, SHARD, "")
+            gate.watch(connection.hand_over(protocol), connection.peer, credentials)
         except InvalidMacError:
             why = f"{address} has another secret for shards, or none: give all nodes the same --shards file"
             raise PeerRequestError(why) from None

@@ -1,0 +1,89 @@
+"""Keep clients away from the prefixes that this shard does not serve: those that are moving, or have moved.
+
+The check is in the state machine, so a node with outdated routing cannot evade it. The refusal is ``unavailable``, and
+is not stored under the idempotency key. So the client retries until the owner executes its request.
+"""
+
+from typing import Any
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import MISSING, Claimed, DocsClaimed, Outcome, Refused, Renewed
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.routing_keys import awaited_by, names_in, parts_of, pattern_of
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.idempotency import record_key
+from raftq_cluster.core.tables.prefixes import can_match
+
+
+def moving(name: str) -> Refused:
+    """Return the refusal for a queue, namespace or pattern that this shard does not serve."""
+    return Refused("unavailable", f"the prefix {prefix_of(name)} is moving to another shard: retry")
+
+
+def admit(state: State, operation: Any) -> Any:
+    """Return the operation to run, or a refusal.
+
+    The parts of a claim or a renewal are independent, so only those of closed prefixes are removed. Otherwise a move
+    would stop a worker's other queues too.
+    """
+    kind = op.unwrap(operation)[0]
+    if kind == op.RENEW:
+        return _admit_renewal(state, operation)
+    if kind in (op.CLAIM, op.CLAIM_DOCS, op.WITHDRAW) and (name := _claimed(state, operation[1])):
+        return moving(name)  # only the owner knows whether the client still holds what it claimed
+    if kind == op.CLAIM:
+        claim = op.Claim(*operation)
+        queues = tuple([name for name in claim.queues if not state.prefixes.is_closed(name)])
+        return (
+            claim._replace(queues=queues) if queues or not claim.queues else moving(claim.queues[0])
+        )
+    return refusal(state, operation) or operation
+
+
+def refusal(state: State, operation: Any) -> Refused | None:
+    """Return a refusal if an atomic operation names a queue, namespace, task or pattern of a closed prefix."""
+    for part in parts_of(operation):
+        if state.prefixes.is_closed(part.name):
+            return moving(part.name)
+        if queue := _closed_queue_of(state, part.id):
+            return moving(queue)
+    for id_ in sorted(awaited_by(operation)):
+        if queue := _closed_queue_of(state, id_):
+            return moving(queue)
+    if pattern := pattern_of(operation):
+        if state.prefixes.is_closed(pattern):
+            return moving(pattern)
+        # The copy has the patterns that match several prefixes too.
+        for prefix in state.prefixes.moving:
+            if can_match(pattern, prefix):
+                return moving(prefix)
+    return None
+
+
+def _closed_queue_of(state: State, id_: str) -> str:
+    """Return the queue of a task if its prefix is closed, and otherwise ""."""
+    task = state.tasks.get(id_)
+    return task.queue.name if task is not None and state.prefixes.is_closed(task.queue.name) else ""
+
+
+def _claimed(state: State, full_key: str) -> str:
+    """Return a closed queue or namespace from which the claim with this idempotency key has taken something, or ""."""
+    record = state.keys.get(record_key(full_key))
+    outcome = None if record is None else record.outcome()
+    names = names_in(outcome) if isinstance(outcome, (Claimed, DocsClaimed)) else []
+    return next(filter(state.prefixes.is_closed, names), "")
+
+
+def _admit_renewal(state: State, operation: Any) -> Any:
+    renew = op.Renew(*op.unwrap(operation))
+    targets = [target for target in renew.targets if not _closed_queue_of(state, target[0])]
+    if renew.targets and not targets:
+        return moving(_closed_queue_of(state, renew.targets[0][0]))
+    return op.rewrap(operation, renew._replace(targets=targets))
+
+
+def misses_tasks(outcome: Outcome) -> bool:
+    """Return whether an outcome says that a task does not exist. If prefixes move, it may be in another shard."""
+    if isinstance(outcome, Renewed):
+        return any(lost.reason == MISSING for lost in outcome.lost)
+    return isinstance(outcome, Refused) and any(part.reason == MISSING for part in outcome.failed)

@@ -1,0 +1,214 @@
+"""Move a prefix from one shard to another, so that exactly one of them owns it at any moment.
+
+Each step is a ``MovePrefix`` in the log of one shard. ``shards/mover`` submits them; repeating one is harmless.
+
+    source                                 target
+    fence    OWNED -> FENCED
+                                           begin    -> RECEIVING
+                                           part 0, 1, 2, …
+                                           seal     RECEIVING -> RECEIVED
+    release  FENCED -> RELEASED
+                                           open     RECEIVED -> OWNED
+    drop     RELEASED -> DROPPING -> GONE
+
+The source's log decides the move: it has either ``release`` or ``cancel`` (FENCED -> OWNED), and both raise the epoch.
+After a ``cancel``, the target drops its copy. A sealed copy is never replaced, because the source may have released the
+prefix already. An unsealed one is dropped when a new attempt begins, for example after the source's leader has failed.
+
+``fencing`` keeps clients away from a prefix that is not ``OWNED``. Time passes in both copies, so tasks can expire, but
+leases are extended (``PrefixTable.lease_end_ms``).
+"""
+
+from collections.abc import Callable, Sequence
+from itertools import chain, islice
+from typing import Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers import group_rates, queue_settings
+from raftq_cluster.core.outcomes import Done, Outcome, Refused, store_full
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.snapshots.prefix_copy import PrefixLoader, namespaces_of, queues_of
+from raftq_cluster.core.snapshots.snapshot import SETTING, TOKEN_BUCKET, Record
+from raftq_cluster.core.state import MachineError, State
+from raftq_cluster.core.tables import prefixes
+from raftq_cluster.core.tables.prefixes import PrefixRow
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.rate_tokens import is_group_key
+from raftq_cluster.core.tables.settings import SettingsRow
+
+MAX_DROPPED: Final = 500  # tasks or docs that one entry deletes (a few milliseconds of work)
+IMPOSSIBLE: Final = "change_refused"  # the code of refusals after which the move must be cancelled
+_DONE: Final = Done()
+_OUT_OF_DATE: Final = Refused("unavailable", "the move of this prefix is in another phase")
+_TOO_MANY: Final = store_full("max_moved_prefixes", prefixes.MAX_PREFIXES)
+
+
+def move_prefix(state: State, operation: op.MovePrefix) -> Outcome:
+    """Do one step of a move."""
+    move = op.MovePrefix(*operation)
+    if not state.prefixes.has_room_for(move.prefix):
+        return _TOO_MANY
+    return _STEPS[move.step](state, state.prefixes.get(move.prefix), move)
+
+
+# --- in the source -------------------------------------------------------------------------------
+
+
+def _fence(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:
+    if row.phase != prefixes.OWNED or row.epoch >= move.epoch:
+        return _OUT_OF_DATE
+    state.prefixes.put(
+        PrefixRow(row.prefix, move.epoch, prefixes.FENCED, move.source, move.target, state.now_ms)
+    )
+    return _DONE
+
+
+def _release(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:
+    if (row.phase, row.epoch) != (prefixes.FENCED, move.epoch):
+        return _OUT_OF_DATE
+    state.prefixes.put(row._replace(epoch=row.epoch + 1, phase=prefixes.RELEASED, owner=row.target))
+    return _DONE
+
+
+def _cancel(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:
+    if (row.phase, row.epoch) != (prefixes.FENCED, move.epoch):
+        return _OUT_OF_DATE
+    opened = row.opened(row.epoch + 1, row.owner, state.now_ms)
+    state.prefixes.put(opened._replace(failure=move.reason))
+    queue_settings.notify_all(state)
+    return _DONE
+
+
+# --- in the target -------------------------------------------------------------------------------
+
+
+def _begin(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:
+    """Begin to receive a copy. While the remains of an earlier one are being deleted, the mover must retry."""
+    if row.epoch > move.epoch:
+        return _OUT_OF_DATE
+    if row.phase == prefixes.RECEIVING:
+        if _is_current(row, move):
+            return _DONE
+        state.prefixes.put(row._replace(phase=prefixes.DROPPING))
+    if row.prefix in state.prefixes.moving:
+        return _OUT_OF_DATE
+    for name in (*queues_of(state, row.prefix, 1), *namespaces_of(state, row.prefix, 1)):
+        return Refused(IMPOSSIBLE, f"the shard {move.target} already has data in {name}")
+    receiving = PrefixRow(row.prefix, move.epoch, prefixes.RECEIVING, move.source, move.target)
+    state.prefixes.put(receiving._replace(since_ms=move.since_ms, attempt=move.attempt))
+    return _DONE
+
+
+def _is_current(row: PrefixRow, move: op.MovePrefix) -> bool:
+    return (row.phase, row.epoch, row.attempt) == (prefixes.RECEIVING, move.epoch, move.attempt)
+
+
+def _part(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:
+    """Load the part ``number``, unless it was loaded before."""
+    if not _is_current(row, move) or move.number > row.parts:
+        return _OUT_OF_DATE
+    if move.number == row.parts:
+        tasks_before = len(state.tasks)
+        try:
+            PrefixLoader(state, row.prefix).take(move.records)
+        except MachineError as error:
+            state.prefixes.put(row._replace(phase=prefixes.DROPPING))
+            return Refused(IMPOSSIBLE, f"the shard {row.target} cannot take the prefix: {error}")
+        finally:
+            _apply_limits(state, move.records)
+        tasks = row.tasks + len(state.tasks) - tasks_before
+        state.prefixes.put(row._replace(parts=row.parts + 1, tasks=tasks))
+    return _DONE
+
+
+def _apply_limits(state: State, records: Sequence[Record]) -> None:
+    """Let loaded settings and rate tokens take effect. A pattern can match the queues of other prefixes too."""
+    for record in records:
+        if record[0] == SETTING:
+            queue_settings.apply_to_queues(state, record[1])
+            group_rates.mark_rate_changed(state, record[1])
+        elif record[0] == TOKEN_BUCKET and is_group_key(record[1]):
+            group_rates.reevaluate(state, record[1])
+
+
+def _seal(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:
+    """Declare the copy complete. ``number`` is the number of its parts."""
+    if not _is_current(row, move) or move.number != row.parts:
+        return _OUT_OF_DATE
+    state.prefixes.put(row._replace(phase=prefixes.RECEIVED))
+    return _DONE
+
+
+def _open(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:
+    """Serve the prefix, because the source has released it."""
+    if (row.phase, row.epoch) != (prefixes.RECEIVED, move.epoch):
+        return _OUT_OF_DATE
+    state.prefixes.put(row.opened(row.epoch + 1, row.target, state.now_ms))
+    queue_settings.notify_all(state)
+    return _DONE
+
+
+# --- in the shard that does not own the prefix afterwards -----------------------------------------
+
+
+def _drop(state: State, row: PrefixRow, move: op.MovePrefix) -> Outcome:
+    """Have the next entries delete this shard's copy."""
+    if row.epoch != move.epoch or row.prefix not in state.prefixes.away:
+        return _OUT_OF_DATE
+    state.prefixes.put(row._replace(phase=prefixes.DROPPING))
+    return _DONE
+
+
+def drop_some(state: State) -> None:
+    """Delete up to ``MAX_DROPPED`` tasks or docs of a prefix that is ``DROPPING``, and finally its settings.
+
+    Idempotency keys stay until they expire.
+    """
+    prefix = state.prefixes.dropping[0]
+    if _drop_tasks(state, prefix) or _drop_docs(state, prefix):
+        return
+    for setting in state.settings.rows():
+        if prefix_of(setting.pattern) == prefix:
+            state.settings.put(SettingsRow(setting.pattern))
+    # If the prefix returns, these counters would be too low.
+    for name in [name for name in state.numbered_queues.kept if prefix_of(name) == prefix]:
+        state.numbered_queues.fold_queue(name)
+    state.prefixes.put(state.prefixes.get(prefix)._replace(phase=prefixes.GONE))
+
+
+def _drop_tasks(state: State, prefix: str) -> bool:
+    """Delete some tasks, and return whether there were any. Dependents go first, or they would be unblocked."""
+    queues = [state.queues[name] for name in queues_of(state, prefix, MAX_DROPPED)]
+    stack: list[Task] = []
+    for queue in queues:
+        stack += islice(chain(queue.waiting, queue.ready), MAX_DROPPED - len(stack))
+    remaining = MAX_DROPPED
+    while stack and remaining:
+        task = stack[-1]
+        last = next(reversed(state.links.dependents.get(task.id, {}).values()), task)
+        if last.seq > task.seq and prefix_of(last.queue.name) == prefix:
+            stack.append(last)
+        elif stack.pop().id in state.tasks:
+            state.evict(task)
+            remaining -= 1
+    return bool(queues)
+
+
+def _drop_docs(state: State, prefix: str) -> bool:
+    """Delete some docs and sets, and return whether there were any."""
+    remaining = MAX_DROPPED
+    while remaining > 0 and (names := namespaces_of(state, prefix, 1)):
+        remaining -= state.docs.evict(names[0], remaining)
+    return remaining < MAX_DROPPED
+
+
+_STEPS: Final[dict[str, Callable[[State, PrefixRow, op.MovePrefix], Outcome]]] = {
+    "fence": _fence,
+    "release": _release,
+    "cancel": _cancel,
+    "begin": _begin,
+    "part": _part,
+    "seal": _seal,
+    "open": _open,
+    "drop": _drop,
+}

@@ -1,0 +1,220 @@
+"""Copy the data of one prefix from one state into another, as the records of an export.
+
+Unlike a snapshot, the copy needs no copy-on-write: the prefix is fenced, so only time changes it, and time passes in the
+target too. Tasks come in the order of insertion, and get the target's next insertion numbers. So they keep their order,
+and each task arrives after those that it waits for. The groups of a queue start a new round.
+"""
+
+from collections.abc import Generator, Iterable, Iterator
+from heapq import merge
+from itertools import chain, islice
+from operator import attrgetter
+from typing import Any, Final
+
+from raftq_cluster.core.dialect_operations import DEDUPLICATE
+from raftq_cluster.core.outcomes import Done, Refused, TaskRow
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.routing_keys import names_in
+from raftq_cluster.core.snapshots import snapshot
+from raftq_cluster.core.snapshots.loader import RecordLoader
+from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.state import MachineError, State
+from raftq_cluster.core.tables.by_name import ByName
+from raftq_cluster.core.tables.idempotency import IdempotencyRecord
+from raftq_cluster.core.tables.prefixes import can_match
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.core.tables.task_lists import DELETED, WAITING
+
+MAX_SCANNED: Final = 2_000  # tasks that are examined between two pauses (a few milliseconds)
+COPIED: Final = (
+    snapshot.FIRST_VERSIONS, snapshot.SETTING, snapshot.TOKEN_BUCKET, snapshot.QUEUE, snapshot.READY, snapshot.WAITING,
+    snapshot.DOC_SET, snapshot.DOC, snapshot.KEY,
+)  # fmt: skip
+"""The kinds of records in a copy."""
+_by_seq: Final = attrgetter("seq")
+
+
+class InseparableError(Exception):
+    """A task of the prefix and a task of another one must stay in the same shard."""
+
+
+def queues_of(state: State, prefix: str, limit: int | None = None) -> list[str]:
+    """Return up to ``limit`` names of the queues of a prefix, sorted."""
+    return list(islice(_names_of(state.queues, prefix), limit))
+
+
+def namespaces_of(state: State, prefix: str, limit: int | None = None) -> list[str]:
+    """Return up to ``limit`` names of the namespaces of a prefix, sorted."""
+    return list(islice(_names_of(state.docs.namespaces, prefix), limit))
+
+
+def _names_of(table: ByName[Any], prefix: str) -> Iterator[str]:
+    """Yield the names with a prefix. They can begin with any number of slashes."""
+    slashes = ""
+    while next(table.beginning_with(slashes), None) is not None:
+        if slashes + prefix in table:
+            yield slashes + prefix
+        yield from table.beginning_with(f"{slashes}{prefix}/")
+        slashes += "/"
+
+
+def prefix_records(state: State, prefix: str) -> Generator[list[Record], None, None]:
+    """Yield the records of a fenced prefix in short lists, which may be empty. Entries can be applied in between.
+
+    Raises:
+        InseparableError: before the first record.
+    """
+    tasks, runs = list(state.tasks.values()), []
+    for begin in range(0, len(tasks), MAX_SCANNED):
+        batch = [task for task in tasks[begin : begin + MAX_SCANNED] if task.pos != DELETED]
+        for task in batch:
+            _check_separable(state, task, prefix)
+        runs.append(sorted([one for one in batch if _has(one, prefix)], key=_by_seq))
+        yield []
+    for record in chain(
+        _setting_records(state, prefix),
+        _task_records(merge(*runs, key=_by_seq)),
+        [
+            (snapshot.QUEUE, *kept)
+            for kept in state.numbered_queues.items()
+            if prefix_of(kept[0]) == prefix
+        ],
+        _doc_records(state, prefix),
+    ):
+        yield [record]
+    # Last, because it covers what has expired meanwhile.
+    yield snapshot.first_version_records(state)
+    for block in state.keys.blocks():
+        for key, stored in block.saved():
+            yield [(snapshot.KEY, key, *stored)] if _is_needed(stored, prefix) else []
+
+
+def _has(task: Task, prefix: str) -> bool:
+    return prefix_of(task.queue.name) == prefix
+
+
+def _check_separable(state: State, task: Task, prefix: str) -> None:
+    """Raise if the move would separate a task from one that it waits for, or from the queue that its id names."""
+    for id_ in task.traits.after or ():
+        awaited = state.tasks.get(id_)
+        if awaited is not None and _has(awaited, prefix) != _has(task, prefix):
+            raise InseparableError(
+                f"the task {task.id} in {task.queue.name} waits for {id_} in {awaited.queue.name}"
+            )
+    named, colon, _ = task.id.partition(":")  # see ``handlers/named_ids``
+    if colon and named.startswith("/") and (prefix_of(named) == prefix) != _has(task, prefix):
+        raise InseparableError(
+            f"the task {task.id} belongs to {named}, but is in {task.queue.name}"
+        )
+
+
+def _setting_records(state: State, prefix: str) -> Iterator[Record]:
+    """Yield the settings that can apply to the prefix, and the rate tokens that it has used."""
+    for row in state.settings.rows():
+        if can_match(row.pattern, prefix):
+            yield (snapshot.SETTING, *row)
+    buckets = [state.queues[name].bucket() for name in queues_of(state, prefix)]
+    for bucket in chain(filter(None, buckets), state.rate_limits.items()):
+        if prefix_of(bucket[0].partition(" ")[0]) == prefix:  # "QUEUE" or "QUEUE GROUP"
+            yield (snapshot.TOKEN_BUCKET, *bucket)
+
+
+def _task_records(tasks: Iterable[Task]) -> Iterator[Record]:
+    queue = None
+    for task in tasks:
+        if task.pos == DELETED:
+            continue
+        record = (snapshot.WAITING if task.pos <= WAITING else snapshot.READY, *task.saved())
+        if task.queue is not queue:
+            queue = task.queue
+            yield (snapshot.QUEUE, queue.name, queue.next_serial, queue.made_by_taskq)
+        yield record
+
+
+def _doc_records(state: State, prefix: str) -> Iterator[Record]:
+    for name in namespaces_of(state, prefix):
+        for doc_set in list(state.docs.sets_of(name)):
+            header, _token, docs = doc_set.saved()
+            yield (snapshot.DOC_SET, *header)
+            yield from map(snapshot.doc_record, docs)
+
+
+def _is_needed(stored: IdempotencyRecord, prefix: str) -> bool:
+    """Return whether the target needs an idempotency key to recognise a retry.
+
+    The outcome of a modification that only deletes names no queue, nor does a ``DEDUPLICATE`` record, so all of those
+    are copied. A refused request has changed nothing.
+    A change of settings can go to several shards with one key, and each must execute it.
+    """
+    if stored.fingerprint_and_token.startswith(DEDUPLICATE):
+        return True
+    outcome = stored.outcome()
+    names = names_in(outcome)
+    return prefix in map(prefix_of, names) if names else not isinstance(outcome, Refused | Done)
+
+
+class PrefixLoader(RecordLoader):
+    """Adds the records of a prefix to a state that has other data, and serves it meanwhile.
+
+    The caller applies new settings to the existing queues, and reevaluates the groups that have used rate tokens.
+    """
+
+    def __init__(self, state: State, prefix: str) -> None:
+        super().__init__(state, is_import=True)
+        self._prefix = prefix
+        self.load_by_kind = {kind: self.load_by_kind[kind] for kind in COPIED}
+
+    def _check_prefix(self, name: str) -> None:
+        if prefix_of(name) != self._prefix:
+            raise MachineError(f"{name!a} has another prefix")
+
+    def _load_setting(self, record: Record) -> None:
+        """Load a setting. One for several prefixes, such as ``*``, is missing only in a shard that was added later."""
+        row = SettingsRow(*record[1:])
+        is_missing = self._state.settings.get(row.pattern) == SettingsRow(row.pattern)
+        if (is_missing or prefix_of(row.pattern) == self._prefix) and not self._state.settings.put(
+            row
+        ):
+            raise MachineError("it has too many settings")
+
+    def _begin_queue(self, record: Record) -> None:
+        """Make a queue the current one. Expiry may have created it before its record has arrived."""
+        _, name, next_serial, made_by_taskq = record
+        self._check_prefix(name)
+        self._queue_name = name
+        self._queue = queue = self._state.queues.get(name)
+        if queue is None:
+            self._state.numbered_queues.keep(name, next_serial, made_by_taskq)
+        else:
+            self._state.save_queue(queue)
+            queue.next_serial = max(queue.next_serial, next_serial)
+
+    def _create_task(self, record: Record) -> Task:
+        state, (kind, _seq, fields) = self._state, record
+        id_ = TaskRow(*fields).id
+        if id_ in state.tasks:
+            raise MachineError(f"it has a task {id_!a} too, in {state.tasks[id_].queue.name!a}")
+        task = super()._create_task((kind, state.seq + 1, fields))
+        state.seq += 1
+        for awaited in task.traits.after or ():
+            # The awaited task may have expired during the copy.
+            if awaited not in state.tasks or state.tasks[awaited].has_ended():
+                state.links.end(awaited)
+        return task
+
+    def _begin_set(self, record: Record) -> None:
+        _, namespace, key, *_ = record
+        self._check_prefix(namespace)
+        self._set = self._state.docs.set_of(namespace, key)
+        if self._set is None:
+            super()._begin_set(record)
+
+    def _load_key(self, record: Record) -> None:
+        """Load an idempotency key. If this shard has executed another request with that key, its own record stays."""
+        kind, key, fingerprint_and_token, expires_at, *fields = record
+        own = self._state.keys.get(key)
+        if own is None or own.fingerprint_and_token == fingerprint_and_token:
+            expires_at = max(expires_at, 0 if own is None else own.expires_at)
+            self._state.keys.forget(key)
+            super()._load_key((kind, key, fingerprint_and_token, expires_at, *fields))

@@ -1,0 +1,102 @@
+"""Record which prefixes have moved into or out of this shard, and which are moving.
+
+A name's *prefix* is its first segment. The table is empty unless a prefix was moved, and a prefix without a row is
+served. ``handlers/prefix_moves`` describes the phases.
+"""
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.tables.lease_grace import MAX_GRACE_MS
+
+OWNED: Final = "owned"
+FENCED: Final = "fenced"  # readable but not writable, while it is copied
+RELEASED: Final = "released"  # handed over; the data is kept until the target serves it
+RECEIVING: Final = "receiving"
+RECEIVED: Final = "received"  # the copy is complete
+DROPPING: Final = "dropping"  # this shard deletes its copy
+GONE: Final = "gone"
+PHASES: Final = (OWNED, FENCED, RELEASED, RECEIVING, RECEIVED, DROPPING, GONE)
+
+MAX_PREFIXES: Final = 1_000  # limited because shards send each other the whole table
+LEASE_STEP_MS: Final = 1_000  # a lease that ends during a move is extended by this much at a time
+
+
+def can_match(pattern: str, prefix: str) -> bool:
+    """Return whether a pattern can match a name with this prefix."""
+    segment = prefix_of(pattern)
+    return segment == prefix or (segment.endswith("*") and prefix.startswith(segment[:-1]))
+
+
+class PrefixRow(NamedTuple):
+    """What one shard knows about a prefix. Of the rows in all shards, the one with the highest epoch is current."""
+
+    prefix: str
+    epoch: (
+        int  # raised when a move starts, and again when it is decided; so it is odd during the copy
+    )
+    phase: str
+    owner: str  # the shard that owns the prefix in this epoch
+    target: str = ""  # the shard to which it is copied
+    since_ms: int = 0  # when the move started; in ``OWNED``, when it ended
+    grace_until_ms: int = 0  # leases from before ``since_ms`` last at least until then
+    attempt: int = 0  # identifies the copy that is being received
+    parts: int = 0  # received so far
+    tasks: int = 0
+    failure: str = ""  # why the last move was cancelled
+
+    def opened(self, epoch: int, owner: str, now_ms: int) -> "PrefixRow":
+        """Return the row of a shard that serves the prefix from now on. As after an outage, leases are extended."""
+        grace_ms = min(max(now_ms - self.since_ms, LEASE_STEP_MS), MAX_GRACE_MS)
+        return PrefixRow(
+            self.prefix, epoch, OWNED, owner, "", now_ms, now_ms + grace_ms, tasks=self.tasks
+        )
+
+
+class PrefixTable:
+    """The rows by prefix, and sets of prefixes that are derived from them."""
+
+    __slots__ = ("_by_prefix", "away", "closed", "dropping", "moving", "rows")
+
+    def __init__(self) -> None:
+        self._by_prefix: dict[str, PrefixRow] = {}
+        self.rows: tuple[PrefixRow, ...] = ()  # sorted; each change makes a new tuple
+        self.closed: frozenset[str] = frozenset()  # not writable here
+        self.away: frozenset[str] = frozenset()  # not readable here either
+        self.moving: tuple[str, ...] = ()
+        self.dropping: tuple[str, ...] = ()
+
+    def get(self, prefix: str) -> PrefixRow:
+        """Return the row of a prefix. One that has never moved is ``OWNED`` in epoch 0."""
+        return self._by_prefix.get(prefix) or PrefixRow(prefix, 0, OWNED, "")
+
+    def has_room_for(self, prefix: str) -> bool:
+        return prefix in self._by_prefix or len(self._by_prefix) < MAX_PREFIXES
+
+    def put(self, row: PrefixRow) -> None:
+        self._by_prefix[row.prefix] = row
+        self.rows = rows = tuple(sorted(self._by_prefix.values()))
+        self.closed = frozenset([one.prefix for one in rows if one.phase != OWNED])
+        self.away = frozenset([one.prefix for one in rows if one.phase not in (OWNED, FENCED)])
+        self.moving = tuple([one.prefix for one in rows if one.phase not in (OWNED, GONE)])
+        self.dropping = tuple([one.prefix for one in rows if one.phase == DROPPING])
+
+    def is_closed(self, name: str) -> bool:
+        """Return whether clients cannot change a queue or namespace in this shard."""
+        return bool(self.closed) and prefix_of(name) in self.closed
+
+    def is_away(self, name: str) -> bool:
+        """Return whether a queue or namespace belongs to another shard, although a copy may be here."""
+        return bool(self.away) and prefix_of(name) in self.away
+
+    def readable(self, names: Iterable[str]) -> Iterable[str]:
+        """Return the names without those that are away. The result is lazy."""
+        return filter(lambda name: not self.is_away(name), names) if self.moving else names
+
+    def lease_end_ms(self, queue: str, granted_ms: int, now_ms: int) -> int:
+        """Return until when a move extends a lease, because its holder could not renew it. 0 if it does not."""
+        row = self.get(prefix_of(queue))
+        if row.phase != OWNED:
+            return now_ms + LEASE_STEP_MS
+        return row.grace_until_ms if granted_ms < row.since_ms else 0

@@ -1,0 +1,135 @@
+"""Move the prefix of ``/a`` to another shard and back, and check that it arrives unchanged both times.
+
+The episode's machine takes each step in a log entry, among other operations. The other shard takes its steps at once,
+and no time passes there.
+"""
+
+from typing import Any, Final
+
+from raftq_cluster.backends.api import BackendError
+from raftq_cluster.backends.state_export import export_records
+from raftq_cluster.codec.checks import check_export
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers.prefix_moves import IMPOSSIBLE, move_prefix
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.outcomes import Done
+from raftq_cluster.core.snapshots import snapshot
+from raftq_cluster.core.snapshots.export import ExportParts
+from raftq_cluster.core.snapshots.prefix_copy import prefix_records
+from raftq_cluster.core.tables import prefixes
+from tests.swarm.steps import require
+
+PREFIX: Final = "a"
+
+
+def is_moved(name: str) -> bool:
+    return f"{name}/".startswith(f"/{PREFIX}/")
+
+
+def contents(machine: Machine) -> dict[str, Any]:
+    """Return what clients can observe of the prefix."""
+    tasks = sorted(machine.tasks.values(), key=lambda task: task.seq)
+    queues = [queue for name, queue in machine.queues.items() if is_moved(name)]
+    return {
+        "tasks": [(task.row(), task.state()) for task in tasks if is_moved(task.queue.name)],
+        "queues": {
+            one.name: (one.next_serial, one.made_by_taskq, one.empty_at_us) for one in queues
+        },
+        "settings": [
+            row for row in machine.settings.rows() if prefixes.can_match(row.pattern, PREFIX)
+        ],
+        "docs": {
+            (one.namespace.name, one.key): (one.lock, one.sorted_docs())
+            for one in machine.docs.sets()
+            if is_moved(one.namespace.name)
+        },
+    }
+
+
+def _parts(batches: Any) -> list[Any]:
+    builder = ExportParts()
+    parts = [builder.add(record) for batch in batches for record in batch]
+    return [part for part in (*parts, builder.flush()) if part]
+
+
+class OtherShard:
+    """Turns a drawn ``MovePrefix`` into the next step for ``machine``, or into a deviation that it asks for."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._other = Machine()
+        self._attempts = 0
+
+    def next_step(self, wanted: str) -> Any:  # noqa: PLR0911 - one for each phase
+        row = self._machine.prefixes.get(PREFIX)
+        move = op.MovePrefix(
+            op.MOVE_PREFIX, wanted, PREFIX, row.epoch, "here", "there", attempt=row.attempt
+        )
+        match row.phase, wanted:
+            case prefixes.OWNED, _:
+                return move._replace(step="fence", epoch=row.epoch + 1)
+            case prefixes.FENCED, "cancel":
+                return move._replace(reason="by an operator")
+            case prefixes.FENCED, _:
+                return self._hand_over(move)
+            case (prefixes.RELEASED, _) | (prefixes.RECEIVED, "drop"):
+                return move._replace(step="drop")
+            case (prefixes.GONE, _) | (prefixes.RECEIVING, "begin"):
+                self._attempts += 1
+                since_ms = self._machine.now_ms
+                return move._replace(
+                    step="begin", epoch=row.epoch | 1, attempt=self._attempts, since_ms=since_ms
+                )
+            case prefixes.RECEIVING, _:
+                parts = _parts(prefix_records(self._other, PREFIX))[row.parts :]
+                step = "part" if parts else "seal"
+                return move._replace(step=step, number=row.parts, records=parts[0] if parts else ())
+            case prefixes.RECEIVED, _:
+                self._check_return()
+                return move._replace(step="open")
+        return move
+
+    def _hand_over(self, move: op.MovePrefix) -> Any:
+        machine, other = self._machine, Machine()
+        try:
+            parts = _parts(export_records(machine, PREFIX))
+        except BackendError as error:
+            return (
+                move._replace(step="cancel", reason=error.detail)
+                if error.code == IMPOSSIBLE
+                else op.Tick()
+            )
+        other.now_ms = machine.now_ms
+        steps = [("part", number, part) for number, part in enumerate(parts)]
+        steps = [("begin", 0, []), *steps, ("seal", len(parts), [])]
+        for step, number, records in steps:
+            check_export(records)
+            outcome = move_prefix(other, move._replace(step=step, number=number, records=records))
+            require(outcome == Done(), "a valid copy is refused", outcome)
+        require(
+            contents(other) == contents(machine),
+            "a copy differs",
+            contents(other),
+            contents(machine),
+        )
+        for record in [
+            one for chunk in machine.snapshot() for one in chunk if one[0] == snapshot.KEY
+        ]:
+            stored: Any = machine.keys.get(record[1])
+            if f"queue='/{PREFIX}" in repr(stored.outcome()):
+                require(
+                    other.keys.get(record[1]) == stored, "an idempotency key is not copied", record
+                )
+        self._other = other
+        return move._replace(step="release")
+
+    def _check_return(self) -> None:
+        """Check that the tasks are back in their order, except those that time may have ended during the copy."""
+        sent, received = (
+            [row for row, _ in contents(one)["tasks"]] for one in (self._other, self._machine)
+        )
+        lasting = {row.id for row in sent if not (row.optional or row.after or "=" in row.queue)}
+        expected, found = (
+            [row._replace(at=0) for row in rows if row.id in lasting] for rows in (sent, received)
+        )
+        require(expected == found, "a copy differs", expected, found)

@@ -1,0 +1,322 @@
+"""Moving a prefix between two state machines: the fence, the copy and the hand-over."""
+
+from typing import Any
+
+import pytest
+from tests.support.state_machine.doc_table import DocTable, claim_docs, doc, held, transact
+from tests.support.state_machine.task_table import (
+    LEASE_MS,
+    change,
+    change_settings,
+    claim,
+    configure,
+    modify,
+    renew,
+    settle,
+    target,
+)
+
+from raftq_cluster.core import dialect_operations as dialect
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import permissions, queries
+from raftq_cluster.core.handlers import prefix_moves
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.outcomes import Done, Modified, Refused
+from raftq_cluster.core.snapshots import export, snapshot
+from raftq_cluster.core.snapshots.prefix_copy import COPIED, InseparableError, prefix_records
+from raftq_cluster.core.tables import prefixes, settings
+
+KEY: dict[str, Any] = {"key": "k", "fingerprint": b"12345678"}
+
+
+def step(table: DocTable, name: str, epoch: int = 1, prefix: str = "ns", **fields: Any) -> Any:
+    return table.do(op.MovePrefix(op.MOVE_PREFIX, name, prefix, epoch, "old", "new", **fields))
+
+
+def copy(old: DocTable, new: DocTable, epoch: int = 1) -> Any:
+    """Fence the prefix and send it as one part. Return the outcome of that part."""
+    assert step(old, "fence", epoch) == step(new, "begin", epoch, since_ms=old.now_ms) == Done()
+    records = [record for batch in prefix_records(old.machine, "ns") for record in batch]
+    return step(new, "part", epoch, records=records)
+
+
+def hand_over(old: DocTable, new: DocTable, epoch: int = 1) -> None:
+    assert step(new, "seal", epoch, number=1) == step(old, "release", epoch) == Done()
+    assert step(new, "open", epoch) == step(old, "drop", epoch + 1) == Done()
+    while old.machine.is_behind():
+        old.pass_ms(0)
+
+
+def move(old: DocTable, new: DocTable | None = None, epoch: int = 1) -> DocTable:
+    new = new or DocTable()
+    assert copy(old, new, epoch) == Done()
+    hand_over(old, new, epoch)
+    return new
+
+
+def waiting(queue: str, id_: str, after: str) -> op.Transact:
+    return transact()._replace(inserts=[op.Insert(queue, id_)], links=[(0, (after,))])
+
+
+def test_prefix_copy_has_every_exported_kind_of_record():
+    assert set(COPIED) == set(export.EXPORTED) - {snapshot.PREFIX}
+
+
+def test_fence_refuses_every_operation_on_the_prefix_without_storing_its_key():
+    table = DocTable()
+    table.enq("/ns")
+    row = table.claim_one("/ns", **KEY)
+    step(table, "fence")
+    before = table.tasks("/ns")
+    for operation in (
+        modify(inserts=[op.Insert("/ns/a", "x")], key="other"),
+        modify(deletes=[target(row)]),
+        modify(changes=[change(table.insert("/b"), queue="ns")]),
+        waiting("/b", "x", row.id),
+        claim("/ns"),
+        claim("/b", **KEY),
+        op.Withdraw(op.WITHDRAW, "k"),
+        renew(target(row)),
+        settle(dialect.ACK, "/ns", 1),
+        transact(doc_inserts=[doc("d")]),
+        claim_docs(held("k")),
+        configure("/ns/*", paused=True),
+        change_settings("/n*", paused=True),
+    ):
+        assert table.do(operation)[:2] == (
+            "unavailable",
+            "the prefix ns is moving to another shard: retry",
+        )
+    assert table.ask(queries.DryRun(modify(deletes=[target(row)]))).code == "unavailable"
+    assert table.machine.outcomes_without_entry([claim("/ns")], table.now_ms) is None
+    assert (table.tasks("/ns"), len(table.machine.keys)) == (before, 1)
+    table.configure("/nsa*", paused=True)
+    assert table.do(waiting("/b", "x", "gone")).inserted
+    assert table.machine.outcomes_without_entry([claim("/none")], table.now_ms) is not None
+
+
+@pytest.mark.parametrize("is_restricted", [False, True])
+def test_fence_lets_claims_and_renewals_continue_in_other_prefixes(is_restricted):
+    table = DocTable()
+    for queue in ("/ns", "/ns", "/b"):
+        table.insert(queue)
+    moving = table.claim_one("/ns")
+    step(table, "fence")
+    staying = table.claim_one("/ns", "/b", limit=9)
+    renewal: Any = renew(target(moving), target(staying))
+    if is_restricted:
+        renewal = op.Restricted(op.RESTRICTED, "", b"", (("*", permissions.ALL),), renewal)
+    renewed, lost = table.do(renewal)
+    assert ([row.id for row in renewed], lost) == ([staying.id], ())
+
+
+def test_move_keeps_order_limits_dependencies_docs_and_counters():
+    old, new = DocTable(), DocTable()
+    old.do(configure("/ns/*", order="fifo")._replace(max_running=1))
+    old.do(configure("/ns/slow")._replace(rate="1/h", rate_per_group="1/h"))
+    for id_ in "abc":
+        old.insert("/ns/q", id_)
+        old.insert("/ns/slow", group="g")
+        new.insert("/other", f"other-{id_}")
+    old.do(waiting("/ns/next", "z", "a"))
+    old.do(transact(doc_inserts=[doc("d")]))
+    old.delete(old.enq("//ns/numbered"))
+    first = old.claim_one("/ns/q")
+    old.delete(old.claim_one("/ns/slow"))
+    move(old, new)
+    assert new.claim("/ns/q", "/ns/slow", "/ns/next") == ()
+    new.delete(first)
+    assert [new.claim_one(queue).id for queue in ("/ns/q", "/ns/next")] == ["b", "z"]
+    assert new.insert("//ns/numbered", "n", serial=True).serial == 2
+    assert new.machine.docs.find("/ns", "d") is not None
+    assert (old.machine.usage(), old.machine.settings.rows()) == ((0, 0, 0, 0), [])
+    assert move(new, old, epoch=3).enq("//ns/numbered").serial == 3
+
+
+def test_move_leaves_other_prefixes_alone_and_accepts_a_repeated_set():
+    old, new = DocTable(), DocTable()
+    old.do(configure("/b")._replace(rate="1/h"))
+    old.insert("/b")
+    old.claim_one("/b")
+    old.configure("*", lease_ms=1)
+    old.configure("/n*", lease_ms=2)
+    new.configure("*", lease_ms=3)
+    old.do(transact(doc_inserts=[doc("d")]))
+    copy(old, new)
+    header, *_ = old.machine.docs.sets()[0].saved()
+    more = [(snapshot.DOC_SET, *header), (snapshot.DOC, "e", "", b"", op.JSON, 0, 0)]
+    assert step(new, "part", number=1, records=more) == Done()
+    assert [(row.pattern, row.lease_ms) for row in new.machine.settings.rows()] == [
+        ("*", 3),
+        ("/n*", 2),
+    ]
+    assert (new.machine.docs.doc_count(), list(new.machine.rate_limits.items())) == (2, [])
+
+
+def test_move_extends_leases_until_workers_can_renew():
+    old, new = DocTable(), DocTable()
+    old.insert("/ns")
+    row = old.claim_one("/ns")
+    copy(old, new)
+    new.pass_ms(2 * LEASE_MS)
+    hand_over(old, new)
+    new.pass_ms(29_000)
+    assert new.task(row.id)[:2] == row[:2]
+    assert new.claim("/ns") == ()
+    new.pass_ms(1_000)
+    assert new.claim_one("/ns").id == row.id
+
+
+def test_move_copies_the_idempotency_keys_that_retries_need():
+    old, new = DocTable(), DocTable()
+    insert = modify(inserts=[op.Insert("/ns", "x")], **KEY)
+    first = old.do(insert)
+    delete = modify(deletes=[target(first.inserted[0])], key="delete", fingerprint=b"22222222")
+    old.do(delete)
+    old.do(delete._replace(key="refused"))
+    old.do(modify(inserts=[op.Insert("/b", "y")], key="elsewhere"))
+    old.do(modify(inserts=[op.Insert("/ns", "z")], key="taken", fingerprint=b"33333333"))
+    own = modify(inserts=[op.Insert("/c", "c")], key="taken", fingerprint=b"44444444")
+    own_outcome = new.do(own)
+    message = modify(
+        inserts=[op.Insert("/ns", "m")], key="message", fingerprint=dialect.DEDUPLICATE
+    )
+    old.do(message)
+    move(old, new)
+    assert [new.do(one) for one in (insert, delete, own, message)] == [
+        first,
+        Modified((), ()),
+        own_outcome,
+        Done(),
+    ]
+    assert (sorted(new.machine.tasks), len(new.machine.keys)) == (["c", "m", "z"], 4)
+
+
+def test_former_owner_does_not_store_that_a_task_is_missing():
+    old = DocTable()
+    delete = modify(deletes=[target(old.insert("/ns"))], **KEY)
+    new = move(old)
+    assert old.do(delete).code == "dependency"
+    assert move(new, old, epoch=3).do(delete) == Modified((), ())
+
+
+def test_copy_is_hidden_until_it_is_opened():
+    old, new = DocTable(), DocTable()
+    old.configure("/ns", lease_ms=5)
+    row = old.insert("/ns", err="boom")
+    old.do(transact(doc_inserts=[doc("d")]))
+    copy(old, new)
+    assert (new.ready, new.machine.find_task(row.id)) == ({}, None)
+    for query in (
+        queries.Queues((), (), 9),
+        queries.StuckQueues(2**50, 9),
+        queries.Tasks("", "", (row.id,), 9, False),
+        queries.Namespaces((), (), 9),
+        queries.Failures((), 9, retried=True),
+        queries.AllSettings(),
+    ):
+        assert (len(old.ask(query)), new.ask(query)) == (1, [])
+    assert step(new, "seal", number=1) == step(new, "open") == Done()
+    assert new.ready == {"/ns": 1}
+
+
+def test_source_either_releases_or_cancels():
+    for first, second in (("release", "cancel"), ("cancel", "release")):
+        table = DocTable()
+        assert step(table, "fence") == step(table, first) == Done()
+        assert [step(table, name).code for name in (second, "fence", "begin")] == [
+            "unavailable"
+        ] * 3
+
+
+def test_target_replaces_only_an_unsealed_copy():
+    old, new = DocTable(), DocTable()
+    old.insert("/ns")
+    copy(old, new)
+    assert step(new, "begin") == step(new, "part") == Done()  # retries
+    for name, fields in (
+        ("part", {"number": 2}),
+        ("seal", {}),
+        ("open", {}),
+        ("drop", {"epoch": 2}),
+    ):
+        assert isinstance(step(new, name, **fields), Refused)
+    assert step(new, "begin", attempt=2).code == "unavailable"
+    new.pass_ms(0)
+    assert not new.machine.tasks
+    assert step(new, "begin", attempt=2) == step(new, "seal", attempt=2) == Done()
+    assert step(new, "begin", attempt=3).code == "unavailable"
+    assert new.do(op.Import(op.IMPORT, "replace", "file")).code == "import_refused"
+    assert new.machine.prefixes.get("ns").phase == prefixes.RECEIVED
+
+
+def test_target_refuses_what_it_cannot_take(monkeypatch):
+    def refusal(queue: str, id_: str) -> str:
+        old, new = DocTable(), DocTable()
+        old.configure("/ns", lease_ms=5)
+        old.insert("/ns", "x")
+        new.configure("/b", lease_ms=5)
+        new.insert(queue, id_)
+        outcome = step(new, "begin") if queue == "/ns" else copy(old, new)
+        assert (outcome.code, list(new.machine.tasks)) == (prefix_moves.IMPOSSIBLE, [id_])
+        return str(outcome.detail)
+
+    assert "already has data in /ns" in refusal("/ns", "y")
+    assert "it has a task 'x' too, in '/b'" in refusal("/b", "x")
+    monkeypatch.setattr(settings, "MAX_PATTERNS", 1)
+    assert "too many settings" in refusal("/b", "y")
+    table = DocTable()
+    step(table, "begin")
+    assert (
+        "another prefix" in step(table, "part", records=[(snapshot.QUEUE, "/b", 1, False)]).detail
+    )
+    monkeypatch.setattr(prefixes, "MAX_PREFIXES", 1)
+    assert step(table, "fence", prefix="b").limit_name == "max_moved_prefixes"
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("/ns", waiting("/b", "y", "x")),
+        ("/b", waiting("/ns", "y", "x")),
+        ("/b", modify(inserts=[op.Insert("/schedules", "/ns/f:schedule")])),
+    ],
+)
+def test_prefix_records_refuses_to_separate_tasks(first, second):
+    table = DocTable()
+    table.insert(first, "x")
+    table.do(second)
+    with pytest.raises(InseparableError):
+        next(prefix_records(table.machine, "ns"))
+
+
+def test_copy_unblocks_task_whose_dependency_expires_meanwhile(monkeypatch):
+    old, new = DocTable(), DocTable()
+    old.insert("/ns", "x", optional=(5,))
+    old.do(waiting("/ns", "y", "x"))
+    step(old, "fence")
+    batches = prefix_records(old.machine, "ns")
+    next(batches)
+    monkeypatch.setattr(Machine, "max_ended_links", 0)  # as if very many other links came first
+    old.pass_ms(5)
+    records = [record for batch in batches for record in batch]
+    monkeypatch.undo()
+    step(new, "begin")
+    step(new, "part", records=records)
+    assert [task.row().after for task in new.machine.tasks.values()] == [""]
+
+
+def test_drop_deletes_in_portions_and_unblocks_nothing(monkeypatch):
+    monkeypatch.setattr(prefix_moves, "MAX_DROPPED", 1)
+    table = DocTable()
+    table.insert("/ns/a", "x")
+    table.do(waiting("/ns/b", "y", "x"))
+    table.do(transact(doc_inserts=[doc("d"), doc("e")]))
+    for name, epoch in (("fence", 1), ("release", 1), ("drop", 2)):
+        step(table, name, epoch)
+    assert (list(table.machine.tasks), table.events) == (["x"], [])
+    for docs_left in (2, 1, 0, 0):
+        assert table.machine.is_behind()
+        table.pass_ms(0)
+        assert table.machine.docs.doc_count() == docs_left
+    assert not table.machine.is_behind()
