@@ -19,7 +19,7 @@ from raftq.errors import InvalidRequest, NotFound, TooLarge
 from raftq.jobs.batch import Batch
 from raftq.jobs.config import JobConfig, check_limits, exceptions_of, history_ms_of, schedule_of
 from raftq.jobs.definition import InMemory
-from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction, id_from_url
+from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction
 from raftq.jobs.handler import Middleware, is_async_middleware
 from raftq.jobs.handles import Job, job_not_found
 from raftq.jobs.job_state import MAX_JOB_QUEUE_BYTES, State
@@ -188,7 +188,8 @@ class App(MigrationHints):
             max_running_per_group: like ``max_running``, but for each group; see
                 :meth:`JobFunction.options`. Stored like ``max_running``.
             rate_per_group: like ``rate``, but for each group.
-            order: ``"priority"`` or ``"fifo"``; by default, jobs run in random order. Stored like ``max_running``.
+            order: ``"priority"``, ``"fifo"``, or ``"strict"``: the jobs of a ``group`` run one at a time, oldest first,
+                and one that waits for its retry holds back the others. Default: random. Stored like ``max_running``.
             schedule: run the job periodically, without arguments: a cron expression with five fields, or an
                 interval such as ``"15m"``. :class:`~raftq.Schedule` has more options.
             timezone: the time zone of the cron expression, such as ``"Europe/Berlin"``.
@@ -343,7 +344,7 @@ class App(MigrationHints):
                 tasks, cursor = run_on(
                     self.client, partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
                 )
-                yield from [Job(function, task.id) for task in tasks]
+                yield from [Job(function, task.id, key=task.key) for task in tasks]
 
     async def ajobs(self, state: State | None = None) -> AsyncIterator[Job[Any]]:
         """The same as :meth:`jobs`, for ``async`` programs."""
@@ -354,7 +355,7 @@ class App(MigrationHints):
                     self.client, partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
                 )
                 for task in tasks:
-                    yield Job(function, task.id)
+                    yield Job(function, task.id, key=task.key)
 
     def find(self, id_: str, /) -> Job[Any]:
         """Return the job with this id, whatever its function is.
@@ -369,7 +370,6 @@ class App(MigrationHints):
         return await arun_on(self.client, partial(self._find, id_))
 
     async def _find(self, id_: str, client: AsyncClient) -> Job[Any]:
-        id_ = id_from_url(self.path, id_)
         with suppress(NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
             task_queue = (await client.task(id_)).queue
             for function, queue in self._job_queues(None):

@@ -38,6 +38,7 @@ _PARAMETER_TYPES: Final = {
     "expires_ms": "bigint",
     "keep_ms": "bigint",
     "headers": "json",
+    "task_key": "text",
 }
 _SCHEMA: Final = "raftq"
 
@@ -56,6 +57,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
     expires: Duration | None = None,
     keep: Duration | None = None,
     headers: Mapping[str, str] | None = None,
+    key: str = "",
     wake: bool = False,
     schema: str = _SCHEMA,
     max_value_bytes: int = MAX_VALUE_BYTES,
@@ -76,6 +78,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
         expires: delete the task if no client has claimed it within this time after it became ready.
         keep: how long to keep an expired task in ``QUEUE/done/gc=0``.
         headers: metadata beside the value: up to 64 strings by name.
+        key: if a task of the queue has this key when your transaction commits, in any state, nothing is inserted.
         wake: notify waiting workers at the commit; otherwise they find the task within a second. PostgreSQL commits
             only one notifying transaction at a time, so use this only in programs that insert rarely.
         schema: the database schema that has raftq's tables.
@@ -104,6 +107,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
         "expires_ms": None if expires is None else duration_ms(expires),
         "keep_ms": None if keep is None else duration_ms(keep),
         "headers": json.dumps(dict(headers)) if headers else None,
+        "task_key": key,
     }
     if value_bytes is not UNSET:
         call = _FunctionCall(f"{schema}.insert_bytes", arguments, value_type="bytea")

@@ -33,6 +33,7 @@ _DURATIONS_MS: Final = (1, 20, 200, 1_000, 3_000)
 _STRINGS: Final = {
     "claimant": (CLAIMANT,) * 7 + ("other",),
     "group": ("g", "g", "h"),
+    "cancel": ("why",),
     **dict.fromkeys(RATES, ("1/h", "20/m", "1/s", "100/s")),
 }
 # A document can have only one field of each of these sets.

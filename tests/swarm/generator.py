@@ -13,7 +13,7 @@ from typing import Any, Final, get_args, get_type_hints
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
-from raftq_cluster.core.field_types import OptionalFields, Order
+from raftq_cluster.core.field_types import AfterNeeds, OptionalFields, Order
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.tables.settings import SettingsRow
 from tests.swarm import steps
@@ -34,12 +34,12 @@ _SPECIAL_QUEUES: Final = (
 )  # fmt: skip
 _OPTIONAL_FIELDS: Final = (
     "key", "token", "group", "priority", "attempt", "err", "value", "kind", "arrival", "serial", "is_new_id", "optional",
-    "queue", "links", "docs", "resets", "queues", "conflicts", "proxy", "batches", "forgery",
+    "queue", "links", "docs", "resets", "queues", "conflicts", "proxy", "batches", "forgery", "task_keys", "cancels",
 )  # fmt: skip
 _FEATURES: Final = (
     *[kind.__name__ for kind in (*OPERATIONS, Retry, *_FAULTS)], *SETTINGS, *_SPECIAL_QUEUES, *_OPTIONAL_FIELDS,
     # Those with tables and deferred work of their own are drawn more often.
-    *("Import", "Retry", "links", "optional", "rate", "rate_per_group", "/a/ask=x") * 2,
+    *("Import", "Retry", "links", "optional", "task_keys", "cancels", "rate", "rate_per_group", "/a/ask=x") * 2,
 )  # fmt: skip
 # What a feature needs to have an effect.
 _PREREQUISITES: Final = {
@@ -48,6 +48,7 @@ _PREREQUISITES: Final = {
     "rate_per_group": "group batches", "max_running_per_group": "group", "priority": "order", "kind": "value",
     "paused": "optional", "/a/err": "queue err", "/a/done/gc=0": "queue", "/a/ask=x": "links",
     "/a/ask=x;gc=0": "links queue", "Import": "key Forget", "Restricted": "queue", "MovePrefix": "queue key",
+    "task_keys": "optional links", "cancels": "optional links",
 }  # fmt: skip
 _RATES: Final = ("1/h", "1/h", "30/m", "2/s", "300/s")
 _SETTING_VALUES: Final[dict[str, tuple[Any, ...]]] = {
@@ -193,6 +194,12 @@ class Generator:
             "resets": [id_ for id_ in changed if self._uses("resets")],
             "docs": self._draw(op.DocParts) if self._uses("docs") else op.DocParts(),
             "links": [(at, self._some(self._awaited_id)) for at in written if self._uses("links")],
+            "key_rules": [
+                (at, self._pick(get_args(op.KeyRule)[1]))
+                for at in range(len(parts["inserts"]))
+                if self._uses("task_keys", 2)
+            ],
+            "cancels": [(id_, "why") for id_ in changed if self._uses("cancels")],
         }
         if kind is op.Modify and not any(
             [*extras["docs"], *[extras[name] for name in extras if name != "docs"]]
@@ -298,7 +305,14 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "is_new_id": _one_of(True),
     "group": lambda g, _: g._pick(g._groups),
     "optional": lambda g, _: g._draw(OptionalFields),
-    "expires_ms": lambda g, _: g._pick(g._durations_ms),
+    "expires_ms": lambda g, _: g._pick((0, *g._durations_ms * 2)),
+    "OptionalFields.key": lambda g, _: g._pick("xxy") if g._uses("task_keys", 2) else "",
+    "after_needs": _one_of(*get_args(AfterNeeds)[1]),
+    # The state machine must ignore these four in an insert.
+    "key_queue": _one_of("", "/b"),
+    "replaced": _one_of(False, True),
+    "cancelled": _one_of("", "forged"),
+    "duplicate": _one_of(False, True),
     "headers": lambda _, earlier: b'{"a":"b"}' * (earlier["keep_ms"] % 3 != 1),
     "keep_ms": lambda g, _: g._pick((0, *g._durations_ms)),
     "lease_ms": lambda g, _: g._pick(g._durations_ms),

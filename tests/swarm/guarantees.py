@@ -7,11 +7,12 @@ rates and dependencies, and use the machine's indexes only to ask whether deferr
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from itertools import starmap, zip_longest
 from typing import Any, ClassVar, Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
-from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.field_types import OptionalFields, key_of
 from raftq_cluster.core.handlers.fencing import misses_tasks
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.outcomes import (
@@ -24,6 +25,7 @@ from raftq_cluster.core.outcomes import (
     Renewed,
     Settled,
     TaskRow,
+    Transacted,
 )
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.rates import parse_rate
@@ -51,10 +53,19 @@ def is_finished(row: TaskRow) -> bool:
     return row.queue.endswith("gc=0")
 
 
+def _fields(row: TaskRow) -> OptionalFields:
+    return OptionalFields(*row.optional)
+
+
+def _is_stopping(row: TaskRow) -> bool:
+    """Return whether the machine may end a task by itself."""
+    return bool(_fields(row).cancelled or _fields(row).replaced)
+
+
 def deadline_ms(row: TaskRow) -> int | None:
     """Return when a task expires, or None if it cannot: it was claimed, is finished, or is dead-lettered."""
     if (
-        not row.optional
+        not _fields(row).expires_ms
         or row.claims
         or is_finished(row)
         or row.origin
@@ -119,6 +130,7 @@ class GuaranteeChecker:
         ] = {}  # queue and group -> rate and used tokens
         self._awaited: dict[Task, dict[str, Task]] = {}  # as objects, because ids are reused
         self._ended: set[Task] = set()
+        self._failed: set[Task] = set()  # those that were cancelled when they ended first
 
     def _served(self) -> list[Task]:
         """Return the tasks, without the copies of those that another shard owns."""
@@ -182,7 +194,8 @@ class GuaranteeChecker:
             require(task.is_held() or not is_fenced, "a lease expires during a move", row)
             require(task.is_held() or end_ms <= now_ms, "a lease expires early", row, now_ms)
         for id_, row in before.items():
-            if id_ not in after or (is_finished(after[id_]) and not is_finished(row)):
+            has_ended = id_ not in after or (is_finished(after[id_]) and not is_finished(row))
+            if has_ended and not _is_stopping(row):
                 require(_is_overdue(row, now_ms), "a task expires that must not", row, now_ms)
                 is_paused = machine.settings.resolve(row.queue).paused
                 require(not is_paused, "a task expires in a paused queue", row)
@@ -190,6 +203,7 @@ class GuaranteeChecker:
             limit = machine.settings.resolve(before[task.id].queue).max_expired_leases
             if limit and task.pos >= 0 and before[task.id].expired_leases + 1 >= limit:
                 is_moved = task.queue.name == before[task.id].queue + "/err"
+                is_moved = is_moved or (_is_stopping(before[task.id]) and task.has_ended())
                 require(is_moved, "a task is not dead-lettered after its last lease", task.row())
 
     def end_entry(self, applied: ApplyResult) -> None:
@@ -226,18 +240,38 @@ class GuaranteeChecker:
     def _check_dependencies(self, before: Rows, after: Rows) -> None:
         tasks, tracked = self._machine.tasks, {}
         for task, awaited in self._awaited.items():
-            self._ended.update(
-                [one for one in awaited.values() if one.pos == DELETED or one.has_ended()]
+            ended = [one for one in awaited.values() if one.pos == DELETED or one.has_ended()]
+            self._failed.update(
+                [one for one in ended if one not in self._ended and one.is_cancelled()]
             )
+            self._ended.update(ended)
             if tasks.get(task.id) is task and before[task.id].version == task.version:
                 remaining = task.traits.after or ()
                 early = [
                     id_
                     for id_, one in awaited.items()
-                    if id_ not in remaining and one not in self._ended
+                    if id_ not in remaining
+                    and one not in self._ended
+                    and not _is_stopping(one.row())
                 ]
                 require(not early, "a task is unblocked too early", before[task.id], early)
-                tracked[task] = {id_: one for id_, one in awaited.items() if id_ in remaining}
+                failed = [
+                    id_
+                    for id_, one in awaited.items()
+                    if id_ not in remaining and one in self._failed
+                ]
+                if failed and not remaining and not task.has_ended():
+                    own = _fields(before[task.id])
+                    is_successor = own.key in {
+                        _fields(awaited[id_].row()).key or None for id_ in failed
+                    }
+                    require(
+                        not own.after_needs or is_successor,
+                        "a task runs although its dependency has failed",
+                        failed,
+                    )
+                if awaited.keys() >= set(remaining):  # otherwise it waits for a replacement now
+                    tracked[task] = {id_: one for id_, one in awaited.items() if id_ in remaining}
         for id_, row in after.items():
             if row.after and tasks[id_] not in tracked:
                 live = [tasks[other] for other in row.after.split() if other in tasks]
@@ -360,16 +394,40 @@ class GuaranteeChecker:
             require(outcome.code != "dependency" or not unlisted, "a refusal omits a part", outcome)
             return
         require(not conflicts, "a modify is done despite a conflict", modify, conflicts)
+        assert isinstance(outcome, Modified | Transacted)
+        inserts = self._check_keys(modify, outcome, before, after)
         expected = {id_: row.version for id_, row in before.items()}
         expected |= {change[0]: change[1] + 1 for change in modify.changes}
         for id_, _ in modify.deletes:
             del expected[id_]
         expected |= {
-            insert[1]: after[insert[1]].version for insert in modify.inserts if insert[1] in after
+            insert.id: after[insert.id].version for insert in inserts if insert.id in after
         }
-        is_whole = all(insert[1] in after for insert in modify.inserts)
+        taken = {(insert.queue, key_of(insert.optional)) for insert in inserts}
+        for id_, row in before.items():
+            if id_ not in after and (_fields(row).key_queue, _fields(row).key) in taken:
+                expected.pop(id_, None)  # it is replaced
+            elif id_ in after and _is_stopping(after[id_]) and is_finished(after[id_]):
+                expected[id_] = max(expected[id_], after[id_].version)  # the machine has ended it
+        is_whole = all(insert.id in after for insert in inserts)
         versions = {id_: row.version for id_, row in after.items()}
         require(is_whole and versions == expected, "a modify is not atomic", modify, versions)
+
+    def _check_keys(
+        self, modify: op.Modify, outcome: Modified | Transacted, before: Rows, after: Rows
+    ) -> list[op.Insert]:
+        """Check the duplicates among a modification's inserts, and return the other inserts."""
+        inserts = []
+        for insert, row in zip_longest(starmap(op.Insert, modify.inserts), outcome.inserted):
+            if row is None or not _fields(row).duplicate:  # a remote outcome has no rows
+                inserts.append(insert)
+                continue
+            kept = _fields(before[row.id])
+            has_key = (kept.key_queue, kept.key) == (insert.queue, key_of(insert.optional))
+            require(has_key and insert.id not in after, "a duplicate is inserted", insert, row)
+            if len(modify.inserts) == 1 and not (modify.changes or modify.deletes):
+                require(before == after, "a duplicate changes a task", insert)
+        return inserts
 
     def _check_claim(
         self, claim: op.Claim, outcome: Claimed, before: Rows, *, is_complete: bool
@@ -379,6 +437,15 @@ class GuaranteeChecker:
             old, settings = before[row.id], resolve(row.queue)
             require(old.at <= now_ms and not old.after, "a task is claimed that is not ready", old)
             require(not _is_overdue(old, now_ms), "an expired task is delivered", old, now_ms)
+            require(not _is_stopping(old) or is_finished(old), "a cancelled task is claimed", old)
+            if settings.order == "strict" and row.group:
+                same = [
+                    one
+                    for one in before.values()
+                    if (one.queue, one.group) == (row.queue, row.group)
+                ]
+                started = [one for one in same if one.claims and one.at > now_ms]
+                require(not started, "a task overtakes another in strict order", old, started)
             require(not settings.paused, "a task is claimed from a paused queue", old)
             self._spend(row)
         ready = [
@@ -404,6 +471,7 @@ class GuaranteeChecker:
             settings.max_running,
             settings.rate,
             row.group and (settings.max_running_per_group or settings.rate_per_group),
+            row.group and settings.order == "strict",
         )
         return bool(settings.paused) or any(limits)
 

@@ -33,6 +33,7 @@ def check_invariants(machine: Machine) -> None:
         _check_queue(machine, queue, own)
         _check_groups(machine, queue, own)
     _check_links(machine, tasks)
+    _check_task_keys(machine, tasks)
     _check_failures(machine, tasks)
     _check_idempotency_keys(machine)
     _check_docs(machine)
@@ -120,10 +121,17 @@ def _check_groups(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
         _equal("groups", {task.traits.group for task in tasks}, {""})
         return
     held = Counter(task.traits.group for task in tasks if task.is_held())
+    retrying = {
+        task.traits.group
+        for task in tasks
+        if task.pos <= WAITING and task.work.claims and not task.is_held()
+    }
     claimable = 0
     for group, ready in Counter(task.traits.group for task in tasks if task.pos >= 0).items():
         if not group:
             claimable += ready
+        elif queue.order == "strict" and group in retrying:
+            continue
         elif f"{queue.name} {group}" not in machine.rate_limits.throttled:
             claimable += max(0, min(ready, (queue.max_running_per_group or maxsize) - held[group]))
     _equal("claimable tasks of groups", queue.groups.claimable_total, claimable)
@@ -139,6 +147,29 @@ def _check_links(machine: Machine, tasks: list[Task]) -> None:
     _equal("blocked tasks", blocked, [task.id for task in tasks if task.traits.after])
     per_entry = (links.lost_dependent, machine.events, machine.claims_to_wake, machine.touched)
     require(not any(per_entry), "work is left over that no snapshot stores", *per_entry)
+
+
+def _check_task_keys(machine: Machine, tasks: list[Task]) -> None:
+    latest, running = [], []
+    for task in tasks:
+        fields = OptionalFields(*task.traits.optional)
+        scoped = (fields.key_queue, fields.key)
+        require(bool(fields.key) == bool(fields.key_queue), "a key has no queue", task.row())
+        if fields.key and not fields.replaced:
+            latest.append((scoped, task.id))
+        elif fields.key and not task.has_ended():
+            running.append((scoped, task.id))
+        if (fields.cancelled or fields.replaced) and not task.has_ended():
+            is_stopping = task.is_held() or (fields.cancelled and task.traits.after)
+            require(bool(is_stopping), "a cancelled or replaced task can run", task.row())
+    keys = machine.task_keys
+    _equal(
+        "task keys",
+        sorted((key, task.id) for key, task in keys.latest_by_key.items()),
+        sorted(latest),
+    )
+    indexed = [(key, id_) for key, ids in keys.running_by_key.items() for id_ in ids]
+    _equal("replaced tasks", sorted(indexed), sorted(running))
 
 
 def _check_failures(machine: Machine, tasks: list[Task]) -> None:

@@ -38,7 +38,7 @@ def declared_fields(declared: Any) -> Iterator[str]:
                 yield f"{declared.__name__}.{name}"
                 yield from declared_fields(hint)
             if type(values := getattr(hint, "__metadata__", [None])[0]) is tuple:
-                yield from (f"{declared.__name__}.{name}={value}" for value in values)
+                yield from (f"{declared.__name__}.{name}={value}" for value in values if value)
 
 
 def used_fields(value: Any) -> Iterator[str]:

@@ -24,7 +24,16 @@ _TASK_FIELDS: Final = (
     "priority", "err", "origin", "created", "modified",
 )  # fmt: skip
 # Omitted from the document if they are empty or 0.
-_OPTIONAL_TASK_FIELDS: Final = ("after", "group", "expires_ms", "keep_ms", "headers")
+_OPTIONAL_TASK_FIELDS: Final = (
+    "after",
+    "group",
+    "expires_ms",
+    "keep_ms",
+    "headers",
+    "key",
+    "replaced",
+    "cancelled",
+)
 _QUEUE_FIELDS: Final = (
     "name", "tasks", "ready", "claimed", "delayed", "max_claims", "oldest_ready_at", "order", "paused",
 )  # fmt: skip

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Final
 from raftq.cli.columns import task_state
 from raftq.cli.times import local_clock
 from raftq.jobs.job_state import (
-    CANCELLED,
     DONE_SUFFIX,
     PROGRESS,
     RESULT,
@@ -39,11 +38,13 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     header = header_of(task)  # what raftq itself stores in a job's value
     yield "id", f"{task.id}, version {task.version}"
     yield "queue", printable(task.queue.removesuffix(DONE_SUFFIX))
+    if task.key:
+        yield "key", printable(task.key) + (", which a later task has now" if task.replaced else "")
     if task.group:
         yield "group", printable(task.group)
     if task.queue.endswith(DONE_SUFFIX):
         yield from _ended_job_fields(task, header)
-    elif header.get(CANCELLED):
+    elif task.cancelled:
         yield "state", "cancelled, and its function has not ended yet"
     else:
         yield from _state_fields(task, reason, now_ms)
@@ -71,8 +72,10 @@ def _has_claimant(task: "Task") -> bool:
 
 
 def _ended_job_fields(task: "Task", header: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    state = "cancelled" if header.get(CANCELLED) else "finished"
+    state = "cancelled" if task.cancelled else "finished"
     yield "state", f"{state}, kept until {local_clock(task.at)}"
+    if task.cancelled:
+        yield "reason", printable(task.cancelled)
     if RESULT in header:
         yield "result", _indent(_format_value(header[RESULT]))
 

@@ -311,7 +311,7 @@ class AsyncClient:
         )
         return (await self._calls.reply("queues", request, QueuesReply)).queues
 
-    async def tasks(
+    async def tasks(  # noqa: PLR0913 - the fields of the request
         self,
         queue: str = "",
         *,
@@ -321,12 +321,14 @@ class AsyncClient:
         omit_values: bool = False,
         stale: bool = False,
         state: documents.TaskState = "",
+        key: str = "",
     ) -> list[Task]:
         """List up to ``limit`` tasks: those of a queue, or those with the given ids.
 
         Tasks with given ids come in the order of the ids, and missing ones are left out.
         ``claimant`` selects the tasks that the client of this name holds now. ``state`` is ``ready``, ``claimed`` or
-        ``delayed``.
+        ``delayed``. With ``key``, the list has only the latest use of that key of ``queue``, even if that task has
+        failed or finished.
         """
         ids = as_list(id)
         tasks: list[Task] = []
@@ -338,6 +340,7 @@ class AsyncClient:
                 limit=limit - len(tasks),
                 omit_values=omit_values,
                 state=state,
+                key=key,
                 consistency=consistency(stale),
             )
             tasks += (await self._calls.reply("tasks", request, TaskList)).tasks

@@ -384,6 +384,9 @@ def insert_document(insert: Insert, max_value_bytes: int) -> documents.Insert:
         group="" if insert.group is None else insert.group,
         expires_ms=UNSET if expires_ms is None else expires_ms,
         keep_ms=UNSET if keep_ms is None else keep_ms,
+        key=insert.key or "",
+        if_key_exists=insert.if_key_exists,
+        after_needs=insert.after_needs,
         headers=dict(insert.headers) if insert.headers else {},
     )
 
@@ -429,4 +432,5 @@ def change_document(change: Change, max_value_bytes: int) -> documents.Change:
         err=UNSET if change.err is None else change.err,
         reset_claims=change.reset_claims,
         after=list(change.after),
+        cancel=change.cancel,
     )

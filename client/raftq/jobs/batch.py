@@ -4,28 +4,27 @@
 batch is not. If a request fails when some jobs may be enqueued already, repeating the block would run those twice. So
 the caller gets ``PartialEnqueueError``, which holds the ``_Unsent`` and resumes with the remaining jobs.
 
-The id of a job is derived from its ``key=``. A job conflicts if a task with its id exists already. The node then
-refuses the whole request, so that job is sent alone by :func:`raftq.jobs.enqueue.send`, which keeps or replaces the
-existing one.
+The cluster decides in each request what happens to a job whose ``key=`` is in use. Only if another job of the request
+depends on that job, it refuses the request (:func:`raftq.jobs.enqueue.inserts_of`), which is then split behind the job.
 """
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextvars import ContextVar, Token
-from typing import Any, Final, TypeAlias
+from itertools import pairwise
+from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client, arun_on, run_on
 from raftq.errors import DependencyError, OutcomeUnknown, Overloaded, RaftqError, TooLarge
 from raftq.jobs import enqueue
 from raftq.jobs.definition import JobApp, inline_runner
+from raftq.jobs.enqueue import PreparedJob
 from raftq.jobs.handles import Job
 from raftq.model.tasks import Insert
 
 MAX_JOBS: Final = 1_000  # per request
-
-PreparedJob: TypeAlias = tuple[Job[Any], Insert]
 
 
 class Batch:
@@ -124,9 +123,8 @@ class PartialEnqueueError(RaftqError):
 
         A job that is always refused, such as one that is too large, blocks the jobs behind it in ``remaining``.
 
-        If the outcome of the failed request is unknown, call this within five minutes. Then no job is enqueued twice,
-        except one whose ``key`` was in use: for that job, this is like calling ``enqueue`` again. After five minutes,
-        jobs that were enqueued and have finished meanwhile would run again.
+        If the outcome of the failed request is unknown, call this within five minutes. Then no job is enqueued twice.
+        After five minutes, jobs that were enqueued and have finished meanwhile would run again.
 
         Raises:
             PartialEnqueueError: a request has failed again.
@@ -149,12 +147,11 @@ class _Unsent:
         self._was_partly_enqueued = (
             False  # whether an earlier ``send`` has raised PartialEnqueueError
         )
-        self._conflicting: list[PreparedJob] = []  # sent one by one, before the next request
 
     @property
     def jobs(self) -> list[Job[Any]]:
         """The jobs, in the order in which they are sent."""
-        return [job for request in (self._conflicting, *self._requests) for job, _ in request]
+        return [job for request in self._requests for job, _ in request]
 
     def send(self) -> None:
         """Enqueue the remaining jobs.
@@ -171,12 +168,8 @@ class _Unsent:
 
     async def _send(self, client: AsyncClient) -> None:
         try:
-            while self._conflicting or self._requests:
-                if self._conflicting:
-                    await enqueue.send(client, *self._conflicting[0])
-                    del self._conflicting[0]
-                else:
-                    await self._send_first_request(client)
+            while self._requests:
+                await self._send_first_request(client)
         except RaftqError as error:
             if not self._is_partly_enqueued(error):
                 raise
@@ -188,28 +181,26 @@ class _Unsent:
         if self._was_partly_enqueued or len(self.jobs) < self.total:
             return True
         # A single request enqueues all jobs or none, even if its outcome is unknown.
-        has_several_requests = len(self._conflicting) + len(self._requests) > 1
+        has_several_requests = len(self._requests) > 1
         return isinstance(error, OutcomeUnknown) and has_several_requests
 
     async def _send_first_request(self, client: AsyncClient) -> None:
         """Send the first request and remove it. If it is too large or has conflicts, smaller ones take its place."""
         prepared = self._requests[0]
         replacements: list[list[PreparedJob]] = []
+        if not self._idempotency_key:  # a retry must be the same request
+            for job, _ in prepared:
+                await enqueue.look_up_dependencies(client, job)
         try:
-            await client.modify(
-                inserts=[insert for _, insert in prepared], idempotency_key=self._idempotency_key
+            modified = await client.modify(
+                inserts=enqueue.inserts_of(prepared), idempotency_key=self._idempotency_key
             )
         except OutcomeUnknown as error:
             self._idempotency_key = error.idempotency_key
             raise
         except DependencyError as error:
             # The request has only inserts, so the error names some of their ids.
-            conflicting_ids = {part.id for part in error.failed}
-            self._conflicting = [
-                (job, insert) for job, insert in prepared if job.id in conflicting_ids
-            ]
-            others = [(job, insert) for job, insert in prepared if job.id not in conflicting_ids]
-            replacements = [others] if others else []
+            replacements = _after_conflict(prepared, {part.id for part in error.failed})
         except TooLarge:
             if len(prepared) == 1:
                 raise
@@ -218,25 +209,38 @@ class _Unsent:
         except Overloaded as error:
             _check_fits_in_queue(prepared, error)
             raise
+        else:
+            for (job, _), task in zip(prepared, modified.inserted, strict=True):
+                enqueue.record_outcome(job, task)
         self._idempotency_key = ""
         self._requests = [*replacements, *self._requests[1:]]
 
 
 def _split_into_requests(prepared: Sequence[PreparedJob]) -> list[list[PreparedJob]]:
-    """Split jobs into requests. A job that repeats a key gets its own request at the end, because it will conflict."""
-    ids = set[str]()
-    unique: list[PreparedJob] = []
-    duplicates: list[list[PreparedJob]] = []
+    """Split jobs into requests, in their order. A request can have each key only once."""
+    requests: list[list[PreparedJob]] = [[]]
+    keys = set[tuple[str, str]]()
     for job, insert in prepared:
-        if job.id in ids:
-            duplicates.append([(job, insert)])
-        else:
-            ids.add(job.id)
-            unique.append((job, insert))
-    return [
-        *(unique[start : start + MAX_JOBS] for start in range(0, len(unique), MAX_JOBS)),
-        *duplicates,
-    ]
+        if len(requests[-1]) == MAX_JOBS or (insert.queue, insert.key) in keys:
+            requests.append([])
+            keys.clear()
+        requests[-1].append((job, insert))
+        if insert.key:
+            keys.add((insert.queue, insert.key))
+    return requests
+
+
+def _after_conflict(prepared: list[PreparedJob], ids: Container[str]) -> list[list[PreparedJob]]:
+    """Return the requests that replace one in which the inserts with these ids have failed.
+
+    If their keys are in use, it is split behind each of them. A last insert fails only if its id is in use, because an
+    earlier attempt was applied and its idempotency key has expired. Then those jobs are enqueued already.
+    """
+    if prepared[-1][1].id in ids:
+        others = [(job, insert) for job, insert in prepared if insert.id not in ids]
+        return [others] if others else []
+    ends = [position for position, (_, insert) in enumerate(prepared, 1) if insert.id in ids]
+    return [prepared[start:end] for start, end in pairwise([0, *ends, len(prepared)])]
 
 
 def _check_fits_in_queue(prepared: Sequence[PreparedJob], error: Overloaded) -> None:

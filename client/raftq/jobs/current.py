@@ -32,6 +32,8 @@ class CurrentJob(MigrationHints):
 
     def __init__(self, state: RunState, steps: Steps) -> None:
         self.id = state.id
+        self.key = state.task.key
+        """The job's ``key=``, or ""."""
         self.name = state.name
         """The name of the job's function."""
         self.queue = state.task.queue
@@ -61,8 +63,7 @@ class CurrentJob(MigrationHints):
     def unique_id(self) -> str:
         """A 32-character string that is unique to this job and stable across its retries.
 
-        Send it to other services as the idempotency key. ``id`` is not enough, because the next job with the same
-        ``key`` has the same ``id``.
+        Send it to other services as the idempotency key.
         """
         return job_state.unique_id(self.task)
 
@@ -182,8 +183,8 @@ class CurrentJob(MigrationHints):
     def then(self, function: JobFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Enqueue a follow-up job when this job finishes. If this job fails, the follow-up is not enqueued.
 
-        If the follow-up has the key of this job, this job runs again instead of being kept as finished. It keeps its
-        ``group``.
+        The follow-up can have the key of this job, which is free then. If another job has its key, the rules of
+        ``enqueue`` apply when this job finishes. So the returned handle cannot tell whether it is a duplicate.
 
         Raises:
             TypeError: the arguments do not match the function's signature, or are not JSON-serializable.

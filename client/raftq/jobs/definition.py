@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from raftq.client.sync_client import Client
 from raftq.jobs.config import JobConfig
 from raftq.jobs.serialization.arguments import Arguments
-from raftq.model.tasks import Insert
+from raftq.model.tasks import Insert, Task
 
 
 class InlineRunner(Protocol):
@@ -73,6 +73,7 @@ class RunningJob(Protocol):
     id: str
     name: str
     attempt: int  # how often it has failed
+    task: Task
     enqueued: set[str]
 
     def add_follow_up(self, job: Any, insert: Insert) -> None: ...

@@ -9,6 +9,7 @@ from raftq.errors import JobNotFound
 from raftq.jobs import job_state
 from raftq.jobs.definition import JobApp, JobDefinition
 from raftq.jobs.handles import KEEP_HINT, Job
+from raftq.jobs.job_state import JOB
 from raftq.jobs.serialization.arguments import read_result
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration
@@ -16,8 +17,7 @@ from raftq.worker.exceptions import Reject, Snooze
 
 R_co = TypeVar("R_co", covariant=True)
 
-JOB: Final = "#job"  # in the encoded form of a job argument: the field with the job's id
-QUEUE: Final = "queue"  # and the field with the queue of its function
+QUEUE: Final = "queue"  # in the encoded form of a job argument: the queue of its function
 RECHECK_DELAY: Final = "10s"  # the delay if a job is claimed before its argument jobs have ended
 
 Headers: TypeAlias = Mapping[str, Mapping[str, Any]]
@@ -50,7 +50,7 @@ def reference(job: Job[Any]) -> dict[str, str]:
     # An ``EndedJob`` was found in the done queue, so it is kept, whatever its function says.
     if job.function.keep_ms() is None and not isinstance(job, EndedJob):
         raise JobNotFound(f"{job} is an argument, and its result is not kept; {KEEP_HINT}")
-    return {JOB: job.id, QUEUE: job.function.queue}
+    return {JOB: job.known_id, QUEUE: job.function.queue}
 
 
 def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Headers) -> Job[Any]:
@@ -107,7 +107,6 @@ def _header_of(id_: str, task: Task | None) -> Mapping[str, Any]:
         )
     if not task.queue.endswith(job_state.DONE_SUFFIX):
         raise Snooze(RECHECK_DELAY)
-    header = job_state.header_of(task)
-    if header.get(job_state.CANCELLED):
+    if task.cancelled:
         raise Reject(f"the job {id_}, whose result this one needs, was cancelled")
-    return header
+    return job_state.header_of(task)

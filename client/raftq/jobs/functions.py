@@ -1,8 +1,8 @@
 """The functions that ``@app.job`` returns, and how they are enqueued.
 
 ``prepare`` turns a call into the insert of a task. ``enqueue`` then sends that insert to a node, unless a batch, the
-running job or the caller's transaction takes it. The id of the task is random, or is derived from the
-job's key, so that the cluster refuses a second job with this key.
+running job or the caller's transaction takes it. The id of the task is random, and the job's key is a field of
+the task, which the cluster keeps unique.
 """
 
 import hashlib
@@ -29,9 +29,10 @@ from raftq.jobs import job_state
 from raftq.jobs.batch import current_batch
 from raftq.jobs.config import JobConfig
 from raftq.jobs.definition import JobApp, active_run, inline_runner
-from raftq.jobs.dependencies import JOB, is_job, reference
+from raftq.jobs.dependencies import is_job, reference
 from raftq.jobs.enqueue import send
 from raftq.jobs.handles import Job
+from raftq.jobs.job_state import JOB
 from raftq.jobs.migration_hints import (
     CALL_OPTION_EQUIVALENTS,
     FUNCTION_EQUIVALENTS,
@@ -42,6 +43,7 @@ from raftq.jobs.migration_hints import (
 from raftq.jobs.serialization.arguments import HEADER, Arguments, decode_custom, encode_custom
 from raftq.model.tasks import Insert, dead_letter_queue
 from raftq.postgres import insert as insert_in_transaction
+from raftq.wire.documents import MAX_TASK_KEY_BYTES, AfterNeeds
 from raftq.wire.durations import Duration, duration_ms, duration_s
 
 P = ParamSpec("P")
@@ -53,11 +55,10 @@ MAX_ENQUEUED_IDS: Final = (
     10_000  # how many enqueued jobs a run remembers, so that it cannot wait for them
 )
 _RANDOM_ID_BYTES: Final = 10
-# A hashed id is NAME:DIGEST. These lengths must not change, because stored jobs would no longer be found by their keys.
+# A hashed id is NAME:DIGEST. These lengths must not change, because stored schedules would no longer be found.
 _DIGEST_CHARS: Final = 20
 _NAME_CHARS: Final = 31
 _NAME_BYTES: Final = MAX_ID_BYTES - len(":") - _DIGEST_CHARS
-_SCHEDULE: Final = "schedule"  # the key of the task that stores a function's schedule
 _AFTER_IS_A_LIST: Final = "after= is a list of jobs, as enqueue returns them"
 
 is_worker_loading: Final = ContextVar("raftq_is_worker_loading", default=False)
@@ -71,7 +72,8 @@ class _Options(TypedDict, total=False):
     rerun: bool
     delay_s: float
     at_ms: int  # since the epoch
-    after: list[str]  # the ids of jobs
+    after: list[Job[Any]]
+    after_any_end: bool
     priority: int
     group: str
     keep_ms: int
@@ -118,6 +120,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         delay: Duration | None = None,
         at: datetime | None = None,
         after: Sequence[Job[Any]] = (),
+        after_any_end: bool = False,
         priority: int = 0,
         group: str = "",
         keep: Duration | None = None,
@@ -129,15 +132,16 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         A default value, such as ``priority=0``, counts as not given, so it does not undo an earlier option.
 
         Args:
-            key: allow only one job of this function with this key at a time. If the existing job has failed or was
-                cancelled, it runs again with the new arguments.
-            rerun: with a ``key``, make sure that the job runs after this call, with these arguments. A running job with
-                the key runs once more when it has ended. A waiting job gets the new arguments.
+            key: allow only one job of this function with this key at a time. If the key is in use, nothing changes,
+                and you get the existing job. A dead-lettered or cancelled job is replaced.
+            rerun: with a ``key``, replace the existing job in any state, so that the function runs after this call,
+                with these arguments. A running job ends first, and is not retried.
             delay: run the job after this delay.
             at: run the job at this time. A datetime without a time zone is local time.
-            after: run the job when these jobs have finished or were cancelled, plus ``delay``. A job in the dead-letter
-                queue blocks it until you requeue that job. Jobs that you pass as arguments are waited for
-                automatically.
+            after: run the job when these jobs have succeeded, plus ``delay``. While one is dead-lettered, it waits. If
+                one is cancelled, is deleted or expires, the job is cancelled. Jobs that you pass as arguments are waited
+                for automatically.
+            after_any_end: run the job even if the jobs in ``after`` are cancelled, are deleted or expire.
             priority: jobs with a higher priority run first, if the function has ``order="priority"``.
             group: a customer, a tenant or the like. Groups are served round-robin, however many jobs one of them has.
             keep: how long the finished job is kept, with its result and its key. Default: the function's ``keep``.
@@ -161,7 +165,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             "rerun": rerun or None,
             "delay_s": None if delay is None else duration_s(delay),
             "at_ms": None if at is None else round(at.timestamp() * 1_000),
-            "after": [job.id for job in after] or None,
+            "after": after or None,
+            "after_any_end": after_any_end or None,
             "connection": connection,
             "priority": priority or None,
             "group": group or None,
@@ -220,6 +225,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         if not in_transaction and _try_defer(job, insert):
             return None
         if in_transaction and inline_runner(app) is None:
+            job.is_by_key = bool(job.key)  # whether it is a duplicate is decided after the commit
             return self._insert_in_transaction(insert)
         return (arun_on if is_async else call_on)(app.client, partial(send, job=job, insert=insert))
 
@@ -238,6 +244,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             expires=insert.expires,
             keep=insert.keep,
             headers=insert.headers,
+            key=insert.key,
         )
 
     # --- the task of a new job ------------------------------------------------------------------
@@ -251,38 +258,46 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             )
         options = self._options
         value, parents = self._encode_arguments(args, kwargs)
-        after = list(dict.fromkeys([*parents, *options.get("after", ())]))  # without duplicates
-        is_blocked = bool(after)
-        if is_blocked:
-            _check_dependency_count(after)
-        if header := self._header(parents, is_blocked=is_blocked):
+        dependencies = parents | {job.known_id: job for job in options.get("after", ())}
+        _check_dependency_count(len(dependencies))
+        if header := self._header(list(parents), is_blocked=bool(dependencies)):
             value[HEADER] = value.get(HEADER, {}) | header
-        key = options.get("key")
-        id_ = os.urandom(_RANDOM_ID_BYTES).hex() if key is None else self.id_of(key)
+        key = stored_key(options["key"]) if "key" in options else ""
         at_ms, delay_s = options.get("at_ms"), options.get("delay_s")
         # A job that enqueues itself keeps its delay inline too, because it would otherwise run forever.
-        if inline_runner(self.app) is not None and not _is_running(id_):
+        if inline_runner(self.app) is not None and not _is_running(self.queue, key):
             at_ms = delay_s = None
+        job = Job[R_co](self, _random_id(), key=key, is_rerun=bool(options.get("rerun")))
+        job.dependencies = dependencies
+        if job.is_rerun:
+            self._check_rerun()
         insert = Insert(
             self.queue,
             value,
-            id=id_,
+            id=job.known_id,
             at=at_ms,
             delay=delay_s,
             priority=options.get("priority", 0),
             group=options.get("group", ""),
-            after=after,
-            **self._expiry(),
+            after=list(dependencies),
+            after_needs=self._after_needs(has_parents=bool(parents)),
+            key=key,
+            if_key_exists="replace" if job.is_rerun else "replace_failed",
+            **self._retention(can_be_cancelled=bool(dependencies or key)),
         )
-        is_rerun = bool(options.get("rerun"))
-        if is_rerun:
-            self._check_rerun(is_blocked=is_blocked)
-        return Job(self, id_, is_rerun=is_rerun), insert
+        return job, insert
+
+    def _after_needs(self, *, has_parents: bool) -> AfterNeeds:
+        if not self._options.get("after_any_end"):
+            return "result" if has_parents else "success"
+        if has_parents:
+            raise ValueError("after_any_end= is not for a job that takes other jobs as arguments")
+        return "end"
 
     def _encode_arguments(
         self, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[dict[str, Any], list[str]]:
-        """Return the arguments as the value of a task, and the ids of the parents: the jobs among the arguments.
+    ) -> tuple[dict[str, Any], dict[str, Job[Any]]]:
+        """Return the arguments as the value of a task, and the parents by id: the jobs among the arguments.
 
         A parent needs the type hint ``Job``, because a worker could not decode it otherwise. ``Arguments.encode``
         decodes each argument again as a check: ``encode_hook`` sees all parents, ``decode_hook`` the hinted ones.
@@ -293,7 +308,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         def encode_hook(argument: Any) -> Any:
             if not isinstance(argument, Job):
                 return encode_custom(argument)
-            parents[argument.id] = argument
+            parents[argument.known_id] = argument
             return reference(argument)
 
         def decode_hook(type_: Any, argument: Any) -> Any:
@@ -310,18 +325,16 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
                 f"{parents[min(unhinted)]} is an argument of {self.name}, whose type hints do not mention a job: write"
                 " raftq.Job[…] there, or pass the result"
             )
-        return value, list(parents)
+        return value, parents
 
-    def _check_rerun(self, *, is_blocked: bool) -> None:
+    def _check_rerun(self) -> None:
         """Raise ValueError if ``rerun=True`` conflicts with other options."""
         if self._options.get("key") is None:
             raise ValueError("rerun= is for jobs with a key=")
         if self.config.is_external:
             raise ValueError("rerun= is for jobs that workers of raftq run")
-        if is_blocked or self._options.get("connection") is not None:
-            raise ValueError(
-                "a job with rerun= cannot wait for others, nor be part of your own transaction"
-            )
+        if self._options.get("connection") is not None:
+            raise ValueError("a job with rerun= cannot be part of your own transaction")
 
     def keep_ms(self) -> int | None:
         """Return how long a job with these options is kept when it has finished; None if it is deleted at once."""
@@ -330,11 +343,13 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
     def _expires_ms(self) -> int:
         return self._options.get("expires_ms") or self.config.expires_ms or 0
 
-    def _expiry(self) -> dict[str, Any]:
-        """Return the insert's fields that make the cluster cancel the job if no worker starts it in time."""
-        if not (expires_ms := self._expires_ms()):
-            return {}
-        return {"expires": expires_ms / 1_000, "keep": (self.keep_ms() or 0) / 1_000}
+    def _retention(self, *, can_be_cancelled: bool) -> dict[str, Any]:
+        """Return the insert's fields for the cluster's own cancellations: the expiry, and how long to keep the job."""
+        expires_ms, keep_ms = self._expires_ms(), self.keep_ms()
+        fields = {"expires": expires_ms / 1_000} if expires_ms else {}
+        if keep_ms and (expires_ms or can_be_cancelled):
+            fields["keep"] = keep_ms / 1_000
+        return fields
 
     def _header(self, parents: list[str], *, is_blocked: bool) -> dict[str, Any]:
         """Return the header of a new job. ``parents`` are the ids of the jobs among its arguments."""
@@ -356,35 +371,42 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
     # --- keys and ids ---------------------------------------------------------------------------
 
     def job(self, key: str | None = None, *, id: str | None = None) -> Job[R_co]:  # noqa: A002 - the field's name
-        """Return a handle for the job with this key, or with the id that ``enqueue`` returned. Sends no request."""
+        """Return a handle for the job with this id, or for the latest job with this key. Sends no request.
+
+        A handle by key looks the job up at each call, so it follows the key from one job to the next.
+        """
         if id is not None and key is None:
-            return Job(self, id_from_url(self.app.path, id))
+            return Job(self, id)
         if key is not None and id is None:
-            return Job(self, self.id_of(key))
+            return Job(self, _random_id(), key=stored_key(key), is_by_key=True)
         raise TypeError("a job has either a key or an id: job(KEY) or job(id=…)")
 
-    def id_of(self, key: str) -> str:
-        """Return the task id for a key. It depends on the queue too, because ids are unique across all queues.
-
-        Raises:
-            ValueError: the key is empty. Otherwise all jobs whose key is missing by accident would be the same job.
-        """
-        if key == "":
-            raise ValueError("key= is empty: leave it out, or give None, if the job has no key")
-        # QUEUE:schedule is the id of the function's schedule. Adding a space to that key forces a hashed id instead.
-        return self._id(f"{key} " if key == _SCHEDULE else key)
-
     def schedule_id(self) -> str:
-        """Return the id of the task that stores the function's schedule."""
-        return self._id(_SCHEDULE)
-
-    def _id(self, key: str) -> str:
-        """Return ``QUEUE:KEY`` if that is a valid task id, otherwise a hashed id."""
-        id_ = f"{self.queue}:{key}"
+        """Return the id of the task that stores the function's schedule: ``QUEUE:schedule``, or else a hashed id."""
+        id_ = f"{self.queue}:schedule"
         if len(id_.encode()) <= MAX_ID_BYTES and id_.isprintable() and " " not in id_:
             return id_
         name = self.name[:_NAME_CHARS].encode()[:_NAME_BYTES].decode(errors="ignore")
         return f"{name}:{hashlib.sha256(id_.encode()).hexdigest()[:_DIGEST_CHARS]}"
+
+
+def _random_id() -> str:
+    return os.urandom(_RANDOM_ID_BYTES).hex()
+
+
+def stored_key(key: object) -> str:
+    """Return a job's key as its task stores it. A key that a node would refuse is replaced by its SHA-256 hash.
+
+    Raises:
+        ValueError: the key is empty. Otherwise all jobs whose key is missing by accident would be the same job.
+    """
+    text = str(key)
+    if not text:
+        raise ValueError("key= is empty: leave it out, or give None, if the job has no key")
+    encoded = text.encode()
+    if len(encoded) <= MAX_TASK_KEY_BYTES and "\0" not in text:
+        return text
+    return f"sha256:{hashlib.sha256(encoded).hexdigest()}"
 
 
 def _try_defer(job: Job[Any], insert: Insert) -> bool:
@@ -395,33 +417,28 @@ def _try_defer(job: Job[Any], insert: Insert) -> bool:
     if (run := active_run.get()) is not None:
         current = run.state()
         if len(current.enqueued) < MAX_ENQUEUED_IDS:
-            current.enqueued.add(job.id)
-        if current.id == job.id:
+            current.enqueued.add(job.known_id)
+        if _is_running(insert.queue, insert.key):
             current.add_follow_up(job, insert)
             return True
     batch = current_batch.get()
     return batch is not None and batch.add(job, insert)
 
 
-def _is_running(id_: str) -> bool:
+def _is_running(queue: str, key: str) -> bool:
+    """Return whether the caller is the job with this key."""
     run = active_run.get()
-    return run is not None and run.state().id == id_
+    if run is None or not key:
+        return False
+    task = run.state().task
+    return (task.queue, task.key) == (queue, key)
 
 
-def id_from_url(app_path: str, id_: str) -> str:
-    """Restore the leading slash of an id that was part of a URL, where a proxy may have merged two slashes.
-
-    The id of a job with a key begins with the app's path. So in the app ``/shop``, ``shop/mail:7`` means
-    ``/shop/mail:7``.
-    """
-    return f"/{id_}" if f"/{id_}".startswith(f"{app_path}/") else id_
-
-
-def _check_dependency_count(after: list[str]) -> None:
+def _check_dependency_count(count: int) -> None:
     """Refuse too many dependencies now. The node would refuse them only after part of a batch is enqueued."""
-    if len(after) > MAX_AFTER:
+    if count > MAX_AFTER:
         raise ValueError(
-            f"a job can wait for {MAX_AFTER} others at most, not for {len(after):,}: combine the results in groups,"
+            f"a job can wait for {MAX_AFTER} others at most, not for {count:,}: combine the results in groups,"
             " and let one more job combine the groups"
         )
 

@@ -28,7 +28,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
 
     async def run_async(task: Task, context: Context) -> Modification | None:
         run = Run(function, task, context)
-        if commit := run.early_commit():  # the job has expired, or is not due yet
+        if commit := run.early_commit():  # the job has expired
             return commit
         token = active_run.set(run)
         try:
@@ -44,7 +44,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
     @uses_context_call
     def run_sync(task: Task, context: Context) -> Modification | None:
         run = Run(function, task, context)
-        if commit := run.early_commit():  # the job has expired, or is not due yet
+        if commit := run.early_commit():  # the job has expired
             return commit
         token = active_run.set(run)
         try:

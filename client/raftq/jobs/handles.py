@@ -4,13 +4,13 @@ Each operation is written once, as a private coroutine that takes a client, such
 ``_awaitable`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users. In a test
 with ``app.inline()``, they then run the jobs that have become ready.
 
-:mod:`raftq.jobs.job_state` describes the header, which holds the result and the cancellation flag.
+:mod:`raftq.jobs.job_state` describes the header, which holds the result.
 """
 
 import asyncio
 import inspect
 import re
-from collections.abc import Callable, Container, Coroutine, Mapping
+from collections.abc import Callable, Container, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial, wraps
@@ -30,19 +30,20 @@ from raftq.errors import (
     InvalidRequest,
     JobFailed,
     JobNotFound,
+    MisuseError,
     NotFound,
     RaftqError,
     TooLarge,
 )
 from raftq.jobs import cancel_and_rerun, job_state
-from raftq.jobs.cancel_and_rerun import DELETE, RETRY_PAUSE_S, Decision, change_held
+from raftq.jobs.cancel_and_rerun import RETRY_PAUSE_S, change_held
 from raftq.jobs.definition import JobDefinition, active_run, inline_runner
 from raftq.jobs.job_state import State
 from raftq.jobs.listing import queues_for_state
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.workflows import signals
 from raftq.jobs.workflows.children import cancel_children
-from raftq.model.tasks import Task
+from raftq.model.tasks import Change, Task
 from raftq.wire.durations import Duration, duration_s, format_duration
 from raftq.worker.exceptions import Reject
 
@@ -56,8 +57,8 @@ FIRST_READ_S: Final = (
     1.0  # the minimum timeout for the first read of ``result``, so that timeout=0 works
 )
 KEEP_HINT: Final = 'to keep finished jobs, write @app.job(keep="1h")'
-# Matches QUEUE:KEY if the key looks like a random id. Then someone has probably written job(ID) for job(id=ID).
-_KEY_LIKE_AN_ID: Final = re.compile(r"/.*:[0-9a-f]{20}$")
+# If a key looks like an id, someone has probably written job(ID) for job(id=ID).
+_KEY_LIKE_AN_ID: Final = re.compile(r"[0-9a-f]{20}")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -66,7 +67,7 @@ class Status:
 
     state: State
     reason: str
-    """A sentence that says why the job is not running; "" while it runs and after it has ended."""
+    """A sentence that says why the job is not running, or why it was cancelled; "" if it runs or has finished."""
     attempt: int
     """The number of failed runs since the job was enqueued or requeued."""
     error: str
@@ -141,12 +142,19 @@ class Job(MigrationHints, Generic[R_co]):
         function: JobDefinition,
         id_: str,
         *,
-        is_new: bool = True,
+        key: str = "",
+        is_by_key: bool = False,
         is_rerun: bool = False,
     ) -> None:
         self.function = function
-        self.id = id_
-        self.is_new = is_new
+        self.key = key
+        """The key with which the job was enqueued or looked up, or ""."""
+        # A handle by key stands for the latest use of the key, and ``known_id`` is the one that it found last.
+        self.is_by_key = is_by_key
+        self.known_id = id_
+        self._has_id = not is_by_key
+        self.dependencies: dict[str, Job[Any]] = {}  # by their ids when this job was prepared
+        self.is_new = True
         """False if a job with this key already existed. Always true with ``connection=``, which cannot tell."""
         # True within ``with app.batch()``, and after that block if it has raised.
         self.is_in_batch = False
@@ -154,7 +162,29 @@ class Job(MigrationHints, Generic[R_co]):
         """Whether the job was enqueued with ``rerun=True``: it replaces the job with its key, or runs after it."""
 
     def __repr__(self) -> str:
-        return f"Job({self.function.queue!r}, {self.id!r})"
+        name = f"key={self.key!r}" if self.is_by_key else repr(self.known_id)
+        return f"Job({self.function.queue!r}, {name})"
+
+    @property
+    def id(self) -> str:
+        """The id of the job. Each use of a key has its own.
+
+        A handle from ``function.job(key)`` has the id that its last call, such as ``status()``, has found.
+
+        Raises:
+            MisuseError: no call of this handle has found a job yet.
+        """
+        if not self._has_id:
+            raise MisuseError(f"the id of {self} is not known yet: call status() first")
+        return self.known_id
+
+    async def look_up(self, client: AsyncClient) -> Task | None:
+        """For a handle by key, find the latest use of the key, and return its task. Otherwise return None."""
+        tasks = await client.tasks(self.function.queue, key=self.key) if self.is_by_key else []
+        if not tasks:
+            return None
+        self.known_id, self._has_id = tasks[0].id, True
+        return tasks[0]
 
     async def _result(self, client: AsyncClient, timeout: Duration = 60) -> R_co:  # noqa: ASYNC109 - part of the public API
         """Wait until the job has finished, and return what the function returned.
@@ -169,7 +199,7 @@ class Job(MigrationHints, Generic[R_co]):
         if (in_memory := self.function.app.in_memory) is not None:
             timeout_s = min(timeout_s, in_memory.max_wait_s)
         task = await self._wait_until_done(client, timeout_s)
-        return self._decode_result(job_state.header_of(task))
+        return self._decode_result(task)
 
     async def _status(self, client: AsyncClient) -> Status:
         """Return the state of the job.
@@ -181,18 +211,20 @@ class Job(MigrationHints, Generic[R_co]):
             task = await self._fetch_task(client)
         except JobNotFound as error:
             raise await job_not_found(
-                client, self.id, [self.function.queue], error.detail
+                client, self.known_id, [self.function.queue], error.detail
             ) from None
         now_ms = await client.time()
         state = job_state.state_of(task, self.function.queue, now_ms)
         reason = ""
         if state == "cancelled" and task.queue == self.function.queue:
             reason = "it was cancelled, and its function has not ended yet"
+        elif state == "cancelled":
+            reason = _cancelled_text(task)
         elif state == "waiting" and self.function.config.is_external:
             reason = "a person or another program has to finish it"
-        elif state not in {"running", "finished", "cancelled"}:
+        elif state not in {"running", "finished"}:
             with suppress(NotFound):  # the job has just ended
-                waiting = await client.reason(self.id)
+                waiting = await client.reason(task.id)
                 reason = "" if waiting.code in {"running", "ended"} else waiting.text
         progress = job_state.header_of(task).get(job_state.PROGRESS)
         return Status(
@@ -203,9 +235,22 @@ class Job(MigrationHints, Generic[R_co]):
         """Cancel the job, even while it runs. Return False if it had already ended.
 
         Its worker stops the function within half of the lease. Until the function has ended, the job keeps its key and
-        still counts towards ``max_running=``.
+        still counts towards ``max_running=``. It is then kept for its ``keep``, or else for an hour. The jobs that need
+        its success are cancelled too.
         """
-        return await self._end(client, {job_state.CANCELLED: True})
+        queue, config = self.function.queue, self.function.config
+        now_ms = await client.time()
+
+        def cancel(task: Task) -> Change:
+            # The program that holds an external job would not notice the cancellation, so such a job ends at once.
+            if job_state.is_held(task, queue, now_ms) and not config.is_external:
+                return task.change(cancel=job_state.ON_REQUEST)
+            return job_state.cancellation(task, queue, config.keep_ms, job_state.ON_REQUEST)
+
+        cancelled = await self._end(client, cancel)
+        if cancelled is not None:
+            await cancel_children(client, cancelled)
+        return cancelled is not None
 
     async def _finish(self, client: AsyncClient, result: object = None) -> bool:
         """Finish an ``external`` job with a result, such as an approval. Return False if it had already ended.
@@ -213,7 +258,14 @@ class Job(MigrationHints, Generic[R_co]):
         Raises:
             TypeError: the result does not match the function's return type hint.
         """
-        return await self._end(client, job_state.with_result(self.function.arguments, result))
+        fields = job_state.with_result(self.function.arguments, result)
+
+        def finish(task: Task) -> Change:
+            # Without a ``keep``, it is moved too: its deletion by another client would not count as a success.
+            keep_ms = job_state.header_of(task).get(job_state.KEEP_MS, self.function.config.keep_ms)
+            return job_state.move_to_done(task, self.function.queue, keep_ms or 0, **fields)
+
+        return await self._end(client, finish) is not None
 
     async def _requeue(self, client: AsyncClient, *, step: int | None = None) -> None:
         """Run a failed, cancelled or finished job again, with its failure count reset to 0.
@@ -223,6 +275,8 @@ class Job(MigrationHints, Generic[R_co]):
 
         Raises:
             JobNotFound: the job was deleted after it had finished.
+            InvalidRequest: a later job has its key, it was cancelled while it waited for other jobs, or it was
+                cancelled and its function is still running.
         """
         now_ms, queue = await client.time(), self.function.queue
         before = await change_held(
@@ -283,6 +337,8 @@ class Job(MigrationHints, Generic[R_co]):
         """
         if task.queue == self.function.dead_letter_queue:
             raise JobFailed(task.err)
+        if task.cancelled:
+            return False
         header = job_state.header_of(task)
         if header.get(job_state.KEEP_MS, self.function.config.keep_ms) is None:
             raise JobNotFound(f"the result of {self} is not kept; {KEEP_HINT}")
@@ -290,9 +346,10 @@ class Job(MigrationHints, Generic[R_co]):
         _check_may_wait(self, is_done=is_done)
         return not is_done
 
-    def _decode_result(self, header: Mapping[str, Any]) -> R_co:
-        if header.get(job_state.CANCELLED):
-            raise JobFailed("the job was cancelled")
+    def _decode_result(self, task: Task) -> R_co:
+        if task.cancelled:
+            raise JobFailed(_cancelled_text(task))
+        header = job_state.header_of(task)
         result: R_co = self.function.arguments.decode_result(
             header.get(job_state.RESULT), header.get(job_state.RESULT_ZONES)
         )
@@ -334,10 +391,23 @@ class Job(MigrationHints, Generic[R_co]):
     async def _fetch_task(self, client: AsyncClient, **wait_options: Any) -> Task:
         """Read the job's task. Raise ``JobNotFound`` if there is none, or if the id is that of an unrelated task."""
         try:
-            task = await client.task(self.id, **wait_options)
+            if self.is_by_key:
+                task = await self._fetch_latest(client, **wait_options)
+            else:
+                task = await client.task(self.known_id, **wait_options)
         except (NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
             raise self._missing_error() from None
         if task.queue not in queues_for_state(self.function.queue, None):
+            raise self._missing_error()
+        return task
+
+    async def _fetch_latest(self, client: AsyncClient, **wait_options: Any) -> Task:
+        """Read the latest use of the key. A wait is for the use that was found last, and ends if that is deleted."""
+        if wait_options.get("newer_than", -1) >= 0:
+            with suppress(NotFound):
+                await client.task(self.known_id, **wait_options)
+        task = await self.look_up(client)
+        if task is None:
             raise self._missing_error()
         return task
 
@@ -349,36 +419,27 @@ class Job(MigrationHints, Generic[R_co]):
             reason = f"it has ended, or was never enqueued; {KEEP_HINT}"
         else:
             reason = "no such job is waiting, running or kept"
-        if _KEY_LIKE_AN_ID.search(self.id):
+        if self.key and not self.is_by_key:
+            reason += f". If a later job has replaced it, {self.function.name}.job({self.key!r}) finds that one"
+        elif _KEY_LIKE_AN_ID.fullmatch(self.key):
             reason += f". To find a job by its id, write {self.function.name}.job(id=…)"
         return JobNotFound(f"there is no {self}: {reason}")
 
-    async def _end(self, client: AsyncClient, header: dict[str, object]) -> bool:
-        """Cancel or finish the job: keep it with these header fields, or delete it. Return False if it had ended."""
-        is_cancelling = job_state.CANCELLED in header
-        queue = self.function.queue
-        now_ms = await client.time() if is_cancelling else 0
-        # To cancel a running job, set a flag in its header: the worker sees it, stops the function and ends the job.
-        # The program that holds an external job would not see the flag, so such a job is ended here, as by ``finish``.
-        leaves_end_to_worker = is_cancelling and not self.function.config.is_external
+    async def _end(self, client: AsyncClient, end: Callable[[Task], Change]) -> Task | None:
+        """Apply the change that ``end`` returns. Return the task as it was before, or None if the job had ended."""
 
-        def decide(task: Task) -> Decision:
-            if job_state.is_done(task, queue):
-                return None
-            if leaves_end_to_worker and job_state.is_held(task, queue, now_ms):
-                return cancel_and_rerun.cancel_running(task)
-            keep_ms = job_state.header_of(task).get(job_state.KEEP_MS, self.function.config.keep_ms)
-            if keep_ms is None:
-                return DELETE
-            return job_state.move_to_done(task, queue, keep_ms, **header)
+        def decide(task: Task) -> Change | None:
+            return None if job_state.is_done(task, self.function.queue) else end(task)
 
         try:
-            ended = await change_held(client, partial(self._fetch_task, client), decide)
+            return await change_held(client, partial(self._fetch_task, client), decide)
         except JobNotFound:
-            return False
-        if is_cancelling and ended is not None:
-            await cancel_children(client, ended)
-        return ended is not None
+            return None
+
+
+def _cancelled_text(task: Task) -> str:
+    reason = "" if task.cancelled == job_state.ON_REQUEST else f": {task.cancelled}"
+    return f"the job was cancelled{reason}"
 
 
 def _check_may_wait(job: Job[Any], *, is_done: bool) -> None:
@@ -395,7 +456,7 @@ def _check_may_wait(job: Job[Any], *, is_done: bool) -> None:
         return
     current = run.state()
     # If ``is_new`` is false, the enqueue has only found someone else's job with the same key.
-    is_own_job = job.is_new and job.id in current.enqueued
+    is_own_job = job.is_new and job.known_id in current.enqueued
     if is_own_job or not is_done:
         raise Reject(
             f"the job {current.name} cannot wait for {job}, because it would occupy a slot that the other job may need:"

@@ -16,6 +16,7 @@ applies.
 """
 
 from collections.abc import Mapping
+from dataclasses import replace
 from hashlib import blake2b
 from typing import Any, Final, Literal, TypeAlias
 
@@ -35,6 +36,10 @@ MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(DONE_SUFFIX)
 # Follows a function's queue in the queues of its signals. ``raftq_cluster.core.patterns`` has the same text.
 SIGNAL_INFIX: Final = "/ask="
 _UNIQUE_BYTES: Final = 16
+JOB: Final = "#job"  # in the encoded form of a job argument: the field with the job's id
+# Reasons for ``Task.cancelled``.
+ON_REQUEST: Final = "on request"
+EXPIRED: Final = "no worker started it in time"
 
 # Header fields that are set when the job is enqueued.
 KEEP_MS: Final = "keep_ms"  # overrides the ``keep`` of the function
@@ -42,8 +47,6 @@ JOBS: Final = "jobs"  # the ids of the jobs among the arguments
 START_DEADLINE: Final = (
     "start_deadline"  # start deadline, in ms since the epoch by the enqueuer's clock
 )
-# Jobs with the same ``key=`` have the same task id, and a later one may reuse the task (:mod:`raftq.jobs.enqueue`).
-GENERATION: Final = "generation"  # how many earlier jobs have used this task
 # The W3C trace context of the program that enqueued the job, if it traces its jobs.
 TRACE_CONTEXT: Final = ("traceparent", "tracestate")
 
@@ -52,17 +55,12 @@ PROGRESS: Final = "progress"
 STEPS: Final = "steps"  # the results of the steps that are done
 RESULT: Final = "result"
 RESULT_ZONES: Final = "result_zones"  # zone names, because JSON stores only UTC offsets
-CANCELLED: Final = "cancelled"
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
 # The exception is EXPIRED_LEASES, which a run that writes its progress sets again (``base_value``).
 EXPIRED_LEASES: Final = "crashes"  # the count that ``expired_leases`` saves across such writes
 INCOMPATIBLE_SINCE: Final = "incompatible_since"  # in ms since the epoch
-# A request to run a running job again (:mod:`raftq.jobs.cancel_and_rerun`).
-RERUN: Final = "rerun"  # the number (``task.claims``) of the run after which the job runs again
-STOP: Final = "stop"  # the same number, if that run has to be stopped first
-RUN_AT: Final = "run_at"  # when the job runs again, in ms since the epoch
-TEMPORARY_FIELDS: Final = (EXPIRED_LEASES, INCOMPATIBLE_SINCE, RERUN, STOP, RUN_AT)
+TEMPORARY_FIELDS: Final = (EXPIRED_LEASES, INCOMPATIBLE_SINCE)
 
 
 # --- the state of a job -------------------------------------------------------------------------
@@ -75,12 +73,12 @@ def done_queue(queue: str) -> str:
 
 def state_of(task: Task, queue: str, now_ms: int) -> State:
     """Return the state of a job. ``queue`` is its function's queue, and ``now_ms`` the cluster's time."""
+    if task.cancelled:  # its function may still run
+        return "cancelled"
     if task.queue == done_queue(queue):
-        return "cancelled" if header_of(task).get(CANCELLED) else "finished"
+        return "finished"
     if task.queue == dead_letter_queue(queue):
         return "failed"
-    if header_of(task).get(CANCELLED):  # its function may still run
-        return "cancelled"
     if task.after:
         return "blocked"
     if task.at <= now_ms:
@@ -91,7 +89,7 @@ def state_of(task: Task, queue: str, now_ms: int) -> State:
 
 def is_done(task: Task, queue: str) -> bool:
     """Return whether a job has finished or was cancelled. A failed job is not done: it may be requeued."""
-    return task.queue == done_queue(queue) or bool(header_of(task).get(CANCELLED))
+    return task.queue == done_queue(queue) or bool(task.cancelled)
 
 
 def is_held(task: Task, queue: str, now_ms: int) -> bool:
@@ -111,8 +109,8 @@ def has_started(task: Task) -> bool:
 
 
 def unique_id(task: Task) -> str:
-    """Return an id that is the same for all runs of a job, and different for the next job with the same ``key=``."""
-    text = f"{task.id}\n{task.created}\n{header_of(task).get(GENERATION, 0)}"
+    """Return an id that is the same for all runs of a job, even if a program has chosen the task's id and reuses it."""
+    text = f"{task.id}\n{task.created}"
     return blake2b(text.encode(), digest_size=_UNIQUE_BYTES).hexdigest()
 
 
@@ -120,12 +118,8 @@ def unique_id(task: Task) -> str:
 
 
 def header_of(task: Task) -> dict[str, Any]:
-    """Return the header of a job. Add ``CANCELLED`` if the cluster has cancelled the job at its start deadline."""
-    header = header_of_value(task.value)
-    # A job that has finished always has RESULT, even if that is None.
-    if task.expires_ms and task.queue.endswith(DONE_SUFFIX) and RESULT not in header:
-        return {**header, CANCELLED: True}  # the cluster does not write into values
-    return header
+    """Return the header of a job."""
+    return header_of_value(task.value)
 
 
 def header_of_value(value: object) -> dict[str, Any]:
@@ -180,11 +174,22 @@ def with_result(arguments: Arguments, result: object) -> dict[str, Any]:
     return {RESULT: encoded} | ({RESULT_ZONES: zones} if zones else {})
 
 
-def move_to_done(task: Task, queue: str, keep_ms: int, **header: object) -> Change:
+def move_to_done(task: Task, queue: str, keep_ms: int, /, **header: object) -> Change:
     """Return the change that moves a job to the done queue for ``keep_ms``, with ``header`` added to its header."""
     value = task.value if isinstance(task.value, dict) else {}
     value = {**value, HEADER: {**without_fields(header_of(task), *TEMPORARY_FIELDS), **header}}
     return task.change(queue=done_queue(queue), delay=keep_ms / 1_000, value=value, err="")
+
+
+def cancellation(task: Task, queue: str, keep_ms: int | None, reason: str) -> Change:
+    """Return the change that ends a job as cancelled. ``keep_ms`` is that of its function.
+
+    Without any ``keep``, the cluster keeps the job for an hour.
+    """
+    keep_ms = header_of(task).get(KEEP_MS, keep_ms)
+    if keep_ms is None:
+        return task.change(delay=0, cancel=reason)
+    return replace(move_to_done(task, queue, keep_ms), cancel=reason)
 
 
 def failed_value(task: Task) -> object:

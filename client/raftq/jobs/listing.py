@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, get_args
 from msgspec import UNSET
 
 from raftq.client.async_client import FIRST, PAGE_TASKS, AsyncClient
-from raftq.jobs.job_state import CANCELLED, DONE_SUFFIX, SIGNAL_INFIX, State, done_queue, header_of
+from raftq.jobs.job_state import DONE_SUFFIX, SIGNAL_INFIX, State, done_queue
 from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, Task, dead_letter_queue
 from raftq.wire.documents import TaskState
 from raftq.wire.queues import Queue
@@ -56,11 +56,8 @@ async def page_of_jobs(
 ) -> JobPage:
     """Return one page of the jobs in ``state`` from ``queue``, a queue that :func:`queues_for_state` returns.
 
-    A page can be empty although more pages follow, because some states are filtered only here. Finished and cancelled
-    jobs always come with their values, because only the value tells the two apart.
+    A page can be empty although more pages follow, because some states are filtered only here.
     """
-    if state in {"finished", "cancelled"}:
-        omit_values = False
     page = await client.page(
         queue, cursor, state=_TASK_STATES.get(state, ""), limit=limit, omit_values=omit_values
     )
@@ -72,7 +69,7 @@ def _is_in_state(task: Task, state: State | None) -> bool:
     if state in {"blocked", "scheduled"}:
         return bool(task.after) == (state == "blocked")
     if state in {"finished", "cancelled"}:
-        return bool(header_of(task).get(CANCELLED)) == (state == "cancelled")
+        return bool(task.cancelled) == (state == "cancelled")
     return True
 
 

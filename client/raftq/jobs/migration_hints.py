@@ -60,6 +60,7 @@ CALL_OPTION_EQUIVALENTS: Final = _split_keys(
 CALL_OPTION_NAMES: Final = (
     "key",
     "rerun",
+    "after_any_end",
     "delay",
     "at",
     "after",

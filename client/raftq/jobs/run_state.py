@@ -15,11 +15,10 @@ import msgspec
 from raftq.client.async_client import MAX_PARTS
 from raftq.client.calls import change_document, insert_document
 from raftq.client.sync_client import arun_on
-from raftq.errors import DependencyError
-from raftq.jobs import job_state
+from raftq.errors import DependencyError, MisuseError
+from raftq.jobs import enqueue, job_state
 from raftq.jobs.config import JobConfig
 from raftq.jobs.definition import JobDefinition
-from raftq.jobs.enqueue import reuse_for_new_job, send_follow_up
 from raftq.jobs.handles import Job
 from raftq.jobs.serialization.arguments import HEADER
 from raftq.model.docs import add_docs
@@ -103,6 +102,7 @@ class RunState:
         self._follow_ups: list[tuple[Job[Any], Insert]] = []
         self._modifications: list[Modification] = []
         self._size = FinalCommitSize()
+        self._kept: Change | None = None  # the argument of ``final_commit``
 
     def is_final(self, error: BaseException, *others: JobConfig) -> bool:
         """Return whether the job is dead-lettered after this error."""
@@ -133,7 +133,18 @@ class RunState:
 
     def add_follow_up(self, job: Job[Any], insert: Insert) -> None:
         """Add a prepared job as a follow-up. Raise ``Reject`` if the final commit would be too large."""
+        if any(one.is_by_key for one in job.dependencies.values()):
+            raise MisuseError(
+                "a follow-up cannot wait for a job that is given by key: use job(id=…)"
+            )
         self._add_to_size(Modification(inserts=[insert]))
+        for position, (earlier, other) in enumerate(self._follow_ups if insert.key else ()):
+            if (other.queue, other.key) == (insert.queue, insert.key):  # once in a commit
+                job.known_id, job.is_new = earlier.known_id, job.is_rerun
+                if job.is_rerun:
+                    earlier.dependencies = job.dependencies
+                    self._follow_ups[position] = (earlier, replace(insert, id=other.id))
+                return
         self._follow_ups.append((job, insert))
 
     def add_modification(self, modification: Modification) -> None:
@@ -157,40 +168,33 @@ class RunState:
         """
         if kept is None and not self._follow_ups and not self._modifications:
             return None
-        own_change = kept
-        inserts = []
-        for _, insert in self._follow_ups:
-            if insert.id == self.id:  # this job's own key: the id is taken, so reuse the task
-                own_change = reuse_for_new_job(self.task, insert)
-            else:
-                inserts.append(insert)
-        own = Modification(inserts=inserts, changes=[] if own_change is None else [own_change])
+        self._kept = kept
+        if any(insert.key for _, insert in self._follow_ups):
+            # The worker then calls ``on_id_conflict(task, error)``, and commits its result.
+            self.context.on_id_conflict = HandlerFunction(self._resolve, is_async=True, arguments=2)
+        return self._commit()
+
+    def _commit(self) -> Modification:
+        changes = [] if self._kept is None else [self._kept]
+        own = Modification(inserts=enqueue.inserts_of(self._follow_ups), changes=changes)
         modifications = [own, *self._modifications]
         # Each field of a Modification is a list, such as ``inserts``. Concatenate the lists, field by field.
         merged_fields = {
             field.name: [item for each in modifications for item in getattr(each, field.name)]
             for field in fields(Modification)
         }
-        commit = Modification(**merged_fields)
-        if inserts:
-            # If ids of the inserts exist already, the worker calls ``on_id_conflict(task, error)`` and commits its
-            # result.
-            on_conflict = partial(self._enqueue_conflicting, commit)
-            self.context.on_id_conflict = HandlerFunction(on_conflict, is_async=True, arguments=2)
-        return commit
+        return Modification(**merged_fields)
 
-    async def _enqueue_conflicting(
-        self, commit: Modification, _task: Task, error: DependencyError
-    ) -> Modification:
-        """Return ``commit`` without the follow-ups whose keys are taken. Enqueue those now, before the job finishes."""
-        follow_up_ids = {job.id for job, _ in self._follow_ups}
-        conflicting_ids = {failed.id for failed in error.failed} & follow_up_ids
+    async def _resolve(self, _task: Task, _error: DependencyError) -> Modification:
+        """Enqueue the follow-ups on which others depend now, before the job finishes, and return the remaining commit.
+
+        The key of one of them is in use, so the others need its id; see :func:`raftq.jobs.enqueue.inserts_of`.
+        """
+        awaited = {one for job, _ in self._follow_ups for one in job.dependencies.values()}
         for job, insert in self._follow_ups:
-            if job.id in conflicting_ids:
+            if job in awaited:
                 await arun_on(
-                    job.function.app.client, partial(send_follow_up, job=job, insert=insert)
+                    job.function.app.client, partial(enqueue.send, job=job, insert=insert)
                 )
-        return replace(
-            commit,
-            inserts=[insert for insert in commit.inserts if insert.id not in conflicting_ids],
-        )
+        self._follow_ups = [(job, insert) for job, insert in self._follow_ups if job not in awaited]
+        return self._commit()

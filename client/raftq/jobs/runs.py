@@ -1,6 +1,6 @@
 """The stages of one run of a job, before and after its function. :mod:`raftq.jobs.handler` puts them in order.
 
-1. ``early_commit`` ends the run at once if the job has expired, or is not due yet.
+1. ``early_commit`` ends the run at once if the job has expired.
 2. ``decode_arguments`` decodes the arguments.
 3. The function runs inside ``with run``. Only then can it have steps.
 4. ``set_result`` encodes the result. If that sets ``is_large``, ``check_result_size`` asks the node about its limit.
@@ -83,34 +83,17 @@ class Run:
         return self._created[0]
 
     def early_commit(self) -> Modification | None:
-        """Return what to commit instead of running the job, or None if it should run now."""
-        # ``options(rerun=True, delay=…)`` on a running job stores when its next run is due. Usually the worker of the
-        # running job then delays the task. If that worker has died, this claim comes too early.
-        run_at = self._header.get(job_state.RUN_AT, 0)
-        if run_at > self._task.modified:
-            return Modification(changes=[self._task.change(at=run_at)])
-        return self._commit_if_expired()
-
-    def _commit_if_expired(self) -> Modification | None:
-        """Return the commit that ends a job which has missed its start deadline, or None if it has not.
-
-        This also ends a job that was cancelled while it ran, and whose worker has died. ``cancel_running``
-        makes such a job look as if it had never started and missed its deadline.
-        """
+        """Return the commit that ends a job which has missed its start deadline, or None if it should run."""
         function, task = self._function, self._task
         deadline_ms = self._header.get(job_state.START_DEADLINE)
         if deadline_ms is None or job_state.has_started(task) or task.modified <= deadline_ms:
             return None
-        if job_state.CANCELLED not in self._header:
-            _log.warning(
-                "%s: no worker started the job %s in time; it is cancelled", function.queue, task.id
-            )
-        if self._keep_ms is None:
-            # The worker deletes a task that the commit does not change.
-            return Modification(results=[TaskResult(id=task.id, cancelled=True)])
-        return Modification(
-            changes=[job_state.move_to_done(task, function.queue, self._keep_ms, cancelled=True)]
+        _log.warning(
+            "%s: no worker started the job %s in time; it is cancelled", function.queue, task.id
         )
+        keep_ms = self._keep_ms or 0  # as the cluster does when a job expires
+        change = job_state.cancellation(task, function.queue, keep_ms, job_state.EXPIRED)
+        return Modification(changes=[change])
 
     def decode_arguments(self, parents: Headers) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and keyword arguments. ``parents`` has the headers, and so the results, of the parents.

@@ -41,7 +41,9 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     ``claims`` counts claims, and ``attempt`` failures. ``expired_leases`` counts the leases that expired consecutively
     without a result; a high number suggests that the task crashes its workers. ``err`` is the last error, and ``error``
     its short form in ``raftq failures``. In a dead-letter queue, ``origin`` is the queue in which the task failed.
-    ``after``, ``group``, ``expires_ms``, ``keep_ms`` and ``headers`` are explained in :class:`Insert`.
+    ``after``, ``group``, ``expires_ms``, ``keep_ms``, ``headers`` and ``key`` are explained in :class:`Insert`.
+    ``cancelled`` says why the task was cancelled, and ``replaced`` that a later task has taken its key. ``duplicate``
+    marks the result of an insert whose key was in use; only its ``id``, ``version`` and ``key`` describe that task.
 
     Two tasks are equal if their values and all fields except ``claimed_at`` are equal.
     """
@@ -66,6 +68,11 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     expires_ms: int = 0
     keep_ms: int = 0
     headers: Mapping[str, str] = msgspec.field(default_factory=dict)
+    key: str = ""
+    replaced: bool = False
+    after_needs: str = ""
+    cancelled: str = ""
+    duplicate: bool = False
     value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
     value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")
 
@@ -132,6 +139,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         err: str | None = None,
         reset_claims: bool = False,
         after: Sequence[str] = (),
+        cancel: str = "",
     ) -> "Change":
         """Return a change of this task, for ``modify(changes=[…])``.
 
@@ -143,6 +151,9 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
 
         ``reset_claims`` sets the number of claims to 0. The task then counts as never started, so a job whose
         ``expires`` has passed does not run.
+
+        ``cancel`` cancels the task with this reason, of up to 200 characters. It moves to ``QUEUE/done/gc=0`` as soon
+        as no client holds it.
         """
         return Change(
             id=self.id,
@@ -157,6 +168,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
             err=err,
             reset_claims=reset_claims,
             after=after,
+            cancel=cancel,
             task=self,
         )
 
@@ -183,6 +195,11 @@ class Insert:
 
     ``headers`` is metadata beside the value, such as a trace context: up to 64 strings by name. They never change, and
     a listing without values omits them.
+
+    A ``key`` of up to 256 bytes is unique in the queue. If it is in use, ``if_key_exists`` decides: ``keep`` the old
+    task and return it as ``duplicate``, ``replace`` it atomically, ``replace_failed`` only if it is dead-lettered or
+    cancelled, or ``fail`` with ``DependencyError``. With ``after_needs="success"``, the task is cancelled unless all
+    tasks in ``after`` succeed; with ``"result"``, also if one of them is replaced.
     """
 
     queue: str
@@ -199,6 +216,9 @@ class Insert:
     expires: Duration | None = None
     keep: Duration | None = None
     headers: Mapping[str, str] | None = None
+    key: str = ""
+    if_key_exists: documents.KeyRule = "replace_failed"
+    after_needs: documents.AfterNeeds = "end"
 
     @property
     def delay_ms(self) -> int | None:
@@ -232,6 +252,7 @@ class Change:
     err: str | None = None
     reset_claims: bool = False
     after: Sequence[str] = ()
+    cancel: str = ""
     task: Task | None = field(default=None, repr=False, compare=False)
     """The task before the change. It is not sent; it supplies the fields that the response leaves out."""
 
@@ -301,6 +322,8 @@ class ClaimedTasks(TaskList, kw_only=True):
 
 def with_value(task: Task, source: documents.Insert | documents.Change | Task) -> Task:
     """Return ``task`` with the value and headers of ``source``, if that has them, because replies leave them out."""
+    if task.duplicate:  # ``source`` was not inserted
+        return task
     if not isinstance(source, documents.Change) and source.headers:
         task = msgspec.structs.replace(task, headers=source.headers)
     if isinstance(source, Task):

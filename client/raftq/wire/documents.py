@@ -28,7 +28,11 @@ Headers = Annotated[dict[str, str], Meta(max_length=64)]
 # Limited to 100, because the node compares every name with every prefix.
 Prefixes = Annotated[list[str], Meta(max_length=100)]
 ExactNames = Annotated[list[str], Meta(max_length=1_000)]
-Order = Literal["random", "fifo", "priority"]
+Order = Literal["random", "fifo", "priority", "strict"]
+MAX_TASK_KEY_BYTES = 256
+TaskKey = Annotated[str, Meta(max_length=MAX_TASK_KEY_BYTES, pattern=r"^[^\x00]*$")]
+KeyRule = Literal["replace_failed", "keep", "replace", "fail"]
+AfterNeeds = Literal["end", "success", "result"]
 TaskState = Literal["", "ready", "claimed", "delayed"]
 Part = Literal[
     "insert", "change", "delete", "depend",
@@ -82,6 +86,11 @@ class Task(TopLevelReply, kw_only=True):
     expires_ms: int | UnsetType = UNSET  # how long the task stays ready if no client claims it
     keep_ms: int | UnsetType = UNSET  # how long the task is kept after it has expired
     headers: dict[str, str] | UnsetType = UNSET  # metadata beside the value
+    key: str | UnsetType = UNSET
+    replaced: bool | UnsetType = UNSET  # a later task has taken its key
+    after_needs: str | UnsetType = UNSET  # as in the insert, until the dependencies have succeeded
+    cancelled: str | UnsetType = UNSET  # why the task was cancelled
+    duplicate: bool | UnsetType = UNSET  # nothing was inserted; ``id`` is the task with the key
     value: Raw | UnsetType = UNSET
     value_b64: bytes | UnsetType = UNSET
 
@@ -122,7 +131,14 @@ class Insert(Document):
 
     With ``after``, the task becomes ready when all tasks with these ids have ended; ``delay_ms`` then counts from the
     last end. A task has ended when it is deleted, or when it is in a queue whose name ends in ``/gc=0``. An id that no
-    task has counts as ended.
+    task has counts as ended, and as succeeded. With ``after_needs`` ``success``, the task is cancelled if one of them is
+    cancelled, expires, or is deleted by a client that does not hold it. With ``result``, also if one is replaced.
+
+    A ``key`` is unique in ``queue``, including the tasks that have moved on from there. Each use of a key is a task with
+    its own id. If the key is in use, ``if_key_exists`` decides: ``keep`` inserts nothing, and the response has the id of
+    the existing task and ``duplicate``. ``replace`` replaces that task atomically, and ``replace_failed`` only if it is
+    dead-lettered or cancelled. ``fail`` refuses the request. A replaced task is deleted unless it is held or has ended,
+    and its dependents wait for the new task. If it is held, the new task waits for it, and it is not retried.
 
     Claims serve the groups of a queue (``group``) round-robin. A task keeps its group.
 
@@ -146,6 +162,9 @@ class Insert(Document):
     expires_ms: DurationMs | UnsetType = UNSET
     keep_ms: DurationMs | UnsetType = UNSET
     headers: Headers = {}
+    key: TaskKey = ""
+    if_key_exists: KeyRule = "replace_failed"
+    after_needs: AfterNeeds = "end"
 
 
 class Change(Document):
@@ -154,6 +173,9 @@ class Change(Document):
     Give at most one of ``at``, ``delay_ms`` and ``lease_ms``. ``at`` and ``delay_ms`` release the task; with
     ``lease_ms`` you hold it for that long from now. ``reset_claims`` sets the number of claims to 0. ``after`` releases the
     task, too: it then waits for others as a new one can.
+
+    ``cancel`` cancels the task with this reason. It moves to ``QUEUE/done/gc=0`` for its ``keep_ms`` or an hour: at once,
+    or, if it stays held, when its holder releases it or the lease expires.
     """
 
     id: Id
@@ -168,6 +190,7 @@ class Change(Document):
     priority: Priority | UnsetType = UNSET
     err: str | UnsetType = UNSET
     reset_claims: bool = False
+    cancel: Annotated[str, Meta(max_length=200)] = ""
     after: Annotated[list[Id], Meta(max_length=1_000)] = []
 
 
@@ -182,14 +205,13 @@ class TaskResult(Document):
     """What the job history records about a task that the same request finishes. Nothing else keeps it.
 
     ``value`` is the result, or with ``truncated`` a string with the start of its JSON text. ``omitted`` says why there
-    is no value. With ``cancelled``, the task is recorded as cancelled although its holder ends it.
+    is no value.
     """
 
     id: Id
     value: Raw | UnsetType = UNSET
     truncated: bool = False
     omitted: Annotated[str, Meta(max_length=1_000)] = ""
-    cancelled: bool = False
 
 
 class DocInsert(Document):
@@ -368,7 +390,7 @@ class TasksRequest(Document):
     this claimant holds. With ``state``, it has only tasks that are ready, claimed or delayed. ``limit`` counts the
     tasks that match. To read a long queue page by page, begin with ``cursor=0``, and then send ``next`` of each
     response as ``cursor``. With ``after``, the response has the tasks that wait for the end of the task with this id,
-    in pages.
+    in pages. With ``queue`` and ``key``, it has the latest use of that key, even if that task has failed or finished.
 
     ``omit_values`` leaves out all values, and ``max_value_bytes`` those that are longer.
     """
@@ -376,6 +398,7 @@ class TasksRequest(Document):
     queue: str = ""
     claimant: str = ""
     state: TaskState = ""
+    key: TaskKey = ""
     id: Annotated[list[Id], Meta(max_length=1_000)] = []
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 100
     omit_values: bool = False

@@ -3,7 +3,7 @@
 Tasks that end while a commit is in progress are committed together in the next request.
 
 If the merged request is refused, each commit is sent separately, so that no task fails because of another one. A commit
-with docs or depends is never merged, because that could change whether it succeeds.
+with docs, depends or keys is never merged, because that could change its outcome.
 """
 
 import asyncio
@@ -77,7 +77,7 @@ class Committer:
         definitely failed. While a queue is full, the commit is retried for a third of the time until ``lease_ends_s``.
         """
         commit = _Commit(operations, on_outcome, lease_ends_s)
-        if isinstance(operations, Modification) and any(_unmergeable_fields(operations)):
+        if isinstance(operations, Modification) and not _is_mergeable(operations):
             self._spawn(self._send([commit]))
             return
         self._waiting.append(commit)
@@ -171,6 +171,11 @@ class Committer:
         finally:
             WAITS_FOR_CAPACITY.reset(token)
         return None
+
+
+def _is_mergeable(modification: Modification) -> bool:
+    has_keys = any(getattr(insert, "key", "") for insert in modification.inserts)  # not checked yet
+    return not (has_keys or any(_unmergeable_fields(modification)))
 
 
 def _is_retryable(error: Exception) -> bool:

@@ -25,8 +25,10 @@ Positive: TypeAlias = Annotated[int, Bounds(1, MAX_NUMBER)]
 # A time in ms since 1970. Its range is doubled because it can be the sum of the current time and a duration.
 Moment: TypeAlias = Annotated[int, Bounds(-2 * MAX_NUMBER, 2 * MAX_NUMBER)]
 ValueKind: TypeAlias = Annotated[int, Bounds(0, 1)]  # ``operations.JSON`` or ``BYTES``
-Order: TypeAlias = Annotated[str, ("random", "fifo", "priority")]
+Order: TypeAlias = Annotated[str, ("random", "fifo", "priority", "strict")]
 Rate: TypeAlias = Annotated[str, RATE_MARKER]
+NEEDS_RESULT: Final = "result"
+AfterNeeds: TypeAlias = Annotated[str, ("", "success", NEEDS_RESULT)]  # "" is any end
 
 
 class OptionalFields(NamedTuple):
@@ -39,13 +41,40 @@ class OptionalFields(NamedTuple):
     expires_ms: Count = 0
     keep_ms: Count = 0  # how long an expired task is kept among the finished ones
     headers: bytes = b""  # metadata beside the value: a JSON object whose values are strings
+    key: str = ""  # see ``handlers/task_keys``
+    # What the task needs of those that it waits for. It is reset to "" when they have delivered that.
+    after_needs: AfterNeeds = ""
+
+    # Only the state machine sets the following fields; see ``as_inserted``.
+    key_queue: str = ""  # the queue into which a task with a key was inserted
+    replaced: bool = False  # whether a later task has taken its key
+    cancelled: str = ""  # why the task was cancelled; see ``handlers/cancellation``
+    duplicate: bool = False  # in an outcome: the row stands for an insert whose key was in use
 
 
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
 """The optional fields of a task, or (). Once decoded, they are a plain tuple that may be shorter."""
 _HEADERS: Final = OptionalFields._fields.index("headers")
+_KEY: Final = OptionalFields._fields.index("key")
+_SET_BY_MACHINE: Final = OptionalFields._fields.index("key_queue")
 
 
 def headers_of(optional: Sequence[Any]) -> bytes:
     """Return the headers among the optional fields of a task; b"" if it has none."""
     return optional[_HEADERS] if len(optional) > _HEADERS else b""
+
+
+def key_of(optional: Sequence[Any]) -> str:
+    """Return the key among the optional fields of a task; "" if it has none."""
+    return optional[_KEY] if len(optional) > _KEY else ""
+
+
+def with_fields(optional: Sequence[Any], **fields: Any) -> OptionalTuple:
+    """Return the optional fields of a task with new values for some of them."""
+    changed = OptionalFields(*optional)._replace(**fields)
+    return changed if any(changed) else ()
+
+
+def as_inserted(optional: Sequence[Any], queue: str) -> OptionalTuple:
+    """Return the optional fields of a new task. An insert cannot set those that belong to the state machine."""
+    return with_fields(optional[:_SET_BY_MACHINE], key_queue=queue if key_of(optional) else "")

@@ -196,10 +196,10 @@ class Machine(State):
             queue_settings.update_pending(self)
         if self.rate_limits.rate_changed and not is_importing:  # groups have a new rate
             self._notify_waiters(group_rates.apply_changed_rates(self, self.max_groups))
-        if self.links.lost_dependent:  # a task no longer waits for another; never deferred
-            unblocking.delete_abandoned_signals(self)
         if self.links.ended and not is_importing:  # tasks are blocked by others that have ended
             unblocking.remove_ended_links(self, self.max_ended_links)
+        if self.links.lost_dependent:  # a task no longer waits for another; never deferred
+            unblocking.delete_abandoned_signals(self)
 
         ready, self.claims_to_wake = self.claims_to_wake, {}
         if self.has_limits():
@@ -222,6 +222,8 @@ class Machine(State):
             return
         if self.rate_limits.throttled:  # groups that wait for their next rate token
             self._notify_waiters(group_rates.wake_due(self, self.max_groups))
+        if self.events:  # tasks have arrived, or leases have expired
+            modification.end_cancelled_after_lease(self)
         if self.settings.has_max_expired_leases:
             dead_lettering.dead_letter_expired(self)
         if self.expiring.is_due(self.now_ms):

@@ -73,6 +73,13 @@ LEASE: Final = 3  # in a change: the caller holds the task for ``ms`` after the 
 # 4 is HOLD_UNTIL, see ``dialect_operations``.
 Arrival: TypeAlias = Annotated[int, Bounds(KEEP, HOLD_UNTIL)]
 
+# What an insert does if its key is in use; see ``handlers/task_keys``.
+FAIL: Final = "fail"
+KEEP_OLD: Final = "keep"
+REPLACE_FAILED: Final = "replace_failed"
+REPLACE: Final = "replace"
+KeyRule: TypeAlias = Annotated[str, (FAIL, KEEP_OLD, REPLACE_FAILED, REPLACE)]
+
 
 class Insert(NamedTuple):
     """A new task. ``id`` is never empty, because the service generates an id if the caller gives none.
@@ -297,6 +304,8 @@ class Transact(NamedTuple):
     and then arrives after its delay. Positions count the inserts first, then the changes.
 
     ``results`` are pairs of the id of a changed or deleted task and a JSON object for its record in the job history.
+    ``key_rules`` says by position what inserts do if their key is in use. ``cancels`` has the id and the reason of each
+    changed task that is cancelled.
     """
 
     kind: Annotated[int, TRANSACT]
@@ -312,6 +321,8 @@ class Transact(NamedTuple):
     docs: DocParts
     links: Sequence[tuple[Count, tuple[str, ...]]] = ()
     results: Sequence[tuple[str, bytes]] = ()
+    key_rules: Sequence[tuple[Count, KeyRule]] = ()
+    cancels: Sequence[tuple[str, str]] = ()
 
 
 class SetClaim(NamedTuple):
@@ -400,7 +411,7 @@ class CollectDocs(NamedTuple):
 class InsertCommitted(NamedTuple):
     """Insert tasks that applications have written to the database in their own transactions.
 
-    No limit applies, because these transactions are already committed. A task whose id is in use is skipped.
+    No limit applies, because these transactions are already committed. A task whose id or key is in use is skipped.
     """
 
     kind: Annotated[int, INSERT_COMMITTED]

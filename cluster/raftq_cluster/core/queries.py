@@ -45,7 +45,8 @@ class Tasks(NamedTuple):
     """The tasks of a queue, or the tasks with the given ids, in the order of ``ids``.
 
     With ``ids``, ``queue`` may be "" for any queue. If ``claimant`` is given, only tasks that it holds under a live
-    lease are listed. ``state`` filters by ``ready``, ``claimed`` or ``delayed``. Result: ``list[TaskRow]``.
+    lease are listed. ``state`` filters by ``ready``, ``claimed`` or ``delayed``. With ``key``, the result is the
+    latest use of that key of ``queue``, in whichever queue it is now. Result: ``list[TaskRow]``.
     """
 
     queue: str
@@ -54,6 +55,7 @@ class Tasks(NamedTuple):
     limit: int
     omit_values: bool
     state: str = ""
+    key: str = ""
 
 
 class GroupUse(NamedTuple):

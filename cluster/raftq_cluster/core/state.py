@@ -16,11 +16,11 @@ deferred.
 """
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED, INSERTED, Raw
 from raftq_cluster.core.events import DELETED as DELETED_EVENT
-from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.field_types import OptionalFields, as_inserted, headers_of, with_fields
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.rules import NEWEST
@@ -42,7 +42,8 @@ from raftq_cluster.core.tables.queue import Queue, Task
 from raftq_cluster.core.tables.rate_tokens import RateLimits
 from raftq_cluster.core.tables.settings import SettingsRow, SettingsTable
 from raftq_cluster.core.tables.sorted_list import Deadlines
-from raftq_cluster.core.tables.task_fields import NO_WORK, PLAIN, Work, traits_with
+from raftq_cluster.core.tables.task_fields import NO_WORK, PLAIN, Work, traits_of, traits_with
+from raftq_cluster.core.tables.task_keys import TaskKeys
 from raftq_cluster.core.tables.task_lists import DELETED, WAITING
 from raftq_cluster.core.tables.timers import Timers
 from raftq_cluster.core.tables.usage import Usage
@@ -51,6 +52,7 @@ MAX_ARRIVALS: Final = 5_000  # tasks that one entry makes ready at most (about 8
 # Replaces MAX_ARRIVALS if a queue has ``max_expired_leases``, because dead-lettering a task is slower.
 MAX_MOVED: Final = 600
 MAX_SORTED: Final = 2_000  # tasks that one entry sorts at most after a queue's order has changed
+EXPIRY_REASON: Final = "no worker started it in time"  # the field ``cancelled`` of an expired task
 
 
 class MachineError(Exception):
@@ -92,6 +94,7 @@ class State:
         "seq",
         "settings",
         "sorts_left",
+        "task_keys",
         "tasks",
         "timers",
         "touched",
@@ -114,7 +117,7 @@ class State:
         self.first_versions = FirstVersions()  # where versions start if a task id is reused
         self.timers = Timers()  # all waiting tasks
         self.expiring = Deadlines()  # queue -> its earliest deadline; see ``expiry``
-        self.links = JobLinks()  # which tasks wait for which
+        self.links, self.task_keys = JobLinks(), TaskKeys()  # tasks by dependency, and by key
         self.failures = FailureTable()  # counts by error of the tasks that an error has moved
         self.retried_failures = FailureTable()  # the same for tasks that will be retried
 
@@ -195,6 +198,8 @@ class State:
                 task.queue.count_held(task, -1)
                 kind = EXPIRED
                 self.history.add(EXPIRED, task, task.work.claimant)
+            elif task.traits.group:
+                task.queue.set_retrying(task, False)
             self.events.append((kind, task.queue.name, task.id, task.version, task.work.claimant))
             self._make_ready(task)
 
@@ -214,7 +219,7 @@ class State:
     # --- tasks -----------------------------------------------------------------------------------
 
     def insert(self, insert: Insert, claimant: str) -> Task:
-        """Create a task and add it to its queue. The caller has checked that the id is unused.
+        """Create a task and add it to its queue. The caller has checked that the id and the key are unused.
 
         ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
         ``make_task`` and ``place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
@@ -243,11 +248,14 @@ class State:
         usage.size_bytes += len(value)  # ``count_bytes`` inlined
         self.value_bytes += len(value)
         if attempt or priority or err or group or optional:
+            if optional:
+                optional = as_inserted(optional, queue.name)
             task.traits = traits_with(kind, attempt, priority, group, err, optional)
             if group:
                 self.rate_limits.prepare_group(queue, group)
             if optional:
                 self.count_bytes(task, len(headers_of(optional)))
+                self.task_keys.add(task)
             if err:
                 self.count_bytes(task, len(err))
                 self.retried_failures.add(task)
@@ -316,6 +324,8 @@ class State:
             self.timers.remove(task)
             if task.work.claimant and task.version:
                 task.queue.count_held(task, -1)
+            elif task.traits.group:
+                task.queue.set_retrying(task, False)
         else:
             self._drop_ready(task)
 
@@ -338,6 +348,8 @@ class State:
         """Put a task into the timers, and count it as held if it has a lease."""
         if task.work.claimant and task.version:
             task.queue.count_held(task, 1)
+        elif task.traits.group and task.work.claims:
+            task.queue.set_retrying(task, True)
         self.timers.add(task)
 
     def hold(self, task: Task, lease_ms: int) -> None:
@@ -376,9 +388,14 @@ class State:
                 queue.held -= 1  # ``count_held`` inlined
                 if task.traits.group:
                     queue.use_groups().add_held(task.traits.group, -1)
+            elif task.traits.group:
+                queue.set_retrying(task, False)
         else:
             self._drop_ready(task)
-        self._remove_task(task)
+        has_failed = task.id in self.links.dependents and (
+            kind != DONE or task.is_cancelled() or task.is_dead_lettered()
+        )
+        self._remove_task(task, has_failed=has_failed)
 
     def collect_ready_task(self, queue: Queue) -> None:
         """Delete the next ready task of a queue whose ``gc=`` is due."""
@@ -393,19 +410,21 @@ class State:
         self.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
         if self.copies is not None:
             self.save(task)
-        self._remove_task(task)
+        self._remove_task(task, has_failed=True)
 
     def evict(self, task: Task) -> None:
         """Remove a task that lives on in another shard. It has not ended, so there is no event."""
         self.take_out(task)
-        self._remove_task(task)
+        self._remove_task(task, has_failed=False)
 
-    def _remove_task(self, task: Task) -> None:
+    def _remove_task(self, task: Task, *, has_failed: bool) -> None:
         """Remove a task that is neither ready nor waiting from all tables."""
         if task.traits.after:
             self.drop_links(task)
-        if self.links.dependents:
+        if task.id in self.links.dependents:
             self.links.end(task.id)
+            if has_failed and not task.has_ended():
+                self.cancel_dependents(task)
         task.pos = DELETED
         self.first_versions.end(task.id, task.version)
         del self.tasks[task.id]
@@ -419,6 +438,56 @@ class State:
         if work is not NO_WORK:
             task.queue.count_claims(work.claims, 0)
             work.claims = work.expired_leases = 0
+
+    def set_fields(self, task: Task, **fields: Any) -> None:
+        """Set optional fields of a task. Its version stays the same, so that its holder can still commit."""
+        self.touched.append(task.seq)
+        self.save(task)
+        self.uncount_contents(task)
+        optional = with_fields(task.traits.optional, **fields)
+        task.traits = traits_of(task.row()._replace(optional=optional))
+        self.count_contents(task)
+
+    def cancel_dependents(self, task: Task) -> None:
+        """Mark the dependents that needed a task to succeed, which has just ended otherwise; see ``unblocking``.
+
+        Only the marks are set at once, because after this entry nothing shows how a deleted task has ended.
+        """
+        for dependent in self.links.dependents.get(task.id, {}).values():
+            if dependent.seq > task.seq:  # the others wait for an earlier task with this id
+                self.cancel_dependent(dependent, task)
+
+    def cancel_dependent(self, dependent: Task, task: Task) -> None:
+        """Mark a blocked task as cancelled if it needed the success of ``task``."""
+        own = OptionalFields(*dependent.traits.optional)
+        if not own.after_needs or own.cancelled:
+            return
+        other = OptionalFields(*task.traits.optional)
+        if own.key and (own.key_queue, own.key) == (other.key_queue, other.key):
+            return  # it has only waited for the earlier use of its key to stop
+        how = (
+            "was replaced"
+            if other.replaced
+            else "was cancelled"
+            if other.cancelled
+            else "was deleted"
+        )
+        if other.cancelled == EXPIRY_REASON:
+            how = "has expired"
+        self.save(dependent)
+        dependent.traits.optional = own._replace(cancelled=f"its dependency {task.id} {how}")
+
+    def relink(self, task: Task, old_id: str, new_id: str) -> None:
+        """Make a blocked task wait for ``new_id`` instead of ``old_id``. The caller renumbers it."""
+        self.save(task)
+        after = task.traits.after
+        assert after is not None
+        self.links.remove(old_id, task)
+        del after[old_id]
+        if new_id in after:
+            self.count_bytes(task, -LINK_BYTES)
+        after[new_id] = None
+        self.links.add(task)
 
     def add_links(self, task: Task) -> None:
         """Register a task as a dependent of the tasks that it waits for."""
@@ -439,10 +508,11 @@ class State:
         task.queue.usage.size_bytes += change
 
     def count_contents(self, task: Task) -> None:
-        """Add a task's value, headers and error to the size of the store, and the task to its failure table."""
+        """Add a task's value, headers and error to the size of the store, and the task to its indexes."""
         self.count_bytes(task, len(task.value) + len(task.traits.err))
         if task.traits.optional:
             self.count_bytes(task, len(headers_of(task.traits.optional)))
+            self.task_keys.add(task)
         if task.traits.err or task.traits.origin:
             self._failure_table_for(task).add(task)
 
@@ -451,6 +521,7 @@ class State:
         self.count_bytes(task, -len(task.value) - len(task.traits.err))
         if task.traits.optional:
             self.count_bytes(task, -len(headers_of(task.traits.optional)))
+            self.task_keys.remove(task)
         if task.traits.err or task.traits.origin:
             self._failure_table_for(task).remove(task)
 
@@ -575,7 +646,7 @@ class State:
         self.queues.clear()
         for _ in self.timers.free():
             pass  # other threads can run between the steps
-        self.links = JobLinks()
+        self.links, self.task_keys = JobLinks(), TaskKeys()
         self.failures, self.retried_failures = FailureTable(), FailureTable()
         keys, self.keys = self.keys, IdempotencyTable()
         keys.free_memory()

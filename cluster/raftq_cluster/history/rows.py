@@ -15,7 +15,7 @@ from msgspec import DecodeError, Raw, Struct, field, json
 
 from raftq.wire.history import MAX_FIELD_BYTES
 from raftq_cluster.core import events
-from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.field_types import OptionalFields, headers_of, key_of
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import FINISHED_SUFFIX
@@ -78,7 +78,6 @@ class _Header(Struct):
     """The fields that a job's header and ``Transact.results`` have about the end of a task."""
 
     result: Raw = Raw()
-    cancelled: Any = False
     truncated: Any = False
     omitted: Any = ""
 
@@ -100,14 +99,16 @@ def rows_of(index: int, now_ms: int, marks: Sequence[Mark]) -> list[Row]:
         kind, _, retention_ms, started, task, after, _ = mark
         outcome = _OUTCOME_OF_EVENT[kind]
         if kind == events.MOVED and after is not None and after.queue.endswith(FINISHED_SUFFIX):
+            outcome = FINISHED  # by another client, unless it is cancelled
+        if outcome == FINISHED and OptionalFields(*(after or task).optional).cancelled:
             outcome = CANCELLED
         worker = task.claimant if task.version else ""  # at version 0, it only inserted the task
         has_error = after is not None and outcome in {FAILED, RETRIED}
         error = _truncated(after.err.encode()).replace("\0", " ") if after and has_error else ""
         if outcome <= CANCELLED:
-            outcome, *contents = _contents(mark, outcome)
+            contents = _contents(mark, outcome)
         elif worker:
-            contents = ["", "", "", ""]
+            contents = ("", "", "", "")
         else:
             continue  # no attempt has ended
         common = (position, now_ms, now_ms + retention_ms, task.queue, task.id, task.created)
@@ -115,8 +116,8 @@ def rows_of(index: int, now_ms: int, marks: Sequence[Mark]) -> list[Row]:
     return rows
 
 
-def _contents(mark: Mark, outcome: int) -> tuple[int, str, str, str, str]:
-    """Return the state of a record, which the job's header can change, and its key, value, result and details."""
+def _contents(mark: Mark, outcome: int) -> tuple[str, str, str, str]:
+    """Return a record's key, value, result and details."""
     task = mark.before
     details = Details(group=task.group, priority=task.priority)
     if headers := headers_of(task.optional):
@@ -124,9 +125,7 @@ def _contents(mark: Mark, outcome: int) -> tuple[int, str, str, str, str]:
     value, header = _value_and_header(mark.after or task, details)
     if mark.result:
         header = _header_in(mark.result)
-    if outcome == FINISHED and header.cancelled:
-        outcome = CANCELLED
-    elif outcome == CANCELLED:
+    if outcome == CANCELLED:
         details.by = mark.by
     result = ""
     if header is not _NO_HEADER and outcome == FINISHED:
@@ -135,8 +134,7 @@ def _contents(mark: Mark, outcome: int) -> tuple[int, str, str, str, str]:
         result = _json_field(bytes(header.result), "result", details)
     text = _json_field(value, "value", details)
     return (
-        outcome,
-        "",
+        key_of(task.optional),
         text,
         result,
         "" if details == _NO_DETAILS else json.encode(details).decode(),

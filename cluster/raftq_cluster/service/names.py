@@ -7,6 +7,7 @@ keys of docs have a rule of their own.
 from functools import lru_cache
 from typing import Final
 
+from raftq.wire.documents import MAX_TASK_KEY_BYTES
 from raftq_cluster.service.refusals import Refusal, over_limit
 
 _CACHED: Final = 4_096  # size of the caches of valid names; clients mostly repeat a few names
@@ -53,6 +54,13 @@ def check_group(name: str, field: str = "group") -> None:
     """Validate a group name; "" means no group. Raises as :func:`check_queue`."""
     if name:
         _check(name, "a group's name", field, MAX_GROUP_BYTES, "max_group_bytes")
+
+
+def check_task_key(key: str, field: str = "key") -> None:
+    """Refuse the key of a task if it is too long. It can contain any characters. Raises as :func:`check_queue`."""
+    if key and (size_bytes := len(key.encode())) > MAX_TASK_KEY_BYTES:
+        what = f"the key has {size_bytes} bytes"
+        raise over_limit("too_large", what, "max_task_key_bytes", MAX_TASK_KEY_BYTES, field)
 
 
 def check_key(key: str, field: str = "idempotency_key") -> None:

@@ -152,6 +152,8 @@ async def _tasks(service: ServiceApi, document: wire.TasksRequest, fmt: Format) 
         check_id(document.after, "after")
         if document.id:
             raise Refusal("invalid", "at most one of id and after can be given", field="after")
+    if document.key and (document.id or document.after or document.cursor):
+        raise Refusal("invalid", "key cannot be combined with id, after or cursor", field="key")
     index, rows, cursor = await _read_listing(service, document)
 
     def shows_value(row: TaskRow) -> bool:
@@ -178,6 +180,7 @@ async def _read_listing(
         document.limit,
         document.omit_values,
         document.state,
+        document.key,
     )
     is_stale = document.consistency == "stale"
     # ``after`` is not a position: it selects the tasks that wait for that task. They are listed in pages.

@@ -51,7 +51,7 @@ async def enqueue(*keys: str, group: str = "") -> None:
 
 async def claimed(client: AsyncClient, limit: int = 1) -> list[str]:
     tasks = await client.claim(count.queue, lease=10, limit=limit)
-    return [task.id.rpartition(":")[2] for task in tasks]
+    return [task.key for task in tasks]
 
 
 # --- PerfectQueue ---------------------------------------------------------------------------------
@@ -74,18 +74,18 @@ async def test_jobs_are_claimed_in_order_and_return_unless_renewed(
     cluster: Cluster, client: AsyncClient
 ) -> None:
     await enqueue("a", "b", "c")
-    assert [job.id[-1] async for job in app.ajobs()] == ["a", "b", "c"]
+    assert [job.key async for job in app.ajobs()] == ["a", "b", "c"]
     assert [await claimed(client, 2), await claimed(client, 42), await claimed(client)] == [
         ["a", "b"], ["c"], [],
     ]  # fmt: skip
-    await client.release(await client.task(count.job("b").id))
+    await client.release(*await client.tasks(count.queue, key="b"))
     assert await claimed(client) == ["b"]
     await cluster.pass_time(5_000)
     assert await claimed(client) == []
-    await client.renew([await client.task(count.job("b").id)], lease=15)
+    await client.renew(await client.tasks(count.queue, key="b"), lease=15)
     await cluster.pass_time(5_000)
     assert await claimed(client, 9) == ["a", "c"]
-    await client.retry(await client.task(count.job("a").id), delay=15)
+    await client.retry(*await client.tasks(count.queue, key="a"), delay=15)
     await cluster.pass_time(14_000)
     assert await claimed(client, 9) == ["b", "c"]
     await cluster.pass_time(1_000)

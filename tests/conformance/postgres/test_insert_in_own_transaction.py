@@ -367,10 +367,11 @@ async def test_enqueue_can_join_transaction(person, database, backend, monkeypat
     @app.job(keep="1d")
     def charge(order: int, after: Job[None] | None = None) -> None: ...
 
-    charge.options(connection=person, key="7").enqueue(7)
+    for order in (7, 77):  # the second is a duplicate
+        charge.options(connection=person, key="7").enqueue(order)
     assert await claimed(backend, charge.queue) == []
     person.commit()
-    assert await claimed(backend, charge.queue) == [("/shop/charge:7", b'{"order":7}', op.JSON)]
+    assert [value for _, value, _ in await claimed(backend, charge.queue)] == [b'{"order":7}']
     async with await psycopg.AsyncConnection.connect(database.dsn) as connection:
         await charge.options(connection=connection, priority=3).aenqueue(8)
     assert len(await claimed(backend, charge.queue)) == 1

@@ -84,7 +84,7 @@ def test_task_page_cancel_keeps_slot_until_worker_ends_job(shop: Shop) -> None:
     page.get_by_role("button", name="Cancel task").click()
     expect(page.get_by_text(f"{held.id} cancelled")).to_be_visible()
     task = shop.client.task(held.id)
-    assert (task.claimant, task.value["#"]["cancelled"]) == (held.claimant, True)
+    assert (task.claimant, task.cancelled) == (held.claimant, "on request")
     page.context.close()
     assert shop.errors == []
 

@@ -459,7 +459,7 @@ def test_tasks_requires_queue_or_ids():
     assert invoke(client, "tasks").code == 2
     invoke(client, "tasks", "--id", "a", "--id", "b", "--claimant", "bob")
     assert client.calls == [
-        ("tasks", (), {"queue": "", "claimant": "bob", "id": ["a", "b"], "limit": 100, "omit_values": True})
+        ("tasks", (), {"queue": "", "claimant": "bob", "id": ["a", "b"], "key": "", "limit": 100, "omit_values": True})
     ]  # fmt: skip
 
 

@@ -82,7 +82,7 @@ def test_options_can_be_chained(jobs: InMemoryApp) -> None:
     later.options(delay="2h").enqueue("in two hours")
     due = datetime.fromtimestamp(jobs.queue.clock.time_ms() / 1_000 + 7_200, UTC)
     later.options(at=due).options(key="b").enqueue("at a time")
-    (in_an_hour,) = app.client.tasks(id=note.id_of("a"))
+    (in_an_hour,) = app.client.tasks(note.queue, key="a")
     assert in_an_hour.priority == 3
     jobs.advance("59m")
     assert runs == []

@@ -7,8 +7,7 @@ import pytest
 from tests.support.client.workers import WAIT_TIMEOUT_S, serving, until
 
 import raftq
-from raftq import JobFailed, JobNotFound
-from raftq.jobs.job_state import unique_id
+from raftq import InvalidRequest, JobFailed
 
 pytestmark = pytest.mark.usefixtures("waiting_threads")
 
@@ -61,12 +60,8 @@ async def test_cancel_keeps_concurrency_slot_until_function_returns(app, client,
         await until(lambda: index.began == [1, 2])
         index.gates[1].set()
         await until(lambda: first.stats.done + second.stats.done == 1)
-        if keep is None:
-            with pytest.raises(JobNotFound):
-                await job.astatus()
-        else:
-            with pytest.raises(JobFailed, match="was cancelled"):
-                await job.aresult()
+        with pytest.raises(JobFailed, match="was cancelled"):
+            await job.aresult()
 
 
 @pytest.mark.asyncio
@@ -92,20 +87,16 @@ async def test_cancel_discards_completion_writes_of_running_job(app, client):
 
 @pytest.mark.asyncio
 async def test_cancelled_job_does_not_run_after_worker_crash(app, client, clock):
-    index = Index()
-
     @app.job
-    def charge(order: int) -> None:
-        index.run(order)
+    def charge(order: int) -> None: ...
 
     job = await charge.aenqueue(1)
     async with app.nodes.open_async() as dead:
         await dead.claim("/shop/charge")
         await job.acancel()
         await clock.advance(60_000)
-    async with serving(worker := app.worker(client=client)):
-        await until(lambda: worker.stats.done)
-    assert index.began == []
+    assert await client.claim("/shop/charge") == []
+    assert (await client.task(job.id)).queue == "/shop/charge/done/gc=0"
 
 
 @pytest.mark.asyncio
@@ -154,7 +145,7 @@ async def test_rerun_uses_latest_arguments_after_crash(app, client, clock):
 
 
 @pytest.mark.asyncio
-async def test_enqueue_or_requeue_during_cancellation_runs_job_afterwards(app, client):
+async def test_enqueue_during_cancellation_runs_job_afterwards(app, client):
     index = Index()
 
     @app.job(keep="1h")
@@ -165,62 +156,14 @@ async def test_enqueue_or_requeue_during_cancellation_runs_job_afterwards(app, c
         job = await charge.options(key="a").aenqueue(1)
         await until(lambda: index.began)
         await job.acancel()
-        await job.arequeue()
-        assert (await job.astatus()).state == "running"
-        await job.acancel()
-        assert (await charge.options(key="a").aenqueue(2)).is_new
+        with pytest.raises(InvalidRequest, match="has not ended yet"):
+            await job.arequeue()
+        again = await charge.options(key="a").aenqueue(2)
+        assert (again.is_new, (await again.astatus()).state) == (True, "blocked")
         index.gates[0].set()
         await until(lambda: index.began == [1, 2])
         index.gates[1].set()
-        assert await job.aresult() == 2
-
-
-@pytest.mark.asyncio
-@pytest.mark.parametrize("limit", [None, "1h"])
-async def test_reverted_cancellation_runs_job_again(app, client, clock, limit):
-    began, may_end = list[int](), asyncio.Event()
-
-    @app.job(timeout=limit)
-    async def charge(order: int) -> None:
-        began.append(order)
-        try:
-            if len(began) == 1:
-                await asyncio.Event().wait()
-        finally:
-            await may_end.wait()
-
-    async with serving(worker := app.worker(client=client)):
-        job = await charge.aenqueue(1)
-        await until(lambda: began)
-        await job.acancel()
-        await clock.advance(20_000)
-        task = await client.task(job.id)
-        await client.modify(changes=[task.change(value={"order": 2})], claimant=task.claimant)
-        await clock.advance(20_000)
-        may_end.set()
-        await until(lambda: worker.stats.retried)
-        assert "HandlerCancelledError" in (await client.task(job.id)).err
-        await clock.advance(2_000)
-        await until(lambda: worker.stats.done)
-        assert began == [1, 2]
-
-
-@pytest.mark.asyncio
-async def test_enqueue_during_backoff_runs_job_immediately(app, client, clock):
-    tried = []
-
-    @app.job(backoff="1h")
-    async def fetch(page: int) -> None:
-        tried.append(page)
-        if page == 1:
-            raise ConnectionError("the other side is down")
-
-    async with serving(worker := app.worker(client=client)):
-        await fetch.options(key="a").aenqueue(1)
-        await until(lambda: worker.stats.retried)
-        assert (await fetch.options(key="a").aenqueue(2)).is_new
-        await until(lambda: worker.stats.done)
-        assert tried == [1, 2]
+        assert await again.aresult() == 2
 
 
 @pytest.mark.asyncio
@@ -267,7 +210,7 @@ async def test_progress_does_not_overwrite_concurrent_change(app, client, clock)
         assert index.ended == ["old", "new"]
 
 
-def test_rerun_requires_key_and_immediately_runnable_job(app):
+def test_rerun_requires_key_worker_and_own_request(app):
     @app.job
     def reindex(page: str) -> None: ...
 
@@ -278,13 +221,12 @@ def test_rerun_requires_key_and_immediately_runnable_job(app):
         reindex.options(rerun=True).enqueue("a")
     with pytest.raises(ValueError, match="workers of raftq"):
         approve.options(key="a", rerun=True).enqueue("a")
-    first = reindex.enqueue("b")
-    with pytest.raises(ValueError, match="cannot wait for others"):
-        reindex.options(key="a", rerun=True, after=[first]).enqueue("a")
+    with pytest.raises(ValueError, match="your own transaction"):
+        reindex.options(key="a", rerun=True, connection=object()).enqueue("a")
 
 
 @pytest.mark.asyncio
-async def test_enqueue_with_after_cannot_replace_running_job(app, client):
+async def test_enqueue_with_after_also_waits_for_cancelled_running_job(app, client):
     @app.job
     def charge(order: int) -> None: ...
 
@@ -292,8 +234,8 @@ async def test_enqueue_with_after_cannot_replace_running_job(app, client):
     await client.claim("/shop/charge")
     await job.acancel()
     other = await charge.aenqueue(2)
-    with pytest.raises(raftq.DependencyError, match="still running"):
-        await charge.options(key="a", after=[other]).aenqueue(3)
+    again = await charge.options(key="a", after=[other]).aenqueue(3)
+    assert (await client.task(again.id)).after == (other.id, job.id)
 
 
 @pytest.mark.asyncio
@@ -306,50 +248,3 @@ async def test_finish_returns_false_for_cancelled_running_job(app, client):
     await job.acancel()
     assert not await job.afinish()
     assert (await client.task(job.id)).queue == "/shop/charge"
-
-
-@pytest.mark.asyncio
-async def test_rerun_of_requeued_running_job_gets_new_unique_id(app, client):
-    @app.job
-    def charge(order: int) -> None: ...
-
-    enqueue = charge.options(key="a", rerun=True).aenqueue
-    job = await enqueue(1)
-    await client.claim("/shop/charge")
-    first = await client.task(job.id)
-    await job.arequeue(step=1)
-    await enqueue(2)
-    second = await client.task(job.id)
-    assert unique_id(second) != unique_id(first)
-    await enqueue(2)
-    assert await client.task(job.id) == second
-
-
-@pytest.mark.asyncio
-async def test_follow_up_job_waits_for_cancelled_job_with_same_key(app, client, monkeypatch):
-    @app.job
-    def charge(order: int) -> None: ...
-
-    @app.job(keep="1h", attempts=1)
-    async def order() -> None:
-        raftq.current_job().then(charge.options(key="a", after=[other]), 3)
-
-    job = await charge.options(key="a").aenqueue(1)
-    await client.claim("/shop/charge")
-    await job.acancel()
-    other = await charge.options(delay="1h").aenqueue(2)
-    read_task = raftq.AsyncClient.task
-
-    async def read_and_end(self, id_):
-        task = await read_task(self, id_)
-        if id_ == job.id and not task.after:
-            await self.modify(deletes=[task], claimant=task.claimant)
-        return task
-
-    monkeypatch.setattr(raftq.AsyncClient, "task", read_and_end)
-    monkeypatch.setattr("raftq.jobs.enqueue.POLL_S", 0, raising=False)
-    parent = await order.aenqueue()
-    async with serving(worker := app.worker()):
-        await until(lambda: worker.stats.done)
-    assert (await parent.astatus()).state == "finished"
-    assert (await job.astatus()).state == "blocked"

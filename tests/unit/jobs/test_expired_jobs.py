@@ -16,7 +16,7 @@ async def test_expires_cancels_job_without_any_worker(
 
     gone = await code.aenqueue("ada")
     kept = await code.options(key="k", keep="1h").aenqueue("ada")
-    follower = await code.options(after=[gone, kept]).aenqueue("bob")
+    follower = await code.options(after=[gone, kept], after_any_end=True).aenqueue("bob")
     clock.jump(600_000)
     with pytest.raises(JobNotFound):
         await gone.astatus()

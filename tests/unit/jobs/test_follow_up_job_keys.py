@@ -77,13 +77,13 @@ def test_job_can_enqueue_itself_by_own_key(jobs: InMemoryApp) -> None:
     assert runs == ["look 3", "look 2", "look 1"]
 
 
-def test_follow_up_reruns_retained_job_and_keeps_last_result(
+def test_follow_up_with_own_key_is_new_job_with_own_result(
     jobs: InMemoryApp,
 ) -> None:
     job = look_and_tell.options(key="look").enqueue(2)
     jobs.advance()
     assert runs == ["look 2", "look 1"]
-    assert job.result() == 1
+    assert (job.result(), look_and_tell.job("look").result()) == (2, 1)
 
 
 def test_follow_up_raw_insert_with_taken_id_fails_job(jobs: InMemoryApp) -> None:

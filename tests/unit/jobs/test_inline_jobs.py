@@ -1,7 +1,6 @@
 """``app.inline()``: jobs run as they are enqueued, and their handles work without a node."""
 
 import asyncio
-import contextvars
 import threading
 from functools import partialmethod
 from typing import Any
@@ -199,39 +198,8 @@ def test_inline_job_can_be_cancelled_or_rerun_while_running() -> None:
 
     with app.inline():
         job = reindex.options(key="a").enqueue(1)
-        assert began == [1, 2, 100]
-        assert job.status().state == "cancelled"
-
-
-@pytest.mark.parametrize("keep", [None, "1h"])
-def test_inline_job_cancelled_while_running_opens_no_signal(keep: str | None) -> None:
-    app = App("/shop")
-
-    @app.job(keep=keep)
-    def order() -> None:
-        order.job("a").cancel()
-        current_job().wait_for("approval")
-
-    with app.inline():
-        order.options(key="a").enqueue()
-        queues = app.client.queues("/shop")
-    assert [queue.name for queue in queues if queue.tasks] == (
-        ["/shop/order/done/gc=0"] if keep else []
-    )
-
-
-def test_inline_rerun_does_not_wait_for_signal_of_previous_run() -> None:
-    app = App("/shop")
-
-    @app.job(keep="1h")
-    def order(number: int) -> int:
-        if number == 1:
-            contextvars.Context().run(order.options(key="a", rerun=True).enqueue, 2)
-            current_job().wait_for("approval")
-        return number
-
-    with app.inline():
-        assert order.options(key="a").enqueue(1).result() == 2
+        assert sorted(began) == [1, 2, 100]
+        assert (job.status().state, reindex.job("a").status().state) == ("finished", "cancelled")
 
 
 def test_inline_batch_runs_on_exit_unless_aborted() -> None:
@@ -357,7 +325,8 @@ def test_inline_keeps_the_delay_of_a_job_that_enqueues_itself() -> None:
         poll.options(key="a", delay="1m").enqueue()
 
     with other.inline():
-        assert poll.options(key="a").enqueue().status().state == "scheduled"
+        poll.options(key="a").enqueue()
+        assert poll.job("a").status().state == "scheduled"
     assert ran == ["poll"]
 
 

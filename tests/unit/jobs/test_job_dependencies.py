@@ -84,20 +84,23 @@ async def test_job_can_enqueue_chain_of_dependents() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_dependent_waits_until_failed_dependency_is_rerun() -> None:
+async def test_dependent_waits_until_failed_dependency_is_replaced_and_never_gets_later_result() -> (
+    None
+):
     text = await thumbnail.options(key="cover").aenqueue(Path("cover.txt"))
     job = await publish.aenqueue([text])
     await clock.advance(0)
     assert (await job.astatus()).reason.endswith(f"{text.id}, which has failed permanently")
     await thumbnail.options(key="cover").aenqueue(Path("cover.png"))
     await clock.advance(0)
-    assert await job.aresult() == 1
+    with pytest.raises(JobFailed, match=f"its dependency {text.id} was replaced"):
+        await job.aresult()
 
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
 async def test_dependent_fails_if_dependency_is_cancelled_or_gone() -> None:
-    for end, reason in (("cancel", "was cancelled"), ("remove", "is gone")):
+    for end, reason in (("cancel", "was cancelled"), ("remove", "was deleted")):
         picture = await thumbnail.options(delay="1h").aenqueue(Path("a.png"))
         job = await publish.aenqueue([picture])
         if end == "cancel":
@@ -126,7 +129,7 @@ async def test_result_inside_job_reads_but_never_waits() -> None:
         await total.options(key="old").aenqueue()
         await clock.advance(0)
         assert await (await report.aenqueue("old")).aresult() == 7
-        with pytest.raises(JobFailed, match=r"report .*waiting/total:new.*pass .* as an argument"):
+        with pytest.raises(JobFailed, match=r"report .*waiting/total.*pass .* as an argument"):
             await (await report.aenqueue("new")).aresult()
     with waiting.inline(), pytest.raises(Reject, match="report cannot wait"):
         report.enqueue("new")  # tests find it, too

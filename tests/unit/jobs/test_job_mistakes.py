@@ -113,7 +113,7 @@ def test_job_function_can_be_pickled_and_copied() -> None:
     assert pickle.loads(pickle.dumps(yields)) is yields
     assert copy.deepcopy(yields) is yields
     job = pickle.loads(pickle.dumps(yields.job("key")))
-    assert (job.function, job.id) == (yields, yields.id_of("key"))
+    assert (job.function, job.key) == (yields, "key")
 
 
 def test_middleware_and_resource_must_be_generators() -> None:
@@ -323,12 +323,10 @@ def test_middleware_can_ask_whether_failure_is_final(error: Exception) -> None:
     ("name", "start"),
     [("a" * 60, "a" * 31), ("я" * 5 + "a" * 50, "я" * 5 + "a" * 26), ("я" * 31, "я" * 21)],
 )
-def test_job_ids_fit_limit_for_any_function_name(name, start) -> None:
+def test_schedule_id_fits_limit_for_any_function_name(name, start) -> None:
     shop = App("/shop")
     function = shop.job(name=name)(lambda: None)
-    with InMemoryApp(shop):
-        ids = function.options(key="k1").enqueue().id, function.schedule_id()
-    assert [id_.partition(":")[0] for id_ in ids] == [start, start]
+    assert function.schedule_id().partition(":")[0] == start
 
 
 @app.job

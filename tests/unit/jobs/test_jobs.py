@@ -13,7 +13,6 @@ import pytest_asyncio
 
 import raftq
 from raftq import App, AsyncClient, Job, JobFailed, JobNotFound, Reject, Snooze, current_job
-from raftq.errors import DependencyError, NotFound
 from raftq.jobs.worker_setup import worker_of
 from raftq.testing import ManualClock, MemoryQueue
 
@@ -179,7 +178,7 @@ async def test_job_fails_after_attempts_or_reject_and_can_be_requeued() -> None:
     assert runs[-1] == "reject"
     revived = await fail.options(key="crash").aenqueue("fine")
     await clock.advance(0)
-    assert (revived.is_new, revived.id, runs[-1]) == (True, crashing.id, "fine")
+    assert (revived.is_new, revived.id == crashing.id, runs[-1]) == (True, False, "fine")
 
 
 @pytest.mark.asyncio
@@ -217,26 +216,6 @@ def test_enqueue_deduplicates_by_key_while_job_exists() -> None:
         send_mail.options(key="").enqueue("ada@example.org")
     long = send_mail.options(key="x" * 500, at=datetime(2030, 1, 1, tzinfo=UTC)).enqueue("ada")
     assert len(long.id) <= 64
-
-
-def test_enqueue_raises_if_task_in_other_queue_has_its_id() -> None:
-    key = "taken" * 20  # with so long a key, the id is a hash
-    queue.client().put("/blog/comments", id=send_mail.job(key).id)
-    with pytest.raises(DependencyError, match="in the queue /blog/comments has its id"):
-        send_mail.options(key=key).enqueue("ada@example.org")
-
-
-def test_enqueue_raises_if_unreadable_task_has_its_id(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    send_mail.options(key="hidden", delay="10m").enqueue("ada@example.org")
-
-    async def finds_nothing(_client: AsyncClient, _id: str) -> None:
-        raise NotFound
-
-    monkeypatch.setattr(AsyncClient, "task", finds_nothing)
-    with pytest.raises(DependencyError, match="a task that this token may not read has its id"):
-        send_mail.options(key="hidden").enqueue("bob@example.org")
 
 
 @pytest.mark.asyncio

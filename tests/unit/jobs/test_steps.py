@@ -407,7 +407,7 @@ def test_unique_id_is_stable_across_runs_and_new_per_job(jobs):
     assert done[0] == done[1]
     second = keyed.options(key="ada", rerun=True).enqueue()
     jobs.advance("2h")
-    assert second.id == first.id
+    assert second.id != first.id
     assert len(done) == 4
     assert done[2] == done[3] != done[0]
 

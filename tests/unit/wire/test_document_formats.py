@@ -196,7 +196,9 @@ def test_encode_writes_bytes_as_base64_in_json_and_raw_in_msgpack(fmt: Format) -
 
 def test_decode_lists_valid_values_for_unknown_enum() -> None:
     error = malformed(b'{"pattern":"/a","order":"lifo"}', ConfigureRequest, "json")
-    assert str(error) == "Invalid enum value 'lifo'; expected one of: fifo, priority, random"
+    assert (
+        str(error) == "Invalid enum value 'lifo'; expected one of: fifo, priority, random, strict"
+    )
     error = malformed(b'{"kind":["done","eaten"]}', EventsRequest, "json")
     assert error.field == "kind[1]"
     assert "; expected one of: arrived, changed" in str(error)

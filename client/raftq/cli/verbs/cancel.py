@@ -54,6 +54,8 @@ def command(
 
     The worker notices when it next renews the lease, and stops the work. A synchronous function can only be stopped
     while it runs Python code, so a blocking call in a library finishes first. Completed work is not rolled back.
+
+    A job is kept as cancelled, and the jobs that need its success are cancelled too. Any other task is deleted.
     """
     from raftq.cli.reports import report_count
     from raftq.jobs.workflows.children import has_ended
@@ -83,7 +85,7 @@ def _cancel_matching(
         return count
     jobs = "1 job" if count == 1 else f"{count} jobs"
     invocation.confirm(f"Cancel {jobs} of {path}?")
-    # Cancel blocked jobs first. Otherwise they could start when the jobs that they wait for are cancelled.
+    # Cancel blocked jobs first. Those that wait for any end could otherwise start.
     states: list[DisplayState | None] = [state] if state else ["blocked", None]
     canceller = _Canceller(client)
     return sum(
@@ -114,17 +116,22 @@ class _Canceller:
         """Cancel tasks and return how many.
 
         Claimed and blocked tasks are cancelled individually, because they may be running or waiting for child jobs. All
-        others are deleted in one request.
+        others are cancelled in one request.
         """
-        from raftq import DependencyError
+        from raftq import Change, DependencyError
+        from raftq.jobs.cancel_and_rerun import DELETE
 
-        deletable = [task for task in tasks if not (task.claimant or task.after)]
+        idle = [task for task in tasks if not (task.claimant or task.after)]
         others = [task for task in tasks if task.claimant or task.after]
+        decisions = [(task, _cancellation(task, self._job_queues)) for task in idle]
+        changes = [decision for _, decision in decisions if isinstance(decision, Change)]
+        deletes = [task for task, decision in decisions if decision == DELETE]
         try:
-            self._client.delete(*deletable)
-        except DependencyError:  # one of them has changed since it was listed, so none was deleted
+            if changes or deletes:
+                self._client.modify(changes=changes, deletes=deletes)
+        except DependencyError:  # one of them has changed, so none was cancelled
             return sum(self.cancel(task.id) for task in tasks)
-        return len(deletable) + sum(self.cancel(task.id) for task in others)
+        return len(changes) + len(deletes) + sum(self.cancel(task.id) for task in others)
 
     def cancel(self, id_: str) -> bool:
         """Cancel one task. Return False if it is gone, has finished or was already cancelled."""
@@ -159,21 +166,14 @@ async def _cancel(client: "AsyncClient", id_: str, job_queues: set[str]) -> bool
 def _cancellation(task: "Task", job_queues: set[str]) -> "Decision":
     """Return what ``change_held`` should do to cancel a task.
 
-    A job that is kept as finished or cancelled is left alone. A running job is marked as cancelled, and its worker ends
-    it. Any other task is deleted, even a failed one. Workers of plain tasks ignore the flag, but stop when their task
-    is gone.
+    A task that has finished or was cancelled is left alone. The cluster ends a job as soon as no worker holds it. Any
+    other task is deleted, because its worker stops only when the task is gone.
     """
-    from raftq.jobs.cancel_and_rerun import DELETE, cancel_running
-    from raftq.jobs.job_state import CANCELLED, header_of, is_held
-    from raftq.jobs.workflows.children import has_ended
+    from raftq.jobs.cancel_and_rerun import DELETE
+    from raftq.jobs.job_state import DONE_SUFFIX, ON_REQUEST
+    from raftq.jobs.listing import queue_of_function
 
-    if has_ended(task):
+    if task.cancelled or task.queue.endswith(DONE_SUFFIX):
         return None
-    # A job counts as running even if its lease has expired, because its function may not have ended.
-    is_claimed = is_held(task, task.queue, now_ms=0)  # in any queue, with any lease
-    is_running_job = is_claimed and task.queue in job_queues
-    if not is_running_job:
-        return DELETE
-    if CANCELLED in header_of(task):
-        return None  # already marked
-    return cancel_running(task)
+    is_job = task.key or task.after_needs or queue_of_function(task.queue) in job_queues
+    return task.change(cancel=ON_REQUEST) if is_job else DELETE

@@ -28,6 +28,8 @@ class TaskOptions(TypedDict):
     lines: bool
     as_bytes: bool
     id_: str | None
+    task_key: str
+    rerun: bool
     at: int | None
     delay: float | None
     expires: float | None
@@ -57,6 +59,12 @@ class _Line(NamedTuple):
 @click.option("--lines", is_flag=True, help="Insert one task per line.")
 @click.option("--bytes", "as_bytes", is_flag=True, help="Store the value as raw bytes.")
 @click.option("--id", "id_", metavar="ID", help="The task's id; refused if it is already in use.")
+@click.option(
+    "--task-key",
+    default="",
+    help="Insert nothing if a task of the queue has this key, unless it is dead-lettered or cancelled.",
+)
+@click.option("--rerun", is_flag=True, help="Replace the task with the key, in any state.")
 @click.option("--at", type=MOMENT, help="When the task becomes ready.")
 @click.option("--delay", type=DURATION, help="Delay until the task becomes ready.")
 @click.option(
@@ -108,7 +116,8 @@ def command(
             dry_run=invocation.dry_run,
             idempotency_key=invocation.idempotency_key,
         )
-        report_rows(invocation, client, result.inserted, "put")
+        (task,) = result.inserted
+        report_rows(invocation, client, [task], "kept" if task.duplicate else "put")
 
 
 def _put_lines(
@@ -173,6 +182,10 @@ def _check_options(value: str | None, options: TaskOptions) -> None:
         raise click.UsageError("--lines reads --file or stdin, so VALUE is not allowed.")
     if options["lines"] and options["id_"] is not None:
         raise click.UsageError("--lines inserts many tasks, so --id is not allowed.")
+    if options["lines"] and options["task_key"]:
+        raise click.UsageError("--lines inserts many tasks, so --task-key is not allowed.")
+    if options["rerun"] and not options["task_key"]:
+        raise click.UsageError("--rerun needs --task-key.")
     if options["at"] is not None and options["delay"] is not None:
         raise click.UsageError("--at and --delay are mutually exclusive.")
     if not all("=" in header for header in options["headers"]):
@@ -217,6 +230,8 @@ def _make_insert(queue: str, body: bytes, options: TaskOptions) -> "Insert":
         queue,
         body if options["as_bytes"] else parse_value(body),
         id=options["id_"],
+        key=options["task_key"],
+        if_key_exists="replace" if options["rerun"] else "replace_failed",
         at=options["at"],
         delay=options["delay"],
         expires=options["expires"],

@@ -22,13 +22,18 @@ from raftq.cli.suggestions import warn_if_unknown_queue
     "--claimant", default="", metavar="NAME", help="Only tasks that this claimant has claimed."
 )
 @click.option("--id", "ids", multiple=True, metavar="ID", help="Only these tasks; repeatable.")
+@click.option(
+    "--task-key",
+    default="",
+    help="Only the latest task with this key, even if it has failed or finished.",
+)
 @click.option("--after", default="", metavar="ID", help="Only tasks that wait for task ID to end.")
 @click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True)
 @click.option("--values", is_flag=True, help="Show the values of the tasks.")
 @table_options
 @connection_options
 @click.pass_obj
-def command(
+def command(  # noqa: PLR0913 - one for each option
     invocation: Invocation,
     queue: str,
     claimant: str,
@@ -36,6 +41,7 @@ def command(
     after: str,
     limit: int,
     *,
+    task_key: str,
     values: bool,
 ) -> None:
     """List the tasks of QUEUE, tasks by id, or the tasks that wait for another one."""
@@ -45,14 +51,21 @@ def command(
         raise click.UsageError("Name a queue, or tasks with --id or --after.")
     if after and (ids or claimant):
         raise click.UsageError("--after cannot be used with --id or --claimant.")
-    lists_whole_queue = not (ids or claimant or after)
+    if task_key and (ids or after):
+        raise click.UsageError("--task-key cannot be used with --id or --after.")
+    lists_whole_queue = not (ids or claimant or after or task_key)
     printer = invocation.printer
     with invocation.client() as client:
         if after:  # not a cursor: it selects the tasks that wait for the task with this id
             tasks = client.page(queue, after=after, limit=limit, omit_values=not values).tasks
         else:
             tasks = client.tasks(
-                queue=queue, claimant=claimant, id=list(ids), limit=limit, omit_values=not values
+                queue=queue,
+                claimant=claimant,
+                id=list(ids),
+                key=task_key,
+                limit=limit,
+                omit_values=not values,
             )
         total = len(tasks)
         if lists_whole_queue and total == limit:  # there may be more, so count them

@@ -28,6 +28,9 @@ _NEVER_MS: Final = 221_845_392_000_000  # the year 9000: Python's dates end soon
 class Schedule:
     """A five-field cron expression in a time zone, or an interval such as ``15m``, counted from the Unix epoch.
 
+    If both the day of the month and the day of the week are restricted, either must match. If one of them begins with
+    ``*``, both must, as in Vixie cron: ``0 0 */2 * 1`` means Mondays with an odd date.
+
     A job at a fixed time of day runs once a day. If daylight saving time skips that time, it runs at the end of the
     gap; if the time occurs twice, it runs the first time. A cron expression whose minute or hour begins with ``*``
     keeps its interval across such changes.

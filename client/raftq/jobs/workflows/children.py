@@ -14,7 +14,7 @@ from raftq.client.async_client import AsyncClient, modify_skipping_conflicts
 from raftq.client.bulk import batches
 from raftq.errors import DependencyError, NotFound, TooLarge
 from raftq.jobs import job_state
-from raftq.jobs.cancel_and_rerun import DELETE, Decision, cancel_running, change_held
+from raftq.jobs.cancel_and_rerun import DELETE, Decision, change_held
 from raftq.jobs.serialization.round_trip import Zones
 from raftq.model.tasks import Insert, Task
 
@@ -97,7 +97,7 @@ async def _cancel_each(client: AsyncClient, ids: Sequence[str]) -> None:
 def _cancellation(child: Task) -> Decision:
     """Return how to cancel a child. A claimed one is told to stop even if its lease has expired: it may still run."""
     is_claimed = job_state.is_held(child, child.queue, now_ms=0)  # in any queue, with any lease
-    return cancel_running(child) if is_claimed else DELETE
+    return child.change(cancel=job_state.ON_REQUEST) if is_claimed else DELETE
 
 
 def has_ended(child: Task) -> bool:

@@ -20,6 +20,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers import task_keys
+from raftq_cluster.core.handlers.cancellation import working_queue
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
@@ -71,7 +73,23 @@ def check_modification(
             hidden.add(task_id)
         elif refused is None and task_id not in hidden:
             refused = forbidden(permission, queue)
-    return refused or hidden
+    return refused or _refuse_replacement(state, grants, modify) or hidden
+
+
+def _refuse_replacement(
+    state: State, grants: Grants, modify: op.Modify | op.Transact
+) -> Refused | None:
+    """Require ``change`` to replace a task by its key, unless that task is cancelled.
+
+    Otherwise a client that may only insert could remove a failed charge, and release the jobs that wait for it.
+    """
+    if modify[0] != op.TRANSACT:
+        return None
+    for old in task_keys.plan(state, op.Transact(*modify)).replaced.values():
+        queue = working_queue(old.queue.name, old.traits.origin)
+        if not (old.is_cancelled() or allows(grants, MAY_CHANGE, queue)):
+            return forbidden(MAY_CHANGE, queue)
+    return None
 
 
 def check_renewal(state: State, grants: Grants, renew: op.Renew) -> set[str] | Refused:

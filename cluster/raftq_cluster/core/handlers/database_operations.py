@@ -5,6 +5,7 @@ Both arrive as plain tuples, so their fields are read by position.
 
 from typing import Final
 
+from raftq_cluster.core.field_types import key_of
 from raftq_cluster.core.operations import InsertCommitted, SkipSerials
 from raftq_cluster.core.outcomes import Done, Outcome
 from raftq_cluster.core.state import State
@@ -15,10 +16,12 @@ _DONE: Final = Done()
 def insert_committed(state: State, operation: InsertCommitted) -> Outcome:
     """Insert tasks that applications have enqueued with SQL, inside their own PostgreSQL transactions.
 
-    Those transactions are already committed, so no client could get a refusal. A task whose id is taken is dropped.
+    Those transactions are already committed, so no client could get a refusal. A task whose id or key is in use is
+    dropped.
     """
     for insert in operation[1]:  # InsertCommitted.inserts
-        if insert[1] not in state.tasks:  # Insert.id
+        queue, id_, key = insert[0], insert[1], key_of(insert[12])  # see ``Insert``
+        if id_ not in state.tasks and not state.task_keys.is_in_use(queue, key):
             state.insert(insert, claimant="")
     return _DONE
 

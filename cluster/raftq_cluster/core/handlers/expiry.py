@@ -13,11 +13,10 @@ from raftq_cluster.core.events import Event
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import modification
 from raftq_cluster.core.patterns import FINISHED_SUFFIX, companion_queue
-from raftq_cluster.core.state import State
+from raftq_cluster.core.state import EXPIRY_REASON, State
 from raftq_cluster.core.tables.queue import Task
 
 MAX_EXPIRED_TASKS: Final = 600  # per entry without inserts (a few milliseconds of work)
-REASON: Final = "no worker started it in time"
 
 
 def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
@@ -40,6 +39,7 @@ def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
 def _expire(state: State, task: Task) -> None:
     """Delete a task, or move it to ``QUEUE/done/gc=0`` with a delay of ``keep_ms``, where ``queue_gc`` deletes it."""
     keep_ms = OptionalFields(*task.traits.optional).keep_ms
+    state.set_fields(task, cancelled=EXPIRY_REASON)
     if keep_ms:
         finished_queue = companion_queue(task.queue.name, FINISHED_SUFFIX)
         change = op.Change(task.id, task.version, finished_queue, op.DELAY, keep_ms)
@@ -47,4 +47,4 @@ def _expire(state: State, task: Task) -> None:
     else:
         state.delete(task, "")
     # Both branches have appended one event. Give it the reason, and name no client.
-    state.events[-1] = Event(*state.events[-1])._replace(by="", error=REASON)
+    state.events[-1] = Event(*state.events[-1])._replace(by="", error=EXPIRY_REASON)

@@ -23,6 +23,7 @@ from typing import Final, TypeAlias
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import renumbering
+from raftq_cluster.core.handlers.cancellation import must_end
 from raftq_cluster.core.handlers.unblocking import remove_ended_links_of, unblock, unblocked_at_ms
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.state import State
@@ -91,7 +92,7 @@ def add_links(
         task = state.tasks[rows[position].id]
         if position < insert_count:
             _link_inserted(state, task, ids, this_and_later=inserted[position:])
-        else:
+        elif task.at >= BLOCKED_FROM_MS:  # otherwise it was cancelled, and has ended instead
             _link_changed(state, task, ids)
         rows[position] = task.row()
     return tuple(rows[:insert_count]), tuple(rows[insert_count:])
@@ -102,15 +103,24 @@ def _link_inserted(
 ) -> None:
     """Make an inserted task wait for ``ids``, but not for itself or for the later inserts of its modification."""
     after = " ".join(_live_ids(state, ids, {row.id for row in this_and_later}))
-    if after:
+    _cancel_if_dependency_failed(state, task, ids)
+    if after and not must_end(task):
         _set_after(state, task, after)
     else:
         unblock(state, task)
 
 
+def _cancel_if_dependency_failed(state: State, task: Task, ids: Sequence[str]) -> None:
+    """Mark a new task as cancelled if it needs the success of a task that has already ended as cancelled."""
+    for id_ in ids:
+        other = state.tasks.get(id_)
+        if other is not None and other.has_ended() and other.is_cancelled():
+            state.cancel_dependent(task, other)
+
+
 def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:
     """Make a changed task wait for ``ids``, but not for itself or for its dependents."""
-    task_and_dependents = renumbering.with_dependents(state, task)
+    task_and_dependents = renumbering.with_dependents(state, [task])
     after = " ".join(_live_ids(state, ids, {other.id for other in task_and_dependents}))
     if not after:
         unblock(state, task)
@@ -152,7 +162,7 @@ def preview(
         row = rows[position]
         ignored = {other.id for other in inserted}
         if position >= insert_count:  # as in ``_link_changed``
-            task_and_dependents = renumbering.with_dependents(state, state.tasks[row.id])
+            task_and_dependents = renumbering.with_dependents(state, [state.tasks[row.id]])
             ignored |= {task.id for task in task_and_dependents}
         # The inserted tasks are not in the state yet. Those before this task count as live.
         earlier_inserts = [other.id for other in inserted[:position]]

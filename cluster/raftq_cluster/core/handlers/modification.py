@@ -28,6 +28,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import (
     CHANGED,
     DONE,
+    EXPIRED,
     FAILED,
     MOVED,
     RELEASED,
@@ -35,7 +36,8 @@ from raftq_cluster.core.events import (
     Raw,
     first_line,
 )
-from raftq_cluster.core.handlers import queue_limits
+from raftq_cluster.core.field_types import OptionalFields, as_inserted, key_of
+from raftq_cluster.core.handlers import cancellation, queue_limits
 from raftq_cluster.core.handlers.named_ids import can_use_id
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import (
@@ -68,6 +70,7 @@ _WITHOUT_ROWS: Final = Modified((), ())
 _SAME_ID_TWICE: Final = Refused(
     "invalid", "an id appears in more than one part of the modification"
 )
+_SAME_KEY_TWICE: Final = Refused("invalid", "two inserts into one queue have the same key")
 
 
 def modify(state: State, operation: op.Modify) -> Outcome:
@@ -85,7 +88,8 @@ def modify(state: State, operation: op.Modify) -> Outcome:
             # that cannot be such: generated ones, and those without a leading "/".
             may_be_reserved = not is_new_id and id_[:1] == "/"
             is_allowed = not may_be_reserved or can_use_id(queue, id_)
-            if is_allowed and id_ not in state.tasks and not state.settings.has_max_tasks:
+            is_free = id_ not in state.tasks and not (insert[12] and key_of(insert[12]))
+            if is_allowed and is_free and not state.settings.has_max_tasks:
                 inserted = state.insert(insert, claimant)
                 if not state.needs_rows:  # no client of this node reads the outcome
                     return _WITHOUT_ROWS
@@ -112,7 +116,8 @@ def refusal(state: State, operation: op.Modify, hidden: Container[str] = ()) -> 
     failed = failures(state, operation, hidden)
     if failed:
         return dependency_refusal(failed, count_parts(operation))
-    return queue_limits.max_tasks_refusal(state, operation)
+    refused = cancellation.revival_refusal(state, operation[5])  # Modify.changes
+    return refused or queue_limits.max_tasks_refusal(state, operation)
 
 
 def count_parts(operation: op.Modify) -> int:
@@ -126,8 +131,13 @@ def dependency_refusal(failed: Sequence[Failed], count: int) -> Refused:
     return Refused("dependency", f"{len(failed)} of {count} parts failed", tuple(failed))
 
 
-def failures(state: State, operation: op.Modify, hidden: Container[str] = ()) -> list[FailedPart]:
-    """Return the parts that fail their checks, in the order of the request."""
+def failures(
+    state: State, operation: op.Modify, hidden: Container[str] = (), decided: Container[int] = ()
+) -> list[FailedPart]:
+    """Return the parts that fail their checks, in the order of the request.
+
+    An insert fails if its key is in use, unless its position is in ``decided``; see ``task_keys``.
+    """
     _, _, _, claimant, inserts, changes, deletes, depends = operation
     failed: list[FailedPart] = []
     caller = claimant.partition(" ")[0] or ANONYMOUS
@@ -137,6 +147,10 @@ def failures(state: State, operation: op.Modify, hidden: Container[str] = ()) ->
             id_ = insert[1]
             if id_ in tasks:
                 failed.append(FailedPart(INSERT, position, id_, EXISTS, tasks[id_].version))
+            elif position not in decided and state.task_keys.is_in_use(
+                insert[0], key_of(insert[12])
+            ):
+                failed.append(FailedPart(INSERT, position, id_, EXISTS))
     if changes:
         _check_targets(state, failed, CHANGE, changes, caller, hidden)
     if deletes:
@@ -178,6 +192,19 @@ def commit_change(state: State, change: op.Change, claimant: str) -> None:
     commit(state, op.Modify(op.MODIFY, "", b"", claimant, (), (change,), (), ()))
 
 
+def end_cancelled(state: State, task: Task) -> None:
+    """Move a cancelled or replaced task that is not held to its queue of finished tasks; see ``cancellation``."""
+    commit_change(state, op.Change(task.id, task.version, None, op.DELAY), claimant="")
+
+
+def end_cancelled_after_lease(state: State) -> None:
+    """End the cancelled and replaced tasks whose leases have expired at the start of this entry."""
+    # Positions 0 and 2 are Event.kind and Event.id.
+    for task in [state.tasks[event[2]] for event in state.events if event[0] == EXPIRED]:
+        if task.traits.optional and cancellation.must_end(task):
+            end_cancelled(state, task)
+
+
 def preview(state: State, operation: op.Modify) -> Modified:
     """Return what ``commit`` would, except that inserted rows get no serial and changed rows keep their ``after``."""
     _, _, _, claimant, inserts, changes, _, _ = operation
@@ -210,14 +237,17 @@ def _new_row(state: State, insert: op.Insert) -> TaskRow:
         modified=now_ms,
         serial=0,
         group=new.group,
-        optional=new.optional,
+        optional=as_inserted(new.optional, new.queue),
     )
 
 
 def id_refusal(operation: op.Modify) -> Refused | None:
-    """Return a refusal if an id appears in two parts, or if an inserted id is reserved for another queue."""
+    """Return a refusal if an id or a key appears in two parts, or if an inserted id is reserved for another queue."""
     if not _are_distinct(operation):
         return _SAME_ID_TWICE
+    keys = [(insert[0], key_of(insert[12])) for insert in operation[4] if key_of(insert[12])]
+    if len(set(keys)) < len(keys):
+        return _SAME_KEY_TWICE
     for queue, id_, *_ in operation[4]:
         if not can_use_id(queue, id_):
             detail = f"the id {id_} begins with the name of a queue, and can be inserted only there, not into {queue}"
@@ -275,7 +305,7 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
     task = state.tasks[change[0]]
     caller, _, proxy = claimant.partition(" ")  # ``proxy`` is "" unless it acts for the caller
     row = _changed_row(task.row(), change, caller, state.now_ms)
-    is_moved = row.queue != task.queue.name
+    is_moved, had_ended = row.queue != task.queue.name, task.has_ended()
     is_by_holder = not proxy and caller == task.work.claimant
     event = _event(task, row, proxy or caller, state.now_ms, is_by_holder=is_by_holder)
     state.events.append(event)
@@ -298,6 +328,8 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
     if is_moved and state.links.dependents and task.has_ended():
         # Its new queue has ``gc=0``, so the tasks that wait for it can proceed.
         state.links.end(task.id)
+        if task.is_cancelled() and not had_ended:
+            state.cancel_dependents(task)
     state.place(task)
     # Omit ``after``, because a thousand rows with long lists of ids would not fit into a response.
     return row._replace(after="") if row.after else row
@@ -308,14 +340,16 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
 
     A move to another queue is ``FAILED`` if it sets ``err``, ``DONE`` if the holder makes it, and otherwise ``MOVED``.
     Within a queue, a higher attempt is ``RETRIED``, giving up a lease is ``RELEASED``, and the rest is ``CHANGED``.
+    A cancelled task is never ``DONE``, and its events have the reason.
     """
     to = ""
+    reason = OptionalFields(*row.optional).cancelled if row.optional else ""
     had_lease = bool(task.work.claimant and task.version)  # it may have expired
     if row.queue != task.queue.name:
         to = row.queue
         if row.origin:
             kind = FAILED
-        elif had_lease and is_by_holder:
+        elif had_lease and is_by_holder and not reason:
             kind = DONE
         else:
             kind = MOVED
@@ -324,7 +358,7 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
     else:
         kind = RELEASED if had_lease and not row.claimant else CHANGED
     due_ms = row.at if row.at > now_ms and not row.claimant else 0
-    error = first_line(row.err) if kind in _WITH_ERROR else ""
+    error = first_line(row.err) if kind in _WITH_ERROR else first_line(reason)
     return (kind, task.queue.name, row.id, row.version, by, due_ms, to, error)
 
 
@@ -356,7 +390,7 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
     serial, origin = row.serial, row.origin
     if queue is not None and queue != row.queue:
         serial, origin = 0, row.queue if err else ""
-    return TaskRow(
+    changed = TaskRow(
         id=row.id,
         version=row.version + 1,
         queue=row.queue if queue is None else queue,
@@ -377,6 +411,7 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
         group=row.group,
         optional=row.optional,
     )
+    return cancellation.adjusted(row, changed, now_ms) if row.optional else changed
 
 
 def _overwrite(task: Task, row: TaskRow) -> None:

@@ -164,6 +164,8 @@ def _candidate_tasks(state: State, query: queries.Tasks) -> Iterator[Task | None
     A view of a list stays the same when entries change the list between two batches. ``marked_view`` is such a view,
     with None items as markers that only snapshots need.
     """
+    if query.key:
+        return iter([state.task_keys.latest(query.queue, query.key)])
     if query.ids:
         return map(state.tasks.get, query.ids)
     queue = state.queues.get(query.queue)
@@ -185,7 +187,7 @@ def _candidate_tasks(state: State, query: queries.Tasks) -> Iterator[Task | None
 
 
 def _matches(task: Task, query: queries.Tasks) -> bool:
-    if query.queue and task.queue.name != query.queue:
+    if query.queue and task.queue.name != query.queue and not query.key:
         return False
     if query.state and query.state != task.state():
         return False

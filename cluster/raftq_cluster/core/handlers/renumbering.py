@@ -6,7 +6,7 @@ get a higher number than the tasks that it waits for.
 
 A newly inserted task has the highest number anyway. But if a change makes task 3 wait for task 8, then task 3 is
 renumbered to the next free number, say 9. Now the numbers of its own dependents are too low, so they are renumbered
-too, and so are theirs.
+too, and so are theirs. The same happens to the dependents that a replaced task passes on (``task_keys``).
 
 One log entry must not take long. So a transaction is refused if the cost of renumbering is above ``MAX_COST``. A task
 costs 1, plus 1 for each of its links.
@@ -35,15 +35,15 @@ def renumber(state: State, task: Task) -> None:
         dependents[task.id] = dependents.pop(task.id)  # move it to the end
 
 
-def with_dependents(state: State, task: Task) -> list[Task]:
-    """Return a task and its direct and indirect dependents, in the order in which to renumber them.
+def with_dependents(state: State, tasks: Sequence[Task]) -> list[Task]:
+    """Return some tasks and their direct and indirect dependents, in the order in which to renumber them.
 
     If they cost more than ``MAX_COST``, the search stops early and returns only some of them. That cannot happen in a
     transaction that has passed ``is_too_costly``.
     """
-    by_id = {task.id: task}
-    to_visit = [task]
-    cost = 1  # only to end the search; ``is_too_costly`` also counts the links of ``task``
+    by_id = {task.id: task for task in tasks}
+    to_visit = list(tasks)
+    cost = len(tasks)  # only to end the search; ``cost_of`` also counts the links of ``tasks``
     while to_visit:
         awaited = to_visit.pop()
         for dependent in state.links.dependents.get(awaited.id, {}).values():
@@ -81,8 +81,8 @@ def is_too_costly(
         is_change = position >= insert_count
         task = state.tasks.get(changes[position - insert_count][0]) if is_change else None
         if task is not None:  # found by ``Change.id``; inserts and missing tasks are not renumbered
-            renumbered = with_dependents(state, task)
-            cost += sum(map(_cost, renumbered))
+            renumbered = with_dependents(state, [task])
+            cost += cost_of(renumbered)
             gets_dependents = not awaited_by_earlier_items.isdisjoint(
                 [one.id for one in renumbered]
             )
@@ -91,6 +91,11 @@ def is_too_costly(
         awaited_by_earlier_items.update(ids)
         cost_of_earlier_items += 1 + len(ids)
     return cost > MAX_COST
+
+
+def cost_of(tasks: Sequence[Task]) -> int:
+    """Return what renumbering these tasks costs."""
+    return sum(map(_cost, tasks))
 
 
 def _cost(task: Task) -> int:

@@ -36,6 +36,7 @@ from raftq_cluster.core.tables.prefixes import PrefixTable
 from raftq_cluster.core.tables.rate_tokens import RateLimits
 from raftq_cluster.core.tables.settings import MAX_PATTERNS, SettingsTable
 from raftq_cluster.core.tables.sorted_list import Deadlines
+from raftq_cluster.core.tables.task_keys import TaskKeys
 from raftq_cluster.core.tables.timers import Timers
 
 BEGIN: Final = "begin"
@@ -211,6 +212,7 @@ def discard(state: State) -> None:
     old: list[MutableMapping[Any, Any]] = [
         state.failures.tasks,
         state.retried_failures.tasks,
+        state.task_keys.latest_by_key,
         state.queues,
         state.tasks,
     ]
@@ -227,6 +229,7 @@ def discard(state: State) -> None:
     state.pending_patterns = {}
     state.prefixes = PrefixTable()
     state.links = JobLinks()
+    state.task_keys = TaskKeys()
     state.keys = IdempotencyTable(state.copies)
     state.rate_limits = RateLimits()
     state.expiring = Deadlines()

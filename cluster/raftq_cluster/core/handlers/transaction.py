@@ -1,12 +1,14 @@
 """The operation ``Transact``, which changes tasks and docs together, and can make tasks wait for others.
 
-A ``Transact`` has the fields of a ``Modify``, and five more:
+A ``Transact`` has the fields of a ``Modify``, and seven more:
 
     queues    pairs of a task's id and a queue; the task counts as missing if it is in another queue
     resets    the ids of changed tasks whose counts of claims and of expired leases start again at 0
     docs      the parts that concern docs, for ``doc_modification``
     links     which inserted or changed tasks wait for which others, for ``job_links``
     results   what the tasks have returned, for the job history; the state does not keep them
+    key_rules what inserts do if their key is in use, for ``task_keys``
+    cancels   which changed tasks are cancelled, and why; see ``cancellation``
 
 Everything is checked before anything changes, so a transaction is applied as a whole or not at all.
 
@@ -20,7 +22,14 @@ from typing import Final
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers import doc_modification, job_links, modification, queue_limits
+from raftq_cluster.core.handlers import (
+    cancellation,
+    doc_modification,
+    job_links,
+    modification,
+    queue_limits,
+    task_keys,
+)
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import Failed, Outcome, Refused, TaskRow, Transacted
 from raftq_cluster.core.state import State
@@ -37,13 +46,20 @@ def transact(
     state: State, operation: op.Transact, hidden: AbstractSet[str] = frozenset()
 ) -> Outcome:
     """Apply a transaction, or refuse it."""
-    operation, modify, caller = _unpack(operation)
-    refused = _refusal(state, operation, modify, caller, hidden)
+    requested, _, caller = _unpack(operation)
+    keys = task_keys.plan(state, requested)
+    refused = _refusal(state, requested, keys, hidden)
     if refused is not None:
         return refused
+    operation, modify, _ = _unpack(task_keys.without_duplicates(state, requested, keys))
+    duplicates = task_keys.duplicate_rows(keys)
     planned = doc_modification.plan(state.docs, operation.docs, caller, state.now_ms)
     for id_ in operation.resets:
         state.reset_claims(state.tasks[id_])
+    for id_, reason in operation.cancels:
+        if not state.tasks[id_].has_ended():
+            state.set_fields(state.tasks[id_], cancelled=reason)
+    task_keys.release_keys(state, keys)
     first_mark = len(state.history.marks)
     if links := operation.links:
         blocking_modify = job_links.block_linked_tasks(modify, links, state.now_ms)
@@ -56,6 +72,8 @@ def transact(
     for row in inserted:
         if row.claimant:
             _store_claimant(state, row)
+    task_keys.retire(state, requested, keys)
+    inserted = task_keys.with_duplicates(inserted, duplicates)
     doc_modification.apply_plan(state.docs, planned)
     state.touched += doc_modification.change_hash(planned)  # for the applied hash
     return _outcome(inserted, changed, planned, hidden, state.now_ms)
@@ -65,11 +83,14 @@ def preview(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> O
     """Return the outcome of a dry run: the steps of ``transact``, but on rows instead of the state.
 
     The rows can differ from the real ones in details, which ``modification.preview`` and ``job_links.preview`` name.
+    They do not show that a task is cancelled.
     """
-    operation, modify, caller = _unpack(operation)
-    refused = _refusal(state, operation, modify, caller, hidden)
+    requested, _, caller = _unpack(operation)
+    keys = task_keys.plan(state, requested)
+    refused = _refusal(state, requested, keys, hidden)
     if refused is not None:
         return refused
+    operation, modify, _ = _unpack(task_keys.without_duplicates(state, requested, keys))
     planned = doc_modification.plan(state.docs, operation.docs, caller, state.now_ms)
     if links := operation.links:
         blocking_modify = job_links.block_linked_tasks(modify, links, state.now_ms)
@@ -78,6 +99,7 @@ def preview(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> O
     else:
         inserted, changed = modification.preview(state, modify)
     inserted = _with_shown_claimants(inserted, operation.inserts, caller)
+    inserted = task_keys.with_duplicates(inserted, task_keys.duplicate_rows(keys))
     resets = operation.resets
     changed = tuple(
         [row._replace(claims=0, expired_leases=0) if row.id in resets else row for row in changed]
@@ -136,25 +158,35 @@ def _outcome(
 
 
 def _refusal(
-    state: State, operation: op.Transact, modify: op.Modify, caller: str, hidden: AbstractSet[str]
+    state: State, operation: op.Transact, keys: task_keys.Plan, hidden: AbstractSet[str]
 ) -> Refused | None:
     """Return the first reason to refuse a transaction, or None: it is invalid, a check fails, or a queue is full."""
+    _, modify, caller = _unpack(operation)
     refused = _invalid(operation, modify)
     refused = refused or job_links.refusal(state, modify, operation.links)
     if refused is not None:
         return refused
     missing = {id_ for id_, queue in operation.queues if _is_elsewhere(state, id_, queue)}
     missing |= hidden
-    failed: list[Failed] = list(modification.failures(state, modify, missing))
+    failed: list[Failed] = list(
+        modification.failures(state, modify, missing, keys.decided(operation))
+    )
     failed += doc_modification.failures(state.docs, operation.docs, caller, state.now_ms)
     if failed:
         part_count = modification.count_parts(modify) + sum(map(len, operation.docs))
         return modification.dependency_refusal(failed, part_count)
-    return queue_limits.max_tasks_refusal(state, modify)
+    refused = task_keys.refusal(state, operation, keys)
+    refused = refused or cancellation.revival_refusal(state, operation.changes)
+    if refused is not None or not state.settings.has_max_tasks:
+        return refused
+    # Duplicates need no capacity, and replaced tasks free theirs.
+    applied = task_keys.without_duplicates(state, operation, keys)
+    deletes = [*applied.deletes, *[op.Target(old.id, 0) for old in task_keys.deleted_by(keys)]]
+    return queue_limits.max_tasks_refusal(state, _unpack(applied._replace(deletes=deletes))[1])
 
 
 def _invalid(operation: op.Transact, modify: op.Modify) -> Refused | None:
-    """Return a refusal if an id is repeated or reserved, or if ``resets`` names a task that is not changed."""
+    """Return a refusal if an id is repeated or reserved, or if ``resets`` or ``cancels`` is wrong."""
     refused = modification.id_refusal(modify)
     if refused is not None:
         return refused
@@ -163,6 +195,8 @@ def _invalid(operation: op.Transact, modify: op.Modify) -> Refused | None:
     changed_ids = {change[0] for change in operation.changes}  # Change.id
     if not changed_ids.issuperset(operation.resets):
         return Refused("invalid", "claims are reset of a task that is not changed")
+    if not all(id_ in changed_ids and reason for id_, reason in operation.cancels):
+        return Refused("invalid", "a task is cancelled without a change, or without a reason")
     return None
 
 

@@ -5,6 +5,10 @@ A link says that one task, the dependent, waits for another task to end; ``handl
 live, even one in a dead-letter queue. A dependent is blocked until its last link is removed: its arrival time is
 ``BLOCKED_FROM_MS``, in the year 9900, plus the delay that begins once it is unblocked.
 
+A dependent with ``after_needs`` runs only if the tasks succeed. A task has succeeded if its holder has deleted it from a
+queue other than a dead-letter queue, or if it was moved to a queue with ``gc=0``, unless it was cancelled. Any other end
+marks the dependent as cancelled, and the removal of the link then ends it, which cancels its own dependents in turn.
+
 One log entry removes only a limited number of links, so a new task can get the id of an ended task that still has
 dependents. A link stores only that id. Insertion numbers (``seq``) tell which task it means, because a dependent always
 has a higher number than the task that it waits for. If the live task "a" has the number 7, then dependent 9 waits for
@@ -18,6 +22,8 @@ from itertools import islice
 from sys import maxsize
 
 from raftq_cluster.core.events import RELEASED
+from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.handlers.modification import end_cancelled
 from raftq_cluster.core.patterns import SIGNAL_MARKER
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
@@ -56,7 +62,8 @@ def _remove_ended_links_to(state: State, id_: str, limit: int) -> int:
 def remove_ended_links_of(state: State, dependent: Task) -> None:
     """Remove one dependent's links to tasks that have ended, without waiting for ``remove_ended_links``."""
     for id_ in list(dependent.traits.after or ()):
-        if dependent.seq < _ended_below(state, id_):
+        # A cancelled dependent loses all its links with the first.
+        if dependent.traits.after and dependent.seq < _ended_below(state, id_):
             _remove_link(state, id_, dependent)
 
 
@@ -71,11 +78,18 @@ def _remove_link(state: State, id_: str, task: Task) -> None:
     state.count_bytes(task, -LINK_BYTES)
     if not after:
         task.traits.after = None
+    if not after or (task.is_cancelled() and not task.has_ended()):
         unblock(state, task)
 
 
 def unblock(state: State, task: Task) -> None:
-    """Set the real arrival time of a task that has no links left."""
+    """Set the real arrival time of a task that has no links left, or end it if it is cancelled."""
+    if task.traits.optional and not task.has_ended():
+        if task.is_cancelled():
+            end_cancelled(state, task)
+            return
+        if OptionalFields(*task.traits.optional).after_needs:
+            state.set_fields(task, after_needs="")
     state.take_out(task)  # this also notes the change for the applied hash and for snapshots
     task.at = unblocked_at_ms(task.at, state.now_ms)
     due_ms = task.at if task.at > state.now_ms else 0

@@ -15,6 +15,10 @@ taken a task of c. Each step takes about constant time. A new limit moves no gro
 compared.
 
 A group that has used up its ``rate_per_group`` is throttled: it is in no run queue until it gets its next token.
+
+In the order ``strict``, the limit is 1, and a group is also skipped while one of its tasks waits for a retry: it was
+claimed before, and is delayed now. Such groups have run queues of their own in every order, so a change of the order
+moves no group either.
 """
 
 from collections.abc import Iterable, Iterator
@@ -29,36 +33,37 @@ from raftq_cluster.core.tables.task_lists import Item, Owner, ReadyTasks
 
 T = TypeVar("T", bound=Item)
 
-# What decides how many tasks of a group can be claimed: (ready tasks, held tasks, whether the group has a limit).
-_Load: TypeAlias = tuple[int, int, bool]
+# What decides how many tasks of a group can be claimed: (ready tasks, held tasks, whether the group has a limit, whether
+# a task waits for a retry).
+_Load: TypeAlias = tuple[int, int, bool, bool]
 
 
-def _claimable_count(load: _Load, max_held: int) -> int:
-    """Return how many tasks can be claimed from a group that has this load and is not throttled."""
-    ready, held, has_limit = load
-    return max(0, min(ready, max_held - held)) if has_limit else ready
+def _run_queue_of(load: _Load) -> tuple[int, bool]:
+    _ready, held, _has_limit, is_retrying = load
+    return held, is_retrying
 
 
 class Group(Generic[T]):
     """The tasks of one group. The unnamed group has the name ""."""
 
-    __slots__ = ("held", "is_scheduled", "name", "ready", "recorded_load", "seq")
+    __slots__ = ("held", "is_scheduled", "name", "ready", "recorded_load", "retrying", "seq")
 
     def __init__(self, name: str, ready: ReadyTasks[T]) -> None:
         self.name = name
         self.ready = ready
         self.held = 0  # stays 0 in the unnamed group; see ``GroupedReady.add_held``
+        self.retrying = 0  # the tasks that wait for a retry; likewise
         self.is_scheduled = False
         # These two have a meaning only while the group is in a run queue.
         self.seq = 0
         # The load with which the group is in its run queue and in the totals. It lags behind ``load()`` until
         # ``_reposition``, which needs the old load to take the group out again.
-        self.recorded_load: _Load = (0, 0, False)
+        self.recorded_load: _Load = (0, 0, False, False)
 
     def load(self) -> _Load:
         """Return the group's current load."""
         has_limit = self.name != ""
-        return len(self.ready), self.held, has_limit
+        return len(self.ready), self.held, has_limit, self.retrying > 0
 
 
 _by_seq: Final = attrgetter("seq")
@@ -70,34 +75,40 @@ class GroupedReady(Generic[T]):
     Args:
         owner: the queue.
         max_held: how many tasks of each group may be held.
+        is_strict: whether a task that waits for a retry holds back its group.
     """
 
     __slots__ = (
         "_group_count_by_load",
         "_groups",
+        "_is_strict",
         "_last_seq",
         "_max_held",
         "_owner",
         "_ready_total",
+        "_retrying",
         "_run_queues",
         "_throttled",
         "claimable_total",
     )
 
-    def __init__(self, owner: Owner, max_held: int) -> None:
+    def __init__(self, owner: Owner, max_held: int, is_strict: bool) -> None:
         self._owner = owner
         self._max_held = max_held
-        self._groups: dict[str, Group[T]] = {}  # the groups that have ready or held tasks
+        self._is_strict = is_strict
+        self._retrying: set[str] = set()  # the ids of the tasks that ``Group.retrying`` counts
+        self._groups: dict[str, Group[T]] = {}  # the groups with ready, held or retrying tasks
         self._ready_total = 0  # the ready tasks of all groups
 
         # The round-robin order. A group is in a run queue if it has ready tasks and is not throttled.
-        self._run_queues: dict[int, SortedList[Group[T]]] = {}  # by number of held tasks
+        # The key is the number of held tasks, and whether a task waits for a retry.
+        self._run_queues: dict[tuple[int, bool], SortedList[Group[T]]] = {}
         self._last_seq = 0
         self._throttled: set[str] = set()  # groups that wait for a rate token
 
         # Totals over the groups in the run queues; see ``_update_totals``.
         self.claimable_total = 0  # the ready tasks that can be claimed now
-        # With this, ``set_max_held`` can compute ``claimable_total`` without visiting each group.
+        # With this, ``set_limits`` can compute ``claimable_total`` without visiting each group.
         self._group_count_by_load: dict[_Load, int] = {}
 
     def __len__(self) -> int:
@@ -166,6 +177,19 @@ class GroupedReady(Generic[T]):
         group.held += delta
         self._reposition(group)
 
+    def set_retrying(self, name: str, id_: str, is_retrying: bool) -> None:
+        """Set whether a task of a named group waits for a retry."""
+        if is_retrying == (id_ in self._retrying):
+            return
+        group = self.group_for(name)
+        if is_retrying:
+            self._retrying.add(id_)
+            group.retrying += 1
+        else:
+            self._retrying.remove(id_)
+            group.retrying -= 1
+        self._reposition(group)
+
     def set_throttled(self, name: str, is_throttled: bool) -> None:
         """Set whether a group is throttled. The tasks of a throttled group cannot be claimed."""
         if is_throttled == (name in self._throttled):
@@ -181,13 +205,20 @@ class GroupedReady(Generic[T]):
         group = self._groups.get(name)
         return self._max_held - (0 if group is None else group.held)
 
-    def set_max_held(self, max_held: int) -> None:
-        """Set how many tasks of each group may be held."""
-        if max_held != self._max_held:
-            self._max_held = max_held
+    def set_limits(self, max_held: int, is_strict: bool) -> None:
+        """Set the two limits that the constructor takes."""
+        if max_held != self._max_held or is_strict != self._is_strict:
+            self._max_held, self._is_strict = max_held, is_strict
             self.claimable_total = 0
             for load, group_count in self._group_count_by_load.items():
-                self.claimable_total += group_count * _claimable_count(load, max_held)
+                self.claimable_total += group_count * self._claimable_count(load)
+
+    def _claimable_count(self, load: _Load) -> int:
+        """Return how many tasks can be claimed from a group that has this load and is not throttled."""
+        ready, held, has_limit, is_retrying = load
+        if is_retrying and self._is_strict:
+            return 0
+        return max(0, min(ready, self._max_held - held)) if has_limit else ready
 
     def group_for(self, name: str) -> Group[T]:
         """Return a group, creating it if needed."""
@@ -198,9 +229,11 @@ class GroupedReady(Generic[T]):
 
     def _next_group(self) -> Group[T]:
         """Return the next group in round-robin order that is below its limit."""
-        max_held = self._max_held
+        max_held, is_strict = self._max_held, self._is_strict
         firsts = [
-            run_queue.first() for held, run_queue in self._run_queues.items() if held < max_held
+            run_queue.first()
+            for (held, is_retrying), run_queue in self._run_queues.items()
+            if held < max_held and not (is_retrying and is_strict)
         ]
         return firsts[0] if len(firsts) == 1 else min(firsts, key=_by_seq)
 
@@ -210,16 +243,13 @@ class GroupedReady(Generic[T]):
         ``is_taken`` says that the change was a claim of one of its tasks.
         """
         before, after = group.recorded_load, group.load()
-        _, held_before, _has_limit = before
-        ready_after, held_after, _has_limit = after
-
-        if ready_after == 0 or group.name in self._throttled:
+        if len(group.ready) == 0 or group.name in self._throttled:
             self._unschedule(group)
         elif self._moves_to_back(group, before, after, is_taken):
             self._last_seq += 1
             self._dequeue(group)
             self._enqueue(group, self._last_seq)
-        elif held_after != held_before:  # another run queue, with the same sequence number
+        elif _run_queue_of(after) != _run_queue_of(before):  # it keeps its sequence number
             self._dequeue(group)
             self._enqueue(group, group.seq)
         else:  # the same place in the same run queue
@@ -236,13 +266,13 @@ class GroupedReady(Generic[T]):
         """
         if is_taken or not group.is_scheduled:
             return True
-        was_at_limit = _claimable_count(before, self._max_held) == 0
-        return was_at_limit and _claimable_count(after, self._max_held) > 0
+        was_at_limit = self._claimable_count(before) == 0
+        return was_at_limit and self._claimable_count(after) > 0
 
     def _unschedule(self, group: Group[T]) -> None:
-        """Take a group out of its run queue, and forget the group if it has no ready task and its ``held`` is 0."""
+        """Take a group out of its run queue, and forget the group if it counts no task."""
         self._dequeue(group)
-        if len(group.ready) == 0 and group.held == 0:
+        if len(group.ready) == 0 and group.held == 0 and group.retrying == 0:
             del self._groups[group.name]
 
     def _enqueue(self, group: Group[T], seq: int) -> None:
@@ -250,9 +280,10 @@ class GroupedReady(Generic[T]):
         group.is_scheduled = True
         group.seq = seq
         group.recorded_load = group.load()
-        run_queue = self._run_queues.get(group.held)
+        key = _run_queue_of(group.recorded_load)
+        run_queue = self._run_queues.get(key)
         if run_queue is None:
-            run_queue = self._run_queues[group.held] = SortedList(_by_seq)
+            run_queue = self._run_queues[key] = SortedList(_by_seq)
         run_queue.add(group)
         self._update_totals(group.recorded_load, 1)
 
@@ -260,20 +291,20 @@ class GroupedReady(Generic[T]):
         """Take a group out of its run queue, if it is in one."""
         if not group.is_scheduled:
             return
-        _, held, _has_limit = group.recorded_load
-        run_queue = self._run_queues[held]
+        key = _run_queue_of(group.recorded_load)
+        run_queue = self._run_queues[key]
         if run_queue.first() is group:
             run_queue.take_first()
         else:
             run_queue.remove(group)
         if not run_queue:
-            del self._run_queues[held]
+            del self._run_queues[key]
         self._update_totals(group.recorded_load, -1)
         group.is_scheduled = False
 
     def _update_totals(self, load: _Load, sign: int) -> None:
         """Add a group with this load to the totals (``sign`` is 1), or subtract it (-1)."""
-        self.claimable_total += sign * _claimable_count(load, self._max_held)
+        self.claimable_total += sign * self._claimable_count(load)
         group_count = self._group_count_by_load.get(load, 0) + sign
         if group_count:
             self._group_count_by_load[load] = group_count

@@ -29,6 +29,7 @@ from raftq_cluster.core.tables.task_fields import Work, traits_of, work_of
 from raftq_cluster.core.tables.task_lists import (
     FIFO,
     RANDOM,
+    STRICT,
     WAITING,
     Item,
     Owner,
@@ -110,6 +111,15 @@ class Task(Item):
     def has_ended(self) -> bool:
         """Return whether the task is finished because its queue, with ``gc=0`` in the name, only keeps results."""
         return self.queue.deletable_from_ms == 0
+
+    def is_cancelled(self) -> bool:
+        """Return whether the task is cancelled. It may still be held."""
+        return OptionalFields(*self.traits.optional).cancelled != ""
+
+    def is_dead_lettered(self) -> bool:
+        """Return whether the task is in a dead-letter queue, which can have any name."""
+        is_failed = self.traits.origin != "" or self.queue.name.endswith(DEAD_LETTER_SUFFIX)
+        return is_failed and not self.has_ended()
 
     def state(self) -> str:
         """Return ``ready``, ``claimed`` or ``delayed``. The task must not be deleted."""
@@ -249,7 +259,7 @@ class Queue(Owner):
         """Return the ready tasks by group, and switch the queue to round robin among groups on the first call."""
         if self.groups is None:
             max_held = self.max_running_per_group or maxsize
-            groups = self.groups = GroupedReady[Task](self, max_held)
+            groups = self.groups = GroupedReady[Task](self, max_held, self.order == STRICT)
             assert isinstance(self.ready, ReadyTasks)
             groups.adopt_ungrouped(self.ready)
             self.ready = groups
@@ -261,6 +271,10 @@ class Queue(Owner):
         group = task.traits.group
         if group:
             self.use_groups().add_held(group, delta)
+
+    def set_retrying(self, task: Task, is_retrying: bool) -> None:
+        """Note whether a task that has a group waits for a retry: it is delayed, and was claimed before."""
+        self.use_groups().set_retrying(task.traits.group, task.id, is_retrying)
 
     def add_ready(self, task: Task, sort_now: bool = True) -> None:
         """Add a ready task. With ``sort_now=False``, the task is left for ``sort_some`` to sort."""
@@ -296,8 +310,7 @@ class Queue(Owner):
     def _schedule_expiry(self, task: Task) -> None:
         """Set the deadline of a ready task with ``expires_ms``, unless it was claimed, finished or dead-lettered."""
         expires_ms = OptionalFields(*task.traits.optional).expires_ms
-        is_dead_lettered = task.traits.origin or self.name.endswith(DEAD_LETTER_SUFFIX)
-        if expires_ms and not (task.work.claims or is_dead_lettered or task.has_ended()):
+        if expires_ms and not (task.work.claims or task.is_dead_lettered() or task.has_ended()):
             if self.deadlines is None:
                 self.deadlines = Deadlines()
             self.deadlines.put(task.id, task.at + expires_ms)
@@ -353,11 +366,12 @@ class Queue(Owner):
         self.has_lease_bounds = effective.has_bounds
         self.history_ms = effective.history_ms or 0
         self.max_running = effective.max_running
-        self.max_running_per_group = effective.max_running_per_group
+        is_strict = effective.order == STRICT
+        self.max_running_per_group = 1 if is_strict else effective.max_running_per_group
         self.max_tasks = effective.max_tasks
         self.is_limited = effective.has_limits
         if self.groups is not None:
-            self.groups.set_max_held(self.max_running_per_group or maxsize)
+            self.groups.set_limits(self.max_running_per_group or maxsize, is_strict)
         self.rate = None if effective.rate is None else parse_rate(effective.rate)
         if self.rate is None:
             self.empty_at_us = 0  # so a rate that is set later begins with all its tokens

@@ -69,6 +69,7 @@ class SettingsRow(NamedTuple):
         """Whether any setting limits claims or the number of tasks."""
         return (
             self.max_tasks is not None
+            or self.order == "strict"
             or self.max_running is not None
             or self.max_running_per_group is not None
             or self.rate is not None

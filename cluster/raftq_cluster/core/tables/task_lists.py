@@ -23,6 +23,7 @@ from raftq_cluster.core.tables.task_fields import Traits
 RANDOM = "random"
 FIFO = "fifo"
 PRIORITY = "priority"
+STRICT = "strict"  # fifo, and one task of a group at a time; see ``groups``
 
 # The ``pos`` of a deleted task. Code that still has a reference to such a task must skip it.
 DELETED: Final = -1
@@ -58,7 +59,11 @@ def _priority_key(task: Item) -> tuple[int, int]:
     return (-task.traits.priority, task.seq)
 
 
-_KEYS: Final[dict[str, Callable[[Any], Any]]] = {FIFO: attrgetter("seq"), PRIORITY: _priority_key}
+_KEYS: Final[dict[str, Callable[[Any], Any]]] = {
+    FIFO: attrgetter("seq"),
+    STRICT: attrgetter("seq"),
+    PRIORITY: _priority_key,
+}
 
 
 class ReadyTasks(Generic[T]):

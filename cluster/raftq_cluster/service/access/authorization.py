@@ -344,8 +344,9 @@ class AuthorizedService:
     async def _read_tasks(self, query: queries.Tasks, *, stale: bool) -> ReadResult:
         if query.queue:
             self._require(permissions.READ, query.queue)
-            return await self._read(query, stale=stale)
-        # A query without a queue names ids. Read all of them and apply the limit after filtering, because a list that
+            if not query.key:
+                return await self._read(query, stale=stale)
+        # Ids and keys find tasks in any queue. Read all of them and apply the limit after filtering, because a list that
         # hidden tasks have shortened would reveal them.
         everything = query._replace(limit=max(query.limit, len(query.ids)))
         answer = await self._read(everything, stale=stale)

@@ -33,7 +33,8 @@ from raftq_cluster.core.handlers.authorization import required_permissions
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, Refused
-from raftq_cluster.core.permissions import CLAIM, READ, Grants, covers
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
+from raftq_cluster.core.permissions import CHANGE, CLAIM, READ, Grants, covers
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.permissions import PERMISSION_TO_SETTLE, permissions_for_docs
 from raftq_cluster.service.refusals import Refusal
@@ -283,6 +284,10 @@ def _requirements(request: Any, queues: Mapping[str, str]) -> Iterator[Requireme
             required = required_permissions(request, lambda id_: queues.get(id_, ""))
             for _id, permission, queue, _is_source in required:
                 yield Requirement(permission, queue)
+            # Only the state machine knows whether an insert replaces a task, and refuses it without this permission.
+            for position, rule in getattr(request, "key_rules", ()):
+                if rule in {op.REPLACE, op.REPLACE_FAILED}:
+                    yield Requirement(CHANGE, request.inserts[position].queue)
             for permission, namespace in permissions_for_docs(
                 getattr(request, "docs", op.DocParts())
             ):
@@ -306,6 +311,9 @@ def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requir
     match query:
         case queries.Tasks(queue=""):
             yield from (Requirement(READ, queue) for queue in queues.values())
+        case queries.Tasks(key=key) if key:  # the latest use may have failed or finished
+            for suffix in ("", DEAD_LETTER_SUFFIX, FINISHED_SUFFIX):
+                yield Requirement(READ, query.queue + suffix)
         case queries.Tasks() | queries.GroupUse():
             yield Requirement(READ, query.queue)
         case queries.Docs():

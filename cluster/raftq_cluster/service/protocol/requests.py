@@ -34,6 +34,7 @@ from raftq_cluster.service.names import (
     check_key,
     check_namespace,
     check_queue,
+    check_task_key,
 )
 from raftq_cluster.service.refusals import Refusal, over_limit
 
@@ -81,7 +82,7 @@ def claim_of(_service: Builder, document: wire.ClaimRequest, _fmt: Format) -> op
 def modify_of(
     service: Builder, document: wire.ModifyRequest, fmt: Format
 ) -> op.Modify | op.Transact:
-    """Build a ``Modify``, or a ``Transact`` if the request has docs, links, resets or results. Raises as :func:`claim_of`.
+    """Build a ``Modify``, or a ``Transact`` if the request needs its other fields. Raises as :func:`claim_of`.
 
     An operation with a key is built in three steps. First comes a draft, without generated ids and without ``by``. Then
     its fingerprint is computed, and last the ids and ``by`` are added.
@@ -89,15 +90,16 @@ def modify_of(
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
     link_count = 0  # a link makes one task wait for another (``after``)
-    has_resets = False
+    has_flags = False  # keys, resets or cancellations
     for insert in document.inserts:
         link_count += len(insert.after)
+        has_flags = has_flags or bool(insert.key)
     for change in document.changes:
         link_count += len(change.after)
-        has_resets = has_resets or change.reset_claims
+        has_flags = has_flags or change.reset_claims or bool(change.cancel)
     _check_parts(document, link_count + doc_part_count, limits)
     claimant_with_by = _claimant_with_by(document)
-    if doc_part_count or link_count or has_resets or document.results:
+    if doc_part_count or link_count or has_flags or document.results:
         return _transact_of(service, document, fmt, claimant_with_by)
     if not key:
         # Without a key there is no fingerprint. It is faster to skip the draft, and to add the ids and ``by`` at once.
@@ -138,6 +140,8 @@ def _transact_of(
         docs=doc_parts_of(document, limits, fmt),
         links=links,
         results=_results_of(document, fmt),
+        key_rules=[(at, one.if_key_exists) for at, one in enumerate(document.inserts) if one.key],
+        cancels=[(change.id, change.cancel) for change in document.changes if change.cancel],
     )
     fingerprint = fingerprint_of(key, draft)
     return with_ids(service, draft._replace(fingerprint=fingerprint, claimant=claimant_with_by))
@@ -150,9 +154,7 @@ def _results_of(document: wire.ModifyRequest, fmt: Format) -> list[tuple[str, by
     results = []
     for result in document.results:
         fields: dict[str, object] = {
-            name: value
-            for name in ("truncated", "omitted", "cancelled")
-            if (value := getattr(result, name))
+            name: value for name in ("truncated", "omitted") if (value := getattr(result, name))
         }
         if not isinstance(result.value, UnsetType):
             try:
@@ -320,7 +322,9 @@ def _insert_of(
 def _optional_fields_of(document: wire.Insert, limits: Limits, path: str) -> OptionalTuple:
     """Return the fields that few inserts set, or ``()`` if none of them is set."""
     headers = encode_headers(document.headers, limits, path) if document.headers else b""
-    values = (document.expires_ms or 0, document.keep_ms or 0, headers)
+    check_task_key(document.key, f"{path}.key")
+    after_needs = document.after_needs if document.after and document.after_needs != "end" else ""
+    values = (document.expires_ms or 0, document.keep_ms or 0, headers, document.key, after_needs)
     return OptionalFields(*values) if any(values) else ()
 
 

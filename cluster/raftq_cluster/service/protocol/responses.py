@@ -67,6 +67,9 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
     if row.optional:
         optional = OptionalFields(*row.optional)
         task.expires_ms, task.keep_ms = optional.expires_ms or UNSET, optional.keep_ms or UNSET
+        task.key, task.cancelled = optional.key or UNSET, optional.cancelled or UNSET
+        task.replaced, task.duplicate = optional.replaced or UNSET, optional.duplicate or UNSET
+        task.after_needs = optional.after_needs or UNSET
         if with_value and optional.headers:
             task.headers = decode_headers(optional.headers)
     if with_value:
@@ -120,7 +123,7 @@ def render_forget(index: int, outcome: Outcome, _: Format) -> wire.Reply:
 
 def render_modify(index: int, outcome: Outcome, fmt: Format) -> wire.ModifyReply:
     """Return the reply to a modification. Raises as :func:`checked`."""
-    if isinstance(outcome, Transacted):  # the request had docs, links or resets
+    if isinstance(outcome, Transacted):  # see ``requests.modify_of``
         return wire.ModifyReply(
             inserted=_tasks(outcome.inserted, fmt, with_value=False),
             changed=_tasks(outcome.changed, fmt, with_value=False),

@@ -191,7 +191,7 @@ export async function move(selections) {
 export async function remove(selections) {
   const { list, form } = await confirmSelection(selections, (found, message) => openDialog({
     title: `Delete ${tasks(found.length)}?`,
-    message: `${message} Their values and tracebacks are deleted too. This cannot be undone.`,
+    message: `${message} Their values and tracebacks are deleted too, and tasks that need their success are cancelled. This cannot be undone.`,
     commands: () => selections.map(rm),
     submit: `Delete ${tasks(found.length)}`,
     danger: true,

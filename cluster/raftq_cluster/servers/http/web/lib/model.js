@@ -76,7 +76,7 @@ export const matches = (pattern, name) =>
 
 export function stateOf(task, now) {
   const suffix = suffixOf(task.queue)
-  if (suffix === RESULTS) return task.value?.['#']?.cancelled ? 'cancelled' : 'finished'
+  if (suffix === RESULTS) return task.cancelled ? 'cancelled' : 'finished'
   if (suffix === DEAD_LETTER) return 'failed'
   if (task.after?.length) return 'blocked'
   if (task.at <= now) return 'waiting'

@@ -125,9 +125,10 @@ const SUMMARIES = {
   waiting: (task) => `for ${formatDuration(now() - task.at)}:`,
   scheduled: (task) => `for ${formatTime(task.at, now())}:`,
   blocked: () => 'because',
-  running: (task) => `${task.claimed_at ? `for ${formatDuration(now() - task.claimed_at)}, ` : ''}by ${task.claimant}`,
+  running: (task) => `${task.claimed_at ? `for ${formatDuration(now() - task.claimed_at)}, ` : ''}by ${task.claimant}`
+    + (task.cancelled ? '; it was cancelled, and has not stopped yet' : ''),
   finished: (task) => ago(task.modified, now()),
-  cancelled: (task) => ago(task.modified, now()),
+  cancelled: (task) => `${ago(task.modified, now())}: ${task.cancelled}`,
 }
 
 const waitsForChildren = (task) => stepsOf(task).some(({ parts, until }) => parts && until)
@@ -173,7 +174,8 @@ class Task extends Page {
     const dependencies = state === 'blocked' ? await this.dependenciesOf(task) : []
     const dependents = await read('/v1/tasks', { after: task.id, limit: MAX_DEPENDENTS, omit_values: true })
     const similar = state === 'failed' && (await failures(task.queue)).find((group) => belongsTo(group)(task))
-    return { task, history, state, reason, similar, dependencies, dependents, base }
+    const isJob = !!(task.key || task.after_needs) || runsJobs(await workers(), base)
+    return { task, history, state, reason, similar, dependencies, dependents, base, isJob }
   }
 
   view(data) {
@@ -254,19 +256,21 @@ class Task extends Page {
     await this.perform(runAction(() => modify({ changes: [change] }), `${id} requeued from step ${n}`, command))
   }
 
-  actionsFor(state, { queue, value }, base) {
+  actionsFor(state, { queue, value, key, cancelled }, base) {
     const back = `delete:${queue} insert:${base}`
     const editing = state === 'failed' ? back : `change:${queue}`
     const edit = value !== undefined && button('edit', 'Edit', { key: 'e', requires: editing })
     const away = button('move', 'Move', { requires: `delete:${queue}` })
     const gone = button('delete', 'Delete', { kind: 'danger', requires: `delete:${queue}` })
+    const cancel = this.data.isJob && button('cancel', 'Cancel', { kind: 'danger', requires: `change:${queue}` })
+    const rerun = button('rerun', 'Rerun', { key: 'r', requires: key ? `insert:${base} change:${base}` : `insert:${base}` })
     return {
-      failed: [button('retry', 'Retry', { key: 'r', kind: 'primary', requires: back }), edit, away, gone],
-      waiting: [edit, away, gone],
-      blocked: [edit, gone],
-      scheduled: [button('runNow', 'Run now', { key: 'r', kind: 'primary', requires: `change:${queue}` }), edit, gone],
-      running: button('cancel', 'Cancel', { kind: 'danger', requires: `delete:${queue}` }),
-    }[state] ?? [button('rerun', 'Rerun', { key: 'r', requires: `insert:${base}` }), gone]
+      failed: [button('retry', 'Retry', { key: 'r', kind: 'primary', requires: back }), edit, away, cancel, gone],
+      waiting: [edit, away, cancel, gone],
+      blocked: [edit, cancel, gone],
+      scheduled: [button('runNow', 'Run now', { key: 'r', kind: 'primary', requires: `change:${queue}` }), edit, cancel, gone],
+      running: !cancelled && (cancel || button('cancel', 'Cancel', { kind: 'danger', requires: `delete:${queue}` })),
+    }[state] ?? [rerun, gone]
   }
 
   notFound() {
@@ -305,35 +309,34 @@ class Task extends Page {
       `raftq modify - <<< ${shellQuote(JSON.stringify({ changes: [{ id, version, delay_ms: 0 }] }))}`))
   }
 
+  // Like enqueue with rerun=True: a new task takes the key.
   rerun() {
-    const { task: { value, value_b64, headers }, base } = this.data
+    const { task: { value, value_b64, headers, key }, base } = this.data
     const named = value_b64 === undefined && argumentsOf(value)
     const plain = named ? Object.fromEntries(named) : value
     const insert = value_b64 === undefined ? { queue: base, value: plain } : { queue: base, value_b64 }
-    const put = () => modify({ inserts: [{ ...insert, headers }] })
+    const put = () => modify({ inserts: [{ ...insert, headers, ...key && { key, if_key_exists: 'replace' } }] })
     return this.perform(runAction(put, ({ inserted: [task] }) => `${task.id} enqueued with the same value`,
-      line('raftq put', [base, JSON.stringify(plain ?? value_b64)])))
+      line('raftq put', [base, JSON.stringify(plain ?? value_b64)], key && `--task-key ${shellQuote(key)} --rerun`)))
   }
 
   async cancel() {
-    const { task } = this.data
+    const { task, state, isJob } = this.data
     const { id } = task
+    const running = `${task.claimant} stops the task at its next lease renewal. Its side effects are not rolled back. `
     const form = await openDialog({
       title: `Cancel ${id}?`,
-      message: `${task.claimant} stops the task at its next lease renewal. Its side effects are not rolled back.`,
+      message: `${state === 'running' ? running : ''}Tasks that need its success are cancelled too.`,
       commands: () => [line('raftq cancel', [id])],
       submit: 'Cancel task',
       danger: true,
     })
     if (!form) return
     await this.perform(runAction(async () => {
-      const { version, claimant, queue, value } = await read(this.address) // its lease may have been renewed meanwhile
-      if (!(value instanceof Object) || !runsJobs(await workers(), queue)) {
-        return modify({ claimant, by: me.name, deletes: [{ id, version }] })
-      }
-      // Like job.cancel(): the job keeps its concurrency slot until its function has returned.
-      const header = { ...value['#'], cancelled: true, start_deadline: 0, incompatible_since: 0 }
-      return modify({ claimant, by: me.name, changes: [{ id, version, value: { ...value, '#': header } }] })
+      const { version, claimant } = await read(this.address) // its lease may have been renewed meanwhile
+      // Like job.cancel(): a running job keeps its concurrency slot until its function has returned.
+      const action = isJob ? { changes: [{ id, version, cancel: 'on request' }] } : { deletes: [{ id, version }] }
+      return modify({ ...claimant && { claimant, by: me.name }, ...action })
     }, `${id} cancelled`, line('raftq cancel', [id])))
   }
 
@@ -366,6 +369,7 @@ const details = (task, base) => {
   const all = [
     ['Progress', progress !== undefined && (typeof progress === 'string' ? progress : JSON.stringify(progress))],
     ['Queue', html`<a href="${queuePage(base)}">${base}</a>`],
+    ['Key', task.key && `${task.key}${task.replaced ? ' (a later task has it now)' : ''}`],
     ['Group', task.group],
     ['Inserted', formatTime(task.created, now())],
     ['Modified', formatTime(task.modified, now())],

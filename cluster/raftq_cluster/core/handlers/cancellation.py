@@ -1,0 +1,74 @@
+"""End cancelled tasks, and refuse to revive tasks that must not run again.
+
+A task is cancelled by setting its field ``cancelled`` to the reason. A client can do that (``Transact.cancels``), and
+so does the machine if a dependency does not succeed (``State.cancel_dependents``). A held task stays in its queue, so
+that it counts toward the limits and keeps its key until its worker has stopped. Any change that leaves it without a
+holder moves it to ``QUEUE/done/gc=0`` instead, and so does the end of its lease. A task that was replaced while it was
+running ends the same way, unless it succeeds. So neither is ever claimed again, whichever client works on it.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import OptionalFields, with_fields
+from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX, companion_queue
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.gc_names import gc_after_ms
+from raftq_cluster.core.tables.queue import Task
+
+# How long a cancelled task without ``keep_ms`` is kept, so that its reason can be read and later dependents see it.
+DEFAULT_KEEP_MS: Final = 3_600_000
+REPLACED: Final = "a later task with its key has replaced it"
+
+
+def must_end(task: Task) -> bool:
+    """Return whether a task is cancelled or replaced, and has not ended yet."""
+    fields = OptionalFields(*task.traits.optional)
+    return bool(fields.cancelled or fields.replaced) and not task.has_ended()
+
+
+def working_queue(queue: str, origin: str) -> str:
+    """Return the queue from which a task was claimed, given its current queue and its ``origin``."""
+    return origin or queue.removesuffix(FINISHED_SUFFIX).removesuffix(DEAD_LETTER_SUFFIX)
+
+
+def adjusted(old: TaskRow, new: TaskRow, now_ms: int) -> TaskRow:
+    """Return the result of a change, ``new``, corrected for a task that is cancelled or replaced."""
+    fields = OptionalFields(*old.optional)
+    if not (fields.cancelled or fields.replaced) or gc_after_ms(new.queue) == 0:
+        return new
+    if gc_after_ms(old.queue) == 0:  # it is requeued
+        return new._replace(optional=with_fields(old.optional, cancelled=""))
+    if new.claimant and new.at > now_ms:
+        return new
+    return new._replace(
+        queue=companion_queue(working_queue(old.queue, old.origin), FINISHED_SUFFIX),
+        at=now_ms + (fields.keep_ms or DEFAULT_KEEP_MS),
+        claimant="",
+        err="",
+        serial=0,
+        origin="",
+        after="",
+        optional=with_fields(old.optional, cancelled=fields.cancelled or REPLACED),
+    )
+
+
+def revival_refusal(state: State, changes: Sequence[op.Change]) -> Refused | None:
+    """Refuse a change that would run an ended task beside another use of its key, or without its dependencies."""
+    for change in changes:
+        task, queue = state.tasks[change[0]], change[2]  # Change.id and Change.queue
+        if queue is None or not task.has_ended() or gc_after_ms(queue) == 0:
+            continue
+        fields = OptionalFields(*task.traits.optional)
+        if fields.replaced:
+            problem = REPLACED
+        elif fields.after_needs:
+            problem = "it has ended before its dependencies succeeded; enqueue it again"
+        elif state.task_keys.still_running(fields.key_queue, fields.key):
+            problem = "an earlier task with its key is still running"
+        else:
+            continue
+        return Refused("invalid", f"the task {task.id} cannot be requeued: {problem}")
+    return None

@@ -1,0 +1,216 @@
+"""Decide what an insert does if its key is in use, and replace the old task in the same step.
+
+A key is not an identity: each use of a key is a task with an id of its own. The insert's rule, from
+``Transact.key_rules``, decides between keeping the old task, which makes the insert a *duplicate*, and replacing it:
+
+    old task                          fail      keep        replace_failed   replace
+    delayed, blocked, ready, held     refused   duplicate   duplicate        replaced
+    finished and kept                 refused   duplicate   duplicate        replaced
+    dead-lettered, cancelled          refused   duplicate   replaced         replaced
+
+An insert without a rule has the rule ``fail``. If the modification itself deletes or finishes the old task, the key is
+free under every rule. What becomes of a replaced task depends on its state:
+
+- One that has ended stays where it is.
+- One that is held may finish, and the new task is blocked until then. It is not retried (``cancellation``).
+- Any other is deleted.
+
+The dependents of a replaced task that has not ended wait for the new task instead. The exception are those that need
+its result (``after_needs``), and those of a cancelled task: they are cancelled unless the old task succeeds.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.events import Event
+from raftq_cluster.core.field_types import NEEDS_RESULT, OptionalFields, key_of
+from raftq_cluster.core.handlers import renumbering
+from raftq_cluster.core.handlers.cancellation import REPLACED
+from raftq_cluster.core.handlers.unblocking import remove_ended_links_of
+from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.gc_names import gc_after_ms
+from raftq_cluster.core.tables.queue import Task
+
+_CHANGED_AND_REPLACED: Final = Refused(
+    "invalid", "a task cannot be changed and replaced in the same modification"
+)
+_TOO_MANY: Final = Refused(
+    "too_large",
+    "the task with this key cannot be replaced, because too many tasks wait for it, directly or indirectly:"
+    f" the limit is {renumbering.MAX_COST:,}, where each task and each id in its field 'after' counts as one",
+)
+
+
+class Plan(NamedTuple):
+    """What the keys of a transaction's inserts lead to. Each dict is by the position of the insert."""
+
+    duplicates: dict[int, Task]  # the task that is kept instead
+    replaced: dict[int, Task]
+    freed: dict[int, Task]  # the task with the key, which the transaction itself ends
+
+    def decided(self, operation: op.Transact) -> set[int]:
+        """Return the positions of the inserts for which a key in use is no conflict."""
+        return {*self.freed, *[at for at, rule in operation.key_rules if rule != op.FAIL]}
+
+
+def plan(state: State, operation: op.Transact) -> Plan:
+    """Apply the table above to each insert with a key, without changing anything."""
+    result = Plan({}, {}, {})
+    rules = dict(operation.key_rules)
+    ended: set[str] | None = None
+    for position, insert in enumerate(operation.inserts):
+        queue, key = insert[0], key_of(insert[12])  # Insert.queue and Insert.optional
+        if not key:
+            continue
+        old, rule = state.task_keys.latest(queue, key), rules.get(position, op.FAIL)
+        ended = _ended_by(operation) if ended is None else ended
+        if old is None:
+            running = state.task_keys.still_running(queue, key)
+            if running and rule == op.KEEP_OLD:
+                result.duplicates[position] = state.tasks[running[0]]
+        elif old.id in ended:
+            result.freed[position] = old
+        elif rule == op.REPLACE or (rule == op.REPLACE_FAILED and _has_failed(old)):
+            result.replaced[position] = old
+        elif rule != op.FAIL:
+            result.duplicates[position] = old
+    return result
+
+
+def _ended_by(operation: op.Transact) -> set[str]:
+    """Return the ids of the tasks that a transaction deletes, or moves to a queue with ``gc=0``."""
+    moved = [change[0] for change in operation.changes if gc_after_ms(change[2] or "") == 0]
+    return {*moved, *[id_ for id_, _version in operation.deletes]}
+
+
+def _has_failed(task: Task) -> bool:
+    return task.is_cancelled() or task.is_dead_lettered()
+
+
+def refusal(state: State, operation: op.Transact, keys: Plan) -> Refused | None:
+    """Refuse to replace a task that the transaction also changes, or that has too many dependents."""
+    changed = {change[0] for change in operation.changes} if keys.replaced else set()
+    cost = 0
+    for old in keys.replaced.values():
+        if old.id in changed:
+            return _CHANGED_AND_REPLACED
+        if _passes_on_dependents(state, old):
+            cost += renumbering.cost_of(renumbering.with_dependents(state, [old]))
+            if cost > renumbering.MAX_COST:
+                return _TOO_MANY
+    return None
+
+
+def deleted_by(keys: Plan) -> list[Task]:
+    """Return the replaced tasks that the transaction deletes."""
+    return [old for old in keys.replaced.values() if not (old.has_ended() or old.is_held())]
+
+
+def without_duplicates(state: State, operation: op.Transact, keys: Plan) -> op.Transact:
+    """Return the transaction that is really applied.
+
+    It lacks the duplicates, and links to them name the tasks that are kept instead. Each new task also waits for the
+    running tasks with its key.
+    """
+    inserts, links = operation.inserts, dict(operation.links)
+    if not operation.key_rules and not keys.freed:
+        return operation
+    kept_ids = {inserts[position][1]: old.id for position, old in keys.duplicates.items()}
+    parts = range(len(inserts) + len(operation.changes))
+    positions = [position for position in parts if position not in keys.duplicates]
+    new_links = []
+    for new_position, position in enumerate(positions):
+        ids = [kept_ids.get(id_, id_) for id_ in links.get(position, ())]
+        if position < len(inserts):
+            ids += _running_before(state, inserts[position], keys.replaced.get(position))
+        if ids:
+            new_links.append((new_position, tuple(ids)))
+    new_inserts = [inserts[position] for position in positions if position < len(inserts)]
+    return operation._replace(inserts=new_inserts, links=new_links)
+
+
+def _running_before(state: State, insert: op.Insert, replaced: Task | None) -> list[str]:
+    ids = list(state.task_keys.still_running(insert[0], key_of(insert[12])))
+    if replaced is not None and replaced.is_held() and not replaced.has_ended():
+        ids.append(replaced.id)
+    return ids
+
+
+def release_keys(state: State, keys: Plan) -> None:
+    """Take their keys from the old tasks. Call this before the new tasks are inserted."""
+    for old in (*keys.replaced.values(), *keys.freed.values()):
+        state.set_fields(old, replaced=True)
+
+
+def retire(state: State, operation: op.Transact, keys: Plan) -> None:
+    """Pass the dependents of the replaced tasks on, and delete those tasks. Call this when the new ones have links."""
+    budget = renumbering.MAX_COST
+    for position, old in keys.replaced.items():
+        new = state.tasks[operation.inserts[position][1]]
+        if budget > 0 and _passes_on_dependents(state, old) and not new.has_ended():
+            budget -= _pass_on_dependents(state, old, new)
+    for old in deleted_by(keys):
+        state.set_fields(old, cancelled=REPLACED)  # the reason that its remaining dependents get
+        state.delete(old, operation.claimant.rpartition(" ")[2])
+        state.events[-1] = Event(*state.events[-1])._replace(error=REPLACED)
+
+
+def _passes_on_dependents(state: State, old: Task) -> bool:
+    return old.id in state.links.dependents and not (old.has_ended() or old.is_cancelled())
+
+
+def _pass_on_dependents(state: State, old: Task, new: Task) -> int:
+    """Make the dependents of ``old`` wait for ``new`` instead, and return the cost of the search.
+
+    Nothing changes if that would form a cycle, or if the transaction's own links have made it too costly.
+    """
+    direct = [
+        task
+        for task in state.links.dependents[old.id].values()
+        if task.seq > old.seq and task is not new and _follows_replacement(task)
+    ]
+    moved = renumbering.with_dependents(state, direct)
+    cost = renumbering.cost_of(moved)
+    if cost > renumbering.MAX_COST or new in moved:
+        return cost
+    for task in moved:  # as in ``job_links._link_changed``
+        remove_ended_links_of(state, task)
+    for task in direct:
+        if task.traits.after:  # otherwise it has just been cancelled
+            state.relink(task, old.id, new.id)
+    for task in moved:
+        if task.traits.after:
+            renumbering.renumber(state, task)
+    return cost
+
+
+def _follows_replacement(dependent: Task) -> bool:
+    return OptionalFields(*dependent.traits.optional).after_needs != NEEDS_RESULT
+
+
+def duplicate_rows(keys: Plan) -> dict[int, TaskRow]:
+    """Return the rows that stand for the duplicates in the outcome.
+
+    They only identify the existing tasks, because a client that may insert need not have the permission to read.
+    """
+    rows = {}
+    for position, old in keys.duplicates.items():
+        fields = OptionalFields(*old.traits.optional)
+        rows[position] = TaskRow(
+            id=old.id, version=old.version, queue=fields.key_queue, at=0, value=b"", kind=op.JSON, claimant="",
+            claims=0, attempt=0, priority=0, err="", created=old.created, modified=old.created, serial=0,
+            optional=OptionalFields(key=fields.key, duplicate=True),
+        )  # fmt: skip
+    return rows
+
+
+def with_duplicates(
+    inserted: Sequence[TaskRow], duplicates: dict[int, TaskRow]
+) -> tuple[TaskRow, ...]:
+    """Return one row for each insert of the request, in its order."""
+    rows = list(inserted)
+    for position, row in duplicates.items():  # in ascending order
+        rows.insert(position, row)
+    return tuple(rows)

@@ -1,0 +1,52 @@
+"""An index from a key to the tasks that use it. It is derived from the tasks, so snapshots do not contain it.
+
+A key belongs to the queue into which its task was inserted, wherever the task moves. Of the tasks with one key, at most
+one is the *latest* use; the others have the field ``replaced``. ``handlers/task_keys`` has the rules.
+"""
+
+from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.tables.queue import Task
+
+
+class TaskKeys:
+    """The latest use of each key, and the replaced uses that are still running."""
+
+    __slots__ = ("latest_by_key", "running_by_key")
+
+    def __init__(self) -> None:
+        self.latest_by_key: dict[tuple[str, str], Task] = {}
+        self.running_by_key: dict[tuple[str, str], set[str]] = {}  # the ids of the replaced ones
+
+    def latest(self, queue: str, key: str) -> Task | None:
+        """Return the latest use of a key, or None if that task is deleted."""
+        return self.latest_by_key.get((queue, key))
+
+    def still_running(self, queue: str, key: str) -> tuple[str, ...]:
+        """Return the sorted ids of the replaced uses of a key that have not ended."""
+        return tuple(sorted(self.running_by_key.get((queue, key), ())))
+
+    def is_in_use(self, queue: str, key: str) -> bool:
+        """Return whether a key has a latest use, or a replaced one that has not ended."""
+        return (queue, key) in self.latest_by_key or (queue, key) in self.running_by_key
+
+    def add(self, task: Task) -> None:
+        """Index a task by its current fields and queue. A task without a key is ignored."""
+        fields = OptionalFields(*task.traits.optional)
+        if not fields.key:
+            return
+        scoped = (fields.key_queue, fields.key)
+        if not fields.replaced:
+            self.latest_by_key[scoped] = task
+        elif not task.has_ended():
+            self.running_by_key.setdefault(scoped, set()).add(task.id)
+
+    def remove(self, task: Task) -> None:
+        """Undo ``add``."""
+        fields = OptionalFields(*task.traits.optional)
+        scoped = (fields.key_queue, fields.key)
+        if self.latest_by_key.get(scoped) is task:
+            del self.latest_by_key[scoped]
+        elif scoped in self.running_by_key:
+            self.running_by_key[scoped].discard(task.id)
+            if not self.running_by_key[scoped]:
+                del self.running_by_key[scoped]

@@ -1,0 +1,281 @@
+"""Keys, cancellation, dependencies on success, and strict order, through the API of an in-memory node."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from raftq import Client, DependencyError, Insert, InvalidRequest, Overloaded, Task, TooLarge
+from raftq.testing import ManualClock, MemoryQueue
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import permissions
+from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.handlers import renumbering
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.outcomes import Refused
+
+DONE = "/q/done/gc=0"
+
+
+@pytest.fixture
+def clock() -> ManualClock:
+    return ManualClock()
+
+
+@pytest.fixture
+def client(clock: ManualClock) -> Iterator[Client]:
+    with MemoryQueue(clock=clock).client() as client:
+        yield client
+
+
+def put(client: Client, id_: str, queue: str = "/q", **fields: Any) -> Task:
+    return client.modify(inserts=[Insert(queue, id_, id=id_, **fields)]).inserted[0]
+
+
+def needing(client: Client, id_: str, *after: str, needs: str = "success") -> Task:
+    return put(client, id_, "/next", after=after, after_needs=needs)
+
+
+def change(client: Client, id_: str, **fields: Any) -> Task:
+    return client.modify(changes=[client.task(id_).change(**fields)]).changed[0]
+
+
+def latest(client: Client) -> list[str]:
+    return [task.id for task in client.tasks("/q", key="k")]
+
+
+@pytest.mark.parametrize(
+    ("rule", "replaced"),
+    [
+        ("keep", ""),
+        ("replace_failed", "failed cancelled"),
+        ("replace", "ready finished failed cancelled"),
+    ],
+)
+@pytest.mark.parametrize("state", ["ready", "finished", "failed", "cancelled"])
+def test_key_rule_decides_between_duplicate_and_replacement(client, rule, replaced, state):
+    put(client, "old", key="k")
+    changes: dict[str, Any] = {
+        "ready": {},
+        "finished": {"queue": DONE, "delay": "1h"},
+        "failed": {"queue": "/other-errors", "err": "boom"},
+        "cancelled": {"cancel": "why"},
+    }
+    change(client, "old", **changes[state])
+    before = client.task("old")
+    with pytest.raises(DependencyError):
+        put(client, "new", key="k", if_key_exists="fail")
+    inserted = put(client, "new", key="k", if_key_exists=rule)
+    if state in replaced:
+        assert (inserted.id, inserted.duplicate, latest(client)) == ("new", False, ["new"])
+        is_kept = state in {"finished", "cancelled"}
+        assert [task.replaced for task in client.tasks(id="old")] == [True] * is_kept
+    else:
+        assert (inserted.id, inserted.duplicate, inserted.value) == ("old", True, None)
+        assert (client.tasks(id=["old", "new"]), latest(client)) == ([before], ["old"])
+
+
+def test_key_lookup_never_falls_back_to_earlier_use(client):
+    put(client, "old", key="k")
+    change(client, "old", queue=DONE, delay="1h")
+    client.delete(put(client, "new", key="k", if_key_exists="replace"))
+    assert latest(client) == []
+    with pytest.raises(InvalidRequest, match="has replaced it"):
+        change(client, "old", queue="/q")
+
+
+def test_key_belongs_to_one_queue_and_is_free_when_same_request_ends_its_task(client):
+    old = put(client, "old", key="k")
+    assert not put(client, "other", "/other", key="k").duplicate
+    client.modify(deletes=[old], inserts=[Insert("/q", id="new", key="k")])
+    assert latest(client) == ["new"]
+
+
+def test_duplicate_stands_in_for_its_id_in_later_inserts(client):
+    put(client, "old", key="k")
+    inserts = [Insert("/q", id="new", key="k"), Insert("/next", id="b", after=["new"])]
+    for dry_run in (True, False):
+        first, second = client.modify(inserts=inserts, dry_run=dry_run).inserted
+        assert (first.id, second.after) == ("old", ("old",))
+
+
+def test_keyed_insert_rejects_ambiguous_or_oversized_requests(client):
+    old = put(client, "old", key="k")
+    new = Insert("/q", key="k", if_key_exists="replace")
+    with pytest.raises(InvalidRequest, match="same key"):
+        client.modify(inserts=[new, new])
+    with pytest.raises(InvalidRequest, match="changed and replaced"):
+        client.modify(inserts=[new], changes=[old.change(priority=1)])
+    with pytest.raises(TooLarge, match="max_task_key_bytes"):
+        put(client, "long", key="я" * 200)
+    with pytest.raises(InvalidRequest, match="key cannot be combined"):
+        client.tasks("/q", key="k", id="old")
+
+
+def test_duplicate_and_replacement_fit_into_full_queue(client):
+    client.configure("/q", max_tasks=1)
+    put(client, "old", key="k")
+    assert put(client, "new", key="k").duplicate
+    assert not put(client, "new", key="k", if_key_exists="replace").duplicate
+    with pytest.raises(Overloaded):
+        put(client, "other", key="other")
+
+
+@pytest.mark.parametrize("end", ["retry", "dead-letter", "lease"])
+def test_replaced_held_task_blocks_its_successor_and_is_not_retried(client, clock, end):
+    put(client, "old", key="k")
+    (held,) = client.claim("/q")
+    client.delete(put(client, "second", key="k", if_key_exists="replace"))
+    assert put(client, "third", key="k", if_key_exists="keep").id == "old"
+    assert put(client, "third", key="k").after == ("old",)
+    if end == "lease":
+        clock.jump(60_000)
+    else:
+        client.retry(held, err="boom") if end == "retry" else client.dead_letter(held, "boom")
+    old = client.task("old")
+    assert (old.queue, old.err, "replaced" in old.cancelled) == (DONE, "", True)
+    assert [task.id for task in client.claim("/q", limit=9)] == ["third"]
+
+
+def test_requeue_refuses_to_run_beside_earlier_use_of_key(client):
+    put(client, "old", key="k")
+    client.claim("/q")
+    put(client, "new", key="k", if_key_exists="replace")
+    change(client, "new", cancel="why")
+    with pytest.raises(InvalidRequest, match="still running"):
+        change(client, "new", queue="/q")
+
+
+def test_replacement_passes_on_dependents_except_those_that_need_its_result(client):
+    put(client, "old", key="k")
+    needing(client, "ship", "old")
+    needing(client, "publish", "old", needs="result")
+    needing(client, "mail", "ship")
+    put(client, "new", key="k", if_key_exists="replace")
+    ship, publish, mail = client.tasks(id=["ship", "publish", "mail"])
+    assert (ship.after, mail.after) == (("new",), ("ship",))
+    assert publish.cancelled == "its dependency old was replaced"
+    client.delete(*client.claim("/q"))
+    assert [task.id for task in client.claim("/next", limit=9)] == ["ship"]
+
+
+def test_replacement_merges_links_to_old_and_new_task(client):
+    put(client, "old", key="k")
+    new = Insert("/q", id="new", key="k", if_key_exists="replace")
+    client.modify(inserts=[new, Insert("/next", id="both", after=["old", "new"])])
+    assert client.task("both").after == ("new",)
+
+
+def test_replacement_that_waits_for_own_dependent_forms_no_cycle(client):
+    put(client, "old", key="k")
+    needing(client, "ship", "old")
+    put(client, "new", key="k", if_key_exists="replace", after=["ship"], after_needs="success")
+    assert [bool(task.cancelled) for task in client.tasks(id=["ship", "new"])] == [True, True]
+
+
+def test_replacement_is_refused_with_too_many_dependents(client):
+    put(client, "old", key="k")
+    client.put_many([Insert("/next", after=["old"])] * (renumbering.MAX_COST // 2))
+    with pytest.raises(TooLarge, match="too many tasks wait for it"):
+        put(client, "new", key="k", if_key_exists="replace")
+    assert latest(client) == ["old"]
+
+
+@pytest.mark.parametrize(
+    "how", ["was cancelled", "was deleted", "has expired", "was deleted as a dead letter"]
+)
+def test_dependent_is_cancelled_unless_dependency_succeeds(client, clock, how):
+    put(client, "charge", expires="1m")
+    put(client, "other", "/other")
+    needing(client, "ship", "charge", "other")
+    needing(client, "mail", "ship")
+    needing(client, "plain", "charge", needs="end")
+    if how == "was cancelled":
+        change(client, "charge", cancel="why")
+    elif how == "was deleted":
+        client.delete(client.task("charge"))
+    elif how == "has expired":
+        clock.jump(60_000)
+    else:
+        client.dead_letter(*client.claim("/q"), "boom")
+        client.delete(*client.claim("/q/err"))
+    assert [task.id for task in client.claim("/next", limit=9)] == ["plain"]
+    ship, mail = client.tasks(id=["ship", "mail"])
+    assert ship.cancelled == f"its dependency charge {how.removesuffix(' as a dead letter')}"
+    assert (mail.queue, mail.cancelled) == ("/next/done/gc=0", "its dependency ship was cancelled")
+    assert needing(client, "late", "ship").cancelled == "its dependency ship was cancelled"
+    with pytest.raises(InvalidRequest, match="before its dependencies succeeded"):
+        change(client, "ship", queue="/next")
+
+
+def test_cancellation_waits_for_holder_and_is_cleared_by_requeue(client):
+    put(client, "a")
+    needing(client, "ship", "a")
+    client.claim("/q")
+    assert change(client, "a", cancel="why").queue == "/q"
+    assert change(client, "a", delay=0, after=["ship"]).queue == DONE
+    assert change(client, "a", cancel="again").cancelled == "why"
+    assert change(client, "a", queue="/q", delay=0).cancelled == ""
+    assert client.task("ship").cancelled
+
+
+def test_strict_order_holds_group_back_during_retry_only(client, clock):
+    client.configure("/q", order="strict")
+    for id_ in ("a1", "a2", "a3", "b1"):
+        put(client, id_, group=id_[0])
+    a1, b1 = client.claim("/q", limit=9)
+    assert (a1.id, b1.id) == ("a1", "b1")
+    client.retry(a1, delay="10s")
+    client.delete(b1)
+    assert client.claim("/q") == []
+    clock.jump(10_000)
+    (a1,) = client.claim("/q", limit=9)
+    assert a1.id == "a1"
+    client.dead_letter(a1, "boom")
+    (a2,) = client.claim("/q", limit=9)
+    client.retry(a2, delay="1h")
+    client.configure("/q", order="fifo")
+    assert [task.id for task in client.claim("/q")] == ["a3"]
+
+
+def apply(machine: Machine, operation: Any) -> Any:
+    return machine.apply(machine.index + 1, 1, 0, [[operation]]).outcomes[0][0]
+
+
+def transact(*inserts: op.Insert, **fields: Any) -> op.Transact:
+    empty = op.Transact(op.TRANSACT, "", b"", "", inserts, (), (), (), (), (), op.DocParts())
+    return empty._replace(**fields)
+
+
+def keyed(id_: str, **fields: Any) -> op.Insert:
+    return op.Insert("/q", id_, optional=OptionalFields(key="k", **fields))
+
+
+@pytest.mark.parametrize("rule", [op.REPLACE, op.REPLACE_FAILED])
+def test_insert_permission_replaces_only_cancelled_task(rule):
+    machine = Machine()
+    apply(machine, transact(keyed("old")))
+    apply(machine, transact(changes=[op.Change("old", 0, "/q/err", err="boom")]))
+    replace = transact(keyed("new"), key_rules=[(0, rule)])
+    restricted = op.Restricted(op.RESTRICTED, "", b"", [("/q*", permissions.INSERT)], replace)
+    assert apply(machine, restricted).code == "forbidden"
+    apply(machine, transact(changes=[op.Change("old", 1)], cancels=[("old", "why")]))
+    assert [row.id for row in apply(machine, restricted).inserted] == ["new"]
+
+
+def test_insert_cannot_set_fields_of_state_machine():
+    forged = keyed("a", key_queue="/other", replaced=True, cancelled="forged", duplicate=True)
+    (row,) = apply(Machine(), transact(forged)).inserted
+    assert row.optional == OptionalFields(key="k", key_queue="/q")
+
+
+def test_committed_insert_is_dropped_if_key_is_in_use():
+    machine = Machine()
+    apply(machine, op.InsertCommitted(op.INSERT_COMMITTED, [keyed("a"), keyed("b")]))
+    assert list(machine.tasks) == ["a"]
+
+
+def test_cancellation_needs_change_and_reason():
+    outcome = apply(Machine(), transact(cancels=[("a", "why")]))
+    assert isinstance(outcome, Refused)
+    assert "without a change" in outcome.detail
