@@ -19,6 +19,7 @@ PAGES: dict[str, str | re.Pattern[str]] = {
     "queues.html": "queues",
     "queue.html?name=/shop/mail": "/shop/mail",
     "failed.html": "dead-lettered, ",
+    "history.html": "Job history",
     "schedules.html": "report runs next",
     "workers.html": "1 worker, 1 task running",
     "cluster.html": "Standalone node",

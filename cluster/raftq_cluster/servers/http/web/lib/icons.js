@@ -22,11 +22,13 @@ const SHAPES = {
   gone: ring + line('M5.8 5.8l4.4 4.4M10.2 5.8l-4.4 4.4'),
   finished: disc + cut('M5 8.3l2.1 2.1L11 6'),
   healthy: disc + cut('M5 8.3l2.1 2.1L11 6'),
+  ended: ring + dot(8, 8),
   cancelled: ring + line('M4 12l8-8'),
   // pages
   overview: line('M2 9h3l2-6 3 10 2-4h2'),
   queues: line('M2 4h12M2 8h12M2 12h7'),
   schedules: ring + line('M8 5v3l2 1.4'),
+  history: line('M2.6 6.4A5.7 5.7 0 1 1 2.4 9M2.2 3v3.6h3.6M8 5.4V8l2 1.4'),
   workers: line('M2.5 3h11v7h-11zM5.5 13h5M8 10v3'),
   cluster: line('M8 2.2v4M8 6.2 3.4 11M8 6.2l4.6 4.8') + dot(8, 3) + dot(3.2, 12) + dot(12.8, 12),
   events: line('M2 4h1M6 4h8M2 8h1M6 8h8M2 12h1M6 12h5'),

@@ -2,7 +2,7 @@
 import { html, render } from './html.js'
 import { icon, queue } from './icons.js'
 import { queues } from './cluster.js'
-import { PAGES, queuePage, taskPage } from './routes.js'
+import { historyPage, PAGES, queuePage, taskPage } from './routes.js'
 
 const MAX_FOUND = 12
 
@@ -34,7 +34,7 @@ const keyList = () => html`
 
 const searchField = () => html`
   <input type="search" role="combobox" aria-expanded="true" aria-controls="found" aria-label="Search"
-    placeholder="Search queues, task IDs, pages and actions" autocomplete="off">
+    placeholder="Search queues, jobs, pages and actions" autocomplete="off">
   <ul id="found" role="listbox" aria-label="Results"></ul>`
 
 const found = ({ mark, shown, key }, n, at) => html`
@@ -75,6 +75,7 @@ function search(dialog, first) {
     const words = wanted.toLowerCase().split(/\s+/)
     hits = all.filter(({ text }) => words.every((word) => text.toLowerCase().includes(word))).slice(0, MAX_FOUND)
     if (wanted && words.length === 1) hits.push(entry('right', `Go to task ${wanted}`, { page: taskPage(wanted) }))
+    if (wanted) hits.push(entry('history', `Search the job history for ${wanted}`, { page: historyPage({ text: wanted }) }))
     select(0)
   }
   const go = (hit) => {

@@ -3,13 +3,14 @@ export const PAGES = [
   ['overview', 'Overview', 'o', './'],
   ['queues', 'Queues', 'q'],
   ['failed', 'Failed', 'f'],
+  ['history', 'History', 'h'],
   ['schedules', 'Schedules', 's'],
   ['workers', 'Workers', 'w'],
   ['cluster', 'Cluster', 'c'],
 ].map(([name, title, key, page = `${name}.html`]) => ({ name, title, key, page }))
 
 // The other pages, and their parent menu items.
-const PARENTS = { queue: 'queues', task: 'queues', events: 'queues', error: 'failed', token: '' }
+const PARENTS = { queue: 'queues', task: 'queues', events: 'queues', error: 'failed', record: 'history', token: '' }
 
 // The page for a URL; undefined for the sign-in page, which has no sidebar.
 export function pageOf({ pathname }) {
@@ -22,5 +23,11 @@ export const queuePage = (name, state) =>
   `queue.html?name=${encodeURIComponent(name)}${state ? `&state=${state}` : ''}`
 export const eventsPage = (queue) => `events.html?queue=${encodeURIComponent(queue)}`
 export const taskPage = (id) => `task.html?id=${encodeURIComponent(id)}`
+export function historyPage(filters) {
+  const query = String(new URLSearchParams(Object.entries(filters).filter(([, value]) => value)))
+  return `history.html${query && `?${query}`}`
+}
+// Several records can have one id. Without a cursor, the page shows the newest.
+export const recordPage = ({ id, cursor }) => `record.html?id=${encodeURIComponent(id)}${cursor ? `&at=${cursor}` : ''}`
 export const errorPage = (queue, error) =>
   `error.html?queue=${encodeURIComponent(queue)}&error=${encodeURIComponent(error)}`

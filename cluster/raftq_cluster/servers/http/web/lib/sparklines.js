@@ -18,11 +18,11 @@ export function sparkline(values) {
     </svg>`
 }
 
-const RUNS = 14
+export const RUNS = 14
 
-// The latest steps of a series in which runs ended, the newest last; a step with a failure is tall and red.
-export function runs({ done, failed, retried }) {
-  const ends = done.map((n, at) => (failed[at] + retried[at] ? 'bad' : n && 'good')).filter(Boolean).slice(-RUNS)
+// Records of the job history, drawn with the newest last. A failed run is tall and red.
+export function runs(records) {
+  const ends = records.map(({ state }) => ({ failed: 'bad', finished: 'good' })[state]).reverse()
   return ends.length > 0 && html`
     <svg class="runs" width="96" height="14" aria-hidden="true">${ends.map((outcome, n) => html`
       <path class="${outcome}" d="M${n * 7 + 2} 14V${outcome === 'bad' ? 0 : 7}"/>`)}</svg>`

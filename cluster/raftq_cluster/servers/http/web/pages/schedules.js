@@ -6,14 +6,14 @@ import { button, pageHeader, table } from '../lib/components.js'
 import { runAction } from '../lib/progress.js'
 import { modify, read, SHORT_VALUES } from '../lib/api.js'
 import { now, queues } from '../lib/cluster.js'
-import { runs } from '../lib/sparklines.js'
+import { durationOf, recordsOrNone, stateMark } from '../lib/history.js'
+import { runs, RUNS } from '../lib/sparklines.js'
 import { isSchedules, parseSchedule, stateOf } from '../lib/model.js'
-import { series as seriesOf } from '../lib/series.js'
-import { queuePage, taskPage } from '../lib/routes.js'
+import { historyPage, queuePage, recordPage, taskPage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
 
 const COLUMNS = [
-  ['Name'], ['Schedule', 'wide'], ['Last hour', 'wide'], ['Last run', 'wide'], [`Next run (${zone()})`, 'n'],
+  ['Name'], ['Schedule', 'wide'], ['Recent runs', 'wide'], ['Last run', 'wide'], [`Next run (${zone()})`, 'n'],
   ['Actions', 'wide sr-only'],
 ]
 
@@ -24,24 +24,30 @@ const EXAMPLE = '@app.job(schedule="0 3 * * *", timezone="Europe/Berlin")\ndef n
 const isInterval = ({ rule }) => /^(\d+[a-z]+)+$/.test(rule)
 const expressionOf = (schedule) => (isInterval(schedule) ? `every ${schedule.rule}` : html`<code>${schedule.rule}</code>`)
 
-// The job of the last run. A successful one is gone, unless its result is retained.
-function lastOf({ lastJob: id }, jobs) {
-  if (!id) return null
+// The last run: its record, or else its job. Without either, nothing says how it ended.
+function lastOf({ lastJob: id }, jobs, records) {
   const job = jobs.find((each) => each.id === id)
-  return { job, state: job ? stateOf(job, now()) : 'finished' }
+  const state = job && stateOf(job, now())
+  const record = records.find((each) => each.id === id && (!job || each.state === state))
+  if (record) return { record, state: record.state }
+  return id && { job, state: state ?? 'ended' }
 }
 const LABELS = { scheduled: 'retrying', failed: 'failed' }
 
 function lastRun({ last }) {
   if (!last) return html`<span class="note">never</span>`
-  const { job, state: name } = last
+  const { job, record, state: name } = last
+  if (record) {
+    return html`<a class="above" href="${recordPage(record)}">${stateMark(record)}</a>
+      <p class="note">${formatTime(record.ended, now())}${durationOf(record) && `, took ${durationOf(record)}`}</p>`
+  }
   const mark = state(name, LABELS[name])
   return job ? html`<a class="above" href="${taskPage(job.id)}">${mark}</a>
     <p class="note">started ${formatTime(job.created, now())}</p>` : mark
 }
 
 const row = (each) => {
-  const { task, schedule, series, last } = each
+  const { task, schedule, records, last } = each
   return html`
   <tr>
     <td class="name">
@@ -51,7 +57,9 @@ const row = (each) => {
       <p class="note wide"><a class="above" href="${queuePage(schedule.queue)}">${schedule.queue}</a></p>
     </td>
     <td class="wide">${expressionOf(schedule)}${!isInterval(schedule) && html`<p class="note">${schedule.timezone}</p>`}</td>
-    <td class="wide">${runs(series)}</td>
+    <td class="wide">${records.length > 0 && html`
+      <a class="above block" href="${historyPage({ queue: schedule.queue })}"
+        aria-label="Last runs of ${schedule.name}: ${records.map((each) => each.state).join(', ')}">${runs(records)}</a>`}</td>
     <td class="wide fill">${lastRun(each)}</td>
     <td class="n">${schedule.isPaused ? state('paused') : html`${task.at > now() ? `in ${formatDuration(task.at - now())}` : 'due now'}
       <p class="note">${formatTime(task.at, now())}</p>`}</td>
@@ -108,8 +116,10 @@ class Schedules extends Page {
       .sort((a, b) => a.schedule?.isPaused - b.schedule?.isPaused || a.task.at - b.task.at).slice(0, MAX_ROWS))
     const ids = all.map(({ schedule }) => schedule.lastJob).filter(Boolean)
     const jobs = ids.length ? (await read('/v1/tasks', { id: ids, limit: ids.length, omit_values: true })).tasks : []
-    const known = all.map(async (each) => (
-      { ...each, last: lastOf(each.schedule, jobs), series: await seriesOf(each.schedule.queue) }))
+    const known = all.map(async (each) => {
+      const records = await recordsOrNone({ queue: each.schedule.queue }, RUNS)
+      return { ...each, records, last: lastOf(each.schedule, jobs, records) }
+    })
     return { all: await Promise.all(known), invalid }
   }
 

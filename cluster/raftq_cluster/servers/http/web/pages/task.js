@@ -16,8 +16,9 @@ import { belongsTo, failures } from '../lib/failures.js'
 import { describeEvent } from '../lib/events.js'
 import { dependencyGraph } from '../lib/dependencies.js'
 import { baseQueue, stateOf } from '../lib/model.js'
-import { errorPage, queuePage } from '../lib/routes.js'
+import { errorPage, queuePage, recordPage } from '../lib/routes.js'
 import { sendSignal, sentQueue, signalOf, stepsOf, stepsSection } from '../lib/steps.js'
+import { recordsOrNone } from '../lib/history.js'
 import { Page } from '../lib/page.js'
 
 const MAX_DEPENDENTS = 5
@@ -158,6 +159,8 @@ class Task extends Page {
       return await this.loadTask()
     } catch (error) {
       if (error.code !== 'task_not_found') throw error
+      const [record] = await recordsOrNone({ id: this.taskId }, 1)
+      if (record && this.isConnected) location.replace(recordPage(record))
       const history = await get(`${this.address}/history`)
       if (!history.events.length) throw error
       return { history, state: 'finished' }

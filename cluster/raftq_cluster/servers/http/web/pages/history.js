@@ -1,0 +1,118 @@
+// History: search the jobs that have ended. The filters are in the URL, so a search can be shared as a link.
+import { html } from '../lib/html.js'
+import { exact, formatTime, line, shellQuote, valuePreview, zone } from '../lib/format.js'
+import { queue as queueName } from '../lib/icons.js'
+import { empty, pageHeader, table } from '../lib/components.js'
+import { get, read } from '../lib/api.js'
+import { now } from '../lib/cluster.js'
+import { durationOf, gapNotices, headlineOf, searchHistory, stateMark } from '../lib/history.js'
+import { historyCharts, HOUR, hoursFor } from '../lib/history-charts.js'
+import { historyPage, recordPage } from '../lib/routes.js'
+import { Page } from '../lib/page.js'
+
+const MAX_ROWS = 50
+const COLUMNS = [[`Ended (${zone()})`], ['Job'], ['State'], ['Arguments', 'wide'], ['Duration', 'n wide']]
+const STATES = ['finished', 'failed', 'cancelled']
+const FIELDS = ['text', 'queue', 'key', 'state', 'since', 'until']
+
+// A time in the URL is local, as a datetime-local field has it. -> ms, or undefined
+const timeOf = (text) => new Date(text).getTime() || undefined
+
+const row = (record) => html`
+  <tr>
+    <td>${formatTime(record.ended, now())}</td>
+    <td class="name"><a class="row-link" href="${recordPage(record)}">${queueName(record.queue)}</a>
+      ${record.key && html`<p class="note id">${record.key}</p>`}
+      <p class="note under">${valuePreview(record).slice(0, 60)}</p></td>
+    <td>${stateMark(record)}</td>
+    <td class="wide fill clip"><code>${record.value !== undefined || record.value_b64 ? valuePreview(record) : ''}</code>
+      ${record.error && html`<p class="note">${headlineOf(record.error)}</p>`}</td>
+    <td class="n wide">${durationOf(record)}</td>
+  </tr>`
+
+const form = (filters, patterns) => html`
+  <form class="filters history-search" role="search">
+    <label class="field text">Text in arguments, results or errors
+      <input type="text" name="text" value="${filters.text}" placeholder="ada@example.org"></label>
+    <label class="field">Function
+      <input type="text" name="queue" value="${filters.queue}" list="recorded" placeholder="all"></label>
+    <datalist id="recorded">${patterns.map((pattern) => html`<option value="${pattern}"></option>`)}</datalist>
+    <label class="field">Key<input type="text" name="key" value="${filters.key}"></label>
+    <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
+      <option ${name === filters.state && html`selected`}>${name}</option>`)}</select></label>
+    <label class="field">Since<input type="datetime-local" name="since" value="${filters.since}"></label>
+    <label class="field">Until<input type="datetime-local" name="until" value="${filters.until}"></label>
+    <button class="primary" type="submit">Search</button>
+  </form>`
+
+const FLAGS = { text: '--text', key: '--task-key', state: '--state', since: '--since', until: '--until' }
+
+const commandOf = (filters) => line('raftq history', filters.queue ? [filters.queue] : [],
+  Object.entries(FLAGS).filter(([name]) => filters[name])
+    .map(([name, flag]) => `${flag} ${shellQuote(filters[name])}`).join(' '))
+
+class History extends Page {
+  filters = Object.fromEntries(FIELDS.filter((name) => this.params.get(name)).map((name) => [name, this.params.get(name)]))
+  cursor = this.params.get('cursor') ?? undefined
+
+  connectedCallback() {
+    super.connectedCallback()
+    this.addEventListener('submit', ({ target }) => {
+      const given = [...new FormData(target)].map(([name, value]) => [name, value.trim()])
+      location.href = historyPage(Object.fromEntries(given))
+    })
+  }
+
+  async load() {
+    // A text search can examine millions of records, so events do not repeat it.
+    if (this.filters.text && this.data && !this.isCached) return this.data
+    const { queue } = this.filters
+    const [since, until] = [timeOf(this.filters.since), timeOf(this.filters.until)]
+    const recorded = (await read('/v1/settings')).settings.filter(({ history_ms: ms }) => ms)
+    const retention = Math.max(0, ...recorded.map(({ history_ms: ms }) => ms))
+    // The charts cover all jobs of the function, so they would mislead beside a search for a few.
+    const hasCharts = !this.filters.text && !this.filters.key
+    const [page, charts] = await Promise.all([
+      searchHistory({ ...this.filters, since, until, cursor: this.cursor }, MAX_ROWS),
+      hasCharts && this.loadCharts(queue, since ?? now() - Math.max(retention, HOUR), until ?? now()),
+    ])
+    return { ...page, charts, patterns: recorded.map(({ pattern }) => pattern) }
+  }
+
+  // Chooses the period by the time that has records, so that a young history still has fine bars.
+  async loadCharts(queue, since, until) {
+    const load = async (hours) =>
+      (await get('/v1/history/stats', { queue, since: Math.max(0, since), hours })).periods.filter(({ at }) => at < until)
+    const coarse = hoursFor(until - since)
+    const periods = await load(coarse)
+    const hours = Math.min(coarse, hoursFor(until - (periods[0]?.at ?? since)))
+    return { periods: hours === coarse ? periods : await load(hours), hours, until }
+  }
+
+  view({ records, next, gaps, charts, patterns }) {
+    const isFiltered = Object.keys(this.filters).length > 0
+    const found = `${exact(records.length)}${next ? '+' : ''} ${records.length === 1 && !next ? 'job' : 'jobs'}`
+    return html`
+      ${pageHeader({
+        title: isFiltered ? `${found} found` : 'Job history',
+        message: 'Jobs that have finished, failed or were cancelled, newest first.',
+      })}
+      ${form(this.filters, patterns)}
+      <div>${gapNotices(gaps)}${charts && historyCharts(charts.periods, charts.hours, charts.until)}</div>
+      ${records.length ? table('records', COLUMNS, records.map(row)) : this.nothing(isFiltered, next)}
+      <div class="foot commands">
+        ${next && html`<p><a class="button" href="${historyPage({ ...this.filters, cursor: next })}">Older jobs</a></p>`}
+        <rq-command line="${commandOf(this.filters)}"></rq-command>
+      </div>`
+  }
+
+  nothing(isFiltered, next) {
+    if (next) return empty('No match among the newest jobs', 'Older jobs have not been searched yet.')
+    return isFiltered
+      ? empty('No job matches', 'Jobs that are still waiting or running are on the page of their queue.')
+      : empty('No jobs recorded yet', 'Workers turn the history on for their jobs. For other queues, set a retention.',
+        html`<rq-command line="raftq queues set QUEUE --history 7d"></rq-command>`)
+  }
+}
+
+customElements.define('rq-history', History)

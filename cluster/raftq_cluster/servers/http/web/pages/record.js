@@ -1,0 +1,181 @@
+// One record of the job history: its outcome, arguments, steps, signals and attempts.
+import { html } from '../lib/html.js'
+import { clock, dayOf, exact, formatElapsed, formatTime, parseError, shellQuote } from '../lib/format.js'
+import { queue as queueName, state } from '../lib/icons.js'
+import { button, pageHeader, section, table } from '../lib/components.js'
+import { openDialog } from '../lib/dialog.js'
+import { runAction } from '../lib/progress.js'
+import { ApiError, modify } from '../lib/api.js'
+import { now } from '../lib/cluster.js'
+import { elapsed, functionOf, headlineOf, searchHistory, stateMark } from '../lib/history.js'
+import { historyPage, recordPage, taskPage } from '../lib/routes.js'
+import { Page } from '../lib/page.js'
+import '../lib/traceback.js'
+
+const MAX_RECORDS = 20 // of one id
+const MAX_PREVIEW = 200
+const MARKS = { done: 'finished', retried: 'warning', expired: 'gone', released: 'scheduled', open: 'waiting' }
+
+const time = (at) => `${dayOf(at, now())} ${clock(at)}`
+const mark = (outcome) => state(MARKS[outcome] ?? outcome, outcome === 'open' ? 'unfinished' : outcome)
+const json = (value) => html`<pre class="call" tabindex="0">${JSON.stringify(value, null, 4)}</pre>`
+const preview = (value) => (typeof value === 'string' ? value : JSON.stringify(value ?? null)).slice(0, MAX_PREVIEW)
+
+// A truncated field is the start of its JSON text.
+function contents(title, record, name) {
+  const isCut = record.truncated?.includes(name)
+  const value = name === 'value' ? record.value ?? record.value_b64 : record.result
+  return value !== undefined && section(title, isCut ? 'truncated' : record.value_b64 && name === 'value' && 'Base64',
+    isCut ? html`<pre class="call cut" tabindex="0">${value}…</pre>` : json(value))
+}
+
+function errorSection({ error }) {
+  const { traceback } = parseError(error)
+  return section('Error', '', html`<p class="message">${headlineOf(error)}</p>
+    ${traceback && html`<rq-traceback></rq-traceback>`}`)
+}
+
+// Where a step or an attempt lies between the job's creation and its end.
+function span({ started, ended }, record, kind) {
+  const share = (ms) => (98 * ms) / Math.max(1, record.ended - record.created)
+  const start = started || ended
+  return html`<svg class="span" width="160" height="12" aria-hidden="true">
+    <rect class="base" y="5" width="100%" height="2"/>
+    <rect class="${kind}" x="${share(start - record.created)}%" width="${Math.max(2, share((ended || record.ended) - start))}%"
+      height="12" rx="2"/></svg>`
+}
+
+// Timers are slow by design.
+const slowestOf = (steps) => steps.filter(({ kind, ended }) => ended && kind !== 'timer')
+  .sort((a, b) => b.ended - b.started - (a.ended - a.started))[0]
+
+const stepRow = (step, record, slowest) => html`
+  <tr>
+    <td class="name">${step.child ? html`<a href="${recordPage({ id: step.child })}">${step.name}</a>` : html`<b>${step.name || step.kind}</b>`}
+      <p class="note">${time(step.started)}${step.worker && `, ${step.worker}`}</p></td>
+    <td class="wide">${mark(step.state)}
+      ${step.retries?.length > 0 && html`<p class="note" title="${step.retries.at(-1).error}">attempt ${step.retries.length + 1}</p>`}</td>
+    <td class="wide fill clip"><code>${step.error ? headlineOf(step.error) : step.result !== undefined && preview(step.result)}</code></td>
+    <td class="wide">${span(step, record, step.state === 'failed' ? 'bad' : step.kind === 'timer' && 'wait')}</td>
+    <td class="n">${step === slowest ? html`<b>${elapsed(step)}</b><p class="note">slowest</p>` : elapsed(step)}</td>
+  </tr>`
+
+function stepsSection(record) {
+  const slowest = record.steps.length > 1 ? slowestOf(record.steps) : undefined
+  const columns = [['Step'], ['State', 'wide'], ['Result', 'wide'], ['Timeline', 'wide'], ['Duration', 'n']]
+  return section('Steps', record.truncated?.includes('steps') && 'only the first ones were recorded',
+    table('record-steps', columns, record.steps.map((step) => stepRow(step, record, slowest))))
+}
+
+const signalsSection = ({ signals }) => section('Signals', '', table('signals',
+  [['Signal'], ['Sent by'], ['Value', 'wide'], ['Received', 'n']], signals.map(({ name, sender, value, at }) => html`
+    <tr><td class="name"><b>${name}</b></td><td class="name">${sender}</td>
+      <td class="wide fill clip"><code>${preview(value)}</code></td><td class="n">${time(at)}</td></tr>`)))
+
+const attemptsSection = (record) => section(record.is_workflow ? 'Runs' : 'Attempts', '', table('attempts',
+  [['Started'], ['Outcome'], ['Worker', 'wide'], ['Timeline', 'wide'], ['Duration', 'n']],
+  record.attempts.map((attempt) => html`
+    <tr>
+      <td>${attempt.started ? time(attempt.started) : 'unknown'}</td>
+      <td class="name">${mark(attempt.outcome)}${attempt.error && html`<p class="note">${headlineOf(attempt.error)}</p>`}</td>
+      <td class="wide fill clip">${attempt.worker}${attempt.release && html`<p class="note">release ${attempt.release}</p>`}</td>
+      <td class="wide">${span(attempt, record, ['failed', 'retried', 'expired'].includes(attempt.outcome) && 'bad')}</td>
+      <td class="n">${elapsed(attempt)}</td>
+    </tr>`)))
+
+function details(record, others) {
+  const rows = {
+    Function: html`<a href="${historyPage({ queue: record.queue })}">${queueName(record.queue)}</a>`,
+    Key: record.key && html`<a href="${historyPage({ key: record.key })}">${record.key}</a>`,
+    Group: record.group,
+    Priority: record.priority,
+    Enqueued: time(record.created),
+    Ended: time(record.ended),
+    'Kept until': formatTime(record.expires, now(), false),
+    'Same id': others.length > 0 && others.map((other) => html`
+      <p><a href="${recordPage(other)}">${other.state} ${formatTime(other.ended, now())}</a></p>`),
+  }
+  return html`<dl class="details">${Object.entries(rows).map(([name, value]) => value && html`
+    <dt>${name}</dt><dd>${value}</dd>`)}</dl>`
+}
+
+function summary(record) {
+  const attempts = record.attempts?.filter(({ outcome }) => outcome !== 'released').length ?? 0
+  const parts = [
+    `${formatElapsed(record.ended - record.created)} after it was enqueued`,
+    attempts > 1 && `in ${exact(attempts)} attempts`,
+    record.by && `by ${record.by}`,
+  ]
+  return html`${stateMark(record)} ${time(record.ended)}, ${parts.filter(Boolean).join(', ')}.`
+}
+
+class Record extends Page {
+  jobId = this.params.get('id') ?? ''
+
+  async load() {
+    const { records } = this.jobId ? await searchHistory({ id: this.jobId }, MAX_RECORDS) : { records: [] }
+    const record = records.find(({ cursor }) => cursor === this.params.get('at')) ?? records[0]
+    if (!record) throw new ApiError({ code: 'not_found', detail: `The history has no record of ${this.jobId}` })
+    return { record, others: records.filter((other) => other !== record) }
+  }
+
+  notFound({ message }) {
+    return pageHeader({
+      title: 'No record',
+      message: html`${message}. It has expired, or <a href="${taskPage(this.jobId)}">the job</a> has not ended.`,
+    })
+  }
+
+  view({ record, others }) {
+    const canRun = !record.truncated?.includes('value')
+    return html`
+      ${pageHeader({
+        breadcrumb: html`<a href="${historyPage({})}">History</a> /
+          <a href="${historyPage({ queue: record.queue })}">${record.queue}</a>`,
+        title: html`${functionOf(record)} <span class="id">${record.id}</span>`,
+        message: summary(record),
+        actions: canRun && button('runAgain', 'Run again', { key: 'r', requires: `insert:${record.queue}` }),
+      })}
+      <div class="two job">
+        <div>
+          ${record.error && errorSection(record)}
+          ${contents('Arguments', record, 'value')}
+          ${record.steps?.length > 0 && stepsSection(record)}
+          ${record.signals?.length > 0 && signalsSection(record)}
+          ${contents('Result', record, 'result')}
+          ${record.result_omitted && section('Result', '', html`<p class="note">Not recorded: ${record.result_omitted}</p>`)}
+          ${record.attempts?.length > 0 && attemptsSection(record)}
+        </div>
+        <aside class="section" aria-label="Details">
+          ${details(record, others)}
+          <h3>CLI equivalent</h3>
+          <rq-command line="${this.command('')}"></rq-command>
+        </aside>
+      </div>`
+  }
+
+  afterRender() {
+    const traceback = this.querySelector('rq-traceback')
+    if (traceback) traceback.text = parseError(this.data.record.error).traceback
+  }
+
+  command(options) { return `raftq history --id=${shellQuote(this.jobId)} ${options}`.trim() }
+
+  async runAgain() {
+    const { record } = this.data
+    const { queue, value, value_b64: bytes, group, priority, headers } = record
+    const command = this.command('--run-again')
+    const confirmed = await openDialog({
+      title: `Run ${functionOf(record)} again?`,
+      message: 'This enqueues a new job with the same arguments, and without a key. It repeats all of the work.',
+      commands: () => [command],
+      submit: 'Run again',
+    })
+    if (!confirmed) return
+    const put = () => modify({ inserts: [{ queue, value, value_b64: bytes, group, priority, headers }] })
+    const response = await runAction(put, ({ inserted: [task] }) => `Enqueued as ${task.id}`, command)
+    if (response) location.href = taskPage(response.inserted[0].id)
+  }
+}
+
+customElements.define('rq-record', Record)

@@ -1,0 +1,41 @@
+"""The job history on the dashboard, in a real browser."""
+
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import expect
+from tests.support.apps.web_shop import HOSTILE, TRACEBACK, Shop
+
+
+def test_history_page_finds_customer_and_runs_record_again(shop: Shop) -> None:
+    client = shop.client
+    client.configure("/past/*", history="7d")
+    for customer in ("ada@example.org", "bob@example.org"):
+        client.put("/past/order", {"to": customer, "note": HOSTILE})
+        (task,) = client.claim("/past/order")
+        client.modify(changes=[task.change(attempt=1, err=TRACEBACK, delay=0)])
+        client.delete(*client.claim("/past/order"))
+    value = {"queue": "/past/order", "schedule": "15m", "last_job": task.id}
+    schedule = client.put("/past/schedules", value, delay="2h")
+
+    page = shop.open("schedules.html")
+    expect(page.get_by_role("row", name="order")).to_contain_text("took")
+    page.get_by_role("link", name="Last runs of order: finished, finished").click()
+    expect(page.locator(".history-charts")).to_contain_text("finished 2")
+    expect(page.locator(".history-charts")).to_contain_text("retried 2")
+    assert Axe().run(page).response["violations"] == []
+    page.get_by_label("Text in arguments").fill("ada@")
+    page.keyboard.press("Enter")
+    expect(page.locator("h1")).to_have_text("1 job found")
+    page.locator(".records .row-link").click()
+    expect(page.locator(".attempts tbody tr")).to_contain_text([f"KeyError: {HOSTILE}", "finished"])
+    assert Axe().run(page).response["violations"] == []
+    page.get_by_role("button", name="Run again").click()
+    page.get_by_role("dialog").get_by_role("button", name="Run again").click()
+    expect(page.locator(".summary")).to_contain_text("waiting")
+    (again,) = client.claim("/past/order")
+    assert again.value == {"to": "ada@example.org", "note": HOSTILE}
+    client.delete(again, schedule)
+    expect(page.locator(".breadcrumb")).to_contain_text(
+        "History"
+    )  # the page follows the job to its record
+    page.context.close()
+    assert shop.errors_but_not_found() == []
