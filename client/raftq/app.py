@@ -24,7 +24,6 @@ from raftq.jobs.handler import Middleware, is_async_middleware
 from raftq.jobs.handles import Job, job_not_found
 from raftq.jobs.job_state import MAX_JOB_QUEUE_BYTES, State
 from raftq.jobs.listing import page_of_jobs, queues_for_state
-from raftq.jobs.log_records import add_job_to_log_records
 from raftq.jobs.migration_hints import (
     APP_EQUIVALENTS,
     JOB_OPTION_EQUIVALENTS,
@@ -40,6 +39,7 @@ from raftq.model.tasks import Insert
 from raftq.wire.documents import Order
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.worker.handlers import is_async_function
+from raftq.worker.log_records import add_job_to_log_records
 from raftq.worker.worker import MAX_ATTEMPTS, Worker
 
 P = ParamSpec("P")

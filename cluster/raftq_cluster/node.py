@@ -129,7 +129,7 @@ class Node:
                 self._inbox.storage = service.storage
             stack.push_async_callback(self._stop_service, service)
             if await self._start(service):
-                history.start(backend if isinstance(backend, RaftBackend) else None)
+                await history.start(backend if isinstance(backend, RaftBackend) else None)
                 service.warning_sources.append(history.warnings)
                 await self._serve(service, stack, on_ready)
         if self._failure:

@@ -72,7 +72,6 @@ class RunningJob(Protocol):
 
     id: str
     name: str
-    attempt: int  # how often it has failed
     task: Task
     enqueued: set[str]
 

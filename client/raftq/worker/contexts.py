@@ -2,11 +2,16 @@
 
 import sys
 from collections.abc import Callable
-from contextvars import Context, copy_context
-from typing import Any, ParamSpec, TypeVar
+from contextvars import Context, ContextVar, copy_context
+from typing import Any, Final, ParamSpec, TypeVar
+
+from raftq.model.tasks import Task
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+running_task: Final = ContextVar[Task | None]("raftq_running_task", default=None)
+"""The task to which the current context belongs, as it was claimed."""
 
 
 class TaskContexts:
@@ -15,9 +20,11 @@ class TaskContexts:
     def __init__(self) -> None:
         self._base = copy_context()
 
-    def new(self) -> Context:
+    def new(self, task: Task) -> Context:
         """Return a new context for one task."""
-        return with_own_sentry_scopes(self._base.copy())
+        context = self._base.copy()
+        context.run(running_task.set, task)
+        return with_own_sentry_scopes(context)
 
 
 def with_own_sentry_scopes(context: Context) -> Context:

@@ -107,7 +107,7 @@ class TaskRun:
 
     def __init__(self, services: WorkerServices, task: Task, claimed_s: float) -> None:
         self.lease = services.leases.hold(task, claimed_s)
-        self._context_vars = services.contexts.new()
+        self._context_vars = services.contexts.new(task)
         self._log = TaskLog(task, self._context_vars)
         self.phase: Phase = "unstarted"
         self.allows_next_claim = False  # the handler has ended, and the commit is on its way

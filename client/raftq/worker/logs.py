@@ -161,9 +161,11 @@ class _Formatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         fields = vars(record)
-        # Set by ``raftq.jobs.log_records`` for what a job logs.
+        # Set by ``log_records``. The worker's own lines name their task already.
         job = "[{raftq_function} {raftq_job_id} attempt {raftq_attempt}] "
-        record.raftq_job = job.format_map(fields) if fields.get("raftq_attempt") else ""
+        record.raftq_job = (
+            job.format_map(fields) if fields.get("raftq_attempt") and "task" not in fields else ""
+        )
         return printable(super().format(record), keep="\n\t").replace("\n", "\n    ")
 
 

@@ -38,7 +38,6 @@ class Deletions:
     def __init__(self, backend: Backend, database: Database) -> None:
         self._backend = backend
         self._database = database
-        self._applied: set[str] = set()  # the ids of the deletions that the store has completed
         self._applying = asyncio.Lock()
 
     async def current(self, *, stale: bool = False) -> list[DocRow]:
@@ -60,25 +59,22 @@ class Deletions:
         """Apply the deletions of these docs to the store, unless that has been done."""
         database = self._database
         async with self._applying:
+            done = await database.read(store.completed_deletions()) if docs else ()
             for doc in docs:
-                if doc.id in self._applied or (order := _order_in(doc)) is None:
+                if doc.id in done or (order := _order_in(doc)) is None:
+                    continue
+                if order.expires <= self._backend.now_ms():  # it has no rows left to delete
                     continue
                 deletion = store.Deletion(doc.id, doc.created, order.expires, order.selection)
-                if not await database.write(store.register(deletion)):
-                    cursor = await database.write(store.continue_deletion(deletion, None))
-                    while cursor is not None:
-                        cursor = await database.write(store.continue_deletion(deletion, cursor))
-                    await database.compact()
-                self._applied.add(doc.id)
-
-    def forget_applied(self) -> None:
-        """Check all deletions again at the next :meth:`apply`, because the store may have lost its tables."""
-        self._applied = set()
+                await database.write(store.register(deletion))
+                cursor = await database.write(store.continue_deletion(deletion, None))
+                while cursor is not None:
+                    cursor = await database.write(store.continue_deletion(deletion, cursor))
+                await database.compact()
 
     async def remove_expired(self, now_ms: int) -> None:
         """Delete some docs whose deletions have expired. Every node tries this, and the first one succeeds."""
         docs = await self.current(stale=True)
-        self._applied &= {doc.id for doc in docs}
         expired = [
             op.DocTarget(NAMESPACE, doc.id, doc.version)
             for doc in docs

@@ -99,11 +99,7 @@ class History:
         deletions = await self._deletions.current()
         await self.write()
         await self._deletions.apply(deletions)
-        try:
-            return await self._database.read(program)
-        except BackendError:
-            self._deletions.forget_applied()
-            raise
+        return await self._database.read(program)
 
     async def delete(self, id_: str, selection: Selection, tenant: str) -> int:
         """Delete records on all nodes, under a new unique id. Return how many this node had."""
@@ -120,10 +116,12 @@ class History:
 
     # --- background work ----------------------------------------------------------------------
 
-    def start(self, peers: Peers | None = None) -> None:
+    async def start(self, peers: Peers | None = None) -> None:
         """Start the background work. The backend must have started."""
         if peers is not None:
             peers.serve_peers(_CALL, self.serve_peer)
+            with suppress(BackendError):  # open the files before clients can use up the descriptors
+                await self._database.read(store.coverage())
         jobs: dict[str, tuple[Callable[[], Awaitable[None]], Callable[[], Awaitable[object]]]] = {
             "write": (self.write, self._wait_for_batch),
             "repair": (partial(self.repair, peers), partial(asyncio.sleep, REPAIR_INTERVAL_S)),
@@ -181,7 +179,6 @@ class History:
                     )
                 except (BackendError, asyncio.CancelledError):
                     self._recorder.put_back(entries)
-                    self._deletions.forget_applied()
                     raise
                 is_behind = entries[-1].log_index < now.index
             await self._evict()

@@ -71,11 +71,9 @@ def _has_text(text: str) -> Condition:
     columns |= {"error": text, "key": text}
     tests = " OR ".join(f"{column} LIKE ? ESCAPE '!'" for column in columns)
     escapes = str.maketrans({character: f"!{character}" for character in "!%_"})
+    # An id must match as a whole, because a part of a random one would match by chance.
     patterns = [f"%{item.translate(escapes)}%" for item in columns.values()]
-    return f"({tests} OR id || '' = ?)", [
-        *patterns,
-        text,
-    ]  # a part of a random id would match by chance
+    return f"({tests} OR id || '' = ?)", [*patterns, text]
 
 
 def _select(columns: str, conditions: Sequence[Condition], rest: str) -> Condition:

@@ -151,12 +151,16 @@ def batch_for_peer(wanted: Span) -> Program[Batch | None]:
 # --- deletions ------------------------------------------------------------------------------------
 
 
-def register(deletion: Deletion) -> Program[bool]:
-    """Apply a deletion to all rows that are added from now on. Return whether the older rows are done too."""
+def register(deletion: Deletion) -> Program[None]:
+    """Apply a deletion to all rows that are added from now on."""
     row = (*deletion[:3], json.encode(deletion.selection).decode(), 0, 0)
     yield from _insert("raftq.history_deletions", [row], "ON CONFLICT (id) DO NOTHING")
-    ((is_done,),) = yield "SELECT is_done FROM raftq.history_deletions WHERE id = ?", [deletion.id]
-    return bool(is_done)
+
+
+def completed_deletions() -> Program[set[str]]:
+    """Return the ids of the deletions that have been applied to all rows."""
+    rows = yield "SELECT id FROM raftq.history_deletions WHERE is_done = 1", ()
+    return {id_ for (id_,) in rows}
 
 
 def continue_deletion(deletion: Deletion, before: Cursor | None) -> Program[Cursor | None]:

@@ -213,7 +213,7 @@ def test_raftqd_rejects_journal_corrupt_in_middle(tmp_path):
     (journal,) = [
         path
         for path in (tmp_path / "data").rglob("*")
-        if path.is_file() and path.stat().st_size > 100_000
+        if path.is_file() and path.stat().st_size > 100_000 and path.parent.name != "history"
     ]
     data = bytearray(journal.read_bytes())
     end = len(data.rstrip(b"\0"))

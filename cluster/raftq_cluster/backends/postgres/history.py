@@ -54,6 +54,8 @@ class PostgresHistory:
 
 
 def _locked(program: _Program[T]) -> _Program[T]:
+    # A standby that is down must not hold up the history. After a failover, the lost rows are a gap.
+    yield "SET LOCAL synchronous_commit = local", ()
     yield "SELECT FROM raftq.history_coverage FOR UPDATE", ()
     return (yield from program)
 

@@ -1,0 +1,32 @@
+"""Add the running job to every record of Python's ``logging``.
+
+The attributes have a prefix, because ``logging`` raises if the ``extra`` of a call names an attribute that the record has
+already, and programs commonly pass ``job_id`` there.
+"""
+
+import logging
+from functools import cache
+from typing import Any, Final
+
+from raftq.worker.contexts import running_task
+
+_NO_JOB: Final = {"raftq_job_id": "-", "raftq_function": "-", "raftq_attempt": 0}
+
+
+@cache  # so it runs once in a process
+def add_job_to_log_records() -> None:
+    """Give all records from now on the attributes of ``_NO_JOB``, with the values of the job that logs them."""
+    create = logging.getLogRecordFactory()
+
+    def create_with_job(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = create(*args, **kwargs)
+        fields = vars(record)
+        fields.update(_NO_JOB)
+        if (task := running_task.get()) is not None:
+            function = task.queue.rpartition("/")[2]
+            fields.update(
+                raftq_job_id=task.id, raftq_function=function, raftq_attempt=task.attempt + 1
+            )
+        return record
+
+    logging.setLogRecordFactory(create_with_job)

@@ -1,0 +1,75 @@
+"""``raftq history``, over the in-memory node."""
+
+import json
+from collections.abc import Callable
+
+import pytest
+from tests.support.client.raftq_command import Opened, Ran, invoke
+
+from raftq.testing import ManualClock, MemoryQueue
+
+Raftq = Callable[[str], Ran]
+
+
+@pytest.fixture
+def raftq(queue: MemoryQueue[ManualClock]) -> Raftq:
+    """Return the command, after a job for Ada has finished, and three days later one for Bob has failed."""
+
+    def run(line: str) -> Ran:
+        return invoke(Opened(queue), *line.split())
+
+    assert run("queues set /shop/* --history 7d").code == 0
+    with queue.client() as client:
+        client.put("/shop/mail", {"to": "ada@example.org"}, id="a")
+        (task,) = client.claim("/shop/mail")
+        queue.clock.jump(250)
+        client.delete(task)
+        queue.clock.jump(3 * 86_400_000)
+        client.put("/shop/mail", {"to": "bob@example.org"}, id="b")
+        client.dead_letter(*client.claim("/shop/mail"), "OSError: \x1b[2J\nTraceback")
+    return run
+
+
+@pytest.mark.parametrize(
+    ("options", "ids"),
+    [
+        ("", "b a"),
+        ("--since 2d", "b"),
+        ("--until 2d", "a"),
+        ("--since 2001-01-01 --text ada@example.org", "a"),
+        ("/shop/* --state failed", "b"),
+        ("/other", ""),
+    ],
+)
+def test_history_lists_matching_records(raftq: Raftq, options: str, ids: str) -> None:
+    assert raftq(f"history {options} -o id").out.split() == ids.split()
+
+
+def test_history_shows_table_details_and_next_cursor(raftq: Raftq) -> None:
+    first = raftq("history --limit 1 -o table")
+    assert "OSError: \\u001b[2J" in first.out
+    rest = raftq(f"history --cursor {first.err.split()[-1]} -o json")
+    assert [record["value"] for record in json.loads(rest.out)] == [{"to": "ada@example.org"}]
+    assert "  250ms  finished  " in raftq("history --id a -o table").out
+
+
+def test_history_runs_record_again_and_deletes_records(raftq: Raftq) -> None:
+    new_id = raftq("history --id a --run-again").out.strip()
+    assert "ada@example.org" in raftq(f"get {new_id}").out
+    assert raftq("history --text ada@ --delete --dry-run -o id").out == "a\n"
+    assert "deleted 1 record" in raftq("history --text ada@ --delete").err
+    assert "no record of a" in raftq("history --id a").err
+
+
+@pytest.mark.parametrize(
+    "options", ["--delete", "--delete --text a --since 1d", "--run-again", "--since yesterday"]
+)
+def test_history_rejects_unusable_options(raftq: Raftq, options: str) -> None:
+    assert raftq(f"history {options}").code == 2
+    assert raftq("history -o id").out == "b\na\n"
+
+
+def test_queues_set_turns_history_off_or_inherits_it(raftq: Raftq) -> None:
+    assert "off" in raftq("queues set /shop/mail --history off -o table").out
+    raftq("queues set /shop/mail --history inherit")
+    assert raftq("queues settings -o id").out == "/shop/*\n"
