@@ -414,6 +414,7 @@ class State:
 
     def evict(self, task: Task) -> None:
         """Remove a task that lives on in another shard. It has not ended, so there is no event."""
+        self.history.claimed_at.pop(task.id, None)
         self.take_out(task)
         self._remove_task(task, has_failed=False)
 

@@ -1,11 +1,28 @@
 """The job history of several shards."""
 
 import pytest
-from tests.support.in_process.shard_pair import client_of, joined_shards
+from tests.support.in_process.shard_pair import client_of, joined_shards, moved
 
 from raftq_cluster.history import search
 
 pytestmark = pytest.mark.asyncio
+
+
+async def test_search_history_finds_records_after_their_prefix_has_moved() -> None:
+    async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
+        await client.configure("/news", history="1d")
+        await client.put("/news", "before")
+        await client.delete(*await client.claim("/news"))
+        await client.put("/news", "during")
+        (running,) = await client.claim("/news", lease="1h")
+        await moved(shards, "news", "mail")
+        await client.delete(running)
+        records = (await client.search_history("/news")).records
+        assert {(it.value, it.state) for it in records} == {
+            ("before", "finished"),
+            ("during", "finished"),
+        }
+        assert len(records) == 2
 
 
 async def test_search_history_merges_records_wherever_they_were_written(
