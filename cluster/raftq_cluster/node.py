@@ -308,7 +308,7 @@ class Node:
             *settings.http,
             metrics=metrics,
             tls=current_tls,
-            dialects=dialects.ALL,
+            dialects=dialects.configured(sqs_origin=settings.sqs_origin),
         )
         servers: dict[str, Server] = {"text": text, "http": http}
         stack.push_async_callback(self._stop_servers, servers.values())

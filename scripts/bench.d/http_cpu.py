@@ -1,9 +1,9 @@
-"""Measure a node's CPU time per insert, over HTTP and the text protocol, and compare with a bare aiohttp handler.
+"""Measure a node's CPU time per insert, over HTTP, SQS and the text protocol, and compare with a bare aiohttp handler.
 
 usage: http_cpu.py [--connections N] [--seconds S] [--rounds N]
 
 The bare handler reads the body and returns a constant, so it shows what aiohttp itself costs. The text protocol shows
-what an insert costs without HTTP. Each connection has one request in flight, and the three servers alternate, because
+what an insert costs without HTTP. Each connection has one request in flight, and the cases alternate, because
 the speed of a machine changes.
 """
 
@@ -16,6 +16,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
 from statistics import median
 from typing import cast
@@ -33,6 +34,26 @@ QUEUE = "/bench/insert"
 TICKS_A_SECOND = os.sysconf("SC_CLK_TCK")
 HTTP = request("/v1/modify", {"inserts": [{"queue": QUEUE, "value": VALUE}]})
 TEXT = f"1 enq {QUEUE} {len(VALUE)} {VALUE}\n".encode()
+INVOCATION = b"INVOCATION"
+INVOCATIONS = count()
+
+
+def sqs_request(action: str, document: object) -> bytes:
+    """Return a request with the headers of an SDK. Each use must replace ``INVOCATION``."""
+    headers = (
+        f"X-Amz-Target: AmazonSQS.{action}\r\namz-sdk-invocation-id: {INVOCATION.decode()}\r\n"
+        "amz-sdk-request: attempt=1; max=3\r\nX-Amz-Date: 20260101T000000Z\r\n"
+        "Authorization: AWS4-HMAC-SHA256 Credential=key/20260101/us-east-1/sqs/aws4_request,"
+        f" SignedHeaders=content-type;host;x-amz-date;x-amz-target, Signature={'0' * 64}\r\n"
+        "Content-Type: application/x-amz-json-1.0"
+    )
+    return request("/", document).replace(b"Content-Type: application/json", headers.encode())
+
+
+SQS_CREATE = sqs_request("CreateQueue", {"QueueName": "bench"})
+SQS = sqs_request(
+    "SendMessage", {"QueueUrl": "http://bench/0/bench", "MessageBody": json.dumps(VALUE)}
+)
 
 
 class Connection(asyncio.Protocol):
@@ -48,7 +69,10 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.write(self._message)
+        self._send()
+
+    def _send(self) -> None:
+        self._transport.write(self._message.replace(INVOCATION, b"%036d" % next(INVOCATIONS)))
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
@@ -60,7 +84,7 @@ class Connection(asyncio.Protocol):
         self._buffer = b""
         self.answers += 1
         if self._loop.time() < self._end_s:
-            self._transport.write(self._message)
+            self._send()
         else:
             self.done.set_result(None)
             self._transport.close()
@@ -127,7 +151,7 @@ def bare_server() -> Iterator[tuple[str, int]]:
 
 def measure(connections: int, seconds: float, rounds: int) -> dict[str, list[float]]:
     """Return the CPU time of each server for a request, in microseconds, one for each round."""
-    took_us: dict[str, list[float]] = {"bare": [], "http": [], "text": []}
+    took_us: dict[str, list[float]] = {"bare": [], "http": [], "sqs": [], "text": []}
     with (
         tempfile.TemporaryDirectory(prefix="raftq-http-cpu-") as folder,
         LocalCluster(Path(folder) / "data", 1) as cluster,
@@ -137,8 +161,10 @@ def measure(connections: int, seconds: float, rounds: int) -> dict[str, list[flo
         servers = {
             "bare": (bare_address, HTTP, bare_pid),
             "http": (node.facts["http"], HTTP, node.pid),
+            "sqs": (node.facts["http"], SQS, node.pid),
             "text": (node.facts["text"], TEXT, node.pid),
         }
+        uvloop.run(drive(node.facts["http"], SQS_CREATE, 1, 0))
         for number in range(rounds + 1):
             for name, (address, message, pid) in servers.items():
                 before_s = cpu_s(pid)
@@ -159,18 +185,20 @@ def main() -> None:
         uvloop.run(serve_bare())
         return
     took_us = measure(given.connections, given.seconds, given.rounds)
-    ratios = [http / bare for http, bare in zip(took_us["http"], took_us["bare"], strict=True)]
     names = {
         "http": "an insert over HTTP",
+        "sqs": "a send over SQS",
         "text": "an insert over the text protocol",
-        "bare": "a request to a bare aiohttp handler",
+        "bare": "a bare aiohttp handler",
     }
     figures = [
         {"name": f"CPU time of {what}", "value": median(took_us[name]), "unit": "µs", "better": "lower"}
         for name, what in names.items()
     ]  # fmt: skip
-    what = "CPU time of an insert over HTTP, against a bare aiohttp handler"
-    figures.append({"name": what, "value": median(ratios), "unit": "times", "better": "lower"})
+    for name, base in (("http", "bare"), ("sqs", "http")):
+        ratio = median(one / other for one, other in zip(took_us[name], took_us[base], strict=True))
+        what = f"CPU time of {names[name]}, against {names[base]}"
+        figures.append({"name": what, "value": ratio, "unit": "times", "better": "lower"})
     print(json.dumps(figures, ensure_ascii=False))
 
 

@@ -45,6 +45,7 @@ async def restore_under_clients(
     live = Load(
         f"/{backup.stem}/", lambda: list(cluster.nodes), address, backup.stem, on_violation=report
     )
+    live.expect_data_loss()
     await live.begin()
     await live.more(CALLS)
     await raftq("export", str(backup))

@@ -24,6 +24,7 @@ from tests.clients.client import Client
 from tests.clients.kinds import LIMITED, NUMBERED, QUEUES
 from tests.clients.pool import DIALECTS, client_pool
 from tests.clients.speaking import Address
+from tests.clients.sqs import SqsClient
 from tests.clients.text import Numbered, V1Text
 
 LEASE_MS: Final = 2_000  # TaskQ's, which names none
@@ -67,6 +68,10 @@ class Load:
     def add_client(self, client: Client) -> None:
         """Add a client to the usual ones. Call this before ``begin``."""
         self._clients.append(client)
+
+    def expect_data_loss(self) -> None:
+        """Leave out the clients that check their own queues at once. Call this before :meth:`begin`."""
+        self._clients = [client for client in self._clients if not isinstance(client, SqsClient)]
 
     def count(self, dialect: str, verb: str, outcome: str) -> None:
         """See ``Surroundings``."""

@@ -35,7 +35,7 @@ _INDEX: Final = "X-Raftq-Index"
 _CONNECT_S: Final = 1.0
 
 
-class _Web:
+class Web:
     """Requests with JSON, sorted by what is known of them when they fail."""
 
     def __init__(self, address: Address) -> None:
@@ -43,7 +43,13 @@ class _Web:
         self._session: aiohttp.ClientSession | None = None
 
     async def ask(
-        self, node: str, method: str, path: str, document: Any, wait_s: float
+        self,
+        node: str,
+        method: str,
+        path: str,
+        document: Any,
+        wait_s: float,
+        headers: Mapping[str, str] | None = None,
     ) -> tuple[int, int, Any] | Told:
         """Status, index and document of an answer, or what is known without one."""
         if self._session is None:
@@ -52,7 +58,11 @@ class _Web:
         patience = aiohttp.ClientTimeout(total=PATIENT_S + wait_s, sock_connect=_CONNECT_S)
         try:
             async with self._session.request(
-                method, f"http://{host}:{port}{path}", json=document, timeout=patience
+                method,
+                f"http://{host}:{port}{path}",
+                json=document,
+                headers=headers,
+                timeout=patience,
             ) as answer:
                 body = await answer.read()
                 index = int(answer.headers.get(_INDEX, 0))
@@ -73,7 +83,7 @@ class _Web:
             await self._session.close()
 
 
-class V1Http(_Web):
+class V1Http(Web):
     """raftq's own dialect."""
 
     dialect = "v1 http"
@@ -96,7 +106,7 @@ class V1Http(_Web):
         return Told(DONE, index, outcome_of(verb, answer), response=answer)
 
 
-class EntroQ(_Web):
+class EntroQ(Web):
     """EntroQ's dialect. It has no keys: what is not answered is not known."""
 
     dialect = "entroq"

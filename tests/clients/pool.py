@@ -18,6 +18,7 @@ from tests.clients.kinds import (
 )
 from tests.clients.small import RegisterClient, Shared, SmallQueueClient
 from tests.clients.speaking import Address
+from tests.clients.sqs import Sqs, SqsClient
 from tests.clients.text import TaskQ, V1Text
 
 _DOCUMENTS: Final[tuple[tuple[type[Any], tuple[type[Any], ...]], ...]] = (
@@ -60,3 +61,7 @@ def _makers(address: Address, generator: RequestGenerator) -> Iterator[Callable[
             )
     for kind, dialect in _GENERATED:
         yield lambda *known, kind=kind, dialect=dialect: kind(*known, dialect(address), generator)
+    for is_fifo in (False, True):
+        yield lambda run, name, chance, is_fifo=is_fifo: SqsClient(
+            run, name, chance, Sqs(address), is_fifo=is_fifo
+        )

@@ -16,10 +16,17 @@ OVER_EACH_STORE = {
     "http/test_http_docs.py",
     "http/test_http_failure.py",
 }
-OVER_TWO_STORES = {"http", "text"}
+OVER_TWO_STORES = {"http", "sqs", "text"}
 # These run once more with all queues in another shard than the node that is asked. The suites of the client and the
 # worker have a deployment for that. Those that start processes, and the fuzzer, do it only in a long run.
-ALSO_ELSEWHERE = {"entroq", "http", "taskq_http", "text", "test_verb_enforces_its_permission_rule"}
+ALSO_ELSEWHERE = {
+    "entroq",
+    "http",
+    "sqs/test_sqs_boto3.py",
+    "taskq_http",
+    "text",
+    "test_verb_enforces_its_permission_rule",
+}
 # These look at what each shard has for itself, by design: see "What is different" in docs/shards.md.
 _FILES = "export and import are those of the shard that is asked"
 _METRICS = "metrics are those of the shard that is asked"
@@ -49,6 +56,7 @@ OVER_MEMORY = {
     "http/test_http_fuzz.py",
     "http/test_http_openapi.py",
     "http/test_http_errors.py",
+    "sqs/test_sqs_wire.py",
 }
 # These say which log index an answer has, what only nodes with a log tell, what is so at once where nothing is awaited, or
 # what no store is asked for.
@@ -84,7 +92,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
             stores = [*bounded(QUICK, STORES)]
         elif folder in OVER_TWO_STORES:
             stores = [*QUICK]
-    if {folder, name} & ALSO_ELSEWHERE:
+    if {folder, file, name} & ALSO_ELSEWHERE:
         stores += bounded([], [ELSEWHERE]) if file == "http/test_http_fuzz.py" else [ELSEWHERE]
         metafunc.parametrize("store", stores, indirect=True)
 

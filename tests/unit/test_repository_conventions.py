@@ -34,6 +34,7 @@ DOORS: Final = {
         "cluster/raftq_cluster/servers/http",
         "cluster/raftq_cluster/dialects",
         "cluster/raftq_cluster/dialects/entroq",
+        "cluster/raftq_cluster/dialects/sqs",
     ),
 }
 PACKAGES_WITH_A_DESIGN: Final = (

@@ -323,6 +323,14 @@ class Settings(Struct, frozen=True, kw_only=True):
             description="last character of the reply to ack; auto: a space for TaskQ's Go client, a line end for others"
         ),
     ] = "auto"
+    sqs_origin: Annotated[
+        str,
+        Meta(
+            pattern=r"^(https?://[A-Za-z0-9.:_\[\]-]+/?)?$",
+            description="start of the queue URLs that the SQS API returns; default: from the request's Host header",
+            extra={"metavar": "URL"},
+        ),
+    ] = ""
 
     @property
     def has_reloadable_files(self) -> bool:

@@ -2,11 +2,13 @@
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from raftq_cluster.dialects import taskq
 from raftq_cluster.dialects.entroq import routes as entroq
 from raftq_cluster.dialects.entroq.retries import RetryingCaller
+from raftq_cluster.dialects.sqs import routes as sqs
 from raftq_cluster.observability.metrics import Metrics
 from raftq_cluster.servers.admission import AdmissionControl
 from raftq_cluster.servers.connection_limits import ConnectionLimits
@@ -27,6 +29,14 @@ def _entroq_over_grpc(
     return connect
 
 
-ALL: Final = Dialects(
-    (Dialect("taskq", taskq.routes), Dialect("entroq", entroq.routes)), _entroq_over_grpc
-)
+def configured(*, sqs_origin: str = "") -> Dialects:
+    """Return all dialects. ``sqs_origin`` is the setting of that name."""
+    over_http = (
+        Dialect("taskq", taskq.routes),
+        Dialect("entroq", entroq.routes),
+        Dialect("sqs", partial(sqs.routes, origin=sqs_origin.rstrip("/"))),
+    )
+    return Dialects(over_http, _entroq_over_grpc)
+
+
+ALL: Final = configured()

@@ -108,6 +108,17 @@ class ServiceApi(Protocol):
         """Like :meth:`claim`, but return the log index and the outcome."""
         ...
 
+    async def allows(self, permissions: int, queue: str, /) -> bool:
+        """Return whether the client has at least one of the permissions in a bit mask on a queue."""
+        ...
+
+    def with_permissions(self, permissions: int, /, *queues: str) -> "ServiceApi":
+        """Return a service for the same tenant that has exactly these permissions, whatever its token has.
+
+        It is for what a dialect does on a client's behalf, after it has checked the client with :meth:`allows`.
+        """
+        ...
+
     async def can_commit(self) -> bool:
         """Return whether the cluster can commit a write now."""
         ...

@@ -168,6 +168,14 @@ class Service:
         """Submit operations in order, and return a future of the log index and their outcomes."""
         return submitted(self.submit, operations)
 
+    async def allows(self, _permissions: int, _queue: str, /) -> bool:
+        """Return True, because this service has all permissions."""
+        return True
+
+    def with_permissions(self, _permissions: int, /, *_queues: str) -> "Service":
+        """Return this service, because a node without tokens has nothing to restrict."""
+        return self
+
     # --- waiting claims -----------------------------------------------------------------------
 
     def claim(

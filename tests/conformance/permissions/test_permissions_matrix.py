@@ -8,6 +8,7 @@ import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
+from itertools import product
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote, urlencode
@@ -20,16 +21,17 @@ from tests.support.auth.permissions_matrix import ALL, Requirement, Rule
 from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process import http_node, text_node
 from tests.support.in_process.node import ELSEWHERE
-from tests.support.protocols import grpc_peer
+from tests.support.protocols import grpc_peer, sqs_peer
 
 from raftq.wire.formats import decode, encode
 from raftq_cluster import dialects
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal, parse_grants
-from raftq_cluster.core.permissions import Grants, covers
+from raftq_cluster.core.permissions import NAMES, Grants, covers
 from raftq_cluster.dialects import taskq
 from raftq_cluster.dialects.entroq.handlers import METHODS
 from raftq_cluster.dialects.entroq.routes import ROUTES as ENTROQ_ROUTES
+from raftq_cluster.dialects.sqs.actions import ACTIONS as SQS_ACTIONS
 from raftq_cluster.servers.http.routes import OPERATOR_ROUTES, VERB_ROUTES
 from raftq_cluster.servers.text.batch import HANDLERS
 from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE
@@ -140,6 +142,7 @@ PROTOCOLS: Final[dict[str, tuple[Any, Any, dict[str, tuple[Rule, ...]], Iterable
         permissions_matrix.TASKQ,
         [each[2].__name__ for each in taskq.ROUTES],
     ),
+    "sqs": (None, None, permissions_matrix.SQS, SQS_ACTIONS),  # it has a test of its own
     "lines": (
         over_text,
         lambda _name, line: line,
@@ -158,6 +161,7 @@ RULES: Final = [
     for protocol, (_, _, rules, _) in PROTOCOLS.items()
     for verb, known in rules.items()
     for number, rule in enumerate(known)
+    if protocol != "sqs"
 ]
 
 
@@ -257,6 +261,42 @@ async def test_verb_enforces_its_permission_rule(
                 assert answer == before, f"{permissions} see that there is something"
 
 
+@pytest.mark.parametrize("action", permissions_matrix.SQS)
+async def test_sqs_action_enforces_its_permission_rule(tmp_path: Path, action: str) -> None:
+    """As above, but all SQS queues are in ``/sqs/``. The last token has all permissions, on other queues."""
+    tokens = Tokens(tmp_path, other=["all:*"])
+    cases = product(permissions_matrix.SQS[action], [*PERMISSIONS, (frozenset(), False)])
+    async with http_node.serving(tokens=tokens.store) as node, node.peer() as peer:
+
+        async def ask(token: str, name: str, **request: Any) -> http_node.Answer:
+            return await sqs_peer.ask(peer, name, request, sqs_peer.credential(secret_of(token)))
+
+        assert (await ask("nobody", action)).status == 401
+        for number, (rule, (permissions, everywhere)) in enumerate(cases):
+            names = {"Q": f"p{number}-q", "R": f"p{number}-r"}
+            granted = f"{','.join(permissions)}:{'*' if everywhere else f'/sqs/p{number}-*'}"
+            tokens.write(other=["all:*"], caller=[granted if permissions else "all:/sqs/other"])
+            for name in names.values():
+                await ask("other", "CreateQueue", QueueName=name)
+            await ask("other", "SendMessage", QueueUrl=names["Q"], MessageBody="x")
+            received = (await ask("other", "ReceiveMessage", QueueUrl=names["Q"])).document()
+            names["H"] = received["Messages"][0]["ReceiptHandle"]
+            request = re.sub(
+                r"\b[QRH]\b", lambda it, known=names: known[it[0]], json.dumps(rule.request)
+            )
+            answer = await ask("caller", action, **json.loads(request))
+            requirement = lacking(rule, permissions, everywhere=everywhere)
+            if requirement is None:
+                assert answer.status == (200 if rule.requirements else 404), (permissions, answer)
+                assert b"SenderFault" not in answer.body
+                assert action != "ListQueues" or names["Q"] in answer.body.decode()
+            elif requirement.is_told:
+                expected = f"the permission ({requirement.permission}) on queue /sqs/{names[requirement.on]}"
+                assert re.search(expected, answer.body.decode()), (permissions, answer)
+            else:
+                assert answer.document() == {}
+
+
 # What a policy agent does not decide, because it names no queue, or needs admin.
 FILE_ALONE: Final = {"configure", "events", "history", "failures", "failure", "series", "durations"}
 FILE_ALONE.update(("search_history", "history_stats", "delete_history"))
@@ -306,3 +346,12 @@ async def test_policy_agent_matches_token_permissions(verb: str) -> None:
                         service = PolicyService(node.service, nobody, agent, digest="", waits=waits)
                     answers.append(await told(service, placed(rule.request, f"/{place}")))
                 assert answers[0] == answers[1], (rule, lacks)
+
+
+async def test_policy_agent_decides_permission_check_of_dialect() -> None:
+    async with http_node.serving() as node:
+        agent, waits = Agent(parse_grants(["insert,admin:/sqs/a"])), AuthorizedWaits(node.service)
+        service = PolicyService(node.service, Principal("a", ()), agent, digest="", waits=waits)
+        allowed = [name for bit, name in NAMES.items() if await service.allows(bit, "/sqs/a")]
+        assert allowed == ["insert"]
+        assert not await service.allows(sum(NAMES), "/sqs/b")

@@ -226,6 +226,10 @@ def seeds() -> Iterator[bytes]:
         (b"PUT /v1/settings HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\nContent-Length: 14\r\n\r\n"
         b'{"pattern":""}'),
         b"POST /apps/taskq/q/tasks HTTP/1.1\r\nHost: n\r\nContent-Length: 3\r\n\r\nabc",
+        (b"POST /raftq/q HTTP/1.1\r\nHost: n\r\nContent-Type: application/x-www-form-urlencoded\r\n"
+        b"Content-Length: 32\r\n\r\nAction=SendMessage&MessageBody=x"),
+        (b"POST / HTTP/1.1\r\nHost: n\r\nX-Amz-Target: AmazonSQS.ReceiveMessage\r\nContent-Length: 23\r\n"
+        b'Authorization: AWS4 Credential=k/20260101/r/sqs\r\n\r\n{"QueueUrl":"/raftq/q"}'),
         b"GET /api/v0/tasks?queue=q&query.ids=a HTTP/1.1\r\nHost: n\r\n\r\n",
         b"GET /api/v0/docs?query.namespace=n&query.a.b.c=1 HTTP/1.1\r\nHost: n\r\n\r\n",
         (b"POST /api.EntroQ/StreamTasks HTTP/1.1\r\nHost: n\r\nContent-Type: application/connect+json\r\n"

@@ -169,6 +169,58 @@ TASKQ: Final[dict[str, tuple[Rule, ...]]] = {
     "acknowledge": (requires(("DELETE", "/apps/taskq/{}/tasks/1", "Q"), "delete"),),
 }
 
+SQS_QUEUE: Final = {"QueueUrl": "/0/Q"}
+SQS_SOURCE: Final = {"SourceArn": "arn:aws:sqs::0:Q"}
+SQS_REDRIVE: Final = {
+    "Attributes": {"RedrivePolicy": '{"deadLetterTargetArn": "arn:aws:sqs::0:R"}'}
+}
+_ANY: Final = "|".join(sorted(ALL))
+_TO_REDRIVE: Final = (
+    Requirement("admin"), Requirement("delete"), Requirement("insert", "R"), Requirement("change", "R"),
+)  # fmt: skip
+
+
+def _single_and_batch(
+    action: str, entry: dict[str, Any], permission: str
+) -> dict[str, tuple[Rule, ...]]:
+    return {
+        action: (requires(SQS_QUEUE | entry, permission),),
+        f"{action}Batch": (requires({**SQS_QUEUE, "Entries": [{"Id": "a", **entry}]}, permission),),
+    }
+
+
+# dialects/sqs/actions.py. Here ``Q`` and ``R`` are names of SQS queues, and ``H`` is a receipt handle.
+SQS: Final[dict[str, tuple[Rule, ...]]] = {
+    **_single_and_batch("SendMessage", {"MessageBody": "x"}, "insert"),
+    **_single_and_batch("DeleteMessage", {"ReceiptHandle": "H"}, "delete"),
+    **_single_and_batch(
+        "ChangeMessageVisibility", {"ReceiptHandle": "H", "VisibilityTimeout": 0}, "claim"
+    ),
+    "ReceiveMessage": (requires(SQS_QUEUE, "claim"),),
+    "CreateQueue": (requires({"QueueName": "Q-new"}, "admin"),),
+    "DeleteQueue": (Rule(SQS_QUEUE, (Requirement("admin"), Requirement("delete"))),),
+    "PurgeQueue": (requires(SQS_QUEUE, "delete"),),
+    "GetQueueUrl": (requires({"QueueName": "Q"}, _ANY),),
+    "ListQueues": (sees({"QueueNamePrefix": "Q"}, _ANY),),
+    "ListDeadLetterSourceQueues": (requires(SQS_QUEUE, "read"),),
+    "GetQueueAttributes": (requires({**SQS_QUEUE, "AttributeNames": ["All"]}, "read"),),
+    "SetQueueAttributes": (
+        requires({**SQS_QUEUE, "Attributes": {"DelaySeconds": "1"}}, "admin"),
+        Rule({**SQS_QUEUE, **SQS_REDRIVE}, _TO_REDRIVE),
+    ),
+    "ListQueueTags": (requires(SQS_QUEUE, "read"),),
+    "TagQueue": (requires({**SQS_QUEUE, "Tags": {"a": "b"}}, "admin"),),
+    "UntagQueue": (requires({**SQS_QUEUE, "TagKeys": ["a"]}, "admin"),),
+    "StartMessageMoveTask": (
+        Rule(
+            SQS_SOURCE | {"DestinationArn": "arn:aws:sqs::0:R"},
+            (Requirement("read"), Requirement("delete"), Requirement("insert", "R")),
+        ),
+    ),
+    "ListMessageMoveTasks": (requires(SQS_SOURCE, "read"),),
+    "CancelMessageMoveTask": (Rule({"TaskHandle": "x"}),),
+}
+
 # servers/text/batch.py
 LINES: Final[dict[str, tuple[Rule, ...]]] = {
     "enq": (

@@ -170,13 +170,17 @@ async def serving(
     timeouts: Timeouts | None = None,
     tokens: TokenStore | None = None,
     tls: ssl.SSLContext | None = None,
+    sqs_origin: str = "",
 ) -> AsyncIterator[Node]:
     """Start a node, and stop it on exit."""
     context = None if tls is None else lambda: tls
     clock = ManualClock()
     async with running(clock, limits=limits, tokens=tokens) as node:
         server = http_server(
-            node.authenticator, tls=context, timeouts=timeouts, dialects=dialects.ALL
+            node.authenticator,
+            tls=context,
+            timeouts=timeouts,
+            dialects=dialects.configured(sqs_origin=sqs_origin),
         )
         async with listening(server):
             yield Node(server, node.service, node.backend, clock)

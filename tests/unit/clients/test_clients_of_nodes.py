@@ -20,6 +20,7 @@ from tests.clients.speaking import (
     refusal,
     row_of,
 )
+from tests.clients.sqs import SqsClient
 
 from raftq_cluster.core.outcomes import Claimed, Modified, Renewed
 
@@ -202,7 +203,33 @@ def test_client_pool_uses_every_protocol() -> None:
     assert kinds >= {
         ("Producer", "v1 http"), ("Producer", "v1 text"), ("Producer", "entroq"),
         ("Worker", "v1 http"), ("Worker", "v1 text"), ("Worker", "entroq"),
-        ("TaskQProducer", "taskq"), ("TaskQWorker", "taskq"),
+        ("TaskQProducer", "taskq"), ("TaskQWorker", "taskq"), ("SqsClient", "sqs"),
         ("RegisterClient", "v1 http"), ("SmallQueueClient", "v1 text"),
     }  # fmt: skip
     assert len({c.name for c in clients}) == len(clients)
+
+
+class ForgetfulSqs:
+    """Acknowledges every send, and stores nothing."""
+
+    dialect = "sqs"
+
+    async def call(self, *_: Any) -> Told:
+        reply = {
+            "QueueUrl": "q",
+            "Successful": [],
+            "Attributes": {"ApproximateNumberOfMessages": "0"},
+        }
+        return Told(DONE, response=reply)
+
+    async def close(self) -> None:
+        """Nothing is open."""
+
+
+@pytest.mark.asyncio
+async def test_sqs_client_reports_lost_message() -> None:
+    run = Surroundings()
+    client = SqsClient(run, "c", Random(1), ForgetfulSqs(), is_fifo=False)
+    client.think_s = 0
+    await client.run()
+    assert "lost or duplicated" in run.broken[0]

@@ -211,6 +211,15 @@ class AuthorizedService:
         if (refused := self._waits.loss(self._digest, principal)) is not None:
             raise refusal_of(refused)
 
+    async def allows(self, wanted: int, queue: str, /) -> bool:
+        self.check_token()
+        return allows(self._grants, wanted, queue)
+
+    def with_permissions(self, granted: int, /, *queues: str) -> "AuthorizedService":
+        self.check_token()
+        grants = tuple([(queue, granted) for queue in queues])
+        return AuthorizedService(self._service, Principal(self.tenant, grants))
+
     # --- operations ---------------------------------------------------------------------------
 
     def checked(self, operation: Operation) -> Operation | Refused:

@@ -34,7 +34,7 @@ from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
-from raftq_cluster.core.permissions import CHANGE, CLAIM, READ, Grants, covers
+from raftq_cluster.core.permissions import ADMIN, CHANGE, CLAIM, NAMES, READ, Grants, covers
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.permissions import PERMISSION_TO_SETTLE, permissions_for_docs
 from raftq_cluster.service.refusals import Refusal
@@ -126,6 +126,17 @@ class PolicyService(AuthorizedService):
         answer = await reader.read(query, stale=stale)
         self._last_reader = reader
         return answer
+
+    async def allows(self, wanted: int, queue: str, /) -> bool:
+        if await super().allows(wanted, queue):
+            return True
+        for permission in NAMES:
+            # The agent never grants ``admin``.
+            if permission & wanted & ~ADMIN and await self._ask_agent(
+                "", [Requirement(permission, queue)]
+            ):
+                return True
+        return False
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:
         """Return the workers that are visible with the permissions of this token's latest :meth:`read`.

@@ -1,0 +1,379 @@
+"""The actions on queues: create, delete, purge and list them, change attributes and tags, and redrive dead letters."""
+
+import time
+from collections.abc import AsyncIterator, Callable
+from typing import Final
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from raftq.wire.documents import Order
+from raftq.wire.queue_settings import ConfigureRequest
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import Done, Modified, Transacted
+from raftq_cluster.core.permissions import ADMIN, ALL, CHANGE, DELETE, INSERT, READ
+from raftq_cluster.core.queries import Queues, Tasks
+from raftq_cluster.dialects.sqs import calls, catalog, definitions
+from raftq_cluster.dialects.sqs.calls import Call
+from raftq_cluster.dialects.sqs.definitions import (
+    PREFIX,
+    Definition,
+    Queue,
+    arn_of,
+    path_of_arn,
+    path_of_url,
+    url_of,
+)
+from raftq_cluster.dialects.sqs.documents import (
+    Create,
+    Listing,
+    Move,
+    QueueProperties,
+    QueueRequest,
+    Reply,
+)
+from raftq_cluster.dialects.sqs.errors import SqsError, in_range, invalid, missing, quoted
+from raftq_cluster.dialects.sqs.message_format import INVALID_CHARACTER
+from raftq_cluster.service.protocol.requests import configure_of
+from raftq_cluster.service.protocol.responses import checked
+
+MAX_TAGS: Final = 50
+MAX_TAG_KEY_CHARS: Final = 128
+MAX_TAG_VALUE_CHARS: Final = 256
+MAX_LISTED: Final = 1_000
+MAX_MOVES: Final = 10  # message move tasks that a queue remembers
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+async def _current(call: Call, url: str, permission: int) -> Queue:
+    """Check a permission, and return the queue with its current definition."""
+    path = path_of_url(url)
+    await call.require(permission, path)
+    return await catalog.get(call, path)
+
+
+async def _administered(call: Call, url: str) -> Queue:
+    """Return a queue whose definition the token may change."""
+    queue = await _current(call, url, ADMIN)
+    if not queue.path.startswith(PREFIX):
+        raise SqsError(
+            "UnsupportedOperation", "Only a queue from CreateQueue has attributes and tags."
+        )
+    return queue
+
+
+# --- create and delete ----------------------------------------------------------------------------
+
+
+async def create_queue(call: Call, request: Create) -> Reply:
+    """Create a queue, or return the URL of an existing one that has the given attributes."""
+    name = request.queue_name
+    is_fifo = request.attributes.get("FifoQueue", "").lower() == "true"
+    if not definitions.NAME.fullmatch(name) or name.endswith(".fifo") != is_fifo:
+        raise invalid(
+            "QueueName must have 1 to 80 letters, digits, hyphens and underscores,"
+            " and end in .fifo if and only if FifoQueue is true."
+        )
+    path = PREFIX + name
+    await call.require(ADMIN, path)
+    attributes = _without_empty(await _checked_attributes(call, path, request.attributes))
+    _check_tags(request.tags)
+    queue = await catalog.find(call, path)
+    if queue is None:
+        # The order comes first, so that a FIFO queue never exists without it.
+        await _configure(call, path, "strict" if is_fifo else "fifo")
+        await catalog.create(call, path, Definition(_now_ms(), _now_ms(), attributes, request.tags))
+        queue = await catalog.get(call, path)  # another client may have been first
+    for attribute, value in attributes.items():
+        if queue.attributes.get(attribute) != value:
+            raise SqsError(
+                "QueueNameExists", f"A queue with this name has another value for {attribute}."
+            )
+    return {"QueueUrl": url_of(path, call.origin)}
+
+
+async def delete_queue(call: Call, request: QueueRequest) -> Reply:
+    """Delete a queue's messages, definition and settings, in an order that lets a retry finish the work."""
+    queue = await _administered(call, request.queue_url)
+    await purge_queue(call, request)
+    await catalog.delete(call, queue.path)
+    await _configure(call, queue.path, UNSET)
+    return {}
+
+
+async def _configure(call: Call, path: str, order: Order | UnsetType) -> None:
+    """Set or remove a queue's order. An operator's other settings, such as a rate, stay."""
+    request = ConfigureRequest(pattern=path, only=["order"], order=order)
+    index, (outcome,) = await call.run([configure_of(call.service, request, "json")])
+    checked(outcome, index, Done)
+
+
+async def purge_queue(call: Call, request: QueueRequest) -> Reply:
+    """Delete all messages, including those in flight, before responding."""
+    queue = await _current(call, request.queue_url, DELETE)
+    async for page in calls.existing_tasks(call.service, queue.path):
+        holders = {op.Target(task.id, task.version): task.claimant for task in page}
+        for _ in range(catalog.MAX_CONFLICTS):
+            if not (holders := await _delete_tasks(call, queue.path, holders)):
+                break
+        else:
+            raise catalog.too_many_conflicts()
+    return {}
+
+
+async def _delete_tasks(
+    call: Call, path: str, holders: dict[op.Target, str]
+) -> dict[op.Target, str]:
+    """Delete tasks in the names of their holders. Return those that have changed since and are still in the queue."""
+    index, outcomes = await call.run(
+        [
+            op.Modify(op.MODIFY, "", b"", holder, (), (), [target], ())
+            for target, holder in holders.items()
+        ]
+    )
+    changed = []
+    for target, outcome in zip(holders, outcomes, strict=True):
+        if catalog.is_conflict(outcome):
+            changed.append(target.id)
+        else:
+            checked(outcome, index, Modified)
+    if not changed:
+        return {}
+    query = Tasks(path, "", tuple(changed), len(changed), omit_values=True)
+    rows = await calls.read(call.service.with_permissions(READ, path), query)
+    return {op.Target(row.id, row.version): row.claimant for row in rows}
+
+
+# --- find and list --------------------------------------------------------------------------------
+
+
+async def get_queue_url(call: Call, request: Create) -> Reply:
+    """Return a queue's URL. Any permission on it suffices, because a producer has only ``insert``."""
+    path = definitions.path_of_name(request.queue_name)
+    if not await call.service.allows(ALL, path):
+        await call.require(READ, path)
+    return {"QueueUrl": url_of((await catalog.get(call, path)).path, call.origin)}
+
+
+async def list_queues(call: Call, request: Listing) -> Reply:
+    """List the queues on which the token has any permission."""
+    queues = catalog.scan(call, request.queue_name_prefix, request.next_token)
+    urls, more = await _page(call, request, queues, ALL)
+    return {"QueueUrls": urls, **more} if urls else {}
+
+
+async def list_dead_letter_source_queues(call: Call, request: Listing) -> Reply:
+    """List the readable queues whose redrive policy names this queue."""
+    target = await _current(call, request.queue_url, READ)
+    queues = catalog.scan(call, "", request.next_token)
+    sources = (queue async for queue in queues if queue.dead_letter_path == target.path)
+    urls, more = await _page(call, request, sources, READ)
+    return {"queueUrls": urls, **more}
+
+
+async def _page(
+    call: Call, request: Listing, queues: AsyncIterator[Queue], permissions: int
+) -> tuple[list[str], Reply]:
+    """Return the URLs of one page, and the ``NextToken`` if there is another."""
+    limit = MAX_LISTED if request.max_results is None else request.max_results
+    in_range("MaxResults", limit, 1, MAX_LISTED)
+    in_range(
+        "The length of QueueNamePrefix and NextToken",
+        len(request.queue_name_prefix + request.next_token),
+        0,
+        160,
+    )
+    paths: list[str] = []
+    more = {}
+    async for queue in queues:
+        if await call.service.allows(permissions, queue.path):
+            if len(paths) == limit:
+                more = {"NextToken": paths[-1].removeprefix(PREFIX)}
+                break
+            paths.append(queue.path)
+    return [url_of(path, call.origin) for path in paths], more
+
+
+# --- attributes and tags --------------------------------------------------------------------------
+
+
+async def get_queue_attributes(call: Call, request: QueueProperties) -> Reply:
+    """Return the named attributes. The counts of messages are exact."""
+    queue = await _current(call, request.queue_url, READ)
+    stats = await calls.read(call.service, Queues((), (queue.path,), 1))
+    attributes = queue.attributes | {
+        "ApproximateNumberOfMessages": str(sum(row.ready for row in stats)),
+        "ApproximateNumberOfMessagesNotVisible": str(sum(row.claimed for row in stats)),
+        "ApproximateNumberOfMessagesDelayed": str(sum(row.delayed for row in stats)),
+        "CreatedTimestamp": str(queue.definition.created_ms // 1_000),
+        "LastModifiedTimestamp": str(queue.definition.modified_ms // 1_000),
+        "QueueArn": arn_of(queue.path, call.region),
+    }
+    names = set(request.attribute_names)
+    if unknown := names - {"All", *attributes, *definitions.SETTABLE}:
+        raise SqsError("InvalidAttributeName", f"Unknown Attribute {quoted(min(unknown))}.")
+    chosen = {name: value for name, value in attributes.items() if name in names or "All" in names}
+    return {"Attributes": chosen} if chosen else {}
+
+
+async def set_queue_attributes(call: Call, request: QueueProperties) -> Reply:
+    """Change attributes. An empty value removes a policy."""
+    queue = await _administered(call, request.queue_url)
+    if not request.attributes:
+        raise missing("Attributes")
+    given = await _checked_attributes(call, queue.path, request.attributes)
+
+    def change(old: Definition) -> Definition:
+        return replace(
+            old, attributes=_without_empty(old.attributes | given), modified_ms=_now_ms()
+        )
+
+    await catalog.update(call, queue.path, change)
+    return {}
+
+
+def _without_empty(attributes: dict[str, str]) -> dict[str, str]:
+    return {name: value for name, value in attributes.items() if value}
+
+
+async def _checked_attributes(call: Call, path: str, given: dict[str, str]) -> dict[str, str]:
+    is_fifo = path.endswith(".fifo")
+    attributes = definitions.checked_attributes(given, is_fifo=is_fifo)
+    if policy := definitions.redrive_policy(attributes):
+        target = path_of_arn(policy.dead_letter_target_arn)
+        # The node will move messages on this client's behalf. A body with a job's recorded steps needs ``change``.
+        for permission, queue in ((DELETE, path), (INSERT, target), (CHANGE, target)):
+            await call.require(permission, queue)
+        if (
+            target == path
+            or target.endswith(".fifo") != is_fifo
+            or not await catalog.find(call, target)
+        ):
+            raise invalid("The dead-letter queue must be another existing queue of the same type.")
+    return attributes
+
+
+async def list_queue_tags(call: Call, request: QueueRequest) -> Reply:
+    """Return a queue's tags."""
+    tags = (await _current(call, request.queue_url, READ)).definition.tags
+    return {"Tags": tags} if tags else {}
+
+
+async def tag_queue(call: Call, request: QueueProperties) -> Reply:
+    """Add or replace tags."""
+    return await _change_tags(call, request, lambda tags: tags | request.tags)
+
+
+async def untag_queue(call: Call, request: QueueProperties) -> Reply:
+    """Remove tags."""
+    removed = set(request.tag_keys)
+    return await _change_tags(
+        call,
+        request,
+        lambda tags: {key: value for key, value in tags.items() if key not in removed},
+    )
+
+
+async def _change_tags(
+    call: Call, request: QueueRequest, change: Callable[[dict[str, str]], dict[str, str]]
+) -> Reply:
+    queue = await _administered(call, request.queue_url)
+    await catalog.update(
+        call, queue.path, lambda old: replace(old, tags=_check_tags(change(old.tags)))
+    )
+    return {}
+
+
+def _check_tags(tags: dict[str, str]) -> dict[str, str]:
+    """Return the tags if they are valid."""
+    in_range("The number of tags", len(tags), 0, MAX_TAGS)
+    for key, value in tags.items():
+        in_range("The length of a tag's key", len(key), 1, MAX_TAG_KEY_CHARS)
+        in_range("The length of a tag's value", len(value), 0, MAX_TAG_VALUE_CHARS)
+        if INVALID_CHARACTER.search(key + value):
+            raise invalid("A tag has a character that XML does not allow.")
+    return tags
+
+
+# --- redrive --------------------------------------------------------------------------------------
+
+
+async def start_message_move_task(call: Call, request: Move) -> Reply:
+    """Move dead letters to their source queues, or to ``DestinationArn``, before responding."""
+    source = await _queue_of_arn(call, request.source_arn, READ, DELETE)
+    if request.max_number_of_messages_per_second is not None:
+        raise SqsError(
+            "UnsupportedOperation",
+            "MaxNumberOfMessagesPerSecond is not supported. Set a rate on the destination queue instead.",
+        )
+    record: Reply = {
+        "Status": "COMPLETED",
+        "SourceArn": request.source_arn,
+        "StartedTimestamp": _now_ms(),
+    }
+    destination = ""
+    if request.destination_arn:
+        destination = (await _queue_of_arn(call, request.destination_arn, INSERT)).path
+        if destination == source.path or destination.endswith(".fifo") != source.is_fifo:
+            raise invalid("The destination must be another queue of the same type.")
+        record["DestinationArn"] = request.destination_arn
+    moved, without_destination = await _move(call, source.path, destination)
+    record["ApproximateNumberOfMessagesMoved"] = moved
+    record["ApproximateNumberOfMessagesToMove"] = moved + without_destination
+    if without_destination:
+        record |= {"Status": "FAILED", "FailureReason": "CouldNotDetermineMessageSource"}
+
+    def remember(old: Definition) -> Definition:
+        return replace(old, moves=[record, *(it for it in old.moves if it != record)][:MAX_MOVES])
+
+    await catalog.update(call, source.path, remember)
+    return {"TaskHandle": call.service.new_id()}
+
+
+async def _move(call: Call, source: str, destination: str) -> tuple[int, int]:
+    """Move the messages that are not in flight. Return how many were moved, and how many have nowhere to go."""
+    moved = without_destination = 0
+    async for page in calls.existing_tasks(call.service, source):
+        operations: list[op.Operation] = []
+        for task in page:
+            target = destination or task.origin
+            if not (target and await catalog.cached(call, target)):
+                without_destination += 1
+                continue
+            change = op.Change(task.id, task.version, target, op.DELAY, 0, err="")
+            operations.append(
+                op.Transact(
+                    op.TRANSACT, "", b"", "", (), [change], (), (), (), [task.id], op.DocParts()
+                )
+            )
+        index, outcomes = await call.run(operations) if operations else (0, ())
+        for outcome in outcomes:
+            if not catalog.is_conflict(outcome):  # otherwise a consumer has it
+                checked(outcome, index, Transacted)
+                moved += 1
+    return moved, without_destination
+
+
+async def list_message_move_tasks(call: Call, request: Move) -> Reply:
+    """Return the latest message move tasks of a dead-letter queue."""
+    source = await _queue_of_arn(call, request.source_arn, READ)
+    limit = in_range("MaxResults", request.max_results, 1, MAX_MOVES)
+    return {"Results": source.definition.moves[:limit]}
+
+
+async def cancel_message_move_task(_call: Call, _request: Move) -> Reply:
+    """Raise an error, because a task has ended when its client gets the handle."""
+    raise SqsError("ResourceNotFoundException", "No running task has this handle.", 404)
+
+
+async def _queue_of_arn(call: Call, arn: str, *permissions: int) -> Queue:
+    path = path_of_arn(arn)
+    for permission in permissions:
+        await call.require(permission, path)
+    queue = await catalog.find(call, path)
+    if queue is None:
+        raise SqsError("ResourceNotFoundException", f"There is no queue {quoted(arn)}.", 404)
+    return queue

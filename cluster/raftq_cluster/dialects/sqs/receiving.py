@@ -1,0 +1,269 @@
+"""``ReceiveMessage``, and the actions that take its receipt handles: deleting, and changing the visibility timeout.
+
+A receive is a claim, and the visibility timeout is its lease. Each renewal gives the task a new version, but a client
+keeps its first receipt handle. So if the handle's version is outdated, the node reads the task. The handle is still the
+latest one if the task has not been claimed again.
+"""
+
+import asyncio
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Awaitable, Iterable, Sequence
+from hashlib import sha256
+from secrets import token_hex
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from raftq.wire import documents as wire
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, Modified, Renewed, TaskRow
+from raftq_cluster.core.permissions import CHANGE, CLAIM, DELETE, INSERT, READ
+from raftq_cluster.core.queries import Tasks
+from raftq_cluster.dialects.sqs import calls, catalog
+from raftq_cluster.dialects.sqs import message_format as fmt
+from raftq_cluster.dialects.sqs.calls import FINGERPRINT, Call, digest
+from raftq_cluster.dialects.sqs.definitions import (
+    ACCOUNT,
+    MAX_VISIBILITY_S,
+    MAX_WAIT_S,
+    PREFIX,
+    Queue,
+    arn_of,
+)
+from raftq_cluster.dialects.sqs.documents import Receive, Reply, Settle
+from raftq_cluster.dialects.sqs.errors import SqsError, in_range, invalid, missing
+from raftq_cluster.dialects.sqs.sending import sequence_number
+from raftq_cluster.service.names import check_claimant, check_id
+from raftq_cluster.service.protocol.responses import checked, decode_headers
+from raftq_cluster.service.refusals import Refusal
+
+MAX_MESSAGES: Final = 10
+MAX_CLAIMS: Final = 100  # of one receive, while it finds only messages that it must not deliver
+_MAX_NAMES: Final = 100  # of attributes that a receive asks for
+_MAX_HANDLE_CHARS: Final = 1_024  # SQS's limit, on which clients may rely
+
+
+class _Receipt(NamedTuple):
+    """The contents of a receipt handle. It is not signed, because it allows only what the token's permissions do."""
+
+    id: str
+    version: wire.Version
+    claims: wire.Version
+    claimant: str
+    queue: str
+    key: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]  # of the claim
+
+
+async def receive_message(call: Call, request: Receive) -> Reply:
+    """Claim messages, waiting for them if the request or the queue says so."""
+    queue = await catalog.queue_at(call, request.queue_url, CLAIM)
+    limit = in_range("MaxNumberOfMessages", request.max_number_of_messages, 1, MAX_MESSAGES)
+    in_range(
+        "The number of MessageAttributeNames", len(request.message_attribute_names), 0, _MAX_NAMES
+    )
+    lease_s, wait_s = request.visibility_timeout, request.wait_time_seconds
+    lease_s = queue.number("VisibilityTimeout") if lease_s is None else lease_s
+    wait_s = queue.number("ReceiveMessageWaitTimeSeconds") if wait_s is None else wait_s
+    # A lease of 0 would ask for the queue's default.
+    lease_ms = max(1, in_range("VisibilityTimeout", lease_s, 0, MAX_VISIBILITY_S) * 1_000)
+    deadline_s = asyncio.get_running_loop().time() + in_range(
+        "WaitTimeSeconds", wait_s, 0, MAX_WAIT_S
+    )
+    attempt_id = request.receive_request_attempt_id or call.invocation_id or token_hex(16)
+    for number in range(MAX_CLAIMS):
+        key = digest("receive", queue.path, attempt_id, str(number))
+        claim = op.Claim(
+            op.CLAIM, key, FINGERPRINT, call.claimant, (queue.path,), lease_ms, limit, queue.is_fifo
+        )
+        index, outcome = await call.claim(claim, deadline_s)
+        rows = checked(outcome, index, Claimed).tasks
+        if not rows and not isinstance(outcome, ClaimReplayed):
+            break
+        if rows := await _deliverable(call, queue, rows):
+            return {"Messages": [_message_of(call, queue, row, request, key) for row in rows]}
+    return {}
+
+
+async def _deliverable(call: Call, queue: Queue, rows: Sequence[TaskRow]) -> tuple[TaskRow, ...]:
+    """Return the claimed tasks to deliver. Move those that were received too often to the dead-letter queue.
+
+    If a move fails, the task's lease expires, and a later receive tries again.
+    """
+    target, max_count = queue.dead_letter_path, queue.max_receive_count
+    deliverable = []
+    moves: list[op.Operation] = []
+    for row in rows:
+        if target and row.claims > max_count and await catalog.cached(call, target):
+            error = f"received {max_count} times without being deleted"
+            move = op.Change(row.id, row.version, target, op.DELAY, 0, err=error)
+            moves.append(_modify(row.claimant, changes=[move]))
+        else:
+            deliverable.append(row)
+    if moves:
+        # The client that set the redrive policy had these permissions.
+        await call.run(
+            moves, call.service.with_permissions(DELETE | INSERT | CHANGE, queue.path, target)
+        )
+    return tuple(deliverable)
+
+
+def _modify(
+    claimant: str, changes: Sequence[op.Change] = (), deletes: Sequence[op.Target] = ()
+) -> op.Modify:
+    return op.Modify(op.MODIFY, "", b"", claimant, (), changes, deletes, ())
+
+
+def _message_of(call: Call, queue: Queue, row: TaskRow, request: Receive, key: str) -> Reply:
+    body = fmt.body_of(row.data)
+    receipt = _Receipt(row.id, row.version, row.claims, row.claimant, row.queue, key)
+    message: Reply = {
+        "MessageId": row.id,
+        "ReceiptHandle": urlsafe_b64encode(msgspec.msgpack.encode(receipt)).decode(),
+        "MD5OfBody": fmt.checksum(body.encode()),
+        "Body": body,
+    }
+    headers = decode_headers(headers_of(row.optional) or b"{}")
+    if names := request.attribute_names + request.message_system_attribute_names:
+        system = _system_attributes(call, queue, row, headers)
+        message["Attributes"] = {
+            name: value
+            for name, value in system.items()
+            if value and ("All" in names or name in names)
+        }
+    if attributes := fmt.attributes_of(headers, request.message_attribute_names):
+        message["MessageAttributes"] = attributes
+        message["MD5OfMessageAttributes"] = fmt.attributes_checksum(attributes)
+    return message
+
+
+def _system_attributes(
+    call: Call, queue: Queue, row: TaskRow, headers: dict[str, str]
+) -> dict[str, str]:
+    attributes = {
+        "SenderId": ACCOUNT,
+        "SentTimestamp": str(row.created),
+        "ApproximateReceiveCount": str(row.claims),
+        "ApproximateFirstReceiveTimestamp": str(row.modified),  # only the latest claim is stored
+        "MessageGroupId": row.group,
+        "DeadLetterQueueSourceArn": row.origin and arn_of(row.origin, call.region),
+    }
+    if queue.is_fifo:
+        attributes["SequenceNumber"] = sequence_number(row.serial)
+        attributes["MessageDeduplicationId"] = sha256(row.data).hexdigest()
+    for name in (fmt.TRACE_HEADER, "MessageGroupId", "MessageDeduplicationId"):
+        text = headers.get(fmt.SYSTEM + name)
+        if text and not fmt.INVALID_CHARACTER.search(text):
+            attributes[name] = text
+    return attributes
+
+
+async def delete(call: Call, queue: Queue, entries: list[Settle]) -> list[Reply | SqsError]:
+    """Delete messages. Return the reply or the error of each entry."""
+    return await _each(_delete(call, queue, entry) for entry in entries)
+
+
+async def change_visibility(
+    call: Call, queue: Queue, entries: list[Settle]
+) -> list[Reply | SqsError]:
+    """Renew or release the leases of messages. Return the reply or the error of each entry."""
+    return await _each(_change_visibility(call, queue, entry) for entry in entries)
+
+
+async def _each(steps: Iterable[Awaitable[None]]) -> list[Reply | SqsError]:
+    """Run the entries concurrently, so that they share a log entry. A refusal fails the whole call."""
+    results: list[Reply | SqsError] = []
+    for result in await asyncio.gather(*steps, return_exceptions=True):
+        if result is not None and not isinstance(result, SqsError):
+            raise result
+        results.append(result or {})
+    return results
+
+
+async def _delete(call: Call, queue: Queue, entry: Settle) -> None:
+    receipt = _receipt_of(queue, entry)
+    version, claimant = receipt.version, receipt.claimant
+    for _ in range(catalog.MAX_CONFLICTS):
+        index, (outcome,) = await call.run(
+            [_modify(claimant, deletes=[op.Target(receipt.id, version)])]
+        )
+        if not catalog.is_conflict(outcome):
+            checked(outcome, index, Modified)
+            call.spend_key(receipt.key)  # the handle proves that the claim's response has arrived
+            return
+        row = await _current(call, receipt)
+        if row is None:
+            return  # a repeated delete succeeds
+        # In a standard queue an old handle still deletes, because the work is done. Elsewhere the new holder decides.
+        if row.claims != receipt.claims and (queue.is_fifo or not queue.path.startswith(PREFIX)):
+            raise _expired()
+        version, claimant = row.version, row.claimant or claimant
+    raise catalog.too_many_conflicts()
+
+
+async def _change_visibility(call: Call, queue: Queue, entry: Settle) -> None:
+    receipt = _receipt_of(queue, entry)
+    if entry.visibility_timeout is None:
+        raise missing("VisibilityTimeout")
+    lease_ms = in_range("VisibilityTimeout", entry.visibility_timeout, 0, MAX_VISIBILITY_S) * 1_000
+    for _ in range(catalog.MAX_CONFLICTS):
+        if await (_renew(call, receipt, lease_ms) if lease_ms else _release(call, receipt)):
+            return
+        row = await _current(call, receipt)
+        if row is None or row.claims != receipt.claims:
+            raise _expired()
+        if not row.claimant and not lease_ms:
+            return  # a repeated release succeeds
+        if row.claimant != receipt.claimant or row.version == receipt.version:
+            raise SqsError("MessageNotInflight", "The message is not in flight.")
+        receipt = receipt._replace(version=row.version)
+    raise catalog.too_many_conflicts()
+
+
+async def _renew(call: Call, receipt: _Receipt, lease_ms: int) -> bool:
+    targets = [op.Target(receipt.id, receipt.version)]
+    index, (outcome,) = await call.run(
+        [op.Renew(op.RENEW, "", b"", receipt.claimant, targets, lease_ms)]
+    )
+    return bool(checked(outcome, index, Renewed).renewed)
+
+
+async def _release(call: Call, receipt: _Receipt) -> bool:
+    release = op.Change(receipt.id, receipt.version, arrival=op.DELAY, ms=0)
+    # A consumer needs only the permission ``claim``, as for a renewal.
+    releaser = call.service.with_permissions(CHANGE, receipt.queue)
+    index, (outcome,) = await call.run([_modify(receipt.claimant, changes=[release])], releaser)
+    if catalog.is_conflict(outcome):
+        return False
+    checked(outcome, index, Modified)
+    return True
+
+
+async def _current(call: Call, receipt: _Receipt) -> TaskRow | None:
+    """Return the task of a receipt, if it is still in its queue."""
+    query = Tasks(receipt.queue, "", (receipt.id,), 1, omit_values=True)
+    rows = await calls.read(call.service.with_permissions(READ, receipt.queue), query)
+    return rows[0] if rows else None
+
+
+def _receipt_of(queue: Queue, entry: Settle) -> _Receipt:
+    if not entry.receipt_handle:
+        raise missing("ReceiptHandle")
+    try:
+        packed = urlsafe_b64decode(entry.receipt_handle[:_MAX_HANDLE_CHARS])
+        receipt = msgspec.msgpack.decode(packed, type=_Receipt)
+        check_id(receipt.id)
+        check_claimant(receipt.claimant)
+    except (ValueError, msgspec.DecodeError, Refusal):
+        receipt = None
+    if receipt is None or receipt.queue != queue.path:
+        raise SqsError(
+            "ReceiptHandleIsInvalid", "The receipt handle is not one of this queue.", 404
+        )
+    return receipt
+
+
+def _expired() -> SqsError:
+    return invalid(
+        "Value for parameter ReceiptHandle is invalid. Reason: The receipt handle has expired."
+    )

@@ -1,0 +1,121 @@
+"""The HTTP side of SQS: paths, credentials, the choice of protocol, and responses. The only module that knows aiohttp.
+
+Signatures are not verified, because that needs the secret and a node has only hashes of tokens. So the raftq token
+travels like a bearer token: as the session token, or else as the access key id.
+"""
+
+import re
+from functools import partial
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from raftq_cluster.dialects.sqs import query_protocol
+from raftq_cluster.dialects.sqs.actions import ACTIONS, parse
+from raftq_cluster.dialects.sqs.calls import Call, Shared
+from raftq_cluster.dialects.sqs.definitions import NATIVE_PATH
+from raftq_cluster.dialects.sqs.documents import QueueRequest
+from raftq_cluster.dialects.sqs.errors import SqsError, error_of
+from raftq_cluster.servers.http.admission import Client
+from raftq_cluster.servers.http.batching import MAX_BATCHED_BODY_BYTES
+from raftq_cluster.servers.http.context import Route
+from raftq_cluster.servers.http.responses import Responses, retry_headers
+from raftq_cluster.service.names import MAX_CLAIMANT_BYTES
+from raftq_cluster.service.refusals import Refusal
+
+JSON: Final = "application/x-amz-json-1.0"
+XML: Final = "text/xml"
+DEFAULT_REGION: Final = "us-east-1"
+# Most SDKs post to "/", and some to the queue's URL.
+PATHS: Final = (
+    "/",
+    r"/{account:\d+}/{queue}",
+    r"/{account:\d+}/{queue}/",
+    NATIVE_PATH + "{queue:.+}",
+)
+
+_FORM: Final = "application/x-www-form-urlencoded"
+_REQUEST_ID: Final = "x-amzn-RequestId"
+_CREDENTIAL: Final = re.compile(r"Credential=([^ ,]*?)/\d{8}/([\w-]{1,64})/", re.ASCII)
+_HOST: Final = re.compile(r"[\w.:\[\]-]{1,261}", re.ASCII)
+
+
+def routes(responses: Responses, origin: str = "") -> list[Route]:
+    """Return the dialect's routes. ``origin`` is the start of queue URLs; by default they follow the request."""
+    handler = partial(_handle, responses, Shared(), origin)
+    refusal_response = partial(_refusal_response, responses)
+    return [Route("POST", path, handler, refusal_response, _secret_of) for path in PATHS]
+
+
+def _credential_of(request: web.BaseRequest) -> tuple[str, str]:
+    """Return the access key id and the region of a request that is signed with Signature Version 4."""
+    authorization = request.headers.get("Authorization", "")
+    match = _CREDENTIAL.match(authorization, max(0, authorization.find("Credential=")))
+    return (match[1], match[2]) if match else ("", DEFAULT_REGION)
+
+
+def _secret_of(request: web.BaseRequest) -> str:
+    return request.headers.get("X-Amz-Security-Token") or _credential_of(request)[0]
+
+
+def _origin_of(request: web.BaseRequest) -> str:
+    headers = request.headers
+    is_secure = request.secure or headers.get("X-Forwarded-Proto") == "https"
+    host = headers.get("Host", "")
+    return f"{'https' if is_secure else 'http'}://{host if _HOST.fullmatch(host) else 'localhost'}"
+
+
+def _is_query_protocol(request: web.BaseRequest) -> bool:
+    """Decide by ``Content-Type``, because some clients send a form together with ``X-Amz-Target``."""
+    return request.headers.get("Content-Type", "").lower().startswith(_FORM)
+
+
+async def _handle(
+    responses: Responses, shared: Shared, origin: str, request: web.BaseRequest, client: Client
+) -> web.StreamResponse:
+    body, headers = await client.body(), request.headers
+    request_id, is_query = client.service.new_id(), _is_query_protocol(request)
+    call = Call(
+        shared=shared,
+        service=client.service,
+        # The SDK for PHP has its own name for this header.
+        invocation_id=headers.get("amz-sdk-invocation-id")
+        or headers.get("aws-sdk-invocation-id", ""),
+        claimant=f"sqs@{request.remote}"[:MAX_CLAIMANT_BYTES],
+        origin=origin or _origin_of(request),
+        region=_credential_of(request)[1],
+        is_small=len(body) <= MAX_BATCHED_BODY_BYTES,
+    )
+    try:
+        name, document = parse(body, headers.get("X-Amz-Target", ""), is_query=is_query)
+        if isinstance(document, QueueRequest) and not document.queue_url:
+            document.queue_url = request.rel_url.raw_path.removesuffix("/")
+        reply = await ACTIONS[name].run(call, document)
+    except SqsError as error:
+        return _error_response(responses, request, error, {_REQUEST_ID: request_id})
+    content = (
+        query_protocol.render(name, reply, request_id) if is_query else msgspec.json.encode(reply)
+    )
+    return responses.raw(content, XML if is_query else JSON, headers={_REQUEST_ID: request_id})
+
+
+def _refusal_response(
+    responses: Responses, request: web.BaseRequest, refusal: Refusal
+) -> web.StreamResponse:
+    headers = retry_headers(refusal.problem())
+    if refusal.retry_after_ms is not None:  # without it, SDKs use up their attempts at once
+        headers["x-amz-retry-after"] = str(refusal.retry_after_ms)
+    return _error_response(responses, request, error_of(refusal), headers)
+
+
+def _error_response(
+    responses: Responses, request: web.BaseRequest, error: SqsError, headers: dict[str, str]
+) -> web.StreamResponse:
+    if _is_query_protocol(request):
+        content = query_protocol.render_error(error, headers.get(_REQUEST_ID, ""))
+        return responses.raw(content, XML, status=error.status, headers=headers)
+    # From this header, SDKs take the code that applications written for the query protocol compare with.
+    headers["x-amzn-query-error"] = f"{error.code};{error.fault}"
+    document = {"__type": f"com.amazonaws.sqs#{error.name}", "message": error.message}
+    return responses.raw(msgspec.json.encode(document), JSON, status=error.status, headers=headers)

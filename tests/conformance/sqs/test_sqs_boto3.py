@@ -1,0 +1,215 @@
+"""boto3 against a node, over each kind of store. Source of the expected behaviour: the SQS API reference."""
+
+import asyncio
+import json
+from uuid import UUID
+
+import pytest
+
+from raftq import AsyncClient
+
+pytestmark = pytest.mark.asyncio
+
+NO_QUEUE = "AWS.SimpleQueueService.NonExistentQueue"
+ARN = "arn:aws:sqs:eu-west-1:000000000000:"
+ATTRIBUTES = {
+    "trace.id": {"DataType": "String", "StringValue": "größe"},
+    "count": {"DataType": "Number.int", "StringValue": "-7"},
+    "raw": {"DataType": "Binary", "BinaryValue": b"\0\xff"},
+}
+
+
+def entries(*bodies, **fields):
+    return [
+        {"Id": str(number), "MessageBody": body, **fields} for number, body in enumerate(bodies)
+    ]
+
+
+async def test_queue_lifecycle(sqs):
+    url = await sqs.create("jobs", VisibilityTimeout="5")
+    assert url == f"{sqs.origin}/000000000000/jobs" == await sqs.create("jobs")
+    conflict = {"QueueName": "jobs", "Attributes": {"VisibilityTimeout": "6"}}
+    assert await sqs.error_of("create_queue", **conflict) == "QueueAlreadyExists"
+    others = [await sqs.create(name) for name in ("jobs-2", "mail")]
+    first = await sqs.list_queues(MaxResults=1)
+    rest = await sqs.list_queues(NextToken=first["NextToken"])
+    assert first["QueueUrls"] + rest["QueueUrls"] == [url, *others]
+    assert (await sqs.list_queues(QueueNamePrefix="jobs"))["QueueUrls"] == [url, others[0]]
+
+    await sqs.tag_queue(QueueUrl=url, Tags={"team": "shop", "old": ""})
+    await sqs.untag_queue(QueueUrl=url, TagKeys=["old"])
+    assert (await sqs.list_queue_tags(QueueUrl=url))["Tags"] == {"team": "shop"}
+
+    await sqs.send_message_batch(QueueUrl=url, Entries=entries("a", "b", "c"))
+    await sqs.receive(url, MaxNumberOfMessages=1)
+    await sqs.set_queue_attributes(QueueUrl=url, Attributes={"DelaySeconds": "9"})
+    await sqs.send_message(QueueUrl=url, MessageBody="d")
+    shown = (await sqs.get_queue_attributes(QueueUrl=url, AttributeNames=["All"]))["Attributes"]
+    counts = [shown[f"ApproximateNumberOfMessages{it}"] for it in ("", "NotVisible", "Delayed")]
+    assert (counts, shown["VisibilityTimeout"], shown["QueueArn"]) == (
+        ["2", "1", "1"],
+        "5",
+        ARN + "jobs",
+    )
+
+    await sqs.delete_queue(QueueUrl=url)
+    assert await sqs.error_of("send_message", QueueUrl=url, MessageBody="x") == NO_QUEUE
+    with pytest.raises(sqs.client.exceptions.QueueDoesNotExist):
+        await sqs.get_queue_url(QueueName="jobs")
+    await sqs.create("jobs")
+    sqs.node.pass_time(60_000)
+    assert await sqs.bodies(url) == []
+
+
+async def test_message_keeps_body_and_attributes(sqs):
+    url = await sqs.create("jobs")
+    body = "<é>\r\n" + "x" * (2**20 - 100)
+    sent = await sqs.send_message(QueueUrl=url, MessageBody=body, MessageAttributes=ATTRIBUTES)
+    (message,) = await sqs.receive(url, VisibilityTimeout=0)
+    assert (message["Body"], message["MessageAttributes"]) == (body, ATTRIBUTES)
+    assert UUID(message["MessageId"]) == UUID(sent["MessageId"])
+    assert message["MD5OfMessageAttributes"] == sent["MD5OfMessageAttributes"]
+    sqs.node.pass_time(1)
+    (again,) = await sqs.receive(url, MessageAttributeNames=["trace.*"])
+    assert list(again["MessageAttributes"]) == ["trace.id"]
+    assert again["Attributes"]["ApproximateReceiveCount"] == "2"
+
+
+async def test_receipt_handle_outlives_visibility_changes(sqs):
+    url = await sqs.create("jobs")
+    await sqs.send_message(QueueUrl=url, MessageBody="a")
+    (message,) = await sqs.receive(url)
+    handle = {"QueueUrl": url, "ReceiptHandle": message["ReceiptHandle"]}
+    for _ in range(2):
+        await sqs.change_message_visibility(**handle, VisibilityTimeout=60)
+        sqs.node.pass_time(59_000)
+        assert await sqs.bodies(url) == []
+    for _ in range(2):
+        await sqs.change_message_visibility(**handle, VisibilityTimeout=0)
+    extend = handle | {"VisibilityTimeout": 9}
+    assert (await sqs.error_of("change_message_visibility", **extend)).endswith(
+        "MessageNotInflight"
+    )
+    assert await sqs.bodies(url) == ["a"]
+    assert await sqs.error_of("change_message_visibility", **extend) == "InvalidParameterValue"
+    for _ in range(2):
+        await sqs.delete_message(**handle)
+    sqs.node.pass_time(60_000)
+    assert await sqs.bodies(url) == []
+
+
+async def test_long_poll_delay_and_retention(sqs):
+    url = await sqs.create("jobs", MessageRetentionPeriod="60")
+    await sqs.send_message(QueueUrl=url, MessageBody="expires")
+    await sqs.send_message(QueueUrl=url, MessageBody="delayed", DelaySeconds=100)
+    sqs.node.pass_time(60_000)
+    assert await sqs.bodies(url) == []
+    sqs.node.pass_time(40_000)
+    assert await sqs.bodies(url) == ["delayed"]
+    waiting = asyncio.create_task(sqs.receive(url, WaitTimeSeconds=20))
+    await sqs.node.until_waiting()
+    await sqs.send_message(QueueUrl=url, MessageBody="awaited")
+    assert [message["Body"] for message in await waiting] == ["awaited"]
+
+
+async def test_fair_queue_serves_groups_round_robin(sqs):
+    url, noisy = await sqs.create("jobs"), "n" * 128
+    await sqs.send_message_batch(QueueUrl=url, Entries=entries("1", "2", "3", MessageGroupId=noisy))
+    await sqs.send_message(QueueUrl=url, MessageBody="4", MessageGroupId="quiet")
+    received = [(it["Body"], it["Attributes"]["MessageGroupId"]) for it in await sqs.receive(url)]
+    assert received == [("1", noisy), ("4", "quiet"), ("2", noisy), ("3", noisy)]
+
+
+async def test_fifo_queue_deduplicates_and_keeps_order(sqs):
+    url = await sqs.create("jobs.fifo", ContentBasedDeduplication="true")
+    batch = await sqs.send_message_batch(
+        QueueUrl=url, Entries=entries("a", "b", "a", MessageGroupId="g")
+    )
+    a, b, duplicate = [(it["MessageId"], it["SequenceNumber"]) for it in batch["Successful"]]
+    assert a == duplicate
+    assert a[1] < b[1]
+    for body in ("c", "another body"):
+        await sqs.send_message(
+            QueueUrl=url, MessageBody=body, MessageGroupId="h", MessageDeduplicationId="7"
+        )
+    stale, other = await sqs.receive(url)
+    assert (
+        stale["Attributes"]["SequenceNumber"],
+        other["Attributes"]["MessageDeduplicationId"],
+    ) == (a[1], "7")
+    await sqs.delete_message(QueueUrl=url, ReceiptHandle=other["ReceiptHandle"])
+    sqs.node.pass_time(30_000)
+    (current,) = await sqs.receive(url, ReceiveRequestAttemptId="r")
+    (repeated,) = await sqs.receive(url, ReceiveRequestAttemptId="r")
+    assert (current["Body"], current["ReceiptHandle"]) == ("a", repeated["ReceiptHandle"])
+    handles = [
+        {"Id": str(n), "ReceiptHandle": it["ReceiptHandle"]}
+        for n, it in enumerate((stale, current))
+    ]
+    assert (await sqs.delete_message_batch(QueueUrl=url, Entries=handles[:1]))["Failed"]
+    assert (await sqs.delete_message_batch(QueueUrl=url, Entries=handles[1:]))["Successful"]
+    assert await sqs.bodies(url) == ["b"]
+    sqs.node.pass_time(300_000)
+    later = await sqs.send_message(QueueUrl=url, MessageBody="a", MessageGroupId="g")
+    assert later["SequenceNumber"] > b[1]
+
+
+@pytest.mark.parametrize("suffix", ["", ".fifo"])
+async def test_redrive_policy_dead_letters_and_move_task_returns(sqs, suffix):
+    dead, arn = await sqs.create(f"dead{suffix}"), f"{ARN}dead{suffix}"
+    policy = json.dumps({"deadLetterTargetArn": arn, "maxReceiveCount": "2"})
+    url = await sqs.create(f"jobs{suffix}", RedrivePolicy=policy)
+    assert (await sqs.list_dead_letter_source_queues(QueueUrl=dead))["queueUrls"] == [url]
+    ids = {"MessageGroupId": "g", "MessageDeduplicationId": "1"} if suffix else {}
+    await sqs.send_message(QueueUrl=url, MessageBody="a", MessageAttributes=ATTRIBUTES, **ids)
+    for expected in (["a"], ["a"], []):
+        assert await sqs.bodies(url) == expected
+        sqs.node.pass_time(30_000)
+    (letter,) = await sqs.receive(dead)
+    assert letter["Attributes"]["DeadLetterQueueSourceArn"] == f"{ARN}jobs{suffix}"
+    sqs.node.pass_time(30_000)
+    await sqs.send_message(QueueUrl=dead, MessageBody="without a source", **ids)
+    await sqs.start_message_move_task(SourceArn=arn)
+    (task,) = (await sqs.list_message_move_tasks(SourceArn=arn))["Results"]
+    assert (task["Status"], task["ApproximateNumberOfMessagesMoved"]) == ("FAILED", 1)
+    (returned,) = await sqs.receive(url)
+    assert (returned["MessageAttributes"], returned["Attributes"]["ApproximateReceiveCount"]) == (
+        ATTRIBUTES,
+        "1",
+    )
+    await sqs.start_message_move_task(SourceArn=arn, DestinationArn=f"{ARN}jobs{suffix}")
+    assert (await sqs.list_message_move_tasks(SourceArn=arn))["Results"][0]["Status"] == "COMPLETED"
+    assert await sqs.bodies(dead) == []
+
+
+async def test_sdk_retry_sends_and_receives_once(sqs):
+    url = await sqs.create("jobs")
+    # Make the SDK discard each first response and retry at once.
+    sqs.client.meta.events.register_first(
+        "needs-retry.sqs", lambda attempts, **_: 0 if attempts == 1 else None
+    )
+    sent = await sqs.send_message_batch(QueueUrl=url, Entries=entries("a", "a"))
+    await sqs.send_message(QueueUrl=url, MessageBody="a")
+    assert sent["ResponseMetadata"]["RetryAttempts"] == 1
+    first = await sqs.receive(url, MaxNumberOfMessages=2)
+    assert [it["MessageId"] for it in first] == [it["MessageId"] for it in sent["Successful"]]
+    assert await sqs.bodies(url) == ["a"]
+
+
+async def test_native_queue_exchanges_values_and_headers(sqs):
+    url = f"{sqs.origin}/raftq/shop/resize"
+    await sqs.send_message(QueueUrl=url, MessageBody='{"width": 7}\n', MessageAttributes=ATTRIBUTES)
+    async with AsyncClient(sqs.origin) as client:
+        (task,) = await client.claim("/shop/resize")
+        assert (task.value, task.headers["trace.id"]) == ({"width": 7}, "größe")
+        await client.put("/shop/resize", b"\xff", id="a/b:c", headers={"ok": "1", "not ok": "2"})
+        await client.put("/shop/resize", 1, delay=60)
+    (message,) = await sqs.receive(url)
+    assert (message["Body"], list(message["MessageAttributes"])) == ("/w==", ["ok"])
+    entry = {"Id": message["MessageId"], "ReceiptHandle": message["ReceiptHandle"]}
+    assert (await sqs.delete_message_batch(QueueUrl=url, Entries=[entry]))["Successful"] == [
+        {"Id": "a/b:c"}
+    ]
+    await sqs.purge_queue(QueueUrl=url)
+    sqs.node.pass_time(60_000)
+    assert await sqs.bodies(url) == []

@@ -1,0 +1,1 @@
+"""Programs that run unmodified SQS clients against nodes, for ``scripts/e2e``."""
