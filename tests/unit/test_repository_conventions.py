@@ -347,9 +347,18 @@ def test_threat_model_attackers_each_have_tests() -> None:
         rows[page] = {line.split("|")[1].strip(): line.split("|")[2] for line in lines}
     promised, tested = rows.values()
     assert list(promised) == list(tested)
-    tests = re.findall(r"`(\S+)`", " ".join(tested.values()))
-    assert len(tests) > 10
-    assert [name for name in tests if not (ROOT / "tests" / name).is_file()] == []
+    assert [attacker for attacker, tests in tested.items() if "`test_" not in tests] == [
+        "compromises a node"
+    ]
+
+
+def test_security_policy_names_only_existing_tests() -> None:
+    named = set(re.findall(r"`(test_\w+)`", (ROOT / ".github/SECURITY.md").read_text("utf-8")))
+    source = "".join(
+        (ROOT / path).read_text("utf-8") for path in modules() if path.name.startswith("test_")
+    )
+    assert len(named) > 40
+    assert named - set(re.findall(r"def (test_\w+)", source)) == set()
 
 
 def test_docstrings_reference_only_existing_names() -> None:

@@ -32,7 +32,7 @@ RESERVE_DIVISOR: Final = 16  # operators have 1/16 of ``max_stored_bytes`` and o
 SHARE_RATIO: Final = 7
 HARD_SHARE_RATIO: Final = 15
 HARD_CAP_FACTOR: Final = 2
-_SETTINGS: Final = frozenset({op.CONFIGURE, op.CHANGE_SETTINGS})
+SETTINGS_KINDS: Final = frozenset({op.CONFIGURE, op.CHANGE_SETTINGS})
 _NOTHING: Final = Amount()
 _NO_CAP: Final = Cap()
 
@@ -56,7 +56,7 @@ class StorageQuotas:
     def applies_to(self, operations: Sequence[op.Operation]) -> bool:
         """Return whether any of the operations may meet a quota. If not, they need no :meth:`charge`."""
         return self._is_enabled and bool(
-            self._caps or self.is_tight() or any(item[0] in _SETTINGS for item in operations)
+            self._caps or self.is_tight() or any(item[0] in SETTINGS_KINDS for item in operations)
         )
 
     def is_tight(self) -> bool:
@@ -77,7 +77,7 @@ class StorageQuotas:
         is_operator = bool(growths) and op.is_unlimited(operation[1])
         refused = self._refusal(growths, is_operator, is_hard=False)
         if refused is not None:
-            if operation[0] in _SETTINGS or op.is_new_work(operation):
+            if operation[0] in SETTINGS_KINDS or op.is_new_work(operation):
                 return refused
             if (hard := self._refusal(growths, is_operator, is_hard=True)) is not None:
                 return hard

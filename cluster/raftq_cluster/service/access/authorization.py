@@ -39,11 +39,13 @@ from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.refusals import refusal_of
 from raftq_cluster.service.service import Service, noop_cancel
+from raftq_cluster.service.storage_quotas import SETTINGS_KINDS
 
 UNAUTHENTICATED: Final = "unauthenticated"
 TOKEN_REMOVED: Final = Refused(UNAUTHENTICATED, "this token is not known any more")
 # Retryable, because the request may not need the permission. Its retry gets the result for the current permissions.
 _PERMISSION_LOST: Final = Refused("unavailable", "this token lost a permission during the request")
+_GROWING_KINDS: Final = SETTINGS_KINDS | {op.MODIFY, op.TRANSACT}
 
 
 class _Wait(NamedTuple):
@@ -238,18 +240,16 @@ class AuthorizedService:
             operations = self._for_reserve(operations)
         self.submit_checked([self.checked(operation) for operation in operations], sink)
 
-    def _for_reserve(self, operations: Sequence[Operation]) -> Sequence[Operation]:
+    def _for_reserve(self, operations: Sequence[Any]) -> Sequence[Operation]:
         """Give an operator's operations idempotency keys if they may need the reserve of ``storage_quotas``.
 
-        Only a key carries the token's name to the shard that checks the quota. Keys cost memory, so they are added only
-        if this node is short of capacity.
+        Only a key carries the token's name to the shard that checks the quota. Keys cost memory, so modifications get one
+        only if this node is short of capacity.
         """
-        is_tight = self._service.storage.is_tight()
+        kinds = _GROWING_KINDS if self._service.storage.is_tight() else SETTINGS_KINDS
         return [
             item._replace(key=f"reserve.{self.new_id()}")
-            if isinstance(item, op.Configure | op.ChangeSettings | op.Modify | op.Transact)
-            and not item.key
-            and (is_tight or isinstance(item, op.Configure | op.ChangeSettings))
+            if item[0] in kinds and not item.key
             else item
             for item in operations
         ]
@@ -415,6 +415,7 @@ class AuthorizedService:
 
     def history(self) -> HistoryView:
         """Return a view of the job history with the token's permissions."""
+        self.check_token()
         return self._service.history().restricted(self._grants, self.tenant)
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:
