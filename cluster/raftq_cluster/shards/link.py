@@ -223,9 +223,9 @@ class Link:
         elif release := release_operations(claim, outcome):
             self.submit(release, discard_outcomes)
 
-    async def read(self, query: Any, *, stale: bool = False) -> ReadResult:
-        """Run a query of ``wire.QUERIES``. Raises as ``Service.read``."""
-        index, rows = await self._request(wire.READ, (type(query).__name__, query, stale))
+    async def read(self, query: Any, *, stale: bool = False, tenant: str = "") -> ReadResult:
+        """Run a query of ``wire.QUERIES`` within the quota of ``tenant``. Raises as ``Service.read``."""
+        index, rows = await self._request(wire.READ, (type(query).__name__, query, stale, tenant))
         row_class = wire.ROWS.get(type(query))
         return ReadResult(index, rows if row_class is None else list(map(row_class._make, rows)))
 

@@ -231,8 +231,9 @@ class ShardServer:
         finally:
             self._running.get(connection, {}).pop(number, None)
 
-    async def _run_query(self, name: str, fields: Any, stale: bool) -> tuple[int, Any]:
-        response = await self._service.read(wire.QUERIES[name]._make(fields), stale=stale)
+    async def _run_query(self, name: str, fields: Any, stale: bool, tenant: str) -> tuple[int, Any]:
+        query = wire.QUERIES[name]._make(fields)
+        response = await self._service.read(query, stale=stale, tenant=tenant)
         if name in {"Tasks", "Docs"}:
             check_listing(response.value, self._service.limits)
         return response.index, response.value

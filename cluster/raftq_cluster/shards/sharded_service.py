@@ -140,12 +140,11 @@ class ShardedService(Service):
             shards = owners.matching(query.names, query.prefixes)
         else:
             return await super().read(query, stale=stale, tenant=tenant)
-        # ``tenant`` cannot be sent to another shard, which counts this read as one without a token.
         read_own, version = super().read, owners.version
         reads = {
             shard: read_own(query, stale=stale, tenant=tenant)
             if shard == owners.own
-            else self._router.link(shard).read(query, stale=stale)
+            else self._router.link(shard).read(query, stale=stale, tenant=tenant)
             for shard in shards
         }
         # A query by ids ends as soon as all are found, unless a token may not see those that were found.

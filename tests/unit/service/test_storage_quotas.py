@@ -14,6 +14,7 @@ from tests.support.in_process.shard_pair import joined_shards
 from raftq.wire.formats import decode, encode
 from raftq_cluster.auth.store import TokensError, TokenStore
 from raftq_cluster.auth.tokens import Cap
+from raftq_cluster.core import queries
 from raftq_cluster.core.tables.settings import MAX_PATTERNS
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas import Quota
@@ -170,6 +171,13 @@ async def test_cap_applies_to_operations_from_other_shard() -> None:
     async with joined_shards(mail="mail") as shards:
         shards.own("mail").storage.enable({"mail": Cap(max_tasks=2)})
         assert await fill(shards["main"], "/mail/out") == 2
+
+
+@pytest.mark.asyncio
+async def test_forwarded_read_uses_quota_of_its_token() -> None:
+    async with joined_shards(mail="mail") as shards:
+        await shards["main"].read(queries.Queues(("/mail/",), (), 10), tenant="team")
+        assert set(shards.own("mail").quotas.slow_reads) >= {"team"}
 
 
 @pytest.mark.asyncio
