@@ -39,7 +39,6 @@ if TYPE_CHECKING:
         Job,
         PartialEnqueueError,
         Schedule,
-        StepFailed,
         current_job,
     )
     from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget
@@ -54,6 +53,15 @@ if TYPE_CHECKING:
         Snooze,
         StopWorker,
         Worker,
+    )
+    from raftq.workflows import (
+        AsyncFlow,
+        ChildCancelled,
+        CodeChanged,
+        Flow,
+        NondeterminismWarning,
+        WorkflowHandle,
+        current_step,
     )
 
 # A new public name goes into three lists: the imports above for type checkers, this one, and ``__all__``.
@@ -90,7 +98,6 @@ _EXPORTS: "Final" = {
         "Job",
         "PartialEnqueueError",
         "Schedule",
-        "StepFailed",
         "current_job",
     ),
     "raftq.model.tasks": (
@@ -111,15 +118,27 @@ _EXPORTS: "Final" = {
         "StopWorker",
         "Worker",
     ),
+    "raftq.workflows": (
+        "AsyncFlow",
+        "ChildCancelled",
+        "CodeChanged",
+        "Flow",
+        "NondeterminismWarning",
+        "WorkflowHandle",
+        "current_step",
+    ),
 }
 _MODULE_OF: "Final" = {name: module for module, names in _EXPORTS.items() for name in names}
 
 __all__ = [
     "App",
     "AsyncClient",
+    "AsyncFlow",
     "Change",
     "ChangeRefused",
+    "ChildCancelled",
     "Client",
+    "CodeChanged",
     "ConnectionLost",
     "Context",
     "Credentials",
@@ -132,6 +151,7 @@ __all__ = [
     "DocSet",
     "DocTarget",
     "FatalWorkerError",
+    "Flow",
     "HistoryPage",
     "HistoryRecord",
     "ImportRefused",
@@ -144,6 +164,7 @@ __all__ = [
     "MisuseError",
     "Modification",
     "Modified",
+    "NondeterminismWarning",
     "NotFound",
     "OutcomeUnknown",
     "Overloaded",
@@ -156,7 +177,6 @@ __all__ = [
     "RetryError",
     "Schedule",
     "Snooze",
-    "StepFailed",
     "StopWorker",
     "Target",
     "Task",
@@ -164,7 +184,9 @@ __all__ = [
     "Unavailable",
     "UntrustedCertificate",
     "Worker",
+    "WorkflowHandle",
     "current_job",
+    "current_step",
 ]
 
 

@@ -11,7 +11,17 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from datetime import tzinfo
 from functools import partial
 from inspect import isasyncgenfunction, isgeneratorfunction, unwrap
-from typing import Any, ClassVar, Final, Literal, ParamSpec, TypeAlias, TypeVar, overload
+from typing import (
+    Any,
+    ClassVar,
+    Concatenate,
+    Final,
+    Literal,
+    ParamSpec,
+    TypeAlias,
+    TypeVar,
+    overload,
+)
 
 from raftq.client.async_client import FIRST, AsyncClient
 from raftq.client.sync_client import Client, arun_on, run_on
@@ -41,11 +51,13 @@ from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.worker.handlers import is_async_function
 from raftq.worker.log_records import add_job_to_log_records
 from raftq.worker.worker import MAX_ATTEMPTS, Worker
+from raftq.workflows import AsyncFlow, Flow, Workflow
 
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
+WORKFLOW_KEEP: Final = "1d"
 TIMEOUT_S: Final = 5.0  # short, because jobs are often enqueued while a user waits
 
 
@@ -71,6 +83,23 @@ class _Decorator:
     def __call__(self, function: Callable[P, R], /) -> SyncFunction[P, R]: ...
     def __call__(self, function: Callable[..., Any], /) -> Any:
         """Register a function as a job."""
+        return self._make(function)
+
+
+class _WorkflowDecorator:
+    """The decorator that ``@app.workflow(…)`` returns."""
+
+    def __init__(self, make: Callable[[Callable[..., Any]], Any]) -> None:
+        self._make = make
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[AsyncFlow, P], Coroutine[Any, Any, R]], /
+    ) -> Workflow[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[Concatenate[Flow, P], R], /) -> Workflow[P, R]: ...
+    def __call__(self, function: Callable[..., Any], /) -> Any:
+        """Register a function as a workflow."""
         return self._make(function)
 
 
@@ -259,6 +288,89 @@ class App(MigrationHints):
         self.functions[queue] = job_function
         return job_function
 
+    @overload
+    def workflow(
+        self, function: Callable[Concatenate[AsyncFlow, P], Coroutine[Any, Any, R]], /
+    ) -> Workflow[P, R]: ...
+    @overload
+    def workflow(self, function: Callable[Concatenate[Flow, P], R], /) -> Workflow[P, R]: ...
+    @overload
+    def workflow(
+        self,
+        *,
+        name: str = "",
+        attempts: int = MAX_ATTEMPTS,
+        backoff: Duration | None = None,
+        retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
+        expires: Duration | None = None,
+        timeout: Duration | None = None,
+        keep: Duration = WORKFLOW_KEEP,
+        history: Duration | Literal[False] | None = None,
+        max_running: int | None = None,
+        max_running_per_group: int | None = None,
+        schedule: Duration | Schedule = "",
+        timezone: str | tzinfo = "UTC",
+    ) -> _WorkflowDecorator: ...
+    def workflow(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:  # noqa: D417 - the overloads list the options
+        """Register a function as a durable workflow. Its first parameter gets an ``AsyncFlow``, or a ``Flow`` in a ``def``.
+
+        Args:
+            name: as for :meth:`job`; likewise ``expires``, ``history``, ``schedule`` and ``timezone``.
+            attempts: the default for its steps; likewise ``backoff`` and ``retry_on``. The body is never retried.
+            timeout: cancel the workflow this long after its start.
+            keep: how long an ended workflow is kept with its result, its journal and its key.
+            max_running: the maximum number of these workflows between start and end, including those that wait.
+            max_running_per_group: like ``max_running``, but for each group.
+
+        Raises:
+            ValueError: as for :meth:`job`.
+            TypeError: as for :meth:`job`, or the function has no parameter for the flow.
+        """
+        if not (function is None or callable(function)):
+            raise TypeError(
+                f"@app.workflow takes only keyword options: @app.workflow(name={function!r})"
+            )
+        decorator = _WorkflowDecorator(lambda decorated: self._add_workflow(decorated, **options))
+        return decorator if function is None else decorator(function)
+
+    @reject_unknown_options("@app.workflow", {})
+    def _add_workflow(  # noqa: PLR0913 - the options of ``workflow``
+        self,
+        function: Callable[..., Any],
+        *,
+        name: str = "",
+        attempts: int = MAX_ATTEMPTS,
+        backoff: Duration | None = None,
+        retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
+        expires: Duration | None = None,
+        timeout: Duration | None = None,
+        keep: Duration = WORKFLOW_KEEP,
+        history: Duration | Literal[False] | None = None,
+        max_running: int | None = None,
+        max_running_per_group: int | None = None,
+        schedule: Duration | Schedule = "",
+        timezone: str | tzinfo = "UTC",
+    ) -> Workflow[..., Any]:
+        queue = self._new_queue(function, name or getattr(function, "__name__", ""))
+        check_limits(queue, (max_running, max_running_per_group), (), None)
+        config = JobConfig(
+            attempts=attempts,
+            backoff_s=None if backoff is None else duration_s(backoff),
+            retry_on=exceptions_of(retry_on),
+            expires_ms=None if expires is None else duration_ms(expires),
+            keep_ms=duration_ms(keep),
+            history_ms=history_ms_of(history),
+            schedule=schedule_of(schedule, timezone),
+        )
+        limits = {"max_running": max_running, "max_running_per_group": max_running_per_group}
+        slot_limits = {setting: limit for setting, limit in limits.items() if limit is not None}
+        timeout_ms = 0 if timeout is None else duration_ms(timeout)
+        workflow = Workflow[..., Any](self, function, queue, config, timeout_ms, slot_limits)
+        if config.schedule is not None:
+            _check_needs_no_arguments(workflow)
+        self.functions[queue] = workflow
+        return workflow
+
     def _new_queue(self, function: Callable[..., Any], name: str) -> str:
         if not name:
             raise ValueError(f"{function!r} has no name: give it one with @app.job(name=…)")
@@ -275,7 +387,7 @@ class App(MigrationHints):
         return queue
 
     def middleware(self, function: Middleware, /) -> Middleware:
-        """Run code before and after each job, for example to log or measure.
+        """Run code before and after each job and each attempt of a workflow's step, for example to log or measure.
 
         The function is a generator with one yield. If it is an ``async def``, it runs around ``async def`` jobs only.
         """
@@ -344,7 +456,9 @@ class App(MigrationHints):
                 tasks, cursor = run_on(
                     self.client, partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
                 )
-                yield from [Job(function, task.id, key=task.key) for task in tasks]
+                yield from [
+                    function.handle_class(function, task.id, key=task.key) for task in tasks
+                ]
 
     async def ajobs(self, state: State | None = None) -> AsyncIterator[Job[Any]]:
         """The same as :meth:`jobs`, for ``async`` programs."""
@@ -355,7 +469,7 @@ class App(MigrationHints):
                     self.client, partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
                 )
                 for task in tasks:
-                    yield Job(function, task.id, key=task.key)
+                    yield function.handle_class(function, task.id, key=task.key)
 
     def find(self, id_: str, /) -> Job[Any]:
         """Return the job with this id, whatever its function is.
@@ -374,7 +488,7 @@ class App(MigrationHints):
             task_queue = (await client.task(id_)).queue
             for function, queue in self._job_queues(None):
                 if queue == task_queue:
-                    return Job(function, id_)
+                    return function.job(id=id_)
         message = (
             f"{self.path} has no job {id_!r}: it has ended and was not kept, or was never enqueued"
         )

@@ -17,13 +17,12 @@ async def look_up(what: str) -> str:
     return f"{what}: …"
 
 
-@app.job(keep="30d", attempts=5)
-async def answer(question: str) -> str | None:
-    job = raftq.current_job()
-    wanted = await job.astep(ask_model, question, [])
-    found = await asyncio.gather(*[job.astep(look_up, what) for what in wanted])
-    (text,) = await job.astep(ask_model, question, found)
-    return text if await job.await_for("approval", timeout="1d") else None
+@app.workflow(keep="30d", attempts=5)
+async def answer(flow: raftq.AsyncFlow, question: str) -> str | None:
+    wanted = await flow.step(ask_model, question, [])
+    found = await asyncio.gather(*[flow.step(look_up, what) for what in wanted])
+    (text,) = await flow.step(ask_model, question, found)
+    return text if await flow.receive("approval", timeout="1d") else None
 
 
 def test_answer_finishes_after_approval():

@@ -4,6 +4,7 @@ import sqlite3
 from contextlib import closing
 
 import raftq
+from raftq.testing import InMemoryApp
 
 app = raftq.App("/prices")
 
@@ -21,11 +22,13 @@ def load(first: int) -> int:
         return database.executemany("REPLACE INTO prices VALUES (?, ?)", fetch(first)).rowcount
 
 
-@app.job(schedule="0 3 * * *", keep="7d")
-def load_all() -> int:
-    return sum(raftq.current_job().map(load, range(0, 10_000, 500)))
+@app.workflow(schedule="0 3 * * *", keep="7d")
+def load_all(flow: raftq.Flow) -> int:
+    return sum(flow.map(load, range(0, 10_000, 500), concurrency=4))
 
 
 def test_load_all_loads_every_row():
-    with app.inline():
-        assert load_all.enqueue().result() == 10_000
+    with InMemoryApp(app) as jobs:
+        handle = load_all.enqueue()
+        jobs.advance()
+        assert handle.result() == 10_000

@@ -39,19 +39,18 @@ async def in_raftq() -> AsyncIterator[Run]:
 
     app = raftq.App("/bench", URL)
 
-    def ten(total: int) -> int:
-        job = raftq.current_job()
+    def ten(flow: raftq.Flow, total: int) -> int:
         for number in range(STEPS):
-            total = job.step(add, total, number)
+            total = flow.step(add, total, number)
         return total
 
-    async def ten_async(total: int) -> int:
-        job = raftq.current_job()
+    async def ten_async(flow: raftq.AsyncFlow, total: int) -> int:
         for number in range(STEPS):
-            total = await job.astep(add_async, total, number)
+            total = await flow.step(add_async, total, number)
         return total
 
-    function: Any = app.job(keep="1h")(ten if KIND == "def" else ten_async)
+    body: Any = ten if KIND == "def" else ten_async
+    function = app.workflow(keep="1h")(body)
 
     async def run(total: int) -> Any:
         return await (await function.aenqueue(total)).aresult()

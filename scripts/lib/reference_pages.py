@@ -86,9 +86,12 @@ whose name begins with `a`. [Jobs](../jobs.md), [workers](../worker.md) and
 [the Python client](../client.md) explain how to use these classes.
 """
 _METHODS: Final = {
-    "App": "job batch find jobs middleware resource worker inline",
-    "Job": "result status cancel requeue send finish",
-    "CurrentJob": "progress then modify_on_success step sleep map wait_for unique_id created is_cancelled is_final is_worker_stopping",
+    "App": "job workflow batch find jobs middleware resource worker inline",
+    "Job": "result status cancel requeue finish",
+    "CurrentJob": "progress then modify_on_success unique_id created is_cancelled is_final is_worker_stopping",
+    "AsyncFlow": "step child map enqueue sleep sleep_until receive receive_any options now random uuid patched is_long restart",
+    "Flow": "begin wait first cancel",
+    "WorkflowHandle": "send cancel requeue read fork check",
     "AsyncClient": "put put_many claim renew modify delete release retry dead_letter requeue move peek task tasks"
     " page queues wait_empty configure settings events history search_history history_stats delete_history run_again"
     " series durations docs claim_docs namespaces time close",
@@ -304,7 +307,7 @@ def _python() -> Iterator[str]:
     errors = [
         name
         for name, value in exported.items()
-        if value is not raftq.current_job and issubclass(value, BaseException)
+        if inspect.isclass(value) and issubclass(value, BaseException)
     ]
     for name in [*_METHODS, *sorted(exported.keys() - errors - _METHODS.keys() - {"Client"})]:
         value = exported[name]

@@ -22,7 +22,7 @@ Document = dict[str, Any]
 
 FOLDER: Final = "features/"  # of all queues that the generator uses, after the run's prefix
 PLAIN_QUEUES: Final = ("a", "b")
-SPECIAL_QUEUES: Final = ("a/err", "a/done/gc=0", "a/ask=x;gc=1", "a/ask=y;gc=1", "a/ask=x;gc=0")
+SPECIAL_QUEUES: Final = ("a/err", "a/done/gc=0", "a/x;gc=1", "a/y;gc=1", "a/x;gc=0")
 WRITE_VERBS: Final = tuple(name for name, verb in VERBS.items() if isinstance(verb, OperationVerb))
 CLAIMANT: Final = "features"
 _EPISODE_REQUESTS: Final = 40

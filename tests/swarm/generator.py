@@ -30,7 +30,7 @@ _WRAPPERS: Final = {
 }
 _FAULTS: Final = (steps.Outage, steps.ConcurrentSnapshot, steps.Migrate)
 _SPECIAL_QUEUES: Final = (
-    "/a/err", "/a/done/gc=0", "/a/ask=x", "/a/ask=x;gc=0", f"/b/gc={START_MS // 1_000 + 30}",
+    "/a/err", "/a/done/gc=0", "/a/after", "/a/after;gc=0", f"/b/gc={START_MS // 1_000 + 30}",
 )  # fmt: skip
 _OPTIONAL_FIELDS: Final = (
     "key", "token", "group", "priority", "attempt", "err", "value", "kind", "arrival", "serial", "is_new_id", "optional",
@@ -39,15 +39,15 @@ _OPTIONAL_FIELDS: Final = (
 _FEATURES: Final = (
     *[kind.__name__ for kind in (*OPERATIONS, Retry, *_FAULTS)], *SETTINGS, *_SPECIAL_QUEUES, *_OPTIONAL_FIELDS,
     # Those with tables and deferred work of their own are drawn more often.
-    *("Import", "Retry", "links", "optional", "task_keys", "cancels", "rate", "rate_per_group", "/a/ask=x") * 2,
+    *("Import", "Retry", "links", "optional", "task_keys", "cancels", "rate", "rate_per_group", "/a/after") * 2,
 )  # fmt: skip
 # What a feature needs to have an effect.
 _PREREQUISITES: Final = {
     "Settle": "serial", "SkipSerials": "serial", "Retry": "key", "Forget": "key", "Withdraw": "key", "token": "key",
     "ClaimDocs": "docs", "CollectDocs": "docs /a/done/gc=0", "Collect": "/a/done/gc=0", "forgery": "Import", "docs": "value arrival",
     "rate_per_group": "group batches", "max_running_per_group": "group", "priority": "order", "kind": "value",
-    "paused": "optional", "/a/err": "queue err", "/a/done/gc=0": "queue", "/a/ask=x": "links",
-    "/a/ask=x;gc=0": "links queue", "Import": "key Forget", "Restricted": "queue", "MovePrefix": "queue key",
+    "paused": "optional", "/a/err": "queue err", "/a/done/gc=0": "queue", "/a/after": "links",
+    "/a/after;gc=0": "links queue", "Import": "key Forget", "Restricted": "queue", "MovePrefix": "queue key",
     "task_keys": "optional links", "cancels": "optional links",
 }  # fmt: skip
 _RATES: Final = ("1/h", "1/h", "30/m", "2/s", "300/s")

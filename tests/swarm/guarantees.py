@@ -210,7 +210,7 @@ class GuaranteeChecker:
         """Check the deferred work of an entry, and that the machine has done all of it unless it says otherwise."""
         machine = self._machine
         before, after = self._observe()
-        lost = [row for id_, row in before.items() if id_ not in after and "/ask=" not in row.queue]
+        lost = [row for id_, row in before.items() if id_ not in after]
         require(not lost, "a task is lost", lost)
         if machine.import_progress is not None:
             return

@@ -145,7 +145,7 @@ def _check_links(machine: Machine, tasks: list[Task]) -> None:
     _equal("links", indexed, {(id_, task.id) for task in tasks for id_ in task.traits.after or ()})
     blocked = [task.id for task in tasks if task.at >= BLOCKED_FROM_MS]
     _equal("blocked tasks", blocked, [task.id for task in tasks if task.traits.after])
-    per_entry = (links.lost_dependent, machine.events, machine.claims_to_wake, machine.touched)
+    per_entry = (machine.events, machine.claims_to_wake, machine.touched)
     require(not any(per_entry), "work is left over that no snapshot stores", *per_entry)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers import idempotency, leases, unblocking
+from raftq_cluster.core.handlers import idempotency, leases
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.snapshots.snapshot import RECORDS
 from raftq_cluster.core.state import State
@@ -104,13 +104,6 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "in list(self._blocks)[: MAX_EXPIRED // BLOCK_RECORDS]]",
         "a restored machine has",
         1333,
-    ),
-    "abandoned signals are left for the next entry": (
-        unblocking.delete_abandoned_signals,
-        "while ids:",
-        "for _ in list(ids):",
-        "a restored machine has",
-        1088,
     ),
     "a claim ignores deadlines": (
         Queue.claimable_count,

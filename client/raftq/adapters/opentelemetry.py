@@ -27,12 +27,13 @@ from raftq.jobs.handles import Job
 from raftq.jobs.serialization.arguments import HEADER
 from raftq.model.tasks import Insert
 from raftq.worker.exceptions import Snooze
+from raftq.workflows.attempts import running_step
 
 _W3C: Final = TraceContextTextMapPropagator()
 
 
 def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
-    """Create a span for each job that this program enqueues, and for each run of a job.
+    """Create a span for each job that this program enqueues, each run of a job, and each attempt of a step.
 
     The spans of a job belong to one trace, even if they come from different programs.
 
@@ -59,6 +60,9 @@ def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
             with _span(
                 tracer, "process", job.queue, job.id, _W3C.extract(job.trace_context)
             ) as span:
+                if step := running_step.get():
+                    span.update_name(f"step {step.name}")
+                    span.set_attribute("raftq.step.key", step.key)
                 span_context = span.get_span_context()
                 yield
         finally:

@@ -1,20 +1,25 @@
 """Find the unfinished jobs that new code could not continue, for ``raftq check --against``.
 
-A job that waits during a deploy is resumed by the new code, with the results of the steps that the old code has stored.
+A job or workflow that waits during a deploy is resumed by the new code, with what the old code has stored.
 That fails if, for example, the function is gone. This module reads the unfinished jobs of some apps from the cluster,
-and lets ``jobs/replay`` try the new code on each of them.
+and tries the new code on each: it decodes a job's arguments, and replays a workflow's journal.
 """
 
+from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
 
-from raftq import Client
+from raftq import Client, Task
 from raftq.app import adopt_client
 from raftq.cli.invocation import Invocation
 from raftq.cli.job_search import functions_under, pages_of
 from raftq.cli.user_code import client_for_apps, load_apps
+from raftq.client.sync_client import run_on
+from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
-from raftq.jobs.workflows.replay import replay_mismatch
+from raftq.jobs.serialization.arguments import decode_custom
+from raftq.workflows import CodeChanged, Workflow
+from raftq.workflows.store import read_journal
 
 
 class QueueReplay(NamedTuple):
@@ -50,6 +55,23 @@ def _replay_queue(
         jobs += 1
         if function is None:
             cannot_continue[task.id] = "the code has no such function"
-        elif why := replay_mismatch(function, task):
+        elif why := _mismatch(client, function, task):
             cannot_continue[task.id] = why
     return QueueReplay(queue, jobs, cannot_continue)
+
+
+def _mismatch(client: Client, function: JobFunction[Any, Any], task: Task) -> str:
+    """Return why the code could not continue a job or workflow, or ""."""
+
+    def decode(type_: Any, value: Any) -> Any:
+        # The jobs among the arguments may have no results yet.
+        return function.job(id="unknown") if is_job(type_) else decode_custom(type_, value)
+
+    try:
+        if isinstance(function, Workflow):
+            function.check_journal(run_on(client, partial(read_journal, task=task)), task.value)
+        else:
+            function.arguments.decode(task.value, decode)
+    except (CodeChanged, TypeError) as error:
+        return str(error)
+    return ""

@@ -10,10 +10,7 @@ from raftq.jobs.job_state import (
     DONE_SUFFIX,
     PROGRESS,
     RESULT,
-    STEPS,
     header_of,
-    is_held,
-    without_steps,
 )
 from raftq.wire.durations import format_duration
 from raftq.wire.printable import printable
@@ -23,7 +20,7 @@ if TYPE_CHECKING:
     from raftq.wire.diagnosis import Reason
 
 _LABEL_CHARS: Final = 10
-_LINE_CHARS: Final = 100  # longer values are spread over several lines; longer steps are truncated
+_LINE_CHARS: Final = 100  # longer values are spread over several lines
 
 
 def task_details(task: "Task", reason: "Reason", now_ms: int) -> str:
@@ -56,12 +53,12 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     yield "claims", str(task.claims)
     if task.expired_leases:
         yield "leases", f"{task.expired_leases} expired in a row"
-    yield from _progress_fields(header, now_ms, is_running=is_held(task, task.queue, now_ms))
+    yield from _progress_fields(header)
     yield "created", f"{local_clock(task.created)}, {format_duration(now_ms - task.created)} ago"
     yield "changed", f"{local_clock(task.modified)}, {format_duration(now_ms - task.modified)} ago"
     for name, text in task.headers.items():
         yield "header", printable(f"{name}: {text}")
-    yield "value", _indent(_format_value(without_steps(task.value)))
+    yield "value", _indent(_format_value(task.value))
     if task.err:
         yield "error", _indent(task.err)
 
@@ -80,34 +77,9 @@ def _ended_job_fields(task: "Task", header: dict[str, Any]) -> Iterator[tuple[st
         yield "result", _indent(_format_value(header[RESULT]))
 
 
-def _progress_fields(
-    header: dict[str, Any], now_ms: int, *, is_running: bool
-) -> Iterator[tuple[str, str]]:
+def _progress_fields(header: dict[str, Any]) -> Iterator[tuple[str, str]]:
     if (progress := header.get(PROGRESS)) is not None:
         yield "progress", _indent(_format_value(progress))
-    if steps := header.get(STEPS):
-        yield "steps", _indent("\n".join(_step_lines(steps, now_ms)))
-        if is_running:
-            yield "", f"{len(steps) + 1} running: it is shown when it has a result"
-
-
-def _step_lines(steps: list[dict[str, Any]], now_ms: int) -> Iterator[str]:
-    """Yield a line for each step of a job, with its number and its result or error."""
-    for number, step in enumerate(steps, 1):
-        line = printable(f"{number} {step['call']}{_step_outcome(step, now_ms)}")
-        yield line if len(line) <= _LINE_CHARS else line[: _LINE_CHARS - 1] + "…"
-
-
-def _step_outcome(step: dict[str, Any], now_ms: int) -> str:
-    """Return the text that follows a step's name: what the step waits for, its error, or its result."""
-    if step.get("until", 0) > now_ms:
-        if "parts" in step:
-            return f", waits for its {step.get('count')} child jobs"
-        return f", until {local_clock(step['until'])}"
-    if step.get("error"):
-        first_line, _, _ = step["error"].partition("\n")
-        return f" has failed: {first_line}"
-    return f": {json.dumps(step['result'], ensure_ascii=False)}" if "result" in step else ""
 
 
 def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, str]]:

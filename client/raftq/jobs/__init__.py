@@ -8,7 +8,6 @@ from raftq.jobs.current import CurrentJob, current_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handles import Job, Status
 from raftq.jobs.scheduling.schedule import Schedule
-from raftq.jobs.workflows.steps import StepFailed
 
 __all__ = [
     "CurrentJob",
@@ -17,6 +16,5 @@ __all__ = [
     "PartialEnqueueError",
     "Schedule",
     "Status",
-    "StepFailed",
     "current_job",
 ]

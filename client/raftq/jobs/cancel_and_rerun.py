@@ -12,8 +12,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, Literal, TypeAlias
 
-from msgspec import UNSET
-
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest
 from raftq.jobs.job_state import (
@@ -21,7 +19,6 @@ from raftq.jobs.job_state import (
     RESULT,
     RESULT_ZONES,
     START_DEADLINE,
-    STEPS,
     TEMPORARY_FIELDS,
     cancellation,
     header_of,
@@ -48,12 +45,10 @@ def replacement(task: Task, queue: str, keep_ms: int | None) -> Replacement | No
     return Replacement(change=cancellation(task, queue, keep_ms, task.cancelled), is_cancelled=True)
 
 
-def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Change | None:
+def requeued(task: Task, queue: str, now_ms: int) -> Change | None:
     """Return the change that runs a job again with ``attempt`` reset, or None if there is nothing to change.
 
-    With ``step``, any job resumes at that step, counted from 1. Without it, a job that has failed or waits for a retry
-    resumes after its last stored step, a finished or cancelled job starts from the beginning, and others are left
-    alone.
+    A job that has failed, waits for a retry, has finished or was cancelled runs again. Others are left alone.
 
     Raises:
         InvalidRequest: the job was cancelled, and its function is still running.
@@ -61,29 +56,23 @@ def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Ch
     was_done = is_done(task, queue)
     waits_for_retry = task.err and not task.claimant
     has_stopped = task.queue != queue or was_done or waits_for_retry
-    if step is None and not has_stopped:
+    if not has_stopped:
         return None
     value = task.value
     if isinstance(value, dict):  # another program may have inserted any value
-        value = with_header(value, _requeued_header(task, step, was_done=was_done))
+        value = with_header(value, _requeued_header(task, was_done=was_done))
     if is_held(task, queue, now_ms):
         raise InvalidRequest(
             f"the job {task.id} cannot be requeued: its function has not ended yet"
         )
-    # Leave out an unchanged value, because only a token with the permission ``change`` may write a value with steps.
-    if value == task.value:
-        value = UNSET
     return task.change(queue=queue, delay=0, value=value, attempt=0, err="")
 
 
-def _requeued_header(task: Task, step: int | None, *, was_done: bool) -> dict[str, Any]:
-    """Return the header without what earlier runs have left in it, except the steps that are not to be repeated."""
+def _requeued_header(task: Task, *, was_done: bool) -> dict[str, Any]:
+    """Return the header without what earlier runs have left in it."""
     header = without_fields(header_of(task), START_DEADLINE, *TEMPORARY_FIELDS)
     if was_done:
         header = without_fields(header, RESULT, RESULT_ZONES, PROGRESS)
-    if STEPS in header and (was_done or step is not None):
-        first_repeated = max(step or 1, 1)
-        header[STEPS] = header[STEPS][: first_repeated - 1]
     return header
 
 

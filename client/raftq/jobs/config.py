@@ -22,16 +22,16 @@ class JobConfig:
     backoff_s: float | None
     retry_on: tuple[type[Exception], ...]
     expires_ms: int | None
-    timeout_s: float | None
+    timeout_s: float | None = None
     keep_ms: int | None
     history_ms: int | None  # 0 turns the history off
-    max_running: int | None
-    rate: str | None
-    max_running_per_group: int | None
-    rate_per_group: str | None
-    order: Order | None
+    max_running: int | None = None
+    rate: str | None = None
+    max_running_per_group: int | None = None
+    rate_per_group: str | None = None
+    order: Order | None = None
     schedule: Schedule | None
-    is_external: bool  # workers do not run the job; a person or another program finishes it
+    is_external: bool = False  # workers do not run the job; a person or another program finishes it
 
     def __post_init__(self) -> None:
         """Check ``attempts`` now, because a string, say from the environment, would crash the worker at a failure."""

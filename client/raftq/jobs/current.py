@@ -1,8 +1,7 @@
-"""The class ``CurrentJob``: a running function's access to its job, its steps and its follow-up jobs."""
+"""The class ``CurrentJob``: a running function's access to its job and its follow-up jobs."""
 
-from collections.abc import Awaitable, Callable, Iterable
 from datetime import UTC, datetime
-from typing import Any, ClassVar, Final, ParamSpec, TypeVar, cast, overload
+from typing import Any, ClassVar, Final, ParamSpec, TypeVar
 
 import msgspec
 
@@ -14,9 +13,7 @@ from raftq.jobs.handles import Job
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import encode
-from raftq.jobs.workflows.steps import Steps
 from raftq.model.tasks import Modification, Task
-from raftq.wire.durations import Duration
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -30,7 +27,7 @@ class CurrentJob(MigrationHints):
     _kind: ClassVar[str] = "the current job"
     _equivalents: ClassVar[Equivalents] = CURRENT_JOB_EQUIVALENTS
 
-    def __init__(self, state: RunState, steps: Steps) -> None:
+    def __init__(self, state: RunState) -> None:
         self.id = state.id
         self.key = state.task.key
         """The job's ``key=``, or ""."""
@@ -40,7 +37,6 @@ class CurrentJob(MigrationHints):
         self.header = state.header
         """The job's header: the fields stored beside the arguments, including those that this run has set."""
         self._state = state
-        self._steps = steps
 
     # --- the state of the job -------------------------------------------------------------------
 
@@ -56,7 +52,7 @@ class CurrentJob(MigrationHints):
 
     @property
     def created(self) -> datetime:
-        """When the job was enqueued. Older jobs can skip a new step with ``if job.created > DEPLOYED:``."""
+        """When the job was enqueued."""
         return datetime.fromtimestamp(self.task.created / 1_000, UTC)
 
     @property
@@ -116,67 +112,6 @@ class CurrentJob(MigrationHints):
     def is_final(self, error: BaseException) -> bool:
         """Whether the job is dead-lettered after this error, instead of being retried. For middlewares."""
         return self._state.is_final(error)
-
-    # --- steps ----------------------------------------------------------------------------------
-
-    def step(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run a function as a durable step. Its result is stored before this returns, and later runs reuse it.
-
-        If the function raises an exception, the job is retried from this step, up to ``attempts`` times. The result is
-        decoded by the function's return type hint, as for jobs.
-
-        Raises:
-            StepFailed: the step has used up its attempts.
-        """
-        result: R = self._steps.run_sync(self._steps.call(function, args, kwargs))
-        return result
-
-    @overload
-    async def astep(
-        self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> R: ...
-    @overload
-    async def astep(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
-    async def astep(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """The same as :meth:`step`, for ``async def`` jobs. The function can be an ``async def``, too."""
-        return await self._steps.call(function, args, kwargs)
-
-    def sleep(self, duration: Duration) -> None:
-        """Suspend the job without occupying a worker.
-
-        The run ends here. Afterwards, the function is replayed from the start, and finished steps return their
-        stored results. So ``with`` blocks exit and ``finally`` clauses run at each sleep.
-        """
-        self._steps.run_sync(self._steps.sleep(duration))
-
-    async def asleep(self, duration: Duration) -> None:
-        """The same as :meth:`sleep`, for ``async def`` jobs."""
-        await self._steps.sleep(duration)
-
-    def map(self, function: JobFunction[..., R], items: Iterable[Any]) -> list[R]:
-        """Run a child job for each item, on any workers, and return the results in order.
-
-        This job occupies no worker while it waits. If one of the jobs moves to the dead-letter queue, this job waits
-        until you requeue that one.
-        """
-        return cast(list[R], self._steps.run_sync(self._steps.map(function, list(items))))
-
-    async def amap(self, function: JobFunction[..., R], items: Iterable[Any]) -> list[R]:
-        """The same as :meth:`map`, for ``async def`` jobs."""
-        return await self._steps.map(function, list(items))
-
-    def wait_for(self, name: str, timeout: Duration | None = None) -> Any:
-        """Wait for a signal, without occupying a worker. Return its value, or None on timeout.
-
-        Send the signal from the dashboard, with ``raftq send ID NAME VALUE``, or with ``job.send``. A signal that
-        arrives early is buffered. Each signal of a job needs a unique name, and is delivered once. Without a timeout,
-        the job waits for a year.
-        """
-        return self._steps.run_sync(self._steps.wait_for(name, timeout))
-
-    async def await_for(self, name: str, timeout: Duration | None = None) -> Any:  # noqa: ASYNC109 - it outlasts the run
-        """The same as :meth:`wait_for`, for ``async def`` jobs."""
-        return await self._steps.wait_for(name, timeout)
 
     # --- changes at the end of the job ----------------------------------------------------------
 

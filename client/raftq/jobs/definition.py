@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, ClassVar, Final, Protocol
 
 from raftq.client.sync_client import Client
 from raftq.jobs.config import JobConfig
@@ -61,6 +61,8 @@ class JobDefinition(Protocol):
     dead_letter_queue: str
     config: JobConfig
     arguments: Arguments
+    related_queues: dict[str, dict[str, Any]]
+    is_workflow: ClassVar[bool]
 
     def keep_ms(self) -> int | None: ...
 

@@ -23,6 +23,7 @@ from typing import (
     TypeVar,
 )
 
+from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import arun_on, call_on
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
@@ -86,6 +87,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
 
     _kind: ClassVar[str] = "a job function"
     _equivalents: ClassVar[Equivalents] = FUNCTION_EQUIVALENTS
+    is_workflow: ClassVar[bool] = False
+    handle_class: ClassVar[type[Job[Any]]] = Job
     __qualname__: str
     __wrapped__: Callable[..., Any]
 
@@ -100,6 +103,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         self.config = config
         self.arguments = Arguments(function)
         self.name = queue.rpartition("/")[2]
+        self.related_queues: dict[str, dict[str, Any]] = {}
+        """The other queues that a worker of this function claims from, each with its settings."""
         self._options: _Options = {}  # set by options(), for the jobs that this copy enqueues
 
     def __repr__(self) -> str:
@@ -188,6 +193,10 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             copy._options.pop("at_ms", None)
         return copy
 
+    def has_option(self, name: str) -> bool:
+        """Return whether :meth:`options` has set an option, such as ``key``, on this copy."""
+        return name in self._options
+
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]:
         """Enqueue a job. When the call returns, a majority of the nodes has the job on disk.
 
@@ -227,7 +236,12 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         if in_transaction and inline_runner(app) is None:
             job.is_by_key = bool(job.key)  # whether it is a duplicate is decided after the commit
             return self._insert_in_transaction(insert)
-        return (arun_on if is_async else call_on)(app.client, partial(send, job=job, insert=insert))
+        return (arun_on if is_async else call_on)(
+            app.client, partial(self._send, job=job, insert=insert)
+        )
+
+    async def _send(self, client: AsyncClient, job: Job[Any], insert: Insert) -> None:
+        await send(client, job, insert)
 
     def _insert_in_transaction(self, insert: Insert) -> Any:
         if insert.after:
@@ -267,7 +281,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         # A job that enqueues itself keeps its delay inline too, because it would otherwise run forever.
         if inline_runner(self.app) is not None and not _is_running(self.queue, key):
             at_ms = delay_s = None
-        job = Job[R_co](self, _random_id(), key=key, is_rerun=bool(options.get("rerun")))
+        job = self.handle_class(self, _random_id(), key=key, is_rerun=bool(options.get("rerun")))
         job.dependencies = dependencies
         if job.is_rerun:
             self._check_rerun()
@@ -376,9 +390,9 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         A handle by key looks the job up at each call, so it follows the key from one job to the next.
         """
         if id is not None and key is None:
-            return Job(self, id)
+            return self.handle_class(self, id)
         if key is not None and id is None:
-            return Job(self, _random_id(), key=stored_key(key), is_by_key=True)
+            return self.handle_class(self, _random_id(), key=stored_key(key), is_by_key=True)
         raise TypeError("a job has either a key or an id: job(KEY) or job(id=…)")
 
     def schedule_id(self) -> str:

@@ -33,7 +33,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
         token = active_run.set(run)
         try:
             if middlewares:
-                async with _around_async(run.current_job(), middlewares):
+                async with around_async(run.current_job(), middlewares):
                     await _call_async(function, run)
             else:  # saves the time to create a ``CurrentJob``
                 await _call_async(function, run)
@@ -49,7 +49,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
         token = active_run.set(run)
         try:
             if middlewares:
-                with _around(run.current_job(), middlewares):
+                with around(run.current_job(), middlewares):
                     _call(function, run, context)
             else:
                 _call(function, run, context)
@@ -64,12 +64,10 @@ async def _call_async(function: JobFunction[..., Any], run: Run) -> None:
     """Decode the arguments, call the function, and encode its result. Middlewares see each error of this."""
     ids = run.parent_ids
     args, kwargs = run.decode_arguments(await aended_jobs(function.app, ids) if ids else {})
-    result = None
-    with run:  # suppresses the exception if a step has ended the run early
-        try:
-            result = await function.function(*args, **kwargs)
-        except asyncio.CancelledError as error:
-            raise _reason_of(error) from None
+    try:
+        result = await function.function(*args, **kwargs)
+    except asyncio.CancelledError as error:
+        raise _reason_of(error) from None
     run.set_result(result)
     if run.is_large:
         await arun_on(function.app.client, run.check_result_size)
@@ -78,16 +76,14 @@ async def _call_async(function: JobFunction[..., Any], run: Run) -> None:
 def _call(function: JobFunction[..., Any], run: Run, context: Context) -> None:
     ids = run.parent_ids
     args, kwargs = run.decode_arguments(ended_jobs(function.app, ids) if ids else {})
-    result = None
-    with run:
-        result = context.call(function.function, *args, **kwargs)
+    result = context.call(function.function, *args, **kwargs)
     run.set_result(result)
     if run.is_large:
         run_on(function.app.client, run.check_result_size)
 
 
 @contextmanager
-def _around(job: CurrentJob, middlewares: Sequence[Middleware]) -> Iterator[None]:
+def around(job: CurrentJob, middlewares: Sequence[Middleware]) -> Iterator[None]:
     """Run the ``def`` middlewares around the block, the first one outermost."""
     failure: BaseException | None = None
     with ExitStack() as stack:
@@ -104,13 +100,14 @@ def _around(job: CurrentJob, middlewares: Sequence[Middleware]) -> Iterator[None
 
 
 @asynccontextmanager
-async def _around_async(job: CurrentJob, middlewares: Sequence[Middleware]) -> AsyncIterator[None]:
+async def around_async(job: CurrentJob, middlewares: Sequence[Middleware]) -> AsyncIterator[None]:
+    """Run all middlewares around the block, the first one outermost."""
     failure: BaseException | None = None
     async with AsyncExitStack() as stack:
         for middleware in middlewares:
             if is_async_middleware(middleware):
-                around: Any = asynccontextmanager(middleware)  # type: ignore[arg-type] # it is one
-                await stack.enter_async_context(around(job))
+                enter: Any = asynccontextmanager(middleware)  # type: ignore[arg-type] # it is one
+                await stack.enter_async_context(enter(job))
             else:
                 stack.enter_context(contextmanager(middleware)(job))  # type: ignore[arg-type]
         try:

@@ -1,7 +1,7 @@
 """The class ``Job``: read the state and the result of a job, cancel it, or run it again.
 
-Each operation is written once, as a private coroutine that takes a client, such as ``_cancel``. ``_blocking`` and
-``_awaitable`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users. In a test
+Each operation is written once, as a private coroutine that takes a client, such as ``_cancel``. ``blocking_method`` and
+``awaitable_method`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users. In a test
 with ``app.inline()``, they then run the jobs that have become ready.
 
 :mod:`raftq.jobs.job_state` describes the header, which holds the result.
@@ -41,8 +41,6 @@ from raftq.jobs.definition import JobDefinition, active_run, inline_runner
 from raftq.jobs.job_state import State
 from raftq.jobs.listing import queues_for_state
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, MigrationHints
-from raftq.jobs.workflows import signals
-from raftq.jobs.workflows.children import cancel_children
 from raftq.model.tasks import Change, Task
 from raftq.wire.durations import Duration, duration_s, format_duration
 from raftq.worker.exceptions import Reject
@@ -83,7 +81,7 @@ def _hide_client(method: Any) -> None:
     method.__signature__ = signature.replace(parameters=[self, *others])
 
 
-def _blocking(
+def blocking_method(
     method: Callable[Concatenate[S, AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[S, P], T]:
     """Turn a coroutine method that takes a client into a blocking public method."""
@@ -100,7 +98,7 @@ def _blocking(
     return call
 
 
-def _awaitable(
+def awaitable_method(
     method: Callable[Concatenate[S, AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
     """Turn a coroutine method that takes a client into an ``async`` public method."""
@@ -247,10 +245,16 @@ class Job(MigrationHints, Generic[R_co]):
                 return task.change(cancel=job_state.ON_REQUEST)
             return job_state.cancellation(task, queue, config.keep_ms, job_state.ON_REQUEST)
 
-        cancelled = await self._end(client, cancel)
-        if cancelled is not None:
-            await cancel_children(client, cancelled)
-        return cancelled is not None
+        return await self._end(client, cancel) is not None
+
+    async def cancel_with(self, client: AsyncClient) -> bool:
+        """Like ``acancel``, over the given client. For a workflow that cancels its child."""
+        return await self._cancel(client)
+
+    def check_can_be_deferred(self) -> None:
+        """Raise MisuseError unless a batch or a follow-up can enqueue this job with a plain insert."""
+        if self.is_rerun and self.function.is_workflow:
+            raise MisuseError("a workflow with rerun= cannot be part of a batch, nor a follow-up")
 
     async def _finish(self, client: AsyncClient, result: object = None) -> bool:
         """Finish an ``external`` job with a result, such as an approval. Return False if it had already ended.
@@ -267,11 +271,10 @@ class Job(MigrationHints, Generic[R_co]):
 
         return await self._end(client, finish) is not None
 
-    async def _requeue(self, client: AsyncClient, *, step: int | None = None) -> None:
+    async def _requeue(self, client: AsyncClient) -> None:
         """Run a failed, cancelled or finished job again, with its failure count reset to 0.
 
-        A job that is running, or waiting for its first run, is not changed. A failed job resumes after its last step.
-        To repeat steps, pass the number of the first one as ``step``; ``raftq get ID`` shows the numbers.
+        A job that is running, or waiting for its first run, is not changed.
 
         Raises:
             JobNotFound: the job was deleted after it had finished.
@@ -279,39 +282,23 @@ class Job(MigrationHints, Generic[R_co]):
                 cancelled and its function is still running.
         """
         now_ms, queue = await client.time(), self.function.queue
-        before = await change_held(
+        await change_held(
             client,
             partial(self._fetch_task, client),
-            lambda task: cancel_and_rerun.requeued(task, queue, now_ms, step),
-        )
-        if before is not None and step is not None:
-            await cancel_children(client, before, step)
-
-    async def _send(self, client: AsyncClient, name: str, value: object = True) -> bool:
-        """Send a signal for the job's ``wait_for``. Return False if it was already sent or the job has ended.
-
-        Raises:
-            TypeError: the value is not JSON-serializable.
-            ValueError: the value is larger than 16 KiB.
-            JobNotFound: there is no such job.
-        """
-        return await signals.send(
-            client, partial(self._fetch_task, client), self.function.queue, name, value
+            lambda task: cancel_and_rerun.requeued(task, queue, now_ms),
         )
 
     # The public methods.
-    asend = _awaitable(_send)
-    send = _blocking(_send)
-    aresult = _awaitable(_result)
-    result = _blocking(_result)
-    astatus = _awaitable(_status)
-    status = _blocking(_status)
-    acancel = _awaitable(_cancel)
-    cancel = _blocking(_cancel)
-    afinish = _awaitable(_finish)
-    finish = _blocking(_finish)
-    arequeue = _awaitable(_requeue)
-    requeue = _blocking(_requeue)
+    aresult = awaitable_method(_result)
+    result = blocking_method(_result)
+    astatus = awaitable_method(_status)
+    status = blocking_method(_status)
+    acancel = awaitable_method(_cancel)
+    cancel = blocking_method(_cancel)
+    afinish = awaitable_method(_finish)
+    finish = blocking_method(_finish)
+    arequeue = awaitable_method(_requeue)
+    requeue = blocking_method(_requeue)
 
     async def _wait_until_done(self, client: AsyncClient, timeout_s: float) -> Task:
         """Return the job's task once the job has ended. Raise the errors of :meth:`result`."""
@@ -357,9 +344,9 @@ class Job(MigrationHints, Generic[R_co]):
 
     async def _wait_for_change(self, client: AsyncClient, last_seen: Task | None) -> Task:
         """Wait for a version of the job newer than ``last_seen``. Once the job was found, retry through outages."""
-        # Ignore changes while a job with steps stays in its queue, because a read per step costs more than the step.
-        has_steps = last_seen is not None and job_state.STEPS in job_state.header_of(last_seen)
-        while_in = self.function.queue if has_steps else ""
+        # A workflow changes at each wake-up, but only its end matters here.
+        is_workflow = last_seen is not None and self.function.is_workflow
+        while_in = self.function.queue if is_workflow else ""
         while True:
             try:
                 newer_than = -1 if last_seen is None else last_seen.version  # -1: any version
@@ -461,5 +448,5 @@ def _check_may_wait(job: Job[Any], *, is_done: bool) -> None:
         raise Reject(
             f"the job {current.name} cannot wait for {job}, because it would occupy a slot that the other job may need:"
             f" pass {job.function.name}.enqueue(…) as an argument to the job that needs its result,"
-            " or call current_job().map(…)"
+            " or write a workflow, which can wait for flow.child(…)"
         )

@@ -1,4 +1,4 @@
-"""Handle an incompatible job, whose arguments or stored steps do not match this worker's code.
+"""Handle an incompatible job, whose arguments do not match this worker's code.
 
 During a deploy, another worker may have the right code. So the job is released without counting a failure, and moves to
 the dead-letter queue only after an hour. A job with ``attempts=0`` never moves there, and waits for the right code
@@ -22,6 +22,11 @@ INCOMPATIBLE_PAUSE_MS: Final = (
 MAX_INCOMPATIBLE_PAUSE_MS: Final = 60_000
 
 
+def incompatible_pause_ms(incompatible_ms: int) -> int:
+    """Return the delay before the next try of a job that has been incompatible for so long."""
+    return min(max(incompatible_ms, INCOMPATIBLE_PAUSE_MS), MAX_INCOMPATIBLE_PAUSE_MS)
+
+
 def incompatible_error(job: RunState, function: JobDefinition, error: TypeError) -> Exception:
     """Return the exception that releases or dead-letters an incompatible job. ``error`` is the mismatch."""
     # No version of the code accepts a value that is not a dict, so waiting would not help.
@@ -30,7 +35,7 @@ def incompatible_error(job: RunState, function: JobDefinition, error: TypeError)
     incompatible_ms = job_state.incompatible_ms(job.task)
     if incompatible_ms >= MAX_INCOMPATIBLE_MS and function.config.attempts != 0:
         return Reject(f"{error}; for an hour, no worker's code has matched the job")
-    pause_ms = min(max(incompatible_ms, INCOMPATIBLE_PAUSE_MS), MAX_INCOMPATIBLE_PAUSE_MS)
+    pause_ms = incompatible_pause_ms(incompatible_ms)
     value = job_state.incompatible_value(job.task, job.new_fields)
     # Nodes and clients do not count an error as a failure if its text ends with OTHER_CODE_SUFFIX.
     return IncompatibleCode(f"{error}; the job {OTHER_CODE_SUFFIX}", pause_ms, value)

@@ -33,10 +33,9 @@ State: TypeAlias = Literal[
 # The cluster deletes a task in a gc=0 queue at its arrival time, which is set to the end of the job's keep time.
 DONE_SUFFIX: Final = "/done/gc=0"
 MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(DONE_SUFFIX)
-# Follows a function's queue in the queues of its signals. ``raftq_cluster.core.patterns`` has the same text.
-SIGNAL_INFIX: Final = "/ask="
 _UNIQUE_BYTES: Final = 16
 JOB: Final = "#job"  # in the encoded form of a job argument: the field with the job's id
+CHILD_KEEP_MS: Final = 30 * 86_400_000  # a child's outcome waits so long for its workflow
 # Reasons for ``Task.cancelled``.
 ON_REQUEST: Final = "on request"
 EXPIRED: Final = "no worker started it in time"
@@ -47,13 +46,14 @@ JOBS: Final = "jobs"  # the ids of the jobs among the arguments
 START_DEADLINE: Final = (
     "start_deadline"  # start deadline, in ms since the epoch by the enqueuer's clock
 )
+PARENT: Final = "parent"  # the id of the workflow that waits for this job
 # The W3C trace context of the program that enqueued the job, if it traces its jobs.
 TRACE_CONTEXT: Final = ("traceparent", "tracestate")
 
 # Header fields with the job's progress and outcome.
 PROGRESS: Final = "progress"
-STEPS: Final = "steps"  # the results of the steps that are done
 RESULT: Final = "result"
+ERROR: Final = "error"  # the exception of a failed job with a PARENT, which is kept as cancelled
 RESULT_ZONES: Final = "result_zones"  # zone names, because JSON stores only UTC offsets
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
@@ -126,12 +126,6 @@ def header_of_value(value: object) -> dict[str, Any]:
     """Return the header in a job's value, or an empty dict."""
     header = value.get(HEADER) if isinstance(value, dict) else None
     return header if isinstance(header, dict) else {}
-
-
-def without_steps(value: object) -> object:
-    """Return the value of a task without the steps of its job, if it has some."""
-    header = header_of_value(value)
-    return with_header(value, without_fields(header, STEPS)) if STEPS in header else value
 
 
 def with_header(value: object, header: dict[str, Any]) -> dict[str, Any]:

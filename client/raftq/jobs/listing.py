@@ -7,10 +7,11 @@ from typing import Final, NamedTuple, get_args
 from msgspec import UNSET
 
 from raftq.client.async_client import FIRST, PAGE_TASKS, AsyncClient
-from raftq.jobs.job_state import DONE_SUFFIX, SIGNAL_INFIX, State, done_queue
+from raftq.jobs.job_state import DONE_SUFFIX, State, done_queue
 from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, Task, dead_letter_queue
 from raftq.wire.documents import TaskState
 from raftq.wire.queues import Queue
+from raftq.wire.workflows import CHORES_SUFFIX, SLOTS_SUFFIX
 
 # Maps the state of a job to the state of its task, by which the node can filter a page.
 _TASK_STATES: Final[dict[State | None, TaskState]] = {
@@ -99,6 +100,11 @@ def queue_of_function(queue: str) -> str:
     return queue.removesuffix(DONE_SUFFIX).removesuffix(DEAD_LETTER_QUEUE_SUFFIX)
 
 
+def is_internal(queue: str) -> bool:
+    """Return whether a queue holds the chores or the slots of a workflow function."""
+    return queue.endswith((CHORES_SUFFIX, SLOTS_SUFFIX))
+
+
 def is_full(queue: Queue) -> bool:
     """Return whether a queue has reached its ``max_tasks``, so that inserts have to wait."""
     return queue.max_tasks is not UNSET and queue.tasks >= queue.max_tasks
@@ -107,7 +113,7 @@ def is_full(queue: Queue) -> bool:
 def count_jobs(queues: Iterable[Queue], known: Iterable[str] = ()) -> list[JobCounts]:
     """Return the counts of each function, including its dead-letter queue and its done queue, sorted by name.
 
-    The queues in ``known`` are listed even if they are empty. The queues of signals are skipped.
+    The queues in ``known`` are listed even if they are empty. The internal queues of workflows are skipped.
     """
     counts = {name: JobCounts(name) for name in known}
 
@@ -115,7 +121,7 @@ def count_jobs(queues: Iterable[Queue], known: Iterable[str] = ()) -> list[JobCo
         return counts.setdefault(name, JobCounts(name))
 
     for queue in queues:
-        if SIGNAL_INFIX in queue.name:
+        if is_internal(queue.name):
             continue
         entry = entry_for(queue_of_function(queue.name))
         if queue.name.endswith(DONE_SUFFIX):

@@ -95,7 +95,7 @@ HANDLE_EQUIVALENTS: Final = _split_keys(
         "traceback exc_info": "status().error",
         "revoke abort delete": "cancel()",
         "retry": "requeue()",
-        "signal send_signal raise_event resume": "send(NAME, VALUE)",
+        "signal send_signal raise_event resume": "send(NAME, VALUE), on the handle of a workflow",
     }
 )
 """The equivalents for attributes of a ``Job``."""
@@ -117,11 +117,10 @@ CURRENT_JOB_EQUIVALENTS: Final = _split_keys(
         "retries": "attempt",
         "meta update_state save_meta": "progress",
         "is_aborted revoked": "is_cancelled",
-        "run run_step execute_activity call_activity checkpoint": "step(function, …)",
-        "start_child_workflow call_sub_orchestrator": "map(FUNCTION, items)",
-        "gather": "await asyncio.gather(job.astep(…), …)",
-        "recv wait_for_event wait_for_external_event wait_for_signal wait_condition": "wait_for(NAME, timeout=…)",
-        "create_timer wait_for_timer": "sleep",
+        "step run run_step execute_activity call_activity checkpoint": "@app.workflow, and flow.step(function, …)",
+        "map start_child_workflow call_sub_orchestrator": "@app.workflow, and flow.child(FUNCTION, …)",
+        "recv wait_for wait_for_event wait_for_external_event wait_for_signal": "@app.workflow, and flow.receive(NAME)",
+        "sleep create_timer wait_for_timer": "@app.workflow, and flow.sleep(…)",
     }
 )
 """The equivalents for attributes of ``current_job()``."""

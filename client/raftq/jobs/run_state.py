@@ -1,6 +1,6 @@
 """What a run has changed about its job so far. ``CurrentJob`` is the public view of this state.
 
-A run changes its job in two ways. Header fields, such as the progress and the steps, are written while the function
+A run changes its job in two ways. Header fields, such as the progress, are written while the function
 runs. Follow-ups and other changes are only collected, and become part of the final commit, which finishes the job.
 ``FinalCommitSize`` rejects changes that exceed one request as they are added, while the function can still react.
 """
@@ -10,14 +10,11 @@ from dataclasses import fields, replace
 from functools import partial
 from typing import Any, Final
 
-import msgspec
-
 from raftq.client.async_client import MAX_PARTS
 from raftq.client.calls import change_document, insert_document
 from raftq.client.sync_client import arun_on
 from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import enqueue, job_state
-from raftq.jobs.config import JobConfig
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.handles import Job
 from raftq.jobs.serialization.arguments import HEADER
@@ -104,35 +101,24 @@ class RunState:
         self._size = FinalCommitSize()
         self._kept: Change | None = None  # the argument of ``final_commit``
 
-    def is_final(self, error: BaseException, *others: JobConfig) -> bool:
+    def is_final(self, error: BaseException) -> bool:
         """Return whether the job is dead-lettered after this error."""
         reason = only_error(error)
         if isinstance(reason, Snooze | StopWorker | FatalWorkerError):
             return False
-        # A step that calls a job function passes that function's config as ``others``.
-        configs = (self._function.config, *others)
-        return any(config.is_final(reason, self.attempt) for config in configs)
+        return self._function.config.is_final(reason, self.attempt)
 
     def store(self, name: str, value: object) -> None:
         """Set a header field, and let the worker write it."""
-        self.context.change_value(self.set_field(name, value))
-
-    def set_field(self, name: str, value: object) -> dict[str, Any]:
-        """Set a header field in memory. Return the task's value with all fields set by this run."""
         self.header[name] = self.new_fields[name] = value
-        if self._base_value is None:  # cached, because decoding all stored steps is slow
+        if self._base_value is None:
             self._base_value = job_state.base_value(self.task)
-        return {**self._base_value, HEADER: {**self._base_value[HEADER], **self.new_fields}}
-
-    def reset_failures(self) -> None:
-        """Reset the counts of failures and expired leases in memory. Storing a step has reset them in the cluster."""
-        if self.attempt or self.task.expired_leases:
-            self.attempt = 0
-            self._base_value = None  # its header has the old count of expired leases
-            self.task = msgspec.structs.replace(self.task, attempt=0, expired_leases=0)
+        header = {**self._base_value[HEADER], **self.new_fields}
+        self.context.change_value({**self._base_value, HEADER: header})
 
     def add_follow_up(self, job: Job[Any], insert: Insert) -> None:
         """Add a prepared job as a follow-up. Raise ``Reject`` if the final commit would be too large."""
+        job.check_can_be_deferred()
         if any(one.is_by_key for one in job.dependencies.values()):
             raise MisuseError(
                 "a follow-up cannot wait for a job that is given by key: use job(id=…)"

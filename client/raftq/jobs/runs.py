@@ -2,7 +2,7 @@
 
 1. ``early_commit`` ends the run at once if the job has expired.
 2. ``decode_arguments`` decodes the arguments.
-3. The function runs inside ``with run``. Only then can it have steps.
+3. The function runs.
 4. ``set_result`` encodes the result. If that sets ``is_large``, ``check_result_size`` asks the node about its limit.
 5. ``final_commit`` returns the modification that the worker sends to finish the job.
 
@@ -26,7 +26,6 @@ from raftq.jobs.history import result_for_history
 from raftq.jobs.incompatible import incompatible_error
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import decode_custom
-from raftq.jobs.workflows.steps import Steps, current_caller
 from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import encode_value
 from raftq.wire.documents import TaskResult
@@ -48,8 +47,7 @@ class Run:
         self._header = job_state.header_of(task)
         # How long the finished job is kept with its result. None means that it is deleted, and the result dropped.
         self._keep_ms: Any = self._header.get(job_state.KEEP_MS, function.config.keep_ms)
-        self._caller: object = None  # the asyncio task or thread that is in the function now
-        self._created: list[tuple[RunState, Steps, CurrentJob]] = []  # see ``_objects``
+        self._created: list[tuple[RunState, CurrentJob]] = []  # see ``_objects``
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
         self._for_history: list[TaskResult] = []  # the result of a job that is not kept
         self.parent_ids: Any = self._header.get(job_state.JOBS)
@@ -59,16 +57,13 @@ class Run:
 
     def current_job(self) -> CurrentJob:
         """Return the object that ``raftq.current_job()`` gives."""
-        return self._objects()[2]
+        return self._objects()[1]
 
     def state(self) -> RunState:
         """Return what the run has changed about its job."""
         return self._objects()[0]
 
-    def _steps(self) -> Steps:
-        return self._objects()[1]
-
-    def _objects(self) -> tuple[RunState, Steps, CurrentJob]:
+    def _objects(self) -> tuple[RunState, CurrentJob]:
         """Create these objects on demand, because few functions need them.
 
         Threads that the function has started can call this too. If two create the objects at once, both append them and
@@ -76,10 +71,7 @@ class Run:
         """
         if not self._created:
             state = RunState(self._function, self._task, self._context, self._header)
-            steps = Steps(self._function, self._task, self._context, self._header)
-            if self._caller is not None:  # ``__enter__`` has found no steps to open
-                steps.open(state, self._caller)
-            self._created.append((state, steps, CurrentJob(state, steps)))
+            self._created.append((state, CurrentJob(state)))
         return self._created[0]
 
     def early_commit(self) -> Modification | None:
@@ -116,22 +108,8 @@ class Run:
             return referred_job(self._function, value, type_, parents)
         return decode_custom(type_, value)
 
-    def __enter__(self) -> None:
-        """Allow steps."""
-        self._caller = current_caller(self._function)
-        if self._created:
-            self._steps().open(self.state(), self._caller)
-
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
-        """Allow no more steps. If a step has ended the run, suppress the error: ``set_result`` raises the reason."""
-        # Keeping an asyncio task here would be a reference cycle: it has the error, whose traceback has this object.
-        self._caller = None
-        return bool(self._created) and self._steps().close(error)
-
     def set_result(self, result: object) -> None:
         """Check and encode the function's result. This runs inside the middlewares, so that they see an error."""
-        if self._created:
-            self._steps().raise_end_reason()
         if result is not None and isinstance(result, _LAZY_TYPES):
             raise TypeError(
                 f"the function returned a {type(result).__name__}, and nothing runs that: a job cannot yield, and a"

@@ -7,12 +7,13 @@ is only declared in its app: a person or another program finishes its jobs, so n
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
 from raftq.errors import InvalidRequest
 from raftq.jobs import cancel_and_rerun, job_state
+from raftq.jobs.children import end_of_failed_child
 from raftq.jobs.definition import JobApp, JobDefinition
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
@@ -29,6 +30,12 @@ class WorkerApp(JobApp, Protocol):
 
     @property
     def functions(self) -> Mapping[str, JobFunction[..., Any]]: ...
+
+
+class _Workflow(Protocol):
+    """What a worker uses of a function with ``is_workflow``, whose package is above this one."""
+
+    def register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None: ...
 
 
 def worker_of(
@@ -48,7 +55,7 @@ def worker_of(
     all_functions = _functions_of(apps)
     schedules = ScheduleRunner(all_functions)
     runnable = runnable_functions(apps)
-    queues = [function.queue for _, function in runnable]
+    queues = [queue for _, each in runnable for queue in (each.queue, *each.related_queues)]
     if not queues:
         raise InvalidRequest(
             "a worker needs at least one queue: its apps have no @app.job that is not external"
@@ -61,8 +68,11 @@ def worker_of(
     worker.on_start = deploy_sync.write
     worker.background = deploy_sync.keep_updated
     for app, function in runnable:
-        handler = handler_of(function, app.middlewares)
-        handle_jobs(worker, function, handler, function.config.backoff_s)
+        if function.is_workflow:
+            cast(_Workflow, function).register(worker, app.middlewares)
+        else:
+            handler = handler_of(function, app.middlewares)
+            handle_jobs(worker, function, handler, function.config.backoff_s)
     return worker
 
 
@@ -92,6 +102,7 @@ def handle_jobs(
         replacement=partial(
             cancel_and_rerun.replacement, queue=function.queue, keep_ms=function.config.keep_ms
         ),
+        instead_of_move=end_of_failed_child,
         timeout=function.config.timeout_s,
     )
 

@@ -114,7 +114,12 @@ def _encode_json(value: object) -> bytes:
 
 def _check_finite(value: object) -> None:
     """Raise ValueError if the value contains NaN or infinity."""
-    json.dumps(msgspec.to_builtins(value, str_keys=True, enc_hook=to_plain), allow_nan=False)
+    plain = msgspec.to_builtins(value, str_keys=True, enc_hook=_to_plain_without_raw)
+    json.dumps(plain, allow_nan=False)
+
+
+def _to_plain_without_raw(value: object) -> object:
+    return None if isinstance(value, Raw) else to_plain(value)  # a Raw is JSON text already
 
 
 def _check_size(size_bytes: int, max_bytes: int) -> None:

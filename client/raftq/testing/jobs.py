@@ -19,6 +19,7 @@ from raftq.transport.clock import SYSTEM_CLOCK
 from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import Duration, duration_ms
 from raftq.wire.queues import Queue
+from raftq.wire.workflows import SLOTS_SUFFIX
 from raftq.worker.worker import Worker
 from raftq_cluster.core.tables.rate_tokens import WAKE_MS
 
@@ -126,6 +127,13 @@ class InMemoryApp:
 
         async def busy_queues() -> list[str]:
             queues = await client.queues(exact=worker.queues)
+            busy = [queue.name for queue in queues if _has_work(queue, now_ms)]
+            if busy or not any(name.endswith(SLOTS_SUFFIX) for name in worker.queues):
+                return busy
+            await settle(LOOP_TURNS_PER_CHECK)  # a slot that was just claimed reaches the worker
+            if running := [run.lease.task.queue for run in worker.active_runs]:
+                return running
+            queues = await client.queues(exact=worker.queues)
             return [queue.name for queue in queues if _has_work(queue, now_ms)]
 
         try:
@@ -148,4 +156,6 @@ def _has_work(queue: Queue, now_ms: int) -> bool:
     # A claim that waits for the rate limit is woken up to WAKE_MS late.
     is_rate_limited = queue.next_claim_at is not UNSET and queue.next_claim_at > now_ms - WAKE_MS
     can_start = queue.ready > 0 and not queue.paused and not is_rate_limited
+    if queue.name.endswith(SLOTS_SUFFIX):  # a slot stays claimed while its workflow lives
+        return False
     return queue.claimed > 0 or can_start

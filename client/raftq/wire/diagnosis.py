@@ -180,7 +180,6 @@ ReasonCode: TypeAlias = Literal[
     "ended",  # it has ended, and is kept for a while
     "failed",  # it has failed permanently
     "after",  # it is blocked until other tasks have ended
-    "answer",  # it is a job that waits for a signal in ``job.wait_for``
     "retry",  # it has failed, and its next attempt is not due yet
     "other_code",  # it is a job that needs another version of the program: see ``OTHER_CODE_SUFFIX``
     "delayed",  # its arrival time has not come

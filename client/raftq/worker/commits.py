@@ -3,20 +3,21 @@
 Tasks that end while a commit is in progress are committed together in the next request.
 
 If the merged request is refused, each commit is sent separately, so that no task fails because of another one. A commit
-with docs, depends or keys is never merged, because that could change its outcome.
+with docs, depends or keys is never merged, because that could change its outcome; except an
+:class:`IsolatedModification`.
 """
 
 import asyncio
 import logging
 import math
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
 from operator import attrgetter
 from typing import Any, Final
 
 from raftq.client.async_client import MAX_PARTS, AsyncClient
 from raftq.errors import OutcomeUnknown, Overloaded, RaftqError, TooLarge
-from raftq.model.tasks import Change, Insert, Modification, Target, Task
+from raftq.model.tasks import Modification, Target, Task
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
@@ -36,6 +37,11 @@ _unmergeable_fields = attrgetter(
 )
 
 _log = logging.getLogger("raftq.worker")
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class IsolatedModification(Modification):
+    """A modification whose docs and depends concern only its own task, so merging it cannot change its outcome."""
 
 
 class _Commit:
@@ -175,7 +181,8 @@ class Committer:
 
 def _is_mergeable(modification: Modification) -> bool:
     has_keys = any(getattr(insert, "key", "") for insert in modification.inserts)  # not checked yet
-    return not (has_keys or any(_unmergeable_fields(modification)))
+    is_isolated = isinstance(modification, IsolatedModification)
+    return not has_keys and (is_isolated or not any(_unmergeable_fields(modification)))
 
 
 def _is_retryable(error: Exception) -> bool:
@@ -189,23 +196,25 @@ def _without_result_values(modification: Modification) -> Modification:
 
 
 def _merge(commits: Sequence[_Commit]) -> Modification:
-    """Return one modification with the operations of all commits. Only a single commit may have docs or depends."""
-    inserts: list[Insert] = []
-    changes: list[Change] = []
+    """Return one modification with the operations of all commits."""
     deletes: list[Task | Target] = []
-    results: list[TaskResult] = []
+    modifications: list[Modification] = []
     for commit in commits:
         operations = commit.operations
-        if not isinstance(operations, Modification):
-            deletes.append(operations)  # the usual commit: a bare Target to delete
-        elif len(commits) == 1:
-            return operations
+        if isinstance(operations, Modification):
+            modifications.append(operations)
         else:
-            inserts += operations.inserts
-            changes += operations.changes
-            deletes += operations.deletes
-            results += operations.results
-    return Modification(inserts=inserts, changes=changes, deletes=deletes, results=results)
+            deletes.append(operations)  # the usual commit: a bare Target to delete
+    if not modifications:
+        return Modification(deletes=deletes)
+    if len(commits) == 1:
+        return modifications[0]
+    merged: dict[str, list[Any]] = {
+        field.name: [part for each in modifications for part in getattr(each, field.name)]
+        for field in fields(Modification)
+    }
+    merged["deletes"] += deletes
+    return Modification(**merged)
 
 
 def _report(commits: Sequence[_Commit], error: Exception | None) -> None:

@@ -9,16 +9,15 @@ The task can change between the choice of a completion and its commit, so the wo
     another client has asked for a replacement     ``Completion.replaced_by``
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Final, Literal
 
 from msgspec import UNSET
 
-from raftq.model.tasks import Change, Insert, Modification, Target, Task
+from raftq.model.tasks import Change, Modification, Target, Task
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.error_text import truncate
-from raftq.worker.exceptions import IncompatibleCode, Snooze, WaitForTasks
+from raftq.worker.exceptions import IncompatibleCode, Snooze
 
 Kind = Literal["done", "retried", "moved", "released", "lost"]
 """The counter of ``WorkerStats`` that a commit increments. A cancelled task also counts as lost."""
@@ -114,12 +113,9 @@ def _update_own_change(change: Change, version: int, value: object) -> Change:
 def postpone(task: Task, snooze: Snooze) -> Completion:
     """Release a task as the handler has requested with ``Snooze``, without counting a failure."""
     change = replace(_release_change(task, snooze.delay_ms), value=snooze.value)
-    inserts: Sequence[Insert] = []
     if isinstance(snooze, IncompatibleCode):
         change = replace(change, err=truncate(str(snooze)))
-    if isinstance(snooze, WaitForTasks):
-        change, inserts = replace(change, after=snooze.after), snooze.inserts
-    return Completion(kind="released", modification=Modification(changes=[change], inserts=inserts))
+    return Completion(kind="released", modification=Modification(changes=[change]))
 
 
 def release(

@@ -1,14 +1,11 @@
 """The exceptions that a handler raises to control the outcome of its task. ``docs/worker.md`` has examples.
 
-``WaitForTasks`` and ``IncompatibleCode`` are internal: only ``raftq.jobs`` raises them. ``only_error`` finds any of
+``IncompatibleCode`` is internal: only ``raftq.jobs`` raises it. ``only_error`` finds any of
 these exceptions inside an exception group.
 """
 
-from collections.abc import Sequence
-
 from msgspec import UNSET
 
-from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_ms
 
 
@@ -50,20 +47,6 @@ class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
     def __init__(self, delay: Duration) -> None:
         super().__init__(f"snooze: {delay}")
         self.delay_ms = duration_ms(delay)
-
-
-class WaitForTasks(Snooze):
-    """The job waits for other tasks. The worker releases the job, and inserts the tasks ``inserts`` in the same commit.
-
-    ``after`` has the ids of the tasks to wait for. Once they have ended, the job runs again with the delay
-    ``delay_ms``.
-    """
-
-    def __init__(
-        self, *, after: Sequence[str] = (), inserts: Sequence[Insert] = (), delay_ms: int = 0
-    ) -> None:
-        Exception.__init__(self, f"snooze: after {', '.join(after)}")  # not the message of Snooze
-        self.after, self.inserts, self.delay_ms = after, inserts, delay_ms
 
 
 class IncompatibleCode(Snooze):

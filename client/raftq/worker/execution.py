@@ -38,7 +38,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, Overloaded
 from raftq.model.tasks import Task
 from raftq.transport.clock import Clock
-from raftq.worker.commits import Committer
+from raftq.worker.commits import Committer, IsolatedModification
 from raftq.worker.completions import Completion, Replacement, postpone, release
 from raftq.worker.contexts import TaskContexts
 from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker, only_error
@@ -447,7 +447,8 @@ class TaskRun:
         if isinstance(error, DependencyError) and self._concerns_own_task(error):
             self._on_own_task_conflict(completion, error)
         elif isinstance(error, DependencyError):
-            self._call_on_dependency(error)
+            is_isolated = isinstance(completion.modification, IsolatedModification)
+            self._call_on_dependency(error, is_isolated=is_isolated)
         elif isinstance(error, Overloaded):  # ``store_full``; the committer retries the other kind
             self._log(logging.WARNING, "task %s has to run again: %s", self.lease.task.id, error)
             self._commit(release(self.lease.task, delay_ms=FULL_QUEUE_DELAY_MS))
@@ -478,10 +479,11 @@ class TaskRun:
         id_ = self.lease.task.id
         return any(part.id == id_ and not part.part.startswith("doc_") for part in error.failed)
 
-    def _call_on_dependency(self, error: DependencyError) -> None:
+    def _call_on_dependency(self, error: DependencyError, *, is_isolated: bool) -> None:
         """Call the dependency handler about the failed parts of the commit. If there is none, retry the task later."""
         on_dependency = self._services.on_dependency
-        if all(part.part == "insert" for part in error.failed):  # ids of new tasks are taken
+        # Ids of new tasks are taken, or a workflow has got mail.
+        if is_isolated or all(part.part == "insert" for part in error.failed):
             on_dependency = self.lease.context.on_id_conflict or on_dependency
         if on_dependency is None or self._has_called_on_dependency:
             self._commit(self._config.policy.retry_or_move(self.lease.task, error))

@@ -18,14 +18,11 @@ from msgspec import UNSET
 
 from raftq.errors import DependencyError
 from raftq.model.tasks import Modification, Task
-from raftq.worker.interrupts import FunctionStopped, call_directly
+from raftq.worker.interrupts import call_directly
 from raftq.worker.signatures import signature_of
 from raftq.worker.threads import DaemonThreads
 
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
-
-Stored: TypeAlias = Callable[[BaseException | None], object]
-"""A callback for the outcome of a write. It gets None if the handler may continue, and otherwise the error."""
 
 _USES_CONTEXT_CALL: Final = "uses_context_call"
 
@@ -87,12 +84,10 @@ class Context:
         "_is_writer_woken",
         "_wake_writer",
         "call",
-        "is_closed",
         "is_worker_stopping",
         "latest_value",
         "lost",
         "on_id_conflict",
-        "stores",
         "task",
     )
 
@@ -103,21 +98,15 @@ class Context:
 
         # For handlers that raftq itself provides, such as the one that runs jobs.
         self.on_id_conflict: HandlerFunction | None = None
-        """Called instead of the worker's ``on_dependency`` if a commit fails only because ids of its inserts exist."""
+        """Called instead of the worker's ``on_dependency`` if only ids of a commit's inserts exist, or if it is isolated."""
         self.call: Callable[..., Any] = call_directly
         """``call(function, *args)`` calls the function. The worker can interrupt a thread only during such a call.
 
         The default cannot be interrupted. ``TaskRun`` replaces it by ``InterruptibleCall.run`` for a ``def`` handler.
         """
 
-        # New values of the task, on their way to the writer, the write loop in :mod:`raftq.worker.leases`.
-        # They need no lock, because handlers only append to ``stores``, and until ``is_closed`` only the writer
-        # removes.
-        self.latest_value: object = UNSET  # the last value passed to change_value or store_value
-        self.stores: list[Stored] = []
-        """Callbacks that wait until the value is written."""
-        self.is_closed = False
-        """Whether the worker has stopped writing values, because it no longer holds the task."""
+        # The last value passed to ``change_value``, for the write loop in :mod:`raftq.worker.leases`.
+        self.latest_value: object = UNSET
         self._wake_writer = wake_writer
         self._is_writer_woken = False
 
@@ -132,45 +121,8 @@ class Context:
             self._is_writer_woken = True
             self._wake_writer()
 
-    def store_value(self, value: object, on_stored: "Stored") -> None:
-        """Set a new value for the task, and have the worker write it at once. You can call it from any thread.
-
-        ``on_stored`` is called, possibly in another thread: with None when a majority of the nodes has the value, or
-        with the error if it will not be written. The write counts as progress: it resets ``attempt`` and extends the
-        lease. ``on_stored`` also gets None, without a write, if the task is a job that another client has cancelled or
-        given new arguments, because no later run needs the value.
-        """
-        # Set the value before the append, because the writer reads ``stores`` first.
-        self.latest_value = value
-        self.stores.append(on_stored)
-        if self.is_closed:
-            self.fail_stores()
-        elif self._wake_writer is not None:
-            self._wake_writer()
-
-    # --- called by the writer -----------------------------------------------------------------
-
-    def resolve_stores(self, count: int, error: BaseException | None = None) -> None:
-        """Remove the first ``count`` store callbacks, and call them with the outcome of the write."""
-        if self.is_closed:
-            return  # ``fail_stores`` has already called these callbacks, and calls all later ones
-        resolved = self.stores[:count]
-        del self.stores[:count]
-        for on_stored in resolved:
-            on_stored(error)
-
-    def fail_stores(self) -> None:
-        """Fail all current and future store callbacks, because the worker writes no more values for this task."""
-        self.is_closed = True
-        while self.stores:
-            try:
-                on_stored = self.stores.pop(0)
-            except IndexError:  # ``store_value`` runs this loop too, in another thread
-                return
-            on_stored(FunctionStopped("the worker no longer holds the task"))
-
     def value_to_write(self) -> object:
-        """Return the last value that was set, or UNSET. The next ``change_value`` wakes the writer again."""
+        """For the writer: return the last value that was set, or UNSET. The next ``change_value`` wakes the writer again."""
         self._is_writer_woken = False
         return self.latest_value
 

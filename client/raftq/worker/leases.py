@@ -15,11 +15,9 @@ For example, a task is claimed for 30 s at version 1. After 15 s, a renewal make
 during this renewal, the commit waits for the response, and then deletes version 2. If the response says instead that
 another worker has the task, the lease is lost: the handler is told to stop, and nothing is committed.
 
-A handler sets a value in one of two ways. After ``Context.change_value`` it continues, and its latest value is written
-at most once in ``WRITE_S``. ``Context.store_value`` is a synchronous store: the value is written at once, and the
-handler waits until the store is resolved, which calls its callback in ``context.stores`` with the outcome. The write
-loop batches the values of several tasks into one request (``ValueWrites``), and records the new versions as after a
-renewal.
+A handler continues after ``Context.change_value``, and its latest value is written at most once in ``WRITE_S``. The
+write loop batches the values of several tasks into one request (``ValueWrites``), and records the new versions as after
+a renewal.
 """
 
 import asyncio
@@ -67,7 +65,7 @@ _LOSS_REASONS: Final = {
 }
 
 MAX_BATCH_BYTES: Final = 2**20  # the total size of the values that one request writes
-WRITE_S: Final = 1.0  # the interval between writes of a task's value, unless a handler waits
+WRITE_S: Final = 1.0  # the interval between writes of a task's value
 WRITE_BYTES_PER_S: Final = 100_000  # a large value is written less often
 
 _log = logging.getLogger("raftq.worker")
@@ -86,7 +84,6 @@ class Lease:
         "is_in_fallback",
         "is_in_request",
         "is_replaced",
-        "next_store_at",
         "on_end",
         "on_task_changed",
         "task",
@@ -112,7 +109,6 @@ class Lease:
         # Set by ``ValueWrites``.
         self.written: object = UNSET  # the last value from the handler that was written or refused
         self.written_at = -math.inf
-        self.next_store_at = -math.inf  # at once, unless a full cluster has just refused a write
 
         # Set by the task's ``TaskRun``.
         self.on_end: Callable[[], None] | None = None  # called by ``end``
@@ -126,7 +122,6 @@ class Lease:
         if self.end_reason is None:
             self.end_reason = end_reason
             self.context.lost.set()
-            self.context.fail_stores()
             if self.on_end is not None:
                 self.on_end()
 
@@ -196,9 +191,13 @@ class LeaseRenewer:
             self._renewal_alarm.set()
         return lease
 
+    def task_of(self, id_: str) -> Task | None:
+        """Return the newest version of a task that the worker holds."""
+        lease = self._leases.get(id_)
+        return None if lease is None else lease.task
+
     def drop(self, lease: Lease) -> None:
         """Stop renewing a lease."""
-        lease.context.fail_stores()
         if self._leases.get(lease.task.id) is lease:
             del self._leases[lease.task.id]
 
@@ -331,10 +330,10 @@ class LeaseRenewer:
 
     async def _write(self, due: list[Lease]) -> None:
         """Write the new values of these tasks, or as many as fit into one request."""
-        batch = first_batch(resolve_needless_stores(due))
+        batch = first_batch([lease for lease in due if lease.unwritten_value() is not UNSET])
         if not batch:
             return
-        writes = ValueWrites(self._client, self._clock, self._lease_s, batch)
+        writes = ValueWrites(self._client, self._clock, batch)
         self._begin_request(batch)
         try:
             await self._send(batch, writes.send, is_renewal=False)
@@ -471,34 +470,14 @@ def _remaining_s(task: Task) -> float:
 
 class _Write(NamedTuple):
     lease: Lease
-    store_count: int  # how many callbacks of ``store_value`` wait for this value
     change: Change
 
 
 def write_at(lease: Lease) -> float:
     """Return when to write the value that the handler has set, or infinity if there is no new value."""
-    if lease.context.stores:  # the handler waits
-        return lease.next_store_at
     if lease.unwritten_value() is UNSET:
         return math.inf
     return lease.written_at + max(WRITE_S, _value_bytes(lease) / WRITE_BYTES_PER_S)
-
-
-def resolve_needless_stores(leases: list[Lease]) -> list[Lease]:
-    """Let the stores succeed that need no write. Return the other leases, which have a value to write.
-
-    No write is needed if the value is written already, or if another client has cancelled the job or given it new
-    arguments (``Lease.is_replaced``). A write would then overwrite that client's request. The store succeeds anyway, so
-    that the handler can finish: no later run continues from its value.
-    """
-    unwritten = []
-    for lease in leases:
-        store_count = len(lease.context.stores)  # before the value is read; see ``_take_value``
-        if lease.unwritten_value() is UNSET:
-            lease.context.resolve_stores(store_count)
-        else:
-            unwritten.append(lease)
-    return unwritten
 
 
 def first_batch(leases: list[Lease]) -> list[Lease]:
@@ -513,27 +492,15 @@ def first_batch(leases: list[Lease]) -> list[Lease]:
 class ValueWrites:
     """One request. It takes the latest value of each lease in ``batch``, which must not be empty."""
 
-    def __init__(
-        self, client: AsyncClient, clock: Clock, lease_s: float, batch: list[Lease]
-    ) -> None:
+    def __init__(self, client: AsyncClient, clock: Clock, batch: list[Lease]) -> None:
         self._client = client
         self._clock = clock
-        self._lease_s = lease_s
-        self._writes = [self._take_value(lease) for lease in batch]
+        self._writes = [
+            _Write(lease, lease.task.change(value=lease.context.value_to_write()))
+            for lease in batch
+        ]
         self.needs_splitting = False
         """Whether several values were refused together. The caller writes them one by one, to find the bad one."""
-
-    def _take_value(self, lease: Lease) -> _Write:
-        # Count the callbacks before reading the value. Otherwise a handler in a thread could store a newer value in
-        # between, and be told that it is written.
-        store_count = len(lease.context.stores)
-        value = lease.context.value_to_write()
-        if store_count:
-            # A store counts as progress, so it resets the failures and extends the lease.
-            change = lease.task.change(value=value, attempt=0, err="", lease=self._lease_s)
-        else:
-            change = lease.task.change(value=value)
-        return _Write(lease, store_count, change)
 
     async def send(self, key: str) -> Renewed:
         """Send the request once, with the idempotency key ``key``. It has four outcomes.
@@ -558,9 +525,8 @@ class ValueWrites:
             return Renewed(renewed=[], lost=[])
         finally:
             WAITS_FOR_CAPACITY.reset(token)
-        for lease, store_count, change in self._writes:
+        for lease, change in self._writes:
             lease.written, lease.written_at = change.value, self._clock.monotonic()
-            lease.context.resolve_stores(store_count)
         return Renewed(renewed=modified.changed, lost=[])
 
     def _record_refusal(self, error: RaftqError) -> None:
@@ -568,14 +534,11 @@ class ValueWrites:
         if len(self._writes) > 1:  # the error does not say which value is bad
             self.needs_splitting = True
             return
-        lease, store_count, change = self._writes[0]
+        lease, change = self._writes[0]
         lease.written_at = self._clock.monotonic()
-        if error.code == "store_full":
-            lease.next_store_at = lease.written_at + WRITE_S
-        else:
+        if error.code != "store_full":
             _log.warning("the new value of task %s was refused: %s", lease.task.id, error)
             lease.written = change.value  # so that it is not sent again
-            lease.context.resolve_stores(store_count, error)
 
 
 def _value_bytes(lease: Lease) -> int:

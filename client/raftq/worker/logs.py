@@ -68,13 +68,11 @@ class TaskLog:
             self._log_failure(completion, name, change)
 
     def _log_release(self, name: str, change: Change, took_s: float) -> None:
-        pause_s = (change.delay_ms or 0) / 1_000
-        if change.err:  # the handler has raised IncompatibleCode
+        due_ms = change.delay_ms or (change.at or 0) - self.task.modified - took_s * 1_000
+        pause_s = max(0, round(due_ms)) / 1_000
+        if change.err:  # the code does not match the task, or a workflow's children are refused
             text = "%s cannot run here; retrying in %g s: %s"
             self(logging.WARNING, text, name, pause_s, printable(change.err))
-        elif change.after:  # it has raised WaitForTasks
-            text = "%s waits for other jobs or a signal, after %.3f s"
-            self(logging.INFO, text, name, took_s, seconds=took_s)
         else:
             text = "%s released after %.3f s; it can run again in %g s"
             self(logging.INFO, text, name, took_s, pause_s, seconds=took_s)
@@ -83,7 +81,7 @@ class TaskLog:
         """Log a failure. ``exc_info`` is passed because Sentry would otherwise group all failures by their format."""
         error = completion.error
         is_retried = completion.kind == "retried"
-        why, exc_info = printable(change.err or ""), None  # the text that is stored in the task
+        why, exc_info = printable(change.err or change.cancel), None  # as stored in the task
         if error is not None and (frames := frames_of(error)):
             why = printable(headline(error))
             # A retry that the handler has asked for is routine, and needs no traceback. A final failure always has one.

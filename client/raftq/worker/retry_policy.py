@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from msgspec import UNSET
 
 from raftq.errors import InvalidRequest
-from raftq.model.tasks import Modification, Task
+from raftq.model.tasks import Change, Modification, Task
 from raftq.model.tasks import dead_letter_queue as default_dead_letter_queue
 from raftq.transport.backoff import Backoff
 from raftq.worker.completions import DONE, Completion, with_lists
@@ -50,6 +50,9 @@ class RetryPolicy:
     Jobs keep this number in their header, because each write of their progress resets the task's own count.
     """
 
+    instead_of_move: Callable[[Task, str, BaseException | None], Change | None] | None = None
+    """Gets a task that has failed permanently, its ``err`` and the error. May return a change to commit instead."""
+
     def __post_init__(self) -> None:
         """Check the types now, because a string, say from the environment, would crash the worker at a failure."""
         numbers = (self.attempts, self.max_expired_leases)
@@ -60,6 +63,8 @@ class RetryPolicy:
         """Return what to commit after the handler has returned ``result``."""
         if result is None:
             return DONE
+        if isinstance(result, Completion):  # from raftq's own handler for workflows
+            return result
         if isinstance(result, Modification):
             try:
                 return Completion(kind="done", modification=with_lists(result))
@@ -132,6 +137,8 @@ class RetryPolicy:
         """Move a task to ``queue`` with the error ``err``, ready at once. ``attempt=None`` counts no failure."""
         value = self.failed_value(task)
         change = task.change(queue=queue, delay=0, attempt=attempt, err=err, value=value)
+        if self.instead_of_move is not None:
+            change = self.instead_of_move(task, err, error) or change
         modification = Modification(changes=[change])
         return Completion(
             kind="moved", modification=modification, stop_worker=stop_worker, error=error

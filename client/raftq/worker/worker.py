@@ -22,7 +22,7 @@ from typing import Any, Final, Literal, NoReturn, TypeVar
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
 from raftq.errors import ConnectionLost, InvalidRequest, MisuseError, RaftqError, Unavailable
-from raftq.model.tasks import Task
+from raftq.model.tasks import Change, Task
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.event_loop import running_loop
@@ -106,6 +106,8 @@ class Worker:
 
     is_interrupted = False  # whether the worker has received SIGTERM or SIGINT
     last_error: RaftqError | None = None  # why the last claim failed, if it did
+    services: WorkerServices
+    """What the runs share, once the worker serves. For raftq's own handlers."""
     on_start: Callable[[AsyncClient], Awaitable[None]] | None = None
     """An optional hook, which is awaited before the first claim and again after each failed claim."""
     background: Callable[[AsyncClient, Clock], Coroutine[Any, Any, None]] | None = None
@@ -178,15 +180,17 @@ class Worker:
         failed_value: Callable[[Task], object] | None = None,
         expired_leases: Callable[[Task], int] | None = None,
         replacement: Callable[[Task], Replacement | None] | None = None,
+        instead_of_move: Callable[[Task, str, BaseException | None], Change | None] | None = None,
     ) -> None:
         """Give one of the worker's queues its own handler and retry policy. Call this before the worker runs.
 
         ``attempts`` and ``backoff`` default to the worker's, but ``timeout`` defaults to no limit. An exception that is
         not in ``retry_on`` moves the task to the dead-letter queue at once.
 
-        The last three arguments are hooks for jobs, which keep their state in the task's value. ``failed_value``
+        The last four arguments are hooks for jobs, which keep their state in the task's value. ``failed_value``
         returns the value to store in a failed task. ``expired_leases`` returns its count of consecutive expired leases.
         ``replacement`` returns what to commit for a running task that another client has changed, say to cancel it.
+        ``instead_of_move`` may return a change that replaces the move to the dead-letter queue.
 
         Raises:
             InvalidRequest: ``queue`` is not one of the queues that were passed to the constructor.
@@ -200,6 +204,7 @@ class Worker:
             "backoff": None if backoff is None else Backoff(duration_s(backoff), MAX_RETRY_S),
             "failed_value": failed_value,
             "expired_leases": expired_leases,
+            "instead_of_move": instead_of_move,
         }
         given: dict[str, Any] = {name: new for name, new in overrides.items() if new is not None}
         policy = replace(self._policy, retry_on=retry_on, **given)
@@ -269,7 +274,7 @@ class Worker:
                 client = await stack.enter_async_context(_open_client(source))
             threads = DaemonThreads()
             stack.callback(threads.stop)
-            services = self._create_services(client, threads)
+            services = self.services = self._create_services(client, threads)
             if not isinstance(source, AsyncClient):
                 open_second = partial(_open_client, source, client.claimant)
                 fallback = FallbackRenewer(services.leases, self._lease_s, open_second)

@@ -187,8 +187,7 @@ class Machine(State):
             self._run_segment(segments[position], position not in remote_segments)
             for position in range(len(segments))
         ]
-        # ``pending_patterns`` and ``lost_dependent`` ignore this flag, because an import refuses the operations that
-        # fill them.
+        # ``pending_patterns`` ignores this flag, because an import refuses the operations that fill it.
         is_importing = self.import_progress is not None
         if self.prefixes.dropping and not is_importing:  # another shard has these prefixes
             prefix_moves.drop_some(self)
@@ -198,8 +197,6 @@ class Machine(State):
             self._notify_waiters(group_rates.apply_changed_rates(self, self.max_groups))
         if self.links.ended and not is_importing:  # tasks are blocked by others that have ended
             unblocking.remove_ended_links(self, self.max_ended_links)
-        if self.links.lost_dependent:  # a task no longer waits for another; never deferred
-            unblocking.delete_abandoned_signals(self)
 
         ready, self.claims_to_wake = self.claims_to_wake, {}
         if self.has_limits():

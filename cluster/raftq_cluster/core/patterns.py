@@ -8,7 +8,6 @@ from typing import Final
 DEAD_LETTER_SUFFIX: Final = "/err"
 # Suffix of queues that keep finished jobs for a while; the same as in ``raftq.jobs.job_state``.
 FINISHED_SUFFIX: Final = "/done/gc=0"
-SIGNAL_MARKER: Final = "/ask="  # in the name of a queue of signals, which jobs wait for
 _MAX_QUEUE_BYTES: Final = 256  # the maximum length of a queue's name in UTF-8
 
 

@@ -4,11 +4,10 @@ A grant is ``(pattern, permissions)``: a pattern of queue names, and a bit mask 
 ``raftq_cluster.auth`` knows which token has which grants. ``docs/security.md`` specifies the permissions.
 """
 
-import re
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from raftq_cluster.core.patterns import SIGNAL_MARKER, matches
+from raftq_cluster.core.patterns import matches
 
 READ: Final = 1
 INSERT: Final = 2
@@ -30,41 +29,6 @@ EVERYWHERE: Final = "*"  # the pattern of all queues
 
 Grant: TypeAlias = tuple[str, int]
 Grants: TypeAlias = Sequence[Grant]
-
-
-def permission_to_insert(queue: str) -> int:
-    """Return the permission that is needed to insert a task into a queue.
-
-    A queue of signals needs ``CHANGE``, because a task there can count as the signal that a job waits for. Otherwise a
-    client that may only enqueue an order could also approve it.
-    """
-    return CHANGE if SIGNAL_MARKER in queue else INSERT
-
-
-def _json_key_pattern(name: bytes) -> re.Pattern[bytes]:
-    """Return a pattern for a key in JSON text. Each character matches itself or its Unicode escape."""
-    characters = [rb"(?:%c|\\u(?i:%04x))" % (code, code) for code in name]
-    return re.compile(rb'"%b"\s*:' % b"".join(characters))
-
-
-# ``raftq.jobs`` records steps in a job's value as {"#": {"steps": [{"call": …}]}}. These patterns find the three keys.
-_STEP_KEYS: Final = [_json_key_pattern(name) for name in (b"#", b"steps", b"call")]
-
-
-def has_steps(value: bytes) -> bool:
-    """Return whether a value may contain recorded steps of a job. Putting such a value into a queue needs ``CHANGE``.
-
-    Workers trust recorded steps, so a client could otherwise insert an order that appears to be paid and approved. The
-    value is searched and not parsed, because JSON parsers differ in what they accept, and all nodes must get the same
-    result.
-    """
-    start = 0
-    for field in _STEP_KEYS:
-        match = field.search(value, start)
-        if match is None:
-            return False
-        start = match.end()
-    return True
 
 
 def allows(grants: Grants, permission: int, queue: str) -> bool:

@@ -500,7 +500,6 @@ class State:
         after, task.traits.after = task.traits.after or (), None
         for id_ in after:
             self.links.remove(id_, task)
-            self.links.lost_dependent.append(id_)  # for ``delete_abandoned_signals``
         self.count_bytes(task, -LINK_BYTES * len(after))
 
     def count_bytes(self, task: Task, change: int) -> None:

@@ -28,7 +28,6 @@ from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.storage_quotas import StorageQuotas
 
 pytestmark = pytest.mark.asyncio
-STEPS = '{"#": {"steps": [{"call": "pay(1)", "result": "x"}]}}'
 INSERT_MANY = "SELECT count({0}.insert_bytes('/a', $1, 't' || n)) FROM generate_series(1, $2) n"
 TERMINATE_NODES = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE $1 AND pid <> pg_backend_pid()
@@ -223,10 +222,6 @@ async def test_insert_follows_the_value_limit_of_the_nodes(database, person):
     [
         ("/mail/out", "1", True),
         ("/bank/pay", "1", False),
-        ("/mail/order/ask=approval;gc=0", "true", False),
-        ("/mail/order", STEPS, False),
-        ("/shop/order/ask=approval;gc=0", "true", True),
-        ("/shop/order", STEPS, True),
     ],
 )
 async def test_insert_checks_the_permissions_of_the_role(database, app, queue, value, is_allowed):
@@ -266,8 +261,6 @@ async def test_role_with_usage_cannot_bypass_insert_or_stop_the_nodes(database, 
         ("value", b'1},{"id":"forged","queue":"/bank/pay","value":2', "trailing"),
         ("value", b"[" * 300 + b"]" * 300, "nested"),
         ("value", b"1" * (2**20 + 1), "max_value_bytes"),
-        ("value", STEPS.encode(), "permission change"),
-        ("task", '{"queue": "/mail/ask=x", "id": "bad"}', "permission change"),
         ("task", '{"queue": "/mail/a", "id": "/shop/nightly:schedule"}', "can be inserted only"),
         ("task", '{"queue": "/mail/a", "id": "a\\u0378"}', "control character"),
         ("task", '{"queue": "/mail/a", "id": "bad", "\\u0000": 1}', "field"),

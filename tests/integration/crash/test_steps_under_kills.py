@@ -6,13 +6,13 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 from tests.support.apps import stepping_jobs
-from tests.support.apps.stepping_jobs import LOG_VARIABLE, flow, step_violations
+from tests.support.apps.stepping_jobs import LOG_VARIABLE, step_violations, stepping
 from tests.support.processes.cluster import WAIT_S, ClusterProcess, until
 from tests.support.processes.deployments import OF_THREE
 from tests.support.processes.node import REPOSITORY, child_environment
@@ -71,15 +71,6 @@ def imported(folder: Path) -> int:
     return count
 
 
-def has_ended(client: raftq.Client, job: raftq.Job[Any]) -> bool:
-    """Return whether a job has finished. If it sleeps, wake it now."""
-    state = job.status().state
-    if state == "scheduled":
-        with suppress(raftq.DependencyError):  # it runs by now
-            client.modify(changes=[client.task(job.id).change(delay=0)])
-    return state == "finished"
-
-
 @pytest.mark.parametrize("nodes", OF_THREE)
 def test_step_has_one_result_despite_worker_and_leader_kills(tmp_path: Path, nodes: str) -> None:
     (tmp_path / "seen").touch()
@@ -93,7 +84,7 @@ def test_step_has_one_result_despite_worker_and_leader_kills(tmp_path: Path, nod
         total = page["prices"]["load_all"].enqueue()
         order = page["orders"]["order"].enqueue(7)
         answer = page["agent"]["answer"].enqueue("Where is my parcel?")
-        flows = [flow.enqueue(number) for number in range(JOBS)]
+        flows = [stepping.enqueue(number) for number in range(JOBS)]
         for rows in KILL_AT:
             with working(tmp_path, cluster.text_url()):
                 until(lambda rows=rows: imported(tmp_path) >= rows, f"{rows} rows are imported")
@@ -102,13 +93,13 @@ def test_step_has_one_result_despite_worker_and_leader_kills(tmp_path: Path, nod
             cluster.start(leader)
         with working(tmp_path, cluster.text_url()):
             for job, name in [
-                (order, "approval"),
+                (order, "approved"),
                 (answer, "approval"),
                 *((job, "last") for job in flows),
             ]:
-                assert [job.send(name, "yes"), job.send(name, "again")] == [True, False]
-            until(lambda: has_ended(client, order), "the order has ended")
-            assert order.result() == "done"
+                assert job.send(name, "yes", id="click")
+                job.send(name, "again", id="click")
+            assert order.result(timeout=WAIT_S) == "receipt 7"
             assert answer.result(timeout=WAIT_S) == "The parcel comes on Monday."
             assert (total.result(timeout=WAIT_S), imported(tmp_path)) == (ROWS, ROWS)
             results = {number: job.result(timeout=WAIT_S) for number, job in enumerate(flows)}
@@ -156,7 +147,7 @@ def test_step_has_one_result_with_leader_killed_at_each_write(
         async with raftq.AsyncClient(cluster.text_url(), timeout=WAIT_S) as client:
             killing: Any = Killing(client, cluster)
             worker = stepping_jobs.app.worker(client=raftq.AsyncClient(transport=killing))
-            job = await flow.aenqueue(0)
+            job = await stepping.aenqueue(0)
             await job.asend("last", "yes")
             serving = asyncio.create_task(worker.serve())
             try:

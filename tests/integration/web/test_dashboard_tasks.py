@@ -23,46 +23,6 @@ def test_task_page_shows_progress_note_and_condensed_history(shop: Shop) -> None
     assert shop.errors == []
 
 
-def test_task_page_sends_signal_to_job(shop: Shop) -> None:
-    steps = [{"call": "charge(7)", "result": "receipt 7"}, {"call": "tell(7)"}]
-    signal = Insert("/shop/order/ask=approval;gc=1", {"job": "order7"}, id="q7", delay="7d")
-    job = Insert("/shop/order", {"order": 7, "#": {"steps": steps}}, id="order7", after=["q7"])
-    shop.client.modify(inserts=[signal, job])
-    page = shop.open("")
-    page.locator("table.signals").get_by_role("link", name="approval").click()
-    expect(page.locator(".summary")).to_contain_text("These signals are pending")
-    page.goto(f"{shop.node.http_url}/ui/task.html?id=order7")
-    expect(page.locator(".steps p")).to_have_text(['charge(7) "receipt 7"', "tell(7)"])
-    expect(page.locator(".summary")).to_contain_text("more. Next step: raftq send")
-    page.get_by_role("button", name="Send approval").click()
-    expect(page.get_by_role("dialog")).to_contain_text("raftq send order7 approval true")
-    page.get_by_role("button", name="Send signal").click()
-    expect(page.get_by_text("Signal “approval” sent")).to_be_visible()
-    assert shop.client.task("q7").value == {"answer": True}
-    assert shop.client.task("order7").after == ()
-    expect(page.locator(".summary")).to_contain_text("waiting")  # so the page has the new version
-    page.get_by_role("button", name="Retry from here").last.click()
-    expect(page.get_by_role("dialog")).to_contain_text("raftq requeue order7 --step 2")
-    page.get_by_role("button", name="Retry", exact=True).click()
-    expect(page.get_by_text("order7 requeued from step 2")).to_be_visible()
-    assert shop.client.task("order7").value == {"order": 7, "#": {"steps": steps[:1]}}
-    page.context.close()
-    assert shop.errors == []
-
-
-def test_task_page_deletes_child_jobs_with_parent(shop: Shop) -> None:
-    steps = [{"call": 'map("wrap", [1])', "parts": "ab", "count": 1, "until": 9}]
-    job = Insert("/shop/gift", {"#": {"steps": steps}}, id="gift", after=["wrap"])
-    shop.client.modify(inserts=[Insert("/shop/wrap", id="wrap"), job])
-    page = shop.open("task.html?id=gift")
-    page.get_by_role("button", name="Delete").click()
-    page.get_by_role("button", name="Delete 2 tasks").click()
-    expect(page.get_by_text("2 tasks deleted")).to_be_visible()
-    page.context.close()
-    assert shop.client.tasks(id=["gift", "wrap"]) == []
-    assert shop.errors_but_not_found() == []
-
-
 def test_task_page_history_names_who_cancelled_job(shop: Shop) -> None:
     shop.client.put("/shop/film", {"order": 7})
     (held,) = shop.client.claim("/shop/film", lease="10m")

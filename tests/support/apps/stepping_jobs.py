@@ -26,10 +26,9 @@ def part(step: int) -> str:
     return token(step)
 
 
-@app.job(keep="1d", attempts=0)
-def flow(number: int) -> list[str]:
+@app.workflow(attempts=0)
+def stepping(flow: raftq.Flow, number: int) -> list[str]:
     """Run some steps and child jobs, sleep, and wait for a signal."""
-    job = raftq.current_job()
     results: list[str] = []
 
     def take(*given: str) -> None:
@@ -39,12 +38,12 @@ def flow(number: int) -> list[str]:
                 results.append(result)
 
     for step in range(3):
-        take(job.step(token, step))
-    job.sleep("100ms")
-    take(*job.map(part, range(2)))
+        take(flow.step(token, step))
+    flow.sleep("100ms")
+    take(*flow.map(part, range(2)))
     for step in range(3):
-        take(job.step(token, step))
-    return [*results, job.wait_for("last")]
+        take(flow.step(token, step))
+    return [*results, flow.receive("last")]
 
 
 def step_violations(results: Mapping[int, list[str]], seen: Path) -> Iterator[str]:

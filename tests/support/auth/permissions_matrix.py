@@ -40,7 +40,6 @@ def requires(request: Any, permission: str, on: str = "Q") -> Rule:
 
 
 TASK: Final = {"id": "T", "version": 0}
-WITH_STEPS: Final = {"queue": "Q", "value": {"#": {"steps": [{"call": "pay()"}]}}}
 SET: Final = {"namespace": "Q", "key": "k"}
 DOC: Final = {"namespace": "Q", "id": "D", "version": 0}
 
@@ -54,20 +53,10 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "modify": (
         requires({"inserts": [{"queue": "Q"}]}, "insert"),
         requires({"inserts": [{"queue": "Q"}], "dry_run": True}, "insert"),
-        requires({"inserts": [{"queue": "Q/ask=ok;gc=0"}]}, "change", "Q/ask=ok;gc=0"),
-        Rule({"inserts": [WITH_STEPS]}, (Requirement("insert"), Requirement("change"))),
-        Rule(
-            {"inserts": [WITH_STEPS], "doc_inserts": [{"namespace": "Q", "key": "new"}]},
-            (Requirement("insert"), Requirement("change")),
-        ),
         sees({"changes": [{**TASK, "err": "x"}]}, "change"),
         Rule(
             {"changes": [{**TASK, "queue": "R"}]},
             (Requirement("delete", is_told=False), Requirement("insert", "R")),
-        ),
-        Rule(
-            {"changes": [{**TASK, "queue": "R/ask=ok;gc=0"}]},
-            (Requirement("delete", is_told=False), Requirement("change", "R/ask=ok;gc=0")),
         ),
         sees({"deletes": [TASK]}, "delete"),
         sees({"deletes": [TASK], "dry_run": True}, "delete"),
@@ -223,10 +212,7 @@ SQS: Final[dict[str, tuple[Rule, ...]]] = {
 
 # servers/text/batch.py
 LINES: Final[dict[str, tuple[Rule, ...]]] = {
-    "enq": (
-        requires("enq Q 1 x", "insert"),
-        requires("enq Q/ask=ok;gc=0 1 x", "change", "Q/ask=ok;gc=0"),
-    ),
+    "enq": (requires("enq Q 1 x", "insert"),),
     "deq": (requires("deq Q", "claim"),),
     "ack": (requires("ack Q 1", "delete"),),
     "touch": (requires("touch Q 1", "claim"),),

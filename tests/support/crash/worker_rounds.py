@@ -57,7 +57,7 @@ class WorkerRounds:
         self._cluster = ClusterProcess(folder, nodes)
         self._runs = folder / "runs"
         self._steps = folder / "steps"
-        self._flows: dict[int, raftq.Job[list[str]]] = {}  # jobs of several steps
+        self._flows: dict[int, raftq.WorkflowHandle[list[str]]] = {}  # by number
         self._log = folder / "log"
         self._waits: list[int] = []
         self._late = 0
@@ -97,7 +97,7 @@ class WorkerRounds:
         grown = self._log.read_text(errors="replace").count("has reached its --max-memory")
         faults = ", ".join(f"{count} {name}" for name, count in sorted(self.faults.items()))
         return (
-            f"{len(self.jobs)} jobs, {len(self._flows)} of several steps, {len(runs)} runs in {len({run.pid for run in runs})} processes; {faults}, {grown} grown too large;"
+            f"{len(self.jobs)} jobs, {len(self._flows)} workflows, {len(runs)} runs in {len({run.pid for run in runs})} processes; {faults}, {grown} grown too large;"
             f" {len(self._waits)} runs lost with their process, and repeated {max(self._waits, default=0)} s later"
             f" at most; {self._late} repeated because a busy process was late with a lease"
         )
@@ -119,9 +119,9 @@ class WorkerRounds:
         with app.batch():
             for _ in range(IN_FLIGHT - queued):
                 self._add(self._chance.choice(_KINDS))
-        flows = sum(stats.tasks for stats in client.queues(exact="/stepping/flow"))
+        flows = sum(stats.tasks for stats in client.queues(exact="/stepping/stepping"))
         for number in range(len(self._flows), len(self._flows) + FLOWS_IN_FLIGHT - flows):
-            self._flows[number] = stepping_jobs.flow.enqueue(number)
+            self._flows[number] = stepping_jobs.stepping.enqueue(number)
             self._flows[number].send("last", "bye")
 
     def _add(self, how: str) -> None:

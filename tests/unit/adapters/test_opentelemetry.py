@@ -14,7 +14,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from raftq import App, Reject, Snooze, current_job
 from raftq.adapters.opentelemetry import trace_jobs
-from raftq.testing import ManualClock, MemoryQueue
+from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 
 clock = ManualClock()
 queue = MemoryQueue(clock=clock)
@@ -144,3 +144,28 @@ def test_untraced_job_carries_no_metadata() -> None:
     nothing.enqueue()
     (task,) = queue.client().tasks("/plain/nothing")
     assert task.value == {}
+
+
+def test_steps_and_children_of_workflow_are_in_its_trace() -> None:
+    shop = App("/shop")
+    trace_jobs(shop, provider)
+
+    @shop.job
+    def pack() -> None: ...
+
+    @shop.workflow
+    def order(flow) -> None:
+        flow.options(name="charge").step(abs, 7)
+        flow.child(pack)
+        flow.sleep("1m")
+
+    exporter.clear()
+    with InMemoryApp(shop) as jobs:
+        order.enqueue()
+        jobs.advance("1h")
+    assert [span.name for span in spans()] == [
+        "send /shop/order",
+        "step charge",
+        "process /shop/pack",
+    ]
+    assert len({span.context.trace_id for span in spans()}) == 1

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.support.client.raftq_command import Opened, Ran, invoke
 
-from raftq import App, current_job
+from raftq import App
 from raftq.testing import InMemoryApp
 
 app = App("/shop")
@@ -17,18 +17,21 @@ def pack(number: int) -> str:
     return f"parcel {number}"
 
 
-@app.job
-def order(number: int) -> None:
-    job = current_job()
-    job.step(pack, number)
-    job.wait_for("approval")
-    job.step(pack, 0)
+@app.workflow
+def order(flow, number: int) -> None:
+    flow.options(name="pack").step(pack, number)
+    flow.receive("approval", timeout="7d")
+    flow.step(pack, 0)
+
+
+@app.workflow
+async def agent(flow, number: int) -> None:
+    await flow.options(name="pack").step(pack, number)
+    await flow.sleep("1d")
 
 
 @app.job
-async def agent(number: int) -> None:
-    await current_job().astep(pack, number)
-    await current_job().asleep("1d")
+def mail(to: str) -> None: ...
 
 
 @pytest.fixture
@@ -38,6 +41,7 @@ def jobs() -> Iterator[InMemoryApp]:
         agent.enqueue(8)
         jobs.advance()
         order.enqueue(9)  # no worker has begun it
+        mail.enqueue("ada")
         yield jobs
 
 
@@ -49,16 +53,18 @@ def pack(number: int) -> str:
     raise RuntimeError("no step runs here")
 
 @app.job
-def order(number: int) -> None:
-    job = raftq.current_job()
-    job.step(pack, number)
-    job.wait_for("approval")
-    job.sleep("3d")
+def mail(to: str) -> None: ...
 
-@app.job
-async def agent(number: int) -> None:
-    await raftq.current_job().astep(pack, number)
-    await raftq.current_job().asleep("1d")
+@app.workflow
+def order(flow, number: int) -> None:
+    flow.options(name="pack").step(pack, number)
+    flow.receive("approval", timeout="7d")
+    flow.sleep("3d")
+
+@app.workflow
+async def agent(flow, number: int) -> None:
+    await flow.options(name="pack").step(pack, number)
+    await flow.sleep("1d")
     raise RuntimeError("the pause is not over")
 """
 
@@ -82,20 +88,25 @@ def check(jobs: InMemoryApp, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 def test_check_against_is_ok_for_compatible_code(check):
     ran = check()
-    assert (ran.code, ran.out) == (0, "OK: the code is compatible with all unfinished jobs: 3\n")
+    assert (ran.code, ran.out) == (0, "OK: the code is compatible with all unfinished jobs: 4\n")
 
 
 @pytest.mark.parametrize(
     ("old", "new", "says"),
     [
         (
-            'job.wait_for("approval")',
-            "job.step(pack, 0)",
-            'step 2 was wait_for("approval") and is now pack(0)',
+            'flow.sleep("1d")',
+            "flow.step(pack, 0)",
+            "step 2 was a timer, but now the code asks for new_shop.pack(0)",
         ),
-        ("order(number: int)", "order(number: int, by: str)", "the argument by is missing"),
-        ("job.step(pack, number)", "number / 0", "ZeroDivisionError: division by zero"),
-        ("asleep", "await_for", "step 2 was sleep"),
+        (
+            "order(flow, number: int)",
+            "order(flow, number: int, by: str)",
+            "the argument by is missing",
+        ),
+        ("mail(to: str)", "mail(to: int)", "to: Expected `int`"),
+        ("step(pack, number)", "step(pack, number / 0)", "the code raises ZeroDivisionError"),
+        ('name="pack"', "", "step 1 was pack(8), but now the code asks for new_shop.pack(8)"),
         ("def agent", "def agents", "/shop/agent: the code has no such function"),
     ],
 )

@@ -58,27 +58,6 @@ def test_get_shows_result_and_retention_of_finished_job():
     assert shown[3] == "reason    on request"
 
 
-def test_get_shows_steps_once():
-    steps = [
-        {"call": "charge(7)", "result": "receipt 7"},
-        {"call": "pack(7)", "error": "OSError: full\n\nTraceback"},
-        {"call": "tell(7)"},
-        {"call": 'sleep("3d")', "until": NOW_MS + 60_000},
-        {"call": "read(7)", "result": "x" * 200},
-    ]
-    job = task(queue="/shop/order", value={"number": 7, "#": {"steps": steps}})
-    shown = invoke(RecordingClient(tasks=[job]), "get", "t1", "-o", "table").out.splitlines()
-    first = next(position for position, line in enumerate(shown) if line.startswith("steps"))
-    assert shown[first : first + 4] == [
-        'steps     1 charge(7): "receipt 7"',
-        "          2 pack(7) has failed: OSError: full",
-        "          3 tell(7)",
-        f'          4 sleep("3d"), until {local_clock(NOW_MS + 60_000)}',
-    ]
-    assert len(shown[first + 4]) == 110
-    assert 'value     {"number": 7}' in shown
-
-
 def test_get_shows_wait_reason_and_remedy():
     reason = Reason(code="paused", text="the queue emails is paused", do="raftq queues resume a")
     lines = invoke(RecordingClient(tasks=[task()], reason=reason), "get", "t1", "-o", "table").out

@@ -8,9 +8,7 @@ import pytest
 from msgspec.structs import replace
 from tests.support.client.raftq_command import Opened, Ran, invoke
 
-from raftq import App, AsyncClient, Client, DependencyError, Insert, Job
-from raftq.jobs.workflows import signals
-from raftq.jobs.workflows.children import child_ids
+from raftq import App, AsyncClient, Client, DependencyError, Job
 from raftq.testing import ManualClock, MemoryQueue
 
 
@@ -133,81 +131,10 @@ def test_requeue_counts_and_requeues_failed_jobs(queue, jobs, name):
     assert jobs["failed"].status().state == "waiting"
 
 
-def test_requeue_step_reruns_failed_job_from_step(queue, client):
-    steps = [{"call": f"pack({number})"} for number in range(3)]
-    task = client.put("/shop/mail", {"#": {"steps": steps}})
-    client.dead_letter(client.claim("/shop/mail")[0], "step 2 was pack(1) and is now weigh(1)")
-    assert run(queue, "requeue", "/shop", "--all", "--step", "2").code == 2
-    assert run(queue, "requeue", task.id, "--step", "2").err == "1 task requeued\n"
-    again = client.task(task.id)
-    assert (again.queue, again.value) == ("/shop/mail", {"#": {"steps": steps[:1]}})
-
-
-def test_requeue_step_reruns_finished_job_from_step(queue, client):
-    steps = [{"call": f"pack({number})"} for number in range(3)]
-    value = {"#": {"steps": steps, "result": "packed"}}
-    task = client.put("/shop/mail/done/gc=0", value, delay="1d")
-    assert run(queue, "requeue", task.id, "--step", "3").err == "1 task requeued\n"
-    again = client.task(task.id)
-    assert (again.queue, again.value) == ("/shop/mail", {"#": {"steps": steps[:2]}})
-
-
-@pytest.mark.parametrize("words", [["--all"], []])
-def test_cancel_also_cancels_child_jobs(queue, client, words):
-    steps = [{"call": "map(pack, [1])", "parts": "ab", "count": 2, "until": 9}]
-    part, _ = child_ids("ab", 2)
-    client.modify(inserts=[Insert("/shop/pack", id=part)])
-    value = {"#": {"steps": steps}}
-    job = client.modify(inserts=[Insert("/shop/order", value, after=[part])]).inserted[0]
-    ran = run(queue, "cancel", *([*words, "/shop/order", "--yes"] if words else [job.id]))
-    assert (ran.code, client.queues("/shop")) == (0, [])
-
-
-def test_send_delivers_signal_once(queue, client):
-    job = client.put("/shop/order", {"number": 7})
-    assert (
-        run(queue, "send", job.id, "approval").err
-        == "sent; the job is not waiting for 'approval' yet\n"
-    )
-    ran = run(queue, "send", job.id, "approval", "false")
-    assert (ran.code, ran.err) == (4, "the signal was already sent, or the job has ended\n")
-    (answer,) = client.tasks("/shop/order/ask=approval;gc=0")
-    assert answer.value == {"answer": True}
-
-
 @pytest.mark.parametrize("word", ["False", "no", "NO"])
 def test_send_rejects_negative_word_as_truthy_text(queue, client, word):
     job = client.put("/shop/order", {"number": 7})
     assert run(queue, "send", job.id, "approval", word).code == 2
-
-
-def test_get_shows_child_jobs_and_signals_as_tree(queue, client):
-    steps = [{"call": "map(pack, [1,2])", "parts": "ab", "count": 2, "until": 2**42}]
-    question = Insert("/shop/pack/ask=size;gc=1", id="size", delay="1d")
-    part = Insert("/shop/pack", id="part", after=["size"])
-    job = Insert("/shop/order", {"#": {"steps": steps}}, id="job", after=["part"])
-    client.modify(inserts=[question, part, job])
-    card = run(queue, "get", "job", "-o", "table").out
-    assert "1 map(pack, [1,2]), waits for its 2 child jobs\n" in card
-    assert (
-        "waits for part  /shop/pack  blocked\n            size  /shop/pack/ask=size;gc=1  in "
-        in card
-    )
-
-
-def test_get_shows_running_step(queue, client):
-    job = client.put("/shop/order", {"#": {"steps": [{"call": "charge(7)"}]}})
-    client.claim("/shop/order", lease="1h")
-    assert "1 charge(7)\n          2 running" in run(queue, "get", job.id, "-o", "table").out
-
-
-def test_send_reports_conflict_for_constantly_changing_job(queue, client, monkeypatch):
-    monkeypatch.setattr(signals, "RETRY_PAUSE_S", 0)
-    job = client.put("/shop/order")
-    for _ in range(signals.MAX_TRIES):
-        queue.fail_next("modify", DependencyError("it has stored a step"))
-    ran = run(queue, "send", job.id, "approval")
-    assert (ran.code, "has changed during each of" in ran.err) == (3, True)
 
 
 @pytest.mark.usefixtures("jobs")

@@ -37,9 +37,3 @@ def test_requeue_of_queue_requires_selector():
 
 def test_requeue_exits_4_when_nothing_matches():
     assert invoke(RecordingClient(requeue=0), "requeue", "emails/err", "--all").code == 4
-
-
-def test_requeue_rejects_step_with_to():
-    assert (
-        "without --to" in invoke(RecordingClient(), "requeue", "a", "--step", "3", "--to", "q").err
-    )

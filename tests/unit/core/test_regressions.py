@@ -139,15 +139,6 @@ def test_lease_that_expires_during_an_import_counts_toward_max_expired_leases() 
     assert table.task("a").queue == "/q/err"
 
 
-def test_delete_removes_a_chain_of_abandoned_signals_in_one_entry() -> None:
-    table = TaskTable()
-    table.insert("/q/ask=first", "first")
-    for queue, id_, awaited in (("/q/ask=second", "second", "first"), ("/q", "job", "second")):
-        table.do(transact(inserts=[op.Insert(queue, id_)], links=[(0, (awaited,))]))
-    table.delete(table.task("job"))
-    assert table.machine.tasks == {}
-
-
 def test_retry_of_modify_and_renew_gets_errors_and_expiry_of_the_first_response() -> None:
     table = TaskTable()
     table.insert("/q", "old", err="earlier", optional=OptionalFields(expires_ms=5_000))

@@ -208,34 +208,3 @@ def test_restricted_with_all_permissions_equals_unrestricted() -> None:
         table.insert("/a", "t")
     operation = modify(changes=[op.Change("t", 0, "/b", err="x")])
     assert guard.do(guarded((("*", permissions.ALL),), operation)) == plain.do(operation)
-
-
-APPROVED = b'{"#": {"steps": [{"call": "wait_for(\\"approval\\")", "result": true}]}}'
-
-
-@pytest.mark.parametrize(
-    ("source", "value", "is_done"),
-    [("/mine", None, False), ("/mine", APPROVED, False), ("/mine", b"{}", True),
-     ("/order/err", None, True), ("/order/err", APPROVED, False)],
-)  # fmt: skip
-def test_restricted_move_with_workflow_steps_needs_change_permission(
-    source: str, value: bytes | None, *, is_done: bool
-) -> None:
-    table = TaskTable()
-    table.do(modify(inserts=[op.Insert(source, "t", value=APPROVED)]))
-    grants = (*ALL_OF_MINE, ("/order*", permissions.INSERT | permissions.DELETE))
-    outcome = table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/order", value=value)])))
-    refused = Refused("forbidden", "this needs the permission change on queue /order")
-    assert isinstance(outcome, Modified) if is_done else outcome == refused
-
-
-def test_restricted_insert_with_workflow_steps_needs_change_permission() -> None:
-    insert = modify(inserts=[op.Insert("/order", "t", value=APPROVED)])
-    outcome = TaskTable().do(guarded((("/order", permissions.INSERT),), insert))
-    assert outcome == Refused("forbidden", "this needs the permission change on queue /order")
-
-
-def test_has_steps_detects_escaped_field_names() -> None:
-    assert permissions.has_steps(rb'{"\u0023" : {"st\u0065ps"	: [{"ca\u006C\u006c": "f()"}]}}')
-    assert not permissions.has_steps(b'{"#": {"keep_ms": 1}, "steps": [1, 2]}')
-    assert not permissions.has_steps(b'{"steps": [{"call": "Ada"}], "#": {"keep_ms": 1}}')

@@ -369,25 +369,3 @@ def test_restore_rejects_blocked_task_with_arrival_time(table: Table) -> None:
     ]
     with pytest.raises(MachineError, match="is not blocked"):
         restore([forged])
-
-
-@pytest.mark.parametrize("how", ["deleted", "runs"])
-def test_signal_is_deleted_when_no_task_waits_for_it(table: Table, how: str) -> None:
-    question = table.insert("/a/ask=ok;gc=1", "question", arrival=op.DELAY, ms=60_000)
-    first = table.insert_after("first", question.id)
-    second = table.insert_after("second", question.id)
-    table.delete(first)
-    assert table.task("question").version == question.version
-    if how == "deleted":
-        table.delete(second)
-    else:
-        table.change(second, arrival=op.AT, ms=0)
-    assert "question" not in table.machine.tasks
-
-
-def test_signal_response_is_kept_until_read(table: Table) -> None:
-    question = table.insert("/a/ask=ok;gc=1", "question", arrival=op.DELAY, ms=60_000)
-    table.insert_after("job", question.id)
-    table.change(question, queue="/a/ask=ok;gc=0", arrival=op.DELAY, ms=60_000)
-    table.delete(table.claim_one("/b"))
-    assert table.task("question").queue == "/a/ask=ok;gc=0"

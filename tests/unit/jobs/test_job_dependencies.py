@@ -149,7 +149,7 @@ async def test_result_inside_job_rejects_job_it_enqueued() -> None:
         return job.result()
 
     async with working(quick):
-        with pytest.raises(JobFailed, match=r"total cannot wait .*current_job\(\)\.map"):
+        with pytest.raises(JobFailed, match=r"total cannot wait .*flow\.child"):
             await (await total.aenqueue()).aresult()
 
 

@@ -124,7 +124,7 @@ def test_result_raises_not_found_if_job_is_gone_at_timeout(
 def test_job_method_signatures_hide_internal_parameters() -> None:
     job = App("/shop").job(name="a")(lambda: None).job("key")
     assert list(inspect.signature(job.result).parameters) == ["timeout"]
-    assert list(inspect.signature(job.asend).parameters) == ["name", "value"]
+    assert list(inspect.signature(job.afinish).parameters) == ["result"]
 
 
 def test_result_with_zero_timeout_returns_available_result(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from tests.support.client.workers import serving, until
 
-from raftq import App, CurrentJob, Reject, current_job
+from raftq import App, CurrentJob, Reject
 from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 
 clock = ManualClock()
@@ -50,7 +50,7 @@ def nothing_collects(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.usefixtures("nothing_collects")
 @pytest.mark.parametrize(
     "how",
-    ["raises", "rejects", "takes too long", "raises in async def", "in a step", "in an async step"],
+    ["raises", "rejects", "takes too long", "raises in async def"],
 )
 @pytest.mark.slow
 async def test_failed_run_frees_locals_immediately(how: str) -> None:
@@ -58,14 +58,10 @@ async def test_failed_run_frees_locals_immediately(how: str) -> None:
 
     @app.job(attempts=1, timeout="1s" if how == "takes too long" else None)
     def report() -> None:
-        if "step" in how:
-            current_job().step(work, how)
         work(how)
 
     @app.job(attempts=2)
     async def async_report() -> None:
-        if "step" in how:
-            await current_job().astep(work, how)
         work(how)
 
     @app.middleware

@@ -10,7 +10,6 @@ from tests.support.in_process.node import until
 from tests.support.in_process.shard_pair import (
     LONG_MS,
     claimed,
-    client_of,
     do,
     ids_in,
     joined_shards,
@@ -18,8 +17,6 @@ from tests.support.in_process.shard_pair import (
 )
 from tests.support.state_machine.task_table import claim, configure, modify, renew, target
 
-from raftq import DependencyError, Insert
-from raftq.jobs.workflows.children import enqueue_children
 from raftq.wire.diagnosis import ProblemsRequest
 from raftq.wire.documents import TasksRequest
 from raftq.wire.membership import ClusterRequest, RemoveMemberRequest
@@ -153,14 +150,6 @@ async def test_dependency_on_task_of_other_shard_is_rejected(node):
         refused = await do(shards[node], after)
         assert "first is in the shard mail: let that job enqueue this one" in refused.detail
         assert await ids_in(shards["main"], "/shop") == []
-
-
-async def test_child_jobs_in_other_shard_are_rejected_before_running():
-    async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
-        await put(shards["main"], ("/shop", "job"))
-        with pytest.raises(DependencyError, match="/mail is in the shard mail"):
-            await enqueue_children(client, "job", [Insert("/mail", id="part")])
-        assert await ids_in(shards["main"], "/mail") == []
 
 
 async def test_forwarding_reports_lost_response_as_outcome_unknown():

@@ -17,7 +17,7 @@ from raftq.cli.job_search import (
     served_functions,
     state_options,
 )
-from raftq.cli.suggestions import warn_if_unknown_path
+from raftq.cli.suggestions import served_queues, warn_if_unknown_path
 
 if TYPE_CHECKING:
     from raftq import AsyncClient, Client, Task
@@ -55,10 +55,10 @@ def command(
     The worker notices when it next renews the lease, and stops the work. A synchronous function can only be stopped
     while it runs Python code, so a blocking call in a library finishes first. Completed work is not rolled back.
 
-    A job is kept as cancelled, and the jobs that need its success are cancelled too. Any other task is deleted.
+    A job is kept as cancelled, and the jobs that need its success are cancelled too. A workflow first finishes its running
+    steps, and runs its compensations. Any other task is deleted.
     """
     from raftq.cli.reports import report_count
-    from raftq.jobs.workflows.children import has_ended
 
     if (everything or state) and len(args) > 1:
         raise click.UsageError("Name one app or function with --all or a state.")
@@ -67,7 +67,7 @@ def command(
             cancelled = _cancel_matching(invocation, client, args[0], state)
         elif invocation.dry_run:
             tasks = client.tasks(id=args, limit=len(args), omit_values=True)
-            cancelled = sum(not has_ended(task) for task in tasks)
+            cancelled = sum(_cancellation(task, set()) is not None for task in tasks)
         else:
             cancelled = sum(map(_Canceller(client).cancel, args))
     report_count(invocation, cancelled, "cancelled")
@@ -111,18 +111,22 @@ class _Canceller:
 
     def __init__(self, client: "Client") -> None:
         self._client = client
+        self._has_workflows: dict[str, bool] = {}  # by the queue of a function
 
     def cancel_all(self, tasks: Sequence["Task"]) -> int:
         """Cancel tasks and return how many.
 
-        Claimed and blocked tasks are cancelled individually, because they may be running or waiting for child jobs. All
-        others are cancelled in one request.
+        Claimed and blocked tasks, and workflows, are cancelled individually. All others are cancelled in one request.
         """
         from raftq import Change, DependencyError
         from raftq.jobs.cancel_and_rerun import DELETE
 
-        idle = [task for task in tasks if not (task.claimant or task.after)]
-        others = [task for task in tasks if task.claimant or task.after]
+        idle: list[Task] = []
+        others: list[Task] = []
+        for task in tasks:
+            (others if task.claimant or task.after or self._is_workflow(task) else idle).append(
+                task
+            )
         decisions = [(task, _cancellation(task, self._job_queues)) for task in idle]
         changes = [decision for _, decision in decisions if isinstance(decision, Change)]
         deletes = [task for task, decision in decisions if decision == DELETE]
@@ -137,30 +141,44 @@ class _Canceller:
         """Cancel one task. Return False if it is gone, has finished or was already cancelled."""
         from raftq import NotFound
         from raftq.client.sync_client import run_on
+        from raftq.jobs.cancel_and_rerun import change_held
+        from raftq.jobs.listing import queue_of_function
+        from raftq.wire.workflows import Cancel
+        from raftq.workflows.store import post
 
-        cancel_task = partial(_cancel, id_=id_, job_queues=self._job_queues)
+        decide = partial(_cancellation, job_queues=self._job_queues)
+
+        async def cancel_task(client: "AsyncClient") -> bool:
+            return await change_held(client, partial(client.task, id_), decide) is not None
+
         try:
-            return run_on(self._client, cancel_task)
+            task = self._client.task(id_)
+            if not self._is_workflow(task):
+                return run_on(self._client, cancel_task)
         except NotFound:
             return False
+        queue, request = queue_of_function(task.queue), Cancel(self._client.claimant)
+        return run_on(self._client, partial(post, queue=queue, id_=id_, event=request))
+
+    def _is_workflow(self, task: "Task") -> bool:
+        """Return whether a task may be a workflow that has started. Then it has chores, or a worker that awaits them."""
+        from raftq.jobs.listing import queue_of_function
+        from raftq.model.tasks import MAX_QUEUE_BYTES
+        from raftq.wire.workflows import CHORES_SUFFIX
+
+        queue = queue_of_function(task.queue)
+        if queue not in self._has_workflows:
+            chores = (queue + CHORES_SUFFIX).encode()[:MAX_QUEUE_BYTES].decode(errors="ignore")
+            self._has_workflows[queue] = bool(self._client.queues(exact=chores))
+        return self._has_workflows[queue] or queue + CHORES_SUFFIX in self._served_queues
+
+    @cached_property
+    def _served_queues(self) -> set[str]:
+        return set(served_queues(self._client))
 
     @cached_property
     def _job_queues(self) -> set[str]:
         return served_functions(self._client)
-
-
-async def _cancel(client: "AsyncClient", id_: str, job_queues: set[str]) -> bool:
-    """Cancel a task, and the child jobs that it has started with ``job.map``. Return False if nothing was changed."""
-    from raftq.jobs.cancel_and_rerun import change_held
-    from raftq.jobs.workflows.children import cancel_children
-
-    cancelled = await change_held(
-        client, find=partial(client.task, id_), decide=partial(_cancellation, job_queues=job_queues)
-    )
-    if cancelled is None:
-        return False
-    await cancel_children(client, cancelled)
-    return True
 
 
 def _cancellation(task: "Task", job_queues: set[str]) -> "Decision":

@@ -17,7 +17,7 @@ from raftq.cli.invocation import (
 from raftq.cli.suggestions import warn_if_unknown_path
 
 if TYPE_CHECKING:
-    from raftq import AsyncClient, Change, Client, Task
+    from raftq import Client
     from raftq.client.async_client import ErrorFilter
 
 
@@ -29,14 +29,12 @@ if TYPE_CHECKING:
         "raftq requeue emails/err --all",
         "raftq requeue /shop --err 'Connection refused' --dry-run",
         "raftq requeue emails/err --all --to emails/slow",
-        "raftq requeue 4x2k9f01 --step 3",
     ),
 )
 @click.argument("args", nargs=-1, required=True, metavar="ID... | QUEUE")
 @click.option("--all", "everything", is_flag=True, help="All tasks that have failed in QUEUE.")
 @error_filter_options
 @click.option("--to", default="", metavar="QUEUE", help="Move them to this queue instead.")
-@click.option("--step", type=click.IntRange(1), help="Rerun a job's steps, starting with this one.")
 @dry_run_option
 @claimant_option
 @connection_options
@@ -48,68 +46,37 @@ def command(
     to: str,
     *,
     everything: bool,
-    step: int | None,
 ) -> int:
     """Move failed tasks back to the queues in which they failed, and run them again.
 
-    Their failure counts are reset to 0. Without --step, ids are requeued atomically. QUEUE is a dead-letter queue, or
+    Their failure counts are reset to 0. Ids are requeued atomically. QUEUE is a dead-letter queue, or
     the path of an app or function; its claimed tasks are skipped. With a path, jobs that are waiting for a retry also
-    run immediately.
+    run immediately. A workflow resumes at its failed step.
     """
     from raftq.cli.reports import report_count
 
     by_queue = everything or errors.substring or errors.short_error
     if by_queue and len(args) > 1:
         raise click.UsageError("Name one queue with --all, --err or --error.")
-    if step and (by_queue or to):
-        raise click.UsageError("--step is for the ids of jobs, without --to.")
     with invocation.client() as client:
         if by_queue:
             count = _requeue_all(invocation, client, args[0], errors, to)
             if not count:
                 warn_if_unknown_path(invocation, client, args[0])
         else:
-            count = _requeue_ids(invocation, client, args, to, step)
+            count = _requeue_ids(invocation, client, args, to)
         report_count(invocation, count, "requeued")
         return OK if count else NOTHING
 
 
-def _requeue_ids(
-    invocation: Invocation, client: "Client", ids: tuple[str, ...], to: str, step: int | None
-) -> int:
-    from raftq.cli.targets import read_tasks
+def _requeue_ids(invocation: Invocation, client: "Client", ids: tuple[str, ...], to: str) -> int:
     from raftq.client.async_client import requeue_tasks
     from raftq.client.sync_client import run_on
 
     _reject_queue_name(client, ids[0])
-    if step and invocation.dry_run:
-        return len(read_tasks(client, ids))
-    if step:
-        return sum(_requeue_from_step(client, id_, step) for id_ in ids)
     if invocation.dry_run:
         return run_on(client, partial(requeue_tasks, ids=ids, to=to, dry_run=True))
     return client.requeue(id=ids, to=to)
-
-
-def _requeue_from_step(client: "Client", id_: str, step: int) -> bool:
-    """Requeue a job so that it repeats its steps from number ``step`` on. Return whether it was requeued."""
-    from raftq.client.sync_client import run_on
-    from raftq.jobs.cancel_and_rerun import change_held, requeued
-    from raftq.jobs.listing import queue_of_function
-    from raftq.jobs.workflows.children import cancel_children
-
-    now_ms = client.time()
-
-    def requeue(task: "Task") -> "Change | None":
-        return requeued(task, task.origin or queue_of_function(task.queue), now_ms, step)
-
-    async def restart(async_client: "AsyncClient") -> bool:
-        before = await change_held(async_client, partial(async_client.task, id_), requeue)
-        if before is not None:
-            await cancel_children(async_client, before, step)  # the rerun steps create new ones
-        return before is not None
-
-    return run_on(client, restart)
 
 
 def _requeue_all(

@@ -1,4 +1,4 @@
-"""``raftq send``: send a signal, which a job awaits with ``job.wait_for(NAME)``."""
+"""``raftq send``: send a signal, which a workflow awaits with ``flow.receive(NAME)``."""
 
 import click
 
@@ -18,37 +18,34 @@ from raftq.cli.invocation import Invocation, connection_options
 @click.argument("id_", metavar="ID")
 @click.argument("name")
 @click.argument("value", default="true")
+@click.option(
+    "--id", "signal_id", default="", help="Of signals with this id, only the first counts."
+)
 @connection_options
 @click.pass_obj
-def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
-    """Send the signal NAME to a job, even before the job waits for it. Each signal can be sent once.
+def command(invocation: Invocation, id_: str, name: str, value: str, signal_id: str) -> int:
+    """Send the signal NAME to a workflow, even before it waits for it.
 
-    VALUE is JSON or plain text, by default true. The exit code is 4 if the signal was already sent, or the job has
-    ended.
+    VALUE is JSON or plain text, by default true. The exit code is 4 if the workflow has ended.
     """
     from raftq.cli.verbs.put import parse_value
     from raftq.client.sync_client import run_on
     from raftq.jobs.listing import queue_of_function
-    from raftq.jobs.workflows.signals import send, step_of
+    from raftq.workflows.handles import signal_event
+    from raftq.workflows.store import post
 
     answer = parse_value(value.encode())
     is_plain_text = answer == value  # it is not JSON, such as no or False
     if is_plain_text and value.lower() in {"false", "none", "no", "n"}:
         raise click.UsageError(
-            f"{value} would be a string, which a job treats as true: write false, or '\"{value}\"' for the text."
+            f"{value} would be a string, which a workflow treats as true: write false, or '\"{value}\"' for the text."
         )
     with invocation.client() as client:
-        job = client.task(id_)
-        queue = queue_of_function(job.queue)
-        is_asked = step_of(job, name) is not None  # a signal is stored as a step
-        is_sent = run_on(
-            client,
-            lambda async_client: send(
-                async_client, lambda: async_client.task(id_), queue, name, answer
-            ),
-        )
-    if not is_sent:
-        click.echo("the signal was already sent, or the job has ended", err=True)
-        return NOTHING
-    click.echo("sent" if is_asked else f"sent; the job is not waiting for {name!r} yet", err=True)
-    return OK
+        queue = queue_of_function(client.task(id_).queue)
+        try:
+            signal = signal_event(name, answer, signal_id, client.claimant)
+        except ValueError as error:
+            raise click.UsageError(f"{error}.") from None
+        is_sent = run_on(client, lambda async_client: post(async_client, queue, id_, signal))
+    click.echo("sent" if is_sent else "the workflow has ended", err=True)
+    return OK if is_sent else NOTHING

@@ -211,7 +211,9 @@ async def write_limits(client: AsyncClient, functions: Iterable[JobDefinition]) 
     Raises:
         PermissionDenied: there is something to store, and the token may not read or change the settings.
     """
-    wanted = {function.queue: limits_of(function) for function in functions}
+    wanted: dict[str, dict[str, Any]] = {}
+    for function in functions:
+        wanted |= {function.queue: limits_of(function), **function.related_queues}
     try:
         rows = {row.pattern: row for row in await client.settings()}
     except PermissionDenied:

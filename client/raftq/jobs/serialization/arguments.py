@@ -42,7 +42,7 @@ DecodeHook: TypeAlias = Callable[[Any, Any], Any]
 
 
 class Result:
-    """Encodes and decodes the results of one function, by its return type hint. A step needs no more than this."""
+    """Encodes and decodes the results of one function, by its return type hint. A workflow's step needs no more."""
 
     # Set by _read_hints.
     _result_type: Any

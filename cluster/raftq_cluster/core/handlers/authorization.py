@@ -24,7 +24,6 @@ from raftq_cluster.core.handlers import task_keys
 from raftq_cluster.core.handlers.cancellation import working_queue
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.outcomes import Refused
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
 from raftq_cluster.core.permissions import CHANGE as MAY_CHANGE
 from raftq_cluster.core.permissions import CLAIM as MAY_CLAIM
 from raftq_cluster.core.permissions import DELETE as MAY_DELETE
@@ -34,8 +33,6 @@ from raftq_cluster.core.permissions import (
     READ,
     Grants,
     allows,
-    has_steps,
-    permission_to_insert,
 )
 from raftq_cluster.core.state import State
 
@@ -65,7 +62,7 @@ def check_modification(
         task = tasks.get(id_)
         return "" if task is None else task.queue.name
 
-    required = required_permissions(modify, queue_of, lambda id_: tasks[id_].row().data)
+    required = required_permissions(modify, queue_of)
     for task_id, permission, queue, is_source in required:
         if allows(grants, permission, queue):
             continue
@@ -138,25 +135,19 @@ def _refuse_guessable_ids(grants: Grants, awaited: Sequence[str]) -> Refused | N
 def required_permissions(
     modify: op.Modify | op.Transact,
     queue_of: Callable[[str], str],
-    value_of: Callable[[str], bytes] = lambda _id: b"",
 ) -> Iterator[RequiredPermission]:
     """Yield the permissions that a modification needs. Naming a missing task needs none, because the task has no queue.
 
     Args:
         modify: the modification.
         queue_of: returns the queue of the task with an id, or "" if the task is missing.
-        value_of: returns the stored value of a task, so that a move can be checked for a job's recorded steps.
     """
     _, _, _, _, inserts, changes, deletes, depends = modify[:8]
-    # It takes ``change`` to add a task to a queue of signals, or a value with recorded steps to any queue. Otherwise a
-    # client that may only insert could forge a job's progress; see ``core.permissions``.
     for insert in inserts:
-        queue, id_, _, _, value = insert[:5]
-        yield RequiredPermission(id_, permission_to_insert(queue), queue, is_source=False)
-        if has_steps(value):
-            yield RequiredPermission(id_, MAY_CHANGE, queue, is_source=False)
+        queue, id_ = insert[:2]
+        yield RequiredPermission(id_, MAY_INSERT, queue, is_source=False)
     for change in changes:
-        id_, _, destination, _, _, new_value = change[:6]
+        id_, _, destination = change[:3]
         queue = queue_of(id_)
         if not queue:
             continue
@@ -164,11 +155,7 @@ def required_permissions(
             yield RequiredPermission(id_, MAY_CHANGE, queue, is_source=True)
         else:  # a move needs the permissions of a delete and of an insert
             yield RequiredPermission(id_, MAY_DELETE, queue, is_source=True)
-            yield RequiredPermission(
-                id_, permission_to_insert(destination), destination, is_source=False
-            )
-            if _move_brings_steps(queue, destination, value_of(id_), new_value):
-                yield RequiredPermission(id_, MAY_CHANGE, destination, is_source=False)
+            yield RequiredPermission(id_, MAY_INSERT, destination, is_source=False)
     # Deletes, depends and links each need one permission on the queue in which their task is.
     others = [(deleted, MAY_DELETE) for deleted, _ in deletes]
     others += [(depended_on, READ) for depended_on, _ in depends]
@@ -176,17 +163,3 @@ def required_permissions(
     for id_, permission in others:
         if queue := queue_of(id_):
             yield RequiredPermission(id_, permission, queue, is_source=True)
-
-
-def _move_brings_steps(queue: str, destination: str, value: bytes, new_value: bytes | None) -> bool:
-    """Return whether a move from ``queue`` brings recorded steps of a job into ``destination``.
-
-    An unchanged value that moves to or from the queue's own dead-letter queue does not count, because its steps are not
-    new.
-    """
-    if new_value is not None:
-        return has_steps(new_value)
-    involves_dead_letter_queue = (
-        destination + DEAD_LETTER_SUFFIX == queue or destination == queue + DEAD_LETTER_SUFFIX
-    )
-    return not involves_dead_letter_queue and has_steps(value)

@@ -15,7 +15,7 @@ has a higher number than the task that it waits for. If the live task "a" has th
 it, but dependent 5 waits for an earlier "a", which has ended. The dependents of an id are sorted by number, so those of
 an ended task come first.
 
-At the end of each entry, ``Machine`` calls ``delete_abandoned_signals`` and ``remove_ended_links``.
+At the end of each entry, ``Machine`` calls ``remove_ended_links``.
 """
 
 from itertools import islice
@@ -24,7 +24,6 @@ from sys import maxsize
 from raftq_cluster.core.events import RELEASED
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers.modification import end_cancelled
-from raftq_cluster.core.patterns import SIGNAL_MARKER
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
 from raftq_cluster.core.tables.queue import Task
@@ -110,18 +109,3 @@ def find_ended(state: State) -> None:
         oldest = next(iter(dependents.values()))
         if oldest.seq < _ended_below(state, id_):
             links.end(id_)
-
-
-def delete_abandoned_signals(state: State) -> None:
-    """Delete the signals that have lost their last dependent, because the job was cancelled or no longer waits.
-
-    A signal is a task in a queue with ``/ask=`` in its name. The job that waits for it is its dependent.
-    """
-    ids = state.links.lost_dependent
-    while ids:  # deleting a signal can abandon the signals that it waits for
-        id_ = ids.pop()
-        task = state.tasks.get(id_)
-        if task is None or id_ in state.links.dependents:
-            continue
-        if SIGNAL_MARKER in task.queue.name and not task.has_ended():
-            state.delete(task, "")

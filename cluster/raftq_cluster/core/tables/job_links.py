@@ -21,7 +21,7 @@ _by_seq = attrgetter("seq")
 class JobLinks:
     """The dependents of each task id, sorted by their insertion numbers (``seq``)."""
 
-    __slots__ = ("_ended_heap", "dependents", "ended", "lost_dependent")
+    __slots__ = ("_ended_heap", "dependents", "ended")
 
     def __init__(self) -> None:
         self.dependents: dict[
@@ -30,9 +30,6 @@ class JobLinks:
         # Ids of ended tasks that still have dependents. Each log entry unblocks a limited number of dependents.
         self.ended: set[str] = set()
         self._ended_heap: list[str] = []  # a heap of the ids in ``ended``; may contain stale ids
-        # Ids of tasks that lost a dependent in this log entry because the dependent was deleted or changed.
-        # ``State.drop_links`` fills the list, and ``delete_abandoned_signals`` empties it in the same entry.
-        self.lost_dependent: list[str] = []
 
     def add(self, task: Task) -> None:
         """Register a task as a dependent of each id in its ``after``."""

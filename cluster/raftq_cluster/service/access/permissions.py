@@ -61,14 +61,8 @@ def claim_refusal(principal: Principal | Caller, claim: op.Claim) -> Refused | N
 
 def _insert_refusal(grants: Grants, inserts: Sequence[op.Insert]) -> Refused | None:
     for insert in inserts:
-        permission = permissions.permission_to_insert(insert.queue)
-        if not allows(grants, permission, insert.queue):
-            return forbidden(permission, insert.queue)
-        # Workers trust the recorded steps of a job, so a client that may only insert must not forge them.
-        if permissions.has_steps(insert.value) and not allows(
-            grants, permissions.CHANGE, insert.queue
-        ):
-            return forbidden(permissions.CHANGE, insert.queue)
+        if not allows(grants, permissions.INSERT, insert.queue):
+            return forbidden(permissions.INSERT, insert.queue)
     return None
 
 

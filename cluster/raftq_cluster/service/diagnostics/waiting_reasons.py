@@ -20,7 +20,6 @@ from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq.wire.durations import format_duration
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
-from raftq_cluster.core.patterns import SIGNAL_MARKER
 from raftq_cluster.core.queries import GroupUse, Queues, Tasks
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.service.api import ServiceApi
@@ -37,7 +36,7 @@ MAX_CLAIMED_TASKS: Final = 1_000  # how many claimed tasks of a queue are examin
 async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     """Return why a task is not running. ``now_ms`` is the log time. Errors of ``service.read`` propagate."""
     if task.after:
-        return await _dependency_reason(service, task, now_ms)
+        return await _dependency_reason(service, task)
     if _has_ended(task, now_ms):
         return Reason(code="ended", text="it has ended, and is kept for a while", until=task.at)
     if task.at > now_ms:
@@ -57,15 +56,12 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     )
 
 
-async def _dependency_reason(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
+async def _dependency_reason(service: ServiceApi, task: TaskRow) -> Reason:
     """Return the reason for a task that waits for other tasks. It prefers to name one that needs a person's action."""
     ids = task.after.split(" ")
     sample = tuple(ids[:MAX_AWAITED])
     query = Tasks(queue="", claimant="", ids=sample, limit=len(sample), omit_values=True)
     awaited = (await service.read(query, stale=True)).value
-    for row in awaited:
-        if SIGNAL_MARKER in row.queue:
-            return _question_reason(task, row, now_ms)
     failed = [row.id for row in awaited if _is_dead_lettered(row)]
     retried = [row.id for row in awaited if _has_error(row)]
     shown_id = (failed or retried or ids)[0]
@@ -78,14 +74,6 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow, now_ms: int) ->
     others = f", and of {more} {'other' if more == 1 else 'others'}" if more else ""
     text = f"it waits for the completion of {shown_id}{state}{others}"
     return Reason(code="after", text=text, do=do, task=shown_id)
-
-
-def _question_reason(task: TaskRow, question: TaskRow, now_ms: int) -> Reason:
-    """Return the reason for a job in ``job.wait_for``. Its question is in the queue "QUEUE/ask=NAME;gc=1"."""
-    name = question.queue.partition(SIGNAL_MARKER)[2].partition(";")[0]
-    text = f'it waits for the signal "{name}", for {format_duration(question.at - now_ms)} more'
-    do = command_line("raftq send", task.id, name, "true")
-    return Reason(code="answer", text=text, do=do, until=question.at, task=question.id)
 
 
 def _not_due_reason(task: TaskRow, due_in: str) -> Reason:

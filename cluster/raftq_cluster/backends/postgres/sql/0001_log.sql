@@ -434,10 +434,6 @@ BEGIN
         RAISE EXCEPTION 'raftq: role % may not insert into queue %', caller, queue USING ERRCODE = 'insufficient_privilege',
             HINT = format('To allow it, run: INSERT INTO raftq.permission VALUES (%L, %L)', caller, queue);
     END IF;
-    IF NOT v_may_change AND (strpos(queue, '/ask=') > 0 OR json_text ~ '"#" *:.*"steps" *:.*"call" *:') THEN
-        RAISE EXCEPTION 'raftq: a signal or a value with recorded steps needs may_change in the table raftq.permission'
-            USING ERRCODE = 'insufficient_privilege';
-    END IF;
     RETURN v_may_change;
 END $$;
 

@@ -13,7 +13,6 @@ import {
 import { problemList } from '../lib/problems.js'
 import { isSchedules, parseSchedule } from '../lib/model.js'
 import { queuePage } from '../lib/routes.js'
-import { signalsSection } from '../lib/steps.js'
 import { Page } from '../lib/page.js'
 
 const PROBLEMS_SHOWN = 4
@@ -97,7 +96,6 @@ class Overview extends Page {
         ${stat('Dead-lettered', count(failed))}
       </dl>
       <rq-chart class="section"></rq-chart>
-      ${signalsSection(this.list)}
       ${rows.length + next.length === 0 ? !series.inserted.some(Boolean) && gettingStarted : html`
         <div class="two">
           ${section('Largest backlogs', html`<a href="queues.html">All queues</a>`,

@@ -18,7 +18,6 @@ import { retryPermissions } from '../lib/failures.js'
 import { changesOf } from '../lib/events.js'
 import { baseQueue, deadLetterQueue, resultQueue, settingOf } from '../lib/model.js'
 import { eventsPage, queuePage, taskPage } from '../lib/routes.js'
-import { signalOf } from '../lib/steps.js'
 import { Page } from '../lib/page.js'
 
 const ROWS = 50
@@ -268,7 +267,6 @@ class Queue extends Page {
 
 function summary(stats, series, reason) {
   if (stats.paused) return html`${state('paused')} ${waiting(stats.waiting)} until the queue is resumed.`
-  if (stats.scheduled && signalOf({ queue: stats.name })) return 'These signals are pending. Select one to send it.'
   const retrying = series.retried.slice(-4).some(Boolean) && 'Some tasks are failing and will be retried.'
   if (reason?.code === 'after') return html`No task is ready: ${waitReason(reason)}`
   if (!stats.waiting) return retrying || (stats.running ? 'No backlog: new tasks start immediately.' : 'No backlog.')

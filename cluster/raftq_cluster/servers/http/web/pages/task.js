@@ -1,4 +1,4 @@
-// Task: state, error, arguments, steps, history and actions.
+// Task: state, error, arguments, history and actions.
 import { html } from '../lib/html.js'
 import {
   ago, argumentsOf, celeryCall, clock, exact, formatDuration, formatTime, line, parseError, shellQuote, valuePreview,
@@ -17,7 +17,6 @@ import { describeEvent } from '../lib/events.js'
 import { dependencyGraph } from '../lib/dependencies.js'
 import { baseQueue, stateOf } from '../lib/model.js'
 import { errorPage, queuePage, recordPage } from '../lib/routes.js'
-import { sendSignal, sentQueue, signalOf, stepsOf, stepsSection } from '../lib/steps.js'
 import { recordsOrNone } from '../lib/history.js'
 import { Page } from '../lib/page.js'
 
@@ -132,8 +131,6 @@ const SUMMARIES = {
   cancelled: (task) => `${ago(task.modified, now())}: ${task.cancelled}`,
 }
 
-const waitsForChildren = (task) => stepsOf(task).some(({ parts, until }) => parts && until)
-
 class Task extends Page {
   isRaw = false
   taskId = this.params.get('id') ?? ''
@@ -184,20 +181,18 @@ class Task extends Page {
   view(data) {
     const { task, history, state, reason, base } = data
     if (!task) return gone(data)
-    const steps = stepsOf(task)
     const name = celeryCall(task.value)?.name ?? base.split('/').at(-1)
     return html`
       ${pageHeader({
         breadcrumb: breadcrumbOf(base, state),
         title: titleOf(name, task.id),
         message: html`${mark(state)} ${SUMMARIES[state](task)} ${reason && waitReason(reason)}`,
-        actions: [this.signalButton(), this.actionsFor(state, task, base)],
+        actions: this.actionsFor(state, task, base),
       })}
       <div class="two job">
         <div>
           ${task.err && errorSection(task, data.similar, this.isRaw)}
           ${state === 'finished' && resultSection(task)}
-          ${steps.length > 0 && stepsSection(steps, now(), (n) => this.retryFromButton(n, state, task, base), state === 'running')}
           ${valueSection(task, name)}
           ${(data.dependencies.length > 0 || data.dependents.tasks.length > 0) && dependencySection(data)}
           ${historySection(history, task.created)}
@@ -219,44 +214,6 @@ class Task extends Page {
     }
     const timeline = this.querySelector('rq-timeline')
     if (timeline) timeline.timeline = timelineOf(history, ['failed', 'finished', 'cancelled'].includes(state))
-  }
-
-  // The pending signal that this task is, or the first one that it waits for.
-  signal() { return [this.data.task, ...this.data.dependencies].find(signalOf) }
-
-  signalButton() {
-    const signal = this.signal()
-    return signal && button('sendSignal', `Send ${signalOf(signal)}`,
-      { key: 'a', kind: 'primary', requires: `delete:${signal.queue} change:${sentQueue(signal.queue)}` })
-  }
-
-  sendSignal() {
-    const signal = this.signal()
-    return this.perform(sendSignal(signal, signal.value?.job ?? this.taskId))
-  }
-
-  // Unavailable while the job waits for child jobs: they must be cancelled, which raftq requeue --step does.
-  retryFromButton(n, state, task, base) {
-    const { queue } = task
-    const requires = state === 'failed' ? `delete:${queue} insert:${base} change:${base}` : `change:${queue}`
-    return ['failed', 'waiting', 'scheduled', 'blocked'].includes(state) && !waitsForChildren(task)
-      && button('retryFrom', 'Retry from here', { kind: 'bare', value: n, requires })
-  }
-
-  // Like job.requeue(step=n).
-  async retryFrom({ value: n }) {
-    const { task: { id, version, value }, base } = this.data
-    const command = line('raftq requeue', [id], `--step ${n}`)
-    const form = await openDialog({
-      title: `Retry ${id} from step ${n}?`,
-      message: 'The results of this step and all later steps are discarded.',
-      commands: () => [command],
-      submit: 'Retry',
-    })
-    if (!form) return
-    const header = { ...value['#'], steps: value['#'].steps.slice(0, n - 1) }
-    const change = { id, version, queue: base, delay_ms: 0, attempt: 0, err: '', value: { ...value, '#': header } }
-    await this.perform(runAction(() => modify({ changes: [change] }), `${id} requeued from step ${n}`, command))
   }
 
   actionsFor(state, { queue, value, key, cancelled }, base) {

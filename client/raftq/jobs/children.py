@@ -1,0 +1,23 @@
+"""End a failed job or workflow that a workflow waits for."""
+
+from dataclasses import replace
+
+import msgspec
+
+from raftq.jobs import job_state
+from raftq.jobs.serialization.stored_errors import store_error
+from raftq.model.tasks import Change, Task
+
+
+def end_of_failed_child(task: Task, err: str, error: BaseException | None) -> Change | None:
+    """Return the change that hands the failure of a child to its workflow; None if the task is not a child.
+
+    In the dead-letter queue, the child would block its parent, and someone could requeue it after the compensation.
+    """
+    if job_state.PARENT not in job_state.header_of(task):
+        return None
+    stored = msgspec.to_builtins(store_error(error or RuntimeError(err)))
+    fields = {job_state.ERROR: stored}
+    change = job_state.move_to_done(task, task.queue, job_state.CHILD_KEEP_MS, **fields)
+    first_line = " ".join(err.partition("\n")[0].split())
+    return replace(change, cancel=f"it has failed, which its workflow handles: {first_line}"[:200])

@@ -1,0 +1,81 @@
+"""Store an exception as JSON, and rebuild it in another process, without pickle. Pure."""
+
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any, Final
+
+import msgspec
+
+from raftq.jobs.serialization.arguments import encode_custom
+from raftq.wire.workflows import StoredError
+from raftq.worker.error_text import format_error
+
+NOT_JSON: Final = object()
+MAX_ERROR_BYTES: Final = 4_000  # of a stored error's text, of its arguments, and of each field
+MAX_ERROR_FIELDS: Final = 20
+
+
+def name_of(function: Any) -> str:
+    """Return the qualified name of a function or class. It has the module, because two can have a ``charge``."""
+    named = function if hasattr(function, "__qualname__") else type(function)
+    return f"{getattr(named, '__module__', None) or 'builtins'}.{named.__qualname__}"
+
+
+def to_json_types(value: object) -> Any:
+    """Return a value as JSON types, or ``NOT_JSON``."""
+    try:
+        return msgspec.to_builtins(
+            value, str_keys=True, enc_hook=encode_custom, order="deterministic"
+        )
+    except (TypeError, ValueError, RecursionError):
+        return NOT_JSON
+
+
+class StoredTraceback(Exception):  # noqa: N818 - it only carries a text
+    """The ``__cause__`` of an exception that was rebuilt from the journal. Its message is the original traceback."""
+
+
+def store_error(error: BaseException) -> StoredError:
+    """Return an exception's classes, and those of its arguments and fields that are small JSON values."""
+    text = format_error(error)
+    if len(text) > MAX_ERROR_BYTES:
+        text = f"{text[: MAX_ERROR_BYTES // 2]}\n[…]\n{text[-MAX_ERROR_BYTES // 2 :]}"
+    args = _small_json(error.args)
+    fields = [(name, _small_json(value)) for name, value in vars(error).items()]
+    return StoredError(
+        classes=[name_of(kind) for kind in type(error).__mro__ if issubclass(kind, Exception)],
+        text=text,
+        args=[text.partition("\n")[0].partition(": ")[2]] if args is NOT_JSON else args,
+        fields=dict([field for field in fields if field[1] is not NOT_JSON][:MAX_ERROR_FIELDS]),
+    )
+
+
+def _small_json(value: object) -> Any:
+    plain = to_json_types(value)
+    with suppress(TypeError, ValueError):
+        if plain is not NOT_JSON and len(text := msgspec.json.encode(plain)) <= MAX_ERROR_BYTES:
+            return msgspec.json.decode(text)
+    return NOT_JSON
+
+
+def load_error(stored: StoredError) -> Exception:
+    """Rebuild an exception as the most specific of its classes that is loaded. Imports nothing, runs no ``__init__``."""
+    args = deepcopy(stored.args)
+    loaded = _loaded_exceptions({name.rpartition(".")[2] for name in stored.classes})
+    error = Exception()
+    for kind in [loaded[name] for name in stored.classes if name in loaded]:
+        with suppress(Exception):  # its ``__new__`` wants other arguments
+            error = kind.__new__(kind, *args)
+            break
+    error.args = tuple(args)
+    vars(error).update(deepcopy(stored.fields))
+    error.__cause__ = StoredTraceback(stored.text)
+    return error
+
+
+def _loaded_exceptions(names: set[str]) -> dict[str, type[Exception]]:
+    """Return the exception classes with these short names, by qualified name. Of equal ones, the newest counts."""
+    classes: list[type[Exception]] = [Exception]
+    for kind in classes:
+        classes += type.__subclasses__(kind)
+    return {name_of(kind): kind for kind in classes if kind.__name__ in names}

@@ -1,1 +1,0 @@
-"""Durable workflows: checkpointed steps, timers, child jobs and signals."""

@@ -1,0 +1,393 @@
+"""The stored form of workflows. Pure, and independent of a workflow's code, so a node can use it too.
+
+For the workflow function ``order`` of the app ``/shop``:
+
+    the task in /shop/order         who may write (its lease), when to wake (its time), and the state (its queue)
+    docs in /shop/order/journal     one :class:`Entry` each; only the task's claimant appends
+    docs in /shop/order/mail        one doc set for each workflow: its :class:`Waits`, and events that no entry has yet
+    tasks in …/raftq-chores         :data:`Chore`, each blocked until another task ends
+    tasks in …/raftq-slots          one for each live workflow, if the function has ``max_running``
+
+An entry has *events*, which the body is given, and the *commands* that it asked for in response. Commands are numbered
+from 1 in the order of the journal, and events refer to them by that number. All times are the cluster's, in ms since
+the epoch. ``raftq/workflows/DESIGN.md`` has the invariants.
+"""
+
+from collections.abc import Iterable, Mapping
+from hashlib import blake2b
+from typing import Any, Final, Literal, Protocol, TypeAlias
+
+import msgspec
+from msgspec import Raw, Struct, field
+
+MAX_PAYLOAD_BYTES: Final = 256 * 1024  # as JSON: the arguments, one result, or one signal
+ENTRIES_PER_SET: Final = 1_000  # of the journal; one request reads one set
+CHORES_SUFFIX: Final = "/raftq-chores"
+SLOTS_SUFFIX: Final = "/raftq-slots"
+RESTARTS: Final = "restarts"  # the header field that counts the earlier journals of a task
+_UID_BYTES: Final = 10
+
+Kind: TypeAlias = Literal["step", "timer", "job", "workflow", "enqueue", "slot"]
+
+
+class StoredError(Struct, omit_defaults=True):
+    """An exception. ``classes`` has its class and the base classes as ``module.name``, the most specific first."""
+
+    classes: list[str]
+    text: str
+    """The message, followed by the traceback."""
+    args: list[Any] = field(default_factory=list)
+    fields: dict[str, Any] = field(default_factory=dict)
+
+
+# --- events -------------------------------------------------------------------------------------
+
+
+class _Event(Struct, array_like=True, omit_defaults=True, tag=str.lower):
+    """Stored as an array that begins with the name of the class, such as ``["done", 3, "receipt"]``."""
+
+
+class Start(_Event):
+    """The body begins. ``parents`` has the outcomes of the jobs among its arguments, by id."""
+
+    arguments: Raw
+    seed: str
+    timeout_ms: int = 0
+    needs_slot: bool = False
+    parents: dict[str, Any] = field(default_factory=dict)
+
+
+class Signal(_Event):
+    """A message for the body. Of several with the same ``id``, only the first counts."""
+
+    name: str
+    value: Raw
+    id: str = ""
+    sender: str = ""
+
+
+class Cancel(_Event):
+    """A request to cancel the workflow."""
+
+    sender: str = ""
+
+
+class Rerun(_Event):
+    """A request to enqueue the workflow's key again at its end, with this task value, ``delay_ms`` or ``at``."""
+
+    arguments: Raw
+    delay_ms: int | None = None
+    at: int | None = None
+
+
+class Seen(_Event):
+    """The ids of signals that an earlier journal of the workflow has received."""
+
+    ids: list[str]
+
+
+class Redo(_Event):
+    """Unfinished commands begin again, and so do the failed ones in ``numbers``: after a requeue or a fork."""
+
+    numbers: list[int]
+    reason: str
+
+
+class CommandEvent(_Event):
+    """The base class of events about the command ``number``."""
+
+    number: int
+
+
+class Done(CommandEvent):
+    """The command has succeeded. ``zones`` has the time zones in its result."""
+
+    result: Raw = field(default_factory=lambda: Raw(b"null"))
+    zones: Any = None
+
+
+class Failed(CommandEvent):
+    """The command has failed permanently."""
+
+    error: StoredError
+
+
+class Stopped(CommandEvent):
+    """The command was cancelled, and its work has ended."""
+
+
+class Retry(CommandEvent):
+    """The step runs again after a pause. ``error`` is empty if it has asked for that, and has not failed."""
+
+    pause_ms: int
+    error: str = ""
+
+
+class Crashed(CommandEvent):
+    """A worker's lease expired during an attempt of the step."""
+
+
+Event: TypeAlias = (
+    Start | Signal | Cancel | Rerun | Seen | Redo | Done | Failed | Stopped | Retry | Crashed
+)
+
+
+# --- docs and tasks -----------------------------------------------------------------------------
+
+
+class Row(Struct, array_like=True, omit_defaults=True):
+    """A command. ``name`` is a step's function, or a child's queue."""
+
+    kind: Kind
+    name: str
+    arguments: Any
+    """A shortened form of the arguments; for a timer, when it fires."""
+    digest: str = ""
+    """Of the whole call. It tells apart commands of one entry whose other fields are equal."""
+    child: str = ""
+    """The id of the task that the command has inserted; empty if it has none, or if its key was in use."""
+
+
+class Entry(Struct, omit_defaults=True):
+    """One doc of the journal. ``patches`` has the names for which ``flow.patched`` first returned True here."""
+
+    time: int = field(name="t")
+    events: list[Event] = field(name="in", default_factory=list)
+    commands: list[Row] = field(name="out", default_factory=list)
+    patches: list[str] = field(default_factory=list)
+    worker: str = ""
+    """The claimant that has written this entry and the following ones; only in the first entry of a claim."""
+
+
+class Problem(Struct):
+    """Why a workflow cannot continue: no worker's code matches its journal, or its children are refused."""
+
+    code: Literal["code_changed", "children_refused"]
+    text: str
+    since: int
+
+
+class Waits(Struct, omit_defaults=True):
+    """What the workflow with the task ``id`` waited for at its last release. It is the first doc of the mailbox."""
+
+    id: str
+    signals: list[str] = field(default_factory=list)
+    children: list[str] = field(default_factory=list)
+    until: int = 0
+    """The time of the next timer or retry, or 0."""
+    problem: Problem | None = None
+
+
+class Sweep(Struct, tag="sweep"):
+    """Delete the docs of the workflow ``id`` once its task is gone; or only the journal ``run``, after a restart."""
+
+    id: str
+    uid: str
+    run: str = ""
+
+
+class Report(Struct, tag="report"):
+    """Post the outcome of the task ``child`` to the workflow ``id``, and then keep the child for ``keep_ms``."""
+
+    id: str
+    run: str
+    number: int
+    child: str
+    keep_ms: int | None = None
+
+
+class Slot(Struct, tag="slot"):
+    """A place under ``max_running``, which the command ``number`` of the workflow ``id`` waits for."""
+
+    id: str
+    run: str
+    number: int
+
+
+class FreeSlot(Struct, tag="free"):
+    """Delete the task ``slot``, because its workflow has ended."""
+
+    slot: str
+
+
+Chore: TypeAlias = Sweep | Report | Slot | FreeSlot
+
+decode_entry: Final = msgspec.json.Decoder(Entry).decode
+decode_event: Final = msgspec.json.Decoder(Event).decode
+decode_waits: Final = msgspec.json.Decoder(Waits).decode
+
+
+# --- names --------------------------------------------------------------------------------------
+
+
+def journal_namespace(queue: str) -> str:
+    """Return the namespace with the journals of a function's workflows."""
+    return f"{queue}/journal"
+
+
+def mail_namespace(queue: str) -> str:
+    """Return the namespace with the mailboxes of a function's workflows."""
+    return f"{queue}/mail"
+
+
+def uid_of(task_id: str, created: int) -> str:
+    """Return the key of a workflow's mailbox, which is also the id of its :class:`Waits`.
+
+    No client can choose ``created``, so none can insert a task that inherits the docs of another.
+    """
+    return blake2b(f"{task_id}\n{created}".encode(), digest_size=_UID_BYTES).hexdigest()
+
+
+def run_of(uid: str, header: Mapping[str, Any]) -> str:
+    """Return the name of a workflow's current journal. Each restart begins a new one."""
+    restarts = header.get(RESTARTS)
+    return f"{uid}.{restarts if type(restarts) is int and 0 < restarts < 2**53 else 0}"
+
+
+def journal_key(run: str, index: int) -> str:
+    """Return the key of the doc set with a journal's entry ``index``, counted from 0."""
+    return f"{run}/{index // ENTRIES_PER_SET}"
+
+
+def entry_id(run: str, index: int) -> str:
+    """Return the doc id of an entry. It has the index, so two writers can never both append."""
+    return f"{run}/{index:05}"
+
+
+def mail_position(mailbox_version: int | None) -> str:
+    """Return the secondary key for new mail, which sorts after all that the mailbox has at this version."""
+    return f"{0 if mailbox_version is None else mailbox_version + 1:016}"
+
+
+# --- delivering mail ----------------------------------------------------------------------------
+
+
+class WorkflowTask(Protocol):
+    """What :func:`wake_action` reads of a task."""
+
+    @property
+    def queue(self) -> str: ...
+    @property
+    def version(self) -> int: ...
+    @property
+    def claimant(self) -> str: ...
+    @property
+    def claims(self) -> int: ...
+    @property
+    def at(self) -> int: ...
+    @property
+    def modified(self) -> int: ...
+
+
+def wake_action(task: WorkflowTask, queue: str, event: Event) -> Literal["wake", "touch", "depend"]:
+    """Return what the modify that inserts mail must do with a task that is in ``queue`` or its dead-letter queue.
+
+    - ``wake``: move it to ``queue``, ready at once.
+    - ``touch``: raise its version and keep its time. A worker skips the mailbox only if it claims version 0.
+    - ``depend``: require its version. Its worker's release requires the mailbox's version, so no wake-up is lost.
+    """
+    if not task.version:
+        return "wake" if isinstance(event, Cancel) else "touch"
+    if task.claimant and task.claims:
+        return "depend"
+    is_asleep = task.queue == queue and task.claims > 0 and task.at > task.modified
+    return "wake" if is_asleep or isinstance(event, Cancel) else "depend"
+
+
+# --- reading a journal --------------------------------------------------------------------------
+
+
+class FailedAttempt(Struct):
+    """An attempt of a step that was retried: when it ended, and the headline of its error."""
+
+    at: int
+    error: str
+
+
+class Step(Struct, kw_only=True):
+    """A command and what became of it. ``child`` is the id of its task, if it is a job or a workflow."""
+
+    number: int
+    kind: Kind
+    name: str
+    arguments: Any
+    started: int
+    child: str = ""
+    worker: str = ""
+    """The claimant that has recorded the step's latest event, and so has run its last attempt."""
+    state: Literal["open", "done", "failed", "cancelled"] = "open"
+    ended: int = 0
+    retries: list[FailedAttempt] = field(default_factory=list)
+    result: Any = None
+    error: str = ""
+
+
+class ReceivedSignal(Struct, kw_only=True):
+    """A signal, with the time at which it entered the journal."""
+
+    name: str
+    value: Any
+    id: str
+    sender: str
+    at: int
+
+
+class Timeline(Struct):
+    """The steps and signals of a journal, each oldest first. A signal with a repeated id is left out."""
+
+    steps: list[Step] = field(default_factory=list)
+    signals: list[ReceivedSignal] = field(default_factory=list)
+
+
+def timeline(entries: Iterable[Entry], waits: Waits | None = None) -> Timeline:
+    """Return what a journal says about its workflow.
+
+    The journal does not record that the body has cancelled a timer. Pass ``waits`` if no worker holds the task: a timer
+    that is due before ``waits.until`` is then shown as cancelled, and so is each one if ``until`` is 0.
+    """
+    result, ids, worker = Timeline(), set[str](), ""
+    for entry in entries:
+        worker = entry.worker or worker
+        for event in entry.events:
+            if isinstance(event, CommandEvent):
+                _apply(result.steps[event.number - 1], event, entry.time)
+                result.steps[event.number - 1].worker = worker
+            elif isinstance(event, Signal) and (not event.id or event.id not in ids):
+                ids.add(event.id)
+                value = msgspec.json.decode(event.value)
+                result.signals.append(
+                    ReceivedSignal(
+                        name=event.name,
+                        value=value,
+                        id=event.id,
+                        sender=event.sender,
+                        at=entry.time,
+                    )
+                )
+        result.steps += [
+            Step(
+                number=number,
+                kind=row.kind,
+                name=row.name,
+                arguments=row.arguments,
+                started=entry.time,
+                child=row.child,
+            )
+            for number, row in enumerate(entry.commands, len(result.steps) + 1)
+        ]
+    for step in result.steps:
+        is_open_timer = step.kind == "timer" and step.state == "open"
+        if is_open_timer and waits is not None and not 0 < waits.until <= step.arguments:
+            step.state = "cancelled"
+    return result
+
+
+def _apply(step: Step, event: CommandEvent, time: int) -> None:
+    if isinstance(event, Done):
+        step.state, step.ended, step.result = "done", time, msgspec.json.decode(event.result)
+    elif isinstance(event, Failed):
+        step.state, step.ended, step.error = "failed", time, event.error.text
+    elif isinstance(event, Stopped):
+        step.state, step.ended = "cancelled", time
+    elif error := event.error if isinstance(event, Retry) else "the worker's lease expired":
+        step.retries.append(FailedAttempt(time, error))

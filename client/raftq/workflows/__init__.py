@@ -1,0 +1,25 @@
+"""Durable workflows: functions whose steps, timers and signals survive crashes and deploys.
+
+See ``docs/workflows.md``.
+"""
+
+from raftq.workflows.attempts import CurrentStep, current_step
+from raftq.workflows.definition import Workflow
+from raftq.workflows.determinism import NondeterminismWarning
+from raftq.workflows.flow import AsyncFlow
+from raftq.workflows.handles import WorkflowHandle, WorkflowReport
+from raftq.workflows.machine import ChildCancelled, CodeChanged
+from raftq.workflows.sync_flow import Flow
+
+__all__ = [
+    "AsyncFlow",
+    "ChildCancelled",
+    "CodeChanged",
+    "CurrentStep",
+    "Flow",
+    "NondeterminismWarning",
+    "Workflow",
+    "WorkflowHandle",
+    "WorkflowReport",
+    "current_step",
+]

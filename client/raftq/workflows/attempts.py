@@ -1,0 +1,238 @@
+"""One attempt of a step, on the worker's own event loop or in a thread. Its outcome is an event for the journal."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from inspect import isawaitable
+from typing import Any, Final, NamedTuple, NoReturn
+
+from raftq.errors import MisuseError
+from raftq.jobs.config import JobConfig
+from raftq.jobs.current import CurrentJob
+from raftq.jobs.definition import JobDefinition, active_run
+from raftq.jobs.handler import Middleware, around, around_async
+from raftq.jobs.job_state import header_of
+from raftq.jobs.run_state import RunState
+from raftq.jobs.serialization.arguments import Result
+from raftq.jobs.serialization.stored_errors import store_error
+from raftq.transport.backoff import Backoff
+from raftq.wire import workflows as wire
+from raftq.worker.error_text import headline
+from raftq.worker.exceptions import RetryError, Snooze, only_error
+from raftq.worker.execution import STUCK_S
+from raftq.worker.handlers import Context
+from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
+from raftq.worker.threads import DaemonThreads
+from raftq.worker.worker import MAX_RETRY_S, RETRY_S
+from raftq.workflows.machine import Command
+from raftq.workflows.values import to_raw
+
+MAX_RETRY_ERROR_CHARS: Final = 300  # the journal keeps so much of an error that is retried
+
+
+class StepCall(NamedTuple):
+    """The action of a step's command."""
+
+    call: Callable[[], Any]
+    is_async: bool
+    codec: Result
+    config: JobConfig
+
+
+@dataclass(frozen=True, slots=True)
+class CurrentStep:
+    """The running step, from :func:`current_step`."""
+
+    key: str
+    """An idempotency key: the same in each attempt of this step, also after a requeue, and in no other step."""
+    attempt: int
+    """The number of failed attempts before this one."""
+    name: str
+    """The step's function, as ``module.name``."""
+    workflow_id: str
+
+
+running_step: Final = ContextVar[CurrentStep | None]("raftq_step", default=None)
+
+
+def current_step() -> CurrentStep:
+    """Return the running step of a workflow.
+
+    Raises:
+        MisuseError: this function was not called by a step.
+    """
+    step = running_step.get()
+    if step is None:
+        raise MisuseError("no step is running: current_step() is for functions that flow.step runs")
+    return step
+
+
+class StepEnvironment(NamedTuple):
+    """What all attempts during one claim of a workflow share. ``run`` names the journal."""
+
+    function: JobDefinition
+    middlewares: Sequence[Middleware]
+    context: Context
+    threads: DaemonThreads
+    run: str
+
+
+def _is_final(config: JobConfig, error: BaseException | None, failures: int) -> bool:
+    if isinstance(error, Snooze):
+        return False
+    return isinstance(error, MisuseError) or config.is_final(error, failures)
+
+
+class _StepState(RunState):
+    """What a middleware sees around a step: the workflow's job, with the step's failures. It is read-only."""
+
+    def __init__(self, environment: StepEnvironment, command: Command) -> None:
+        task = environment.context.task
+        super().__init__(environment.function, task, environment.context, header_of(task))
+        self.attempt = command.failures
+        self._config: JobConfig = command.action.config
+
+    def is_final(self, error: BaseException) -> bool:
+        return _is_final(self._config, only_error(error), self.attempt)
+
+    def _refuse(self, *_args: object, **_kwargs: object) -> NoReturn:
+        raise MisuseError("neither a step nor a middleware can change or enqueue its own workflow")
+
+    store = add_follow_up = add_modification = _refuse
+
+
+class Attempt:
+    """Starts at once, and calls ``on_end`` with its outcome when the function has ended or is abandoned.
+
+    A function that ignores its interruption is abandoned after ``STUCK_S``.
+    """
+
+    def __init__(
+        self, environment: StepEnvironment, command: Command, on_end: Callable[[wire.Event], None]
+    ) -> None:
+        self._environment, self._command = environment, command
+        self._step: StepCall = command.action
+        self._on_end: Callable[[wire.Event], None] | None = on_end
+        self._call: InterruptibleCall | None = None  # while a thread runs the function
+        self._state: _StepState | None = None
+        self._is_stopped = False
+        self._interruption: BaseException | None = None
+        self._timer: asyncio.TimerHandle | None = None  # for the timeout, then for STUCK_S
+        self._loop = environment.threads.loop
+        self.work = self._loop.create_task(self._run())
+        self.work.add_done_callback(self._on_work_done)
+        if timeout_s := self._step.config.timeout_s:
+            error = TimeoutError(f"{command.row.name} timed out after {timeout_s:g} s")
+            self._timer = self._loop.call_later(timeout_s, self._interrupt, error)
+
+    def stop(self) -> None:
+        """Interrupt the function. If it returns a result nevertheless, that counts."""
+        self._is_stopped = True
+        self._interrupt(FunctionStopped("the step was cancelled"))
+
+    def _interrupt(self, reason: BaseException) -> None:
+        if self._interruption is not None or self.work.done():
+            return
+        self._interruption = reason
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_later(STUCK_S, lambda: self._end(self._event_for(reason)))
+        if self._call is None:
+            self.work.cancel()
+        else:
+            self._call.interrupt(reason)
+
+    def _on_work_done(self, work: asyncio.Task[wire.Event]) -> None:
+        is_unstarted = work.cancelled()  # because ``_run`` catches everything
+        self._end(self._event_for(asyncio.CancelledError()) if is_unstarted else work.result())
+
+    def _end(self, event: wire.Event) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        on_end, self._on_end = self._on_end, None
+        if on_end is not None:
+            on_end(event)
+
+    async def _run(self) -> wire.Event:
+        environment, command = self._environment, self._command
+        key = f"{environment.run}.{command.first_number}"
+        workflow_id = environment.context.task.id
+        active_run.set(self)
+        running_step.set(CurrentStep(key, command.failures, command.row.name, workflow_id))
+        try:
+            result = await (self._call_async() if self._step.is_async else self._call_in_thread())
+        except BaseException as error:  # noqa: BLE001 - every failure becomes an event
+            return self._event_for(only_error(error) or error)
+        try:
+            encoded, zones = self._step.codec.encode_result(result)
+            return wire.Done(command.number, to_raw(encoded), zones or None)
+        except Exception as error:  # noqa: BLE001 - a retry would repeat the work, and fail here again
+            error.add_note(f"the step {command.row.name} has run, but its result cannot be stored")
+            return wire.Failed(command.number, store_error(error))
+
+    def state(self) -> RunState:
+        """Return the workflow's job, for middlewares, and for an ``enqueue`` or ``result`` in the step."""
+        if self._state is None:
+            self._state = _StepState(self._environment, self._command)
+        return self._state
+
+    def current_job(self) -> NoReturn:
+        """Refuse, because what a job does at its end, such as ``then``, would be lost in a step."""
+        raise MisuseError("a step has no current_job(): use current_step()")
+
+    async def _call_async(self) -> Any:
+        if not self._environment.middlewares:
+            return await self._step.call()
+        async with around_async(CurrentJob(self.state()), self._environment.middlewares):
+            try:
+                return await self._step.call()
+            except asyncio.CancelledError as error:  # middlewares see a timeout as an error
+                is_timeout = isinstance(self._interruption, TimeoutError)
+                raise (self._interruption or error) if is_timeout else error from None
+
+    async def _call_in_thread(self) -> Any:
+        call = self._call = InterruptibleCall()
+        middlewares = self._environment.middlewares
+
+        def run() -> Any:
+            if not middlewares:
+                return call.run(self._step.call)
+            with around(CurrentJob(self.state()), middlewares):
+                return call.run(self._step.call)
+
+        result = await self._environment.threads.start(run, None, self._command.row.name)
+        self._call = None
+        if not isawaitable(result):
+            return result
+        awaitable: Awaitable[Any] = result  # such as from ``lambda: fetch(url)``
+        if self._interruption is not None:
+            self.work.cancel()
+        return await awaitable
+
+    def _event_for(self, error: BaseException) -> wire.Event:
+        number, failures = self._command.number, self._command.failures
+        config = self._step.config
+        if self._is_stopped:
+            return wire.Stopped(number)
+        if self._interruption is not None:  # a timeout, which is retried whatever ``retry_on`` says
+            error = self._interruption
+            is_final = 0 < config.attempts <= failures + 1
+        else:
+            error = (
+                error
+                if isinstance(error, Exception)
+                else RuntimeError(f"the step raised {error!r}")
+            )
+            is_final = _is_final(config, error, failures)
+        if is_final:
+            return wire.Failed(number, store_error(error))
+        if isinstance(error, Snooze):
+            return wire.Retry(number, error.delay_ms)
+        pause_ms = error.delay_ms if isinstance(error, RetryError) else None
+        if pause_ms is None:
+            backoff = Backoff(
+                RETRY_S if config.backoff_s is None else config.backoff_s, MAX_RETRY_S
+            )
+            pause_ms = round(backoff.delay_s(failures) * 1_000)
+        return wire.Retry(number, pause_ms, headline(error)[:MAX_RETRY_ERROR_CHARS])

@@ -1,0 +1,192 @@
+"""The functions that ``@app.workflow`` returns: how they are enqueued, and how a worker runs them."""
+
+import inspect
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
+
+import msgspec
+
+from raftq.client.async_client import AsyncClient
+from raftq.errors import MisuseError
+from raftq.jobs import job_state
+from raftq.jobs.config import JobConfig
+from raftq.jobs.definition import JobApp, active_run, inline_runner
+from raftq.jobs.dependencies import is_job, referred_job
+from raftq.jobs.functions import JobFunction
+from raftq.jobs.handler import Middleware
+from raftq.jobs.handles import Job
+from raftq.jobs.serialization.arguments import decode_custom
+from raftq.model.tasks import Insert, Modification, Task
+from raftq.wire import workflows as wire
+from raftq.worker.handlers import Context, is_async_function
+from raftq.worker.signatures import annotations_of, signature_of
+from raftq.worker.worker import Worker
+from raftq.workflows import chores, store
+from raftq.workflows.determinism import warn_about_nondeterminism
+from raftq.workflows.flow import AsyncFlow
+from raftq.workflows.handles import WorkflowHandle
+from raftq.workflows.machine import CodeChanged, Machine
+from raftq.workflows.runner import Program, Runner
+from raftq.workflows.sync_flow import BodyThread, Flow
+from raftq.workflows.values import to_raw
+
+P = ParamSpec("P")
+R_co = TypeVar("R_co", covariant=True)
+
+
+class _InBody:
+    """Stands for the active run in a body, where a job's calls would be repeated at each replay."""
+
+    def state(self) -> NoReturn:
+        raise MisuseError(
+            "the body of a workflow cannot enqueue or wait directly, because each replay would repeat that:"
+            " write flow.enqueue(…) or flow.child(…)"
+        )
+
+    def current_job(self) -> NoReturn:
+        raise MisuseError("a workflow has no current_job(): use its first argument, the flow")
+
+
+class Workflow(JobFunction[P, R_co]):
+    """A workflow function. ``enqueue`` takes its arguments without the flow, and ``options`` is that of a job.
+
+    Args:
+        app: the app of the function.
+        function: the body.
+        queue: the queue of its workflows.
+        config: the defaults of its steps, and how it is scheduled and kept.
+        timeout_ms: when a workflow is cancelled, from its start; 0 means never.
+        slot_limits: the settings ``max_running`` and ``max_running_per_group``, if it has them.
+    """
+
+    is_workflow = True
+    handle_class = WorkflowHandle
+
+    def __init__(
+        self,
+        app: JobApp,
+        function: Callable[..., Any],
+        queue: str,
+        config: JobConfig,
+        timeout_ms: int,
+        slot_limits: dict[str, int],
+    ) -> None:
+        stand_in = _without_flow(function)
+        super().__init__(app, stand_in, queue, config)
+        self.function = function
+        self.arguments.check_result()
+        self._timeout_ms = timeout_ms
+        self._needs_slot = bool(slot_limits)
+        self.related_queues = {queue + wire.CHORES_SUFFIX: {}}
+        if slot_limits:
+            self.related_queues[queue + wire.SLOTS_SUFFIX] = {**slot_limits, "order": "priority"}
+        self._as_job = JobFunction[..., Any](app, stand_in, queue, config)  # for ``referred_job``
+        self._was_inspected = False
+
+    def __repr__(self) -> str:
+        return f"Workflow({self.queue!r})"
+
+    if TYPE_CHECKING:
+
+        def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> WorkflowHandle[R_co]: ...
+
+        async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> WorkflowHandle[R_co]: ...
+
+        def job(self, key: str | None = None, *, id: str | None = None) -> WorkflowHandle[R_co]: ...  # noqa: A002
+
+    def prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Job[R_co], Insert]:
+        if inline_runner(self.app) is not None:
+            raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
+        job, insert = super().prepare(args, kwargs)
+        to_raw(insert.value)  # refuses arguments that the journal could not store
+        if job.is_rerun and insert.after:
+            raise ValueError("a workflow with rerun= cannot wait for other jobs")
+        return job, replace(insert, if_key_exists="keep")
+
+    async def _send(self, client: AsyncClient, job: Job[Any], insert: Insert) -> None:
+        if not job.is_rerun:
+            await super()._send(client, job, insert)
+            return
+        request = wire.Rerun(to_raw(insert.value), insert.delay_ms, insert.at)
+        job.is_by_key = not await store.rerun(client, insert, request)
+
+    # --- running --------------------------------------------------------------------------------
+
+    def register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None:
+        self._inspect_once()
+        program = Program(
+            function=self,
+            body=self.body,
+            middlewares=middlewares,
+            timeout_ms=self._timeout_ms,
+            needs_slot=self._needs_slot,
+        )
+
+        async def run(task: Task, context: Context) -> Any:
+            return await Runner(program, worker.services, task, context).run()
+
+        async def run_chore(task: Task) -> Modification | None:
+            return await chores.run_chore(worker.services.client, self.queue, task)
+
+        worker.handle(self.queue, run)
+        for queue in self.related_queues:
+            worker.handle(queue, run_chore, attempts=0)
+
+    def _inspect_once(self) -> None:
+        if not self._was_inspected:
+            self._was_inspected = True
+            warn_about_nondeterminism(self.function)
+
+    def body(self, machine: Machine, start: wire.Start) -> Callable[[], Awaitable[Any]]:
+        """Decode the arguments, and return a function that begins the body. Raises CodeChanged."""
+
+        def decode(type_: Any, value: Any) -> Any:
+            if is_job(type_):
+                return referred_job(self._as_job, value, type_, start.parents)
+            return decode_custom(type_, value)
+
+        try:
+            args, kwargs = self.arguments.decode(msgspec.json.decode(start.arguments), decode)
+        except TypeError as error:
+            raise CodeChanged(str(error)) from None
+
+        def begin() -> Awaitable[Any]:
+            active_run.set(_InBody())
+            if is_async_function(self.function):
+                return self.function(AsyncFlow(machine, self), *args, **kwargs)  # type: ignore[no-any-return]
+            thread = BodyThread(machine)
+            return thread.run(partial(self.function, Flow(machine, self, thread), *args, **kwargs))
+
+        return begin
+
+    def check_journal(self, entries: list[wire.Entry], value: object) -> None:
+        """Raise CodeChanged unless this code can continue a workflow with this journal and this task value."""
+        self._inspect_once()
+        machine = Machine(self.body)
+        try:
+            machine.replay(entries)
+            # The jobs among the arguments may not have ended yet.
+            if not machine.has_started() and job_state.JOBS not in job_state.header_of_value(value):
+                self.body(machine, wire.Start(msgspec.Raw(msgspec.json.encode(value)), ""))
+        finally:
+            machine.close()
+
+
+def _without_flow(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a stand-in with the signature and the type hints of a body, but without its first parameter."""
+    signature = signature_of(function)
+    parameters = list(signature.parameters.values())
+    if not parameters or parameters[0].kind > inspect.Parameter.POSITIONAL_OR_KEYWORD:
+        raise TypeError(f"a workflow takes the flow first: def {function.__name__}(flow, …)")
+    hint = annotations_of(inspect.unwrap(function)).get(parameters[0].name)
+    wanted = AsyncFlow if is_async_function(function) else Flow
+    if isinstance(hint, type) and hint not in (wanted, Any):
+        raise TypeError(f"the first parameter of {function.__name__} is a raftq.{wanted.__name__}")
+
+    @wraps(function)
+    def stand_in() -> None: ...
+
+    stand_in.__signature__ = signature.replace(parameters=parameters[1:])  # type: ignore[attr-defined]
+    return stand_in

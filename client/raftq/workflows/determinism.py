@@ -1,0 +1,94 @@
+"""Warn about calls in a workflow's body that return something else at each replay.
+
+This reads the source of the body, and of the functions of its module that it calls directly. A function that is only
+passed to ``flow.step`` is not called by the body, so it may read the clock. Calls on objects, such as a database query,
+cannot be recognized.
+"""
+
+import ast
+import inspect
+import textwrap
+import warnings
+from collections.abc import Iterator
+from types import FunctionType, ModuleType
+from typing import Any, Final
+
+_CLOCK: Final = "flow.now()"
+# What to use instead, by the name of a function in its module. "*" stands for all functions of the module.
+_REPLACEMENTS: Final = {
+    **dict.fromkeys(["time.time", "time.time_ns", "time.monotonic", "time.perf_counter"], _CLOCK),
+    **dict.fromkeys(["datetime.now", "datetime.utcnow", "datetime.today", "date.today"], _CLOCK),
+    "django.utils.timezone.now": _CLOCK,
+    "time.sleep": "flow.sleep(…)",
+    "uuid.uuid1": "flow.uuid()",
+    "uuid.uuid4": "flow.uuid()",
+    "uuid.uuid7": "flow.uuid()",
+    "random.*": "flow.random",
+    "secrets.*": "a step",
+    "posix.urandom": "a step",
+}
+
+
+class NondeterminismWarning(UserWarning):
+    """The body of a workflow reads the clock or random numbers directly, so a replay may take another path."""
+
+
+def warn_about_nondeterminism(body: Any) -> None:
+    """Issue a :class:`NondeterminismWarning` at each such call in ``body``. Does nothing without its source."""
+    functions = [inspect.unwrap(body)]
+    for function in functions:
+        for line, callee in _calls_of(function):
+            name = _name_of(callee)
+            instead = _REPLACEMENTS.get(name) or _REPLACEMENTS.get(f"{name.rpartition('.')[0]}.*")
+            if instead:
+                warnings.warn_explicit(
+                    f"the workflow {body.__name__} calls {name}() outside a step, and so again at each replay:"
+                    f" use {instead}",
+                    NondeterminismWarning,
+                    function.__code__.co_filename,
+                    line,
+                )
+            elif isinstance(callee, FunctionType) and callee.__module__ == function.__module__:
+                functions += [] if callee in functions else [callee]
+
+
+def _calls_of(function: Any) -> Iterator[tuple[int, Any]]:
+    """Yield the line and the callee of each call whose callee is a global or captured name, or an attribute of one."""
+    try:
+        lines, first_line = inspect.getsourcelines(function)
+        definition: Any = ast.parse(textwrap.dedent("".join(lines))).body[0]
+        captured = inspect.getclosurevars(function).nonlocals
+    except (OSError, TypeError, SyntaxError, ValueError):
+        return
+    code = function.__code__
+    local = {*code.co_varnames, *code.co_cellvars}
+    names = {k: v for k, v in {**function.__globals__, **captured}.items() if k not in local}
+    nodes = list(getattr(definition, "body", ()))
+    for node in nodes:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+            continue  # it may be a step
+        nodes += ast.iter_child_nodes(node)
+        if isinstance(node, ast.Call) and (callee := _resolve(node.func, names)) is not None:
+            yield first_line + node.lineno - 1, callee
+
+
+def _resolve(node: ast.expr, names: dict[str, Any]) -> Any:
+    if isinstance(node, ast.Name):
+        return names.get(node.id)
+    if isinstance(node, ast.Attribute):
+        owner = _resolve(node.value, names)
+        if isinstance(owner, ModuleType | type):
+            return getattr(owner, node.attr, None)
+    return None
+
+
+def _name_of(callee: Any) -> str:
+    """Return a name such as ``time.time`` or ``datetime.now``; "" for what is not a function."""
+    if not inspect.isroutine(callee):
+        return ""
+    owner = getattr(callee, "__self__", None)
+    if isinstance(owner, type):
+        return f"{owner.__name__}.{callee.__name__}"
+    # The functions of ``random`` are methods of a hidden instance.
+    is_method = owner is not None and not isinstance(owner, ModuleType)
+    return f"{type(owner).__module__ if is_method else callee.__module__}.{callee.__name__}"

@@ -1,0 +1,142 @@
+"""The commits that end a claim of a workflow: it sleeps, waits for other code, ends, or restarts. Pure."""
+
+from dataclasses import replace
+from typing import Any, Final
+
+from raftq.errors import RaftqError
+from raftq.jobs import job_state
+from raftq.jobs.children import end_of_failed_child
+from raftq.jobs.definition import JobDefinition
+from raftq.jobs.incompatible import MAX_INCOMPATIBLE_MS, incompatible_pause_ms
+from raftq.jobs.serialization.arguments import ZONES
+from raftq.model.tasks import Change, Insert, Modification, Task
+from raftq.wire import workflows as wire
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
+from raftq.wire.durations import DAY_MS
+from raftq.worker.completions import Completion
+from raftq.worker.error_text import format_error, headline, truncate
+from raftq.workflows import store
+from raftq.workflows.journal import Journal
+from raftq.workflows.machine import CHILD_KINDS, CodeChanged, Machine
+from raftq.workflows.values import to_raw
+
+REFUSAL_PAUSE_MS: Final = 5_000  # before refused children are tried again
+MAX_SLEEP_MS: Final = 30 * DAY_MS  # also without a timer
+TIMED_OUT: Final = "it has reached its timeout"
+MAX_LISTED: Final = 100  # signals and children in ``Waits``
+
+
+class Endings:
+    """Builds the commits for one claim of a task. Each fails if mail has come since the mailbox was read."""
+
+    def __init__(self, function: JobDefinition, task: Task, journal: Journal, keep_ms: int) -> None:
+        self._function, self._task, self._journal, self._keep_ms = function, task, journal, keep_ms
+
+    def sleep(self, machine: Machine, now_ms: int, refusal: str) -> Completion:
+        """Release the task until its next timer or retry. ``refusal`` says why children could not be enqueued."""
+        commands = machine.open.values()
+        times = [max(1, command.at) for command in commands if command.kind in ("timer", "step")]
+        names = dict.fromkeys(name for names in machine.receivers.values() for name in names)
+        waits = wire.Waits(
+            self._task.id,
+            signals=list(names)[:MAX_LISTED],
+            children=[c.row.child for c in commands if c.kind in CHILD_KINDS][:MAX_LISTED],
+            until=min(times, default=0),
+            problem=self._problem("children_refused", refusal, now_ms) if refusal else None,
+        )
+        at = min([*times, now_ms + (REFUSAL_PAUSE_MS if refusal else MAX_SLEEP_MS)])
+        change = self._task.change(
+            delay=None if at > now_ms else 0, at=at if at > now_ms else None, attempt=0, err=refusal
+        )
+        return Completion(kind="released", modification=self._journal.final_commit(change, waits))
+
+    def _problem(self, code: Any, text: str, now_ms: int) -> wire.Problem:
+        last = self._journal.last_problem()
+        since = last.since if last is not None and last.code == code else now_ms
+        return wire.Problem(code, truncate(text), since)
+
+    def code_changed(self, error: CodeChanged, now_ms: int) -> Completion:
+        """Leave the workflow to a worker with other code, as with an incompatible job. Dead-letter it after an hour."""
+        task = self._task
+        problem = self._problem("code_changed", str(error), now_ms)
+        if now_ms - problem.since >= MAX_INCOMPATIBLE_MS:
+            err = truncate(f"{error}; for an hour, no worker's code has matched the workflow")
+            change = task.change(queue=self._function.dead_letter_queue, delay=0, err=err)
+            commit = self._journal.final_commit(change, wire.Waits(task.id))
+            return Completion(kind="moved", modification=commit)
+        change = task.change(
+            delay=incompatible_pause_ms(now_ms - problem.since) / 1_000,
+            err=truncate(f"{error}; the workflow {OTHER_CODE_SUFFIX}"),
+        )
+        commit = self._journal.final_commit(change, wire.Waits(task.id, problem=problem))
+        return Completion(kind="released", modification=commit)
+
+    def expired(self) -> Completion:
+        """Cancel a workflow that has missed its start deadline."""
+        change = job_state.cancellation(
+            self._task, self._function.queue, self._keep_ms, job_state.EXPIRED
+        )
+        return Completion(kind="done", modification=Modification(changes=[change]))
+
+    def end(self, machine: Machine, now_ms: int) -> Completion:
+        """Store the outcome of a workflow that is over, or begin its next journal."""
+        assert machine.outcome is not None
+        state, value = machine.outcome
+        if state == "restarted":
+            return self._restart(machine, value, now_ms)
+        if state == "failed":
+            return self._fail(machine, value, now_ms)
+        task, queue = self._task, self._function.queue
+        if state == "cancelled":
+            reason = TIMED_OUT if machine.has_timed_out else job_state.ON_REQUEST
+            change = replace(job_state.move_to_done(task, queue, self._keep_ms), cancel=reason)
+            return self._done(machine, change)
+        try:
+            fields = job_state.with_result(self._function.arguments, value)
+            to_raw(fields)
+        except (TypeError, RaftqError) as error:
+            error.add_note("the workflow has run, but its result cannot be stored")
+            return self._fail(machine, error, now_ms)
+        return self._done(machine, job_state.move_to_done(task, queue, self._keep_ms, **fields))
+
+    def _done(self, machine: Machine, change: Change) -> Completion:
+        """A requested rerun is the next use of the key, which this commit frees."""
+        task, inserts = self._task, []
+        if (rerun := machine.rerun) is not None:
+            delay = None if rerun.delay_ms is None else rerun.delay_ms / 1_000
+            again = Insert(task.queue, rerun.arguments, at=rerun.at, delay=delay, key=task.key)
+            inserts = [
+                replace(again, group=task.group, priority=task.priority, if_key_exists="keep")
+            ]
+        commit = self._journal.final_commit(change, wire.Waits(task.id), inserts=inserts)
+        return Completion(kind="done", modification=commit)
+
+    def _fail(self, machine: Machine, error: BaseException, now_ms: int) -> Completion:
+        """Dead-letter a workflow, unless it is a child. The last entry says what a requeue repeats."""
+        if change := end_of_failed_child(self._task, format_error(error), error):
+            return self._done(machine, change)
+        task, journal = self._task, self._journal
+        redo = wire.Entry(now_ms, [wire.Redo(machine.redoable(), headline(error)[:300])])
+        change = task.change(
+            queue=self._function.dead_letter_queue,
+            delay=0,
+            attempt=task.attempt + 1,
+            err=format_error(error),
+        )
+        doc = store.entry_doc(journal.queue, journal.run, journal.length, redo)
+        commit = journal.final_commit(change, wire.Waits(task.id), [doc])
+        return Completion(kind="moved", modification=commit, error=error)
+
+    def _restart(self, machine: Machine, value: dict[str, Any], now_ms: int) -> Completion:
+        task, journal = self._task, self._journal
+        uid, _, restarts = journal.run.partition(".")
+        of_arguments = (ZONES, job_state.JOBS, job_state.START_DEADLINE)
+        header = job_state.without_fields(job_state.header_of(task), *of_arguments)
+        header |= job_state.header_of_value(value) | {wire.RESTARTS: int(restarts) + 1}
+        change = task.change(delay=0, value=job_state.with_header(value, header), attempt=0, err="")
+        # Unread signals go into the journal. In the header, a client that may insert tasks could forge them.
+        first = wire.Entry(now_ms, machine.carried())
+        doc = store.entry_doc(journal.queue, wire.run_of(uid, header), 0, first)
+        sweep = Insert(journal.queue + wire.CHORES_SUFFIX, wire.Sweep(task.id, uid, journal.run))
+        commit = journal.final_commit(change, wire.Waits(task.id), [doc], [sweep])
+        return Completion(kind="released", modification=commit)

@@ -1,0 +1,352 @@
+"""``AsyncFlow``, the first argument of an ``async def`` workflow. It turns the body's calls into commands. Pure."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from copy import copy, deepcopy
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from random import Random
+from typing import Any, Final, Literal, NamedTuple, NoReturn, ParamSpec, Self, TypeVar, overload
+from uuid import UUID
+
+import msgspec
+
+from raftq.errors import MisuseError
+from raftq.jobs.config import exceptions_of
+from raftq.jobs.functions import JobFunction
+from raftq.jobs.job_state import with_header
+from raftq.jobs.serialization.arguments import decode
+from raftq.jobs.serialization.stored_errors import NOT_JSON, name_of, to_json_types
+from raftq.model.tasks import Insert
+from raftq.wire.durations import Duration, duration_ms, duration_s
+from raftq.wire.workflows import Kind, Row
+from raftq.worker.handlers import is_async_function
+from raftq.workflows import values
+from raftq.workflows.attempts import StepCall
+from raftq.workflows.machine import Command, Decode, Machine, Restart
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+LONG_ENTRIES: Final = 500  # from this length of the journal on, ``is_long`` advises a restart
+MAP_CONCURRENCY: Final = 100
+_SCALARS: Final = (str, int, float, bool, type(None))
+
+
+class ChildCall(NamedTuple):
+    """The action of a command that inserts a task."""
+
+    function: JobFunction[..., Any]
+    insert: Insert
+
+
+class BaseFlow:
+    """What :class:`AsyncFlow` and :class:`~raftq.Flow` share: the calls that never wait."""
+
+    def __init__(self, machine: Machine, workflow: JobFunction[..., Any]) -> None:
+        self._machine = machine
+        self._workflow = workflow
+        self._overrides: dict[str, Any] = {}  # fields of ``JobConfig``
+        self._name = ""
+        self._undo: Callable[[Any], object] | None = None
+
+    def options(
+        self,
+        *,
+        attempts: int | None = None,
+        backoff: Duration | None = None,
+        timeout: Duration | None = None,
+        retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+        undo: Callable[[Any], object] | None = None,
+        name: str = "",
+    ) -> Self:
+        """Return a copy of the flow whose steps have these options, added to any earlier ones.
+
+        Args:
+            attempts: how many times a step can fail before the body gets its exception; 0 means no limit.
+            backoff: the maximum delay before the first retry. It doubles with each failure, up to an hour.
+            timeout: how long one attempt may take. After the last one, the body gets ``TimeoutError``.
+            retry_on: the exceptions on which a step is retried.
+            undo: the compensation. ``undo(result)`` runs as a step if the step or child has succeeded, and the workflow
+                fails, is cancelled, or has stopped waiting for it. A step with ``undo`` is never cancelled.
+            name: the step's name in the journal. After you rename or move its function, pass the old ``module.name``.
+        """
+        given = {
+            "attempts": attempts,
+            "backoff_s": None if backoff is None else duration_s(backoff),
+            "timeout_s": None if timeout is None else duration_s(timeout),
+            "retry_on": None if retry_on is None else exceptions_of(retry_on),
+        }
+        other = copy(self)
+        other._overrides = self._overrides | {k: v for k, v in given.items() if v is not None}  # noqa: SLF001 - a copy
+        other._name, other._undo = name or self._name, undo or self._undo  # noqa: SLF001 - a copy
+        return other
+
+    @property
+    def random(self) -> Random:
+        """Random numbers that are the same in each replay. They are predictable, so do not make secrets of them."""
+        return self._machine.random
+
+    def uuid(self) -> UUID:
+        """Return a version 4 UUID from :attr:`random`."""
+        return UUID(int=self.random.getrandbits(128), version=4)
+
+    def now(self) -> datetime:
+        """Return the cluster's time at the latest event, in UTC. It is the same in each replay."""
+        return datetime.fromtimestamp(self._machine.loop.time(), UTC)
+
+    def patched(self, name: str) -> bool:
+        """Return False if the workflow passed this place before the code had this call, and otherwise True."""
+        return self._machine.patched(name)
+
+    def is_long(self) -> bool:
+        """Return whether the journal has 500 entries. Each wake-up replays them, so call :meth:`restart` then."""
+        return self._machine.entry_count >= LONG_ENTRIES
+
+    def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        """End the body, and begin it again with these arguments and an empty journal.
+
+        The id stays, and so do unread signals and the ids of the last 1,000 signals. Undos are dropped.
+        """
+        _, insert = self._workflow.prepare(args, kwargs)
+        values.to_raw(insert.value)  # refuses arguments that are too large
+        raise Restart(insert.value)
+
+
+class AsyncFlow(BaseFlow):
+    """The first argument of an ``async def`` workflow.
+
+    ``step``, ``child``, ``enqueue`` and the sleeps return futures, which begin even if you do not await them. Use them
+    with plain asyncio: ``gather``, ``wait``, ``timeout``, ``TaskGroup``.
+    """
+
+    @classmethod
+    def like(cls, flow: BaseFlow) -> "AsyncFlow":
+        """Return a flow for the same workflow as ``flow``, with its options."""
+        other = object.__new__(cls)
+        vars(other).update(vars(flow))
+        return other
+
+    @overload
+    def step(
+        self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Future[R]: ...
+    @overload
+    def step(
+        self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Future[R]: ...
+    def step(self, function: Any, /, *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
+        """Call a function on this worker until it succeeds, and store its result, which a replay then returns.
+
+        The result is JSON of up to 256 KiB, decoded by the function's return type hint. A ``def`` runs in a thread.
+        After the last attempt, the future raises the function's exception, with its class and its JSON fields.
+
+        Raises:
+            TypeError: no result could be decoded by the return type hint.
+            MisuseError: the function is a workflow, or enqueues one or a job. Use :meth:`child` or :meth:`enqueue`.
+        """
+        while isinstance(function, partial):
+            function, args, kwargs = function.func, function.args + args, function.keywords | kwargs
+        config = self._workflow.config
+        _check_step(function)
+        if isinstance(function, JobFunction):
+            config, function = function.config, function.function
+        named = {str(position): value for position, value in enumerate(args)} | kwargs
+        shown, objects = {}, values.captured_by(function)
+        for name, value in named.items():
+            shown[name] = value if type(value) in _SCALARS else to_json_types(value)
+            if shown[name] is NOT_JSON:
+                shown[name] = values.label_of(value)
+                objects.append(value)
+            elif type(value) not in _SCALARS:
+                with suppress(TypeError):  # a replay would not repeat what the step changes in it
+                    named[name] = deepcopy(value)
+        copies = list(named.values())
+        call = partial(function, *copies[: len(args)], **{name: named[name] for name in kwargs})
+        codec = values.codec_of(function)
+        config = replace(config, **self._overrides) if self._overrides else config
+        name = self._name or name_of(function)
+        row = Row("step", name, values.outline(shown), values.digest_of(shown, objects))
+        action = StepCall(call, is_async_function(function), codec, config)
+        return self._ask(row, action, codec.decode_result)
+
+    def child(
+        self, function: JobFunction[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Future[R]:
+        """Run a job or a workflow on any worker. The future has its result, or raises its exception.
+
+        Cancelling the future, or this workflow, cancels the child. The future raises ``ChildCancelled`` if someone else
+        has cancelled or deleted it, or it has expired; and ``DependencyError`` if its ``key`` is in use.
+        """
+        kind: Kind = "workflow" if function.is_workflow else "job"
+        function.arguments.check_result()
+        return self._insert(kind, function, args, kwargs, function.arguments.decode_result)
+
+    def enqueue(
+        self, function: JobFunction[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Future[str]:
+        """Enqueue a job or a workflow exactly once, without waiting for it to run. The future has its id.
+
+        If its ``key`` is in use, nothing is enqueued, and the id is empty.
+        """
+        return self._insert("enqueue", function, args, kwargs, lambda id_, _zones: id_)
+
+    def _insert(
+        self, kind: Kind, function: JobFunction[..., Any], args: Any, kwargs: Any, read: Decode
+    ) -> Command:
+        if function.has_option("rerun") or function.has_option("connection"):
+            raise MisuseError("a workflow cannot enqueue with rerun= or connection=: use a step")
+        job, insert = function.prepare(args, kwargs)
+        if any(dependency.is_by_key for dependency in job.dependencies.values()):
+            raise MisuseError("a child cannot wait for a job that is given by key: use job(id=…)")
+        shown = with_header(insert.value, {})
+        row = Row(
+            kind, self._name or function.queue, values.outline(shown), values.digest_of(shown)
+        )
+        return self._ask(row, ChildCall(function, insert), read)
+
+    def _ask(self, row: Row, action: Any = None, read: Decode | None = None) -> Command:
+        self._check_caller()
+        command = Command(self._machine, row, action, read)
+        if self._undo is not None and row.kind != "timer":
+            plain = AsyncFlow(self._machine, self._workflow)
+            plain._overrides = self._overrides
+            command.undo = partial(plain.step, self._undo)  # type: ignore[assignment] # it returns a Command
+        return command
+
+    def _check_caller(self) -> None:
+        if not self._machine.loop.is_running():
+            raise MisuseError("only the body of a workflow can use its flow; a step cannot")
+
+    @overload
+    async def map(
+        self,
+        function: JobFunction[[T], R],
+        items: Iterable[T],
+        *,
+        concurrency: int = MAP_CONCURRENCY,
+        return_exceptions: Literal[False] = False,
+    ) -> list[R]: ...
+    @overload
+    async def map(
+        self,
+        function: JobFunction[[T], R],
+        items: Iterable[T],
+        *,
+        concurrency: int = MAP_CONCURRENCY,
+        return_exceptions: bool,
+    ) -> list[R | Exception]: ...
+    async def map(
+        self,
+        function: JobFunction[..., Any],
+        items: Iterable[Any],
+        *,
+        concurrency: int = MAP_CONCURRENCY,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
+        """Run a :meth:`child` for each item, ``concurrency`` at a time, and return the results in order.
+
+        After a failure, no more children begin, and the exception is raised when the others have ended. With
+        ``return_exceptions``, all children run, and exceptions take the place of results.
+        """
+        if concurrency < 1:
+            raise ValueError("concurrency= must be 1 or more")
+        if function.has_option("key"):
+            raise MisuseError("the children of map cannot share a key=: call flow.child for each")
+        results = list(items)
+        remaining, errors = iter(enumerate(results)), list[Exception]()
+
+        async def run_children() -> None:
+            for index, item in remaining:
+                if errors:
+                    return
+                try:
+                    results[index] = await self.child(function, item)
+                except Exception as error:  # noqa: BLE001 - it is returned or raised below
+                    results[index] = error
+                    errors.extend([] if return_exceptions else [error])
+
+        async with asyncio.TaskGroup() as group:
+            for _ in range(min(concurrency, len(results))):
+                group.create_task(run_children())
+        if errors:
+            raise errors[0]
+        return results
+
+    def sleep(self, duration: Duration) -> asyncio.Future[None]:
+        """Wait without occupying a worker. A negative timedelta counts as 0."""
+        is_past = isinstance(duration, timedelta) and duration < timedelta()
+        at_ms = self._machine.loop.now_ms + (0 if is_past else duration_ms(duration))
+        return self._ask(Row("timer", "", at_ms))
+
+    def sleep_until(self, at: datetime) -> asyncio.Future[None]:
+        """Wait until the cluster's clock shows ``at``. A datetime without a time zone is the worker's local time."""
+        return self._ask(Row("timer", "", round(at.timestamp() * 1_000)))
+
+    @overload
+    async def receive(self, name: str, *, timeout: Duration | None = None) -> Any: ...  # noqa: ASYNC109
+    @overload
+    async def receive(self, name: str, type_: type[T], *, timeout: Duration | None = None) -> T: ...  # noqa: ASYNC109
+    async def receive(self, name: str, type_: Any = Any, *, timeout: Duration | None = None) -> Any:  # noqa: ASYNC109 - public API
+        """Wait for the oldest unread signal with this name, and return its value as ``type_``.
+
+        Raises:
+            TimeoutError: no such signal was sent in time. A later one stays unread.
+            TypeError: the value does not match ``type_``. The signal counts as read.
+        """
+        _, value = await self.receive_any(name, timeout=timeout)
+        return decode(value, type_, f"the signal {name}")
+
+    async def receive_any(self, *names: str, timeout: Duration | None = None) -> tuple[str, Any]:  # noqa: ASYNC109 - public API
+        """Wait for the oldest unread signal with one of these names, and return its name and its value.
+
+        Raises:
+            TimeoutError: no such signal was sent in time.
+        """
+        self._check_caller()
+        if not names or not all(isinstance(name, str) for name in names):
+            raise TypeError("receive_any takes one or more names of signals")
+        machine = self._machine
+        if not any(signal.name in names for signal in machine.signals):
+            await self._wait_for_signal(names, timeout)
+        signal = next(signal for signal in machine.signals if signal.name in names)
+        machine.signals.remove(signal)
+        return signal.name, msgspec.json.decode(signal.value)
+
+    async def _wait_for_signal(self, names: tuple[str, ...], timeout: Duration | None) -> None:  # noqa: ASYNC109 - a durable timer
+        """Wait until such a signal is unread. Even a timeout of 0 is a timer, which fires only after older mail."""
+        machine = self._machine
+        deadline = None if timeout is None else self.sleep(timeout)
+        try:
+            while not any(signal.name in names for signal in machine.signals):
+                if deadline is not None and deadline.done():
+                    raise TimeoutError(f"no signal {' or '.join(names)} within {timeout}")
+                receiver = machine.loop.create_future()
+                machine.receivers[receiver] = names
+                if deadline is not None:
+                    deadline.add_done_callback(partial(_wake, receiver))
+                try:
+                    await receiver
+                finally:
+                    del machine.receivers[receiver]
+        finally:
+            if deadline is not None:
+                deadline.cancel()
+
+
+def _wake(receiver: asyncio.Future[None], _deadline: object) -> None:
+    if not receiver.done():
+        receiver.set_result(None)
+
+
+def _check_step(function: Any) -> None:
+    if isinstance(function, JobFunction) and function.is_workflow:
+        raise MisuseError(f"a workflow cannot be a step: write flow.child({function.name}, …)")
+    owner = getattr(function, "__self__", None)
+    if isinstance(owner, JobFunction) and function.__name__ in ("enqueue", "aenqueue"):
+        raise MisuseError(f"to enqueue exactly once, write flow.enqueue({owner.name}, …)")
+    if not callable(function):
+        raise TypeError(f"a step is a function followed by its arguments, not {function!r}")

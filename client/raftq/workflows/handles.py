@@ -1,0 +1,162 @@
+"""The class ``WorkflowHandle``: signal, cancel, read, requeue, fork and check a workflow."""
+
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar, cast
+
+from raftq.client.async_client import AsyncClient
+from raftq.errors import MisuseError
+from raftq.jobs import job_state
+from raftq.jobs.handles import Job, awaitable_method, blocking_method
+from raftq.jobs.job_state import State
+from raftq.jobs.serialization.arguments import encode
+from raftq.wire import workflows as wire
+from raftq.workflows import store
+from raftq.workflows.values import to_raw
+
+R_co = TypeVar("R_co", covariant=True)
+
+MAX_NAME_CHARS = 200  # of a signal's name, and of its id
+
+
+class _Replayable(Protocol):
+    def check_journal(self, entries: list[wire.Entry], value: object) -> None: ...
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class WorkflowReport:
+    """A workflow's state and its timeline. Times are in ms since the epoch."""
+
+    state: State
+    result: Any
+    """As JSON types; None unless the workflow has finished."""
+    error: str
+    steps: list[wire.Step]
+    """Each step, timer and child since the last restart, oldest first."""
+    signals: list[wire.ReceivedSignal]
+    waits: wire.Waits | None
+    """The signals, children and time that it waits for; None while it runs, and before it has started."""
+
+
+def signal_event(name: str, value: object, id_: str, sender: str) -> wire.Signal:
+    """Return a signal for :func:`raftq.workflows.store.post`. Raises like ``WorkflowHandle.send``."""
+    if not (isinstance(name, str) and isinstance(id_, str)):
+        raise TypeError("the name and the id of a signal are strings")
+    if not 0 < len(name) <= MAX_NAME_CHARS or len(id_) > MAX_NAME_CHARS:
+        raise ValueError(f"the name and the id of a signal have 1 to {MAX_NAME_CHARS} characters")
+    return wire.Signal(name, to_raw(encode(value, "the signal")), id_, sender)
+
+
+class WorkflowHandle(Job[R_co]):
+    """A workflow that was enqueued. ``result`` and ``status`` are those of a :class:`~raftq.Job`."""
+
+    async def _post(self, client: AsyncClient, event: wire.Event) -> bool:
+        await self.look_up(client)
+        return await store.post(client, self.function.queue, self.known_id, event)
+
+    async def _send(
+        self,
+        client: AsyncClient,
+        name: str,
+        value: object = None,
+        *,
+        id: str = "",  # noqa: A002 - the field's name
+    ) -> bool:
+        """Send a signal. Return False if the workflow has ended, or does not exist.
+
+        Signals are buffered until the body receives them, in the order in which they were sent. One with the ``id`` of
+        an earlier signal is ignored, so pass an id to make a retry safe.
+
+        Raises:
+            TypeError: the value is not JSON-serializable.
+            ValueError: the value is larger than 256 KiB, or the name or the id has more than 200 characters.
+        """
+        return await self._post(client, signal_event(name, value, id, client.claimant))
+
+    async def _cancel(self, client: AsyncClient) -> bool:
+        """Request the cancellation of the workflow. Return False if it had already ended.
+
+        Its children are cancelled, and its running steps finish. Then the body gets ``CancelledError``, and the undos
+        run. Only then is its state ``cancelled``.
+        """
+        return await self._post(client, wire.Cancel(client.claimant))
+
+    async def _requeue(self, client: AsyncClient) -> None:
+        """Resume a dead-lettered workflow. No step that has succeeded runs again.
+
+        The failed step is retried, unless something was begun after its failure, such as an undo. In that case the
+        workflow fails again: use :meth:`fork`. A workflow that has not failed is not changed.
+
+        Raises:
+            JobNotFound: the workflow is no longer kept.
+        """
+        task = await self._fetch_task(client)
+        if task.queue == self.function.dead_letter_queue:
+            await client.requeue(id=task.id)
+
+    async def _finish(self, client: AsyncClient, result: object = None) -> bool:
+        """Refused, because only its body can finish a workflow."""
+        del client, result
+        raise MisuseError("only its body can finish a workflow: send it a signal, or cancel it")
+
+    async def _read(self, client: AsyncClient) -> WorkflowReport:
+        """Return the state of the workflow, with each step and signal.
+
+        Raises:
+            JobNotFound: the workflow is no longer kept.
+        """
+        task = await self._fetch_task(client)
+        state = job_state.state_of(task, self.function.queue, await client.time())
+        mailbox = [] if state == "running" else await store.read_mailbox(client, task, limit=1)
+        waits = wire.decode_waits(store.json_of(mailbox[0])) if mailbox and task.claims else None
+        timeline = wire.timeline(await store.read_journal(client, task), waits)
+        stored = job_state.header_of(task).get(job_state.ERROR) if task.cancelled else None
+        error = str(stored.get("text")) if isinstance(stored, dict) else ""  # of a failed child
+        return WorkflowReport(
+            state="failed" if error else state,
+            result=job_state.header_of(task).get(job_state.RESULT) if state == "finished" else None,
+            error=error or task.err,
+            steps=timeline.steps,
+            signals=timeline.signals,
+            waits=waits,
+        )
+
+    async def _fork(self, client: AsyncClient, step: int) -> "WorkflowHandle[R_co]":
+        """Start a new workflow that reuses the results before ``step``, and runs that step and all later ones again.
+
+        ``read().steps`` has the numbers. The new workflow has no key, and its steps have new idempotency keys.
+
+        Raises:
+            ValueError: the workflow has neither ended nor failed, or has no such step.
+            JobNotFound: the workflow is no longer kept.
+        """
+        task = await self._fetch_task(client)
+        if task.queue == self.function.queue:
+            raise ValueError(f"{self} has not ended: cancel it first")
+        return WorkflowHandle(self.function, (await store.fork(client, task, step)).id)
+
+    async def _check(self, client: AsyncClient) -> None:
+        """Replay the workflow's journal with the code of this process. No step runs.
+
+        Raises:
+            CodeChanged: this code could not continue the workflow.
+            JobNotFound: the workflow is no longer kept.
+        """
+        task = await self._fetch_task(client)
+        entries = await store.read_journal(client, task)
+        cast(_Replayable, self.function).check_journal(entries, task.value)
+
+    # The public methods.
+    asend = awaitable_method(_send)
+    send = blocking_method(_send)
+    acancel = awaitable_method(_cancel)  # type: ignore[arg-type] # it differs only in the type of self
+    cancel = blocking_method(_cancel)  # type: ignore[arg-type]
+    arequeue = awaitable_method(_requeue)  # type: ignore[arg-type]
+    requeue = blocking_method(_requeue)  # type: ignore[arg-type]
+    afinish = awaitable_method(_finish)  # type: ignore[arg-type]
+    finish = blocking_method(_finish)  # type: ignore[arg-type]
+    aread = awaitable_method(_read)
+    read = blocking_method(_read)
+    afork = awaitable_method(_fork)
+    fork = blocking_method(_fork)
+    acheck = awaitable_method(_check)
+    check = blocking_method(_check)

@@ -1,0 +1,402 @@
+"""A workflow as a function of its journal. Pure.
+
+The body is given one event at a time, and runs until all its tasks wait. What it asks for meanwhile is a
+:class:`Command`. A command is *pending* until an entry records it, which gives it a number. Only then is it *open*, and
+may have effects.
+
+Replay checks one thing: by the time of each entry, the code has asked for the commands in it.
+
+A cancellation is *held* until all work that may have begun has ended, and the body has its results. Otherwise a payment
+could succeed while the body believes that there is nothing to refund.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from copy import deepcopy
+from random import Random
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+from raftq.jobs.serialization.stored_errors import load_error
+from raftq.wire import workflows as wire
+from raftq.wire.workflows import Entry, Event, Row
+from raftq.worker.exceptions import only_error
+from raftq.workflows.loop import BodyLoop, OrderedFuture
+from raftq.workflows.values import outlines_match
+
+MAX_CARRIED_IDS: Final = 1_000  # a restart remembers the ids of so many signals
+CHILD_KINDS: Final = ("job", "workflow", "slot")  # commands that another task completes
+
+Decode: TypeAlias = Callable[[Any, Any], Any]  # takes a result as JSON types, and its time zones
+Body: TypeAlias = Callable[["Machine", wire.Start], Callable[[], Awaitable[Any]]]
+"""Decodes the arguments, or raises CodeChanged. Returns a function that begins the body."""
+
+
+class CodeChanged(Exception):  # noqa: N818 - public name
+    """The code of a workflow does not match its journal. It is never raised inside the body."""
+
+
+class ChildCancelled(Exception):  # noqa: N818 - public name
+    """A child job or workflow has expired, or someone else has cancelled or deleted it."""
+
+
+class Restart(BaseException):
+    """Ends the body, which then begins again with an empty journal and the task value ``args[0]``."""
+
+
+class Outcome(NamedTuple):
+    """How the body has ended. ``value`` is its result, its exception, or the task value for the restart."""
+
+    state: Literal["finished", "failed", "cancelled", "restarted"]
+    value: Any = None
+
+
+class Command(OrderedFuture):
+    """A step, a timer or a child. ``action`` tells the runner what to do."""
+
+    number = 0
+    first_number = 0  # before any redo; it is part of the idempotency key
+    at = 0  # when the timer fires, or the next attempt begins
+    failures = 0
+    crashes = 0
+    must_stop = False
+    cancelled_at = 0  # as ``asked_at``
+    undo: Callable[[Any], "Command"] | None = None
+
+    def __init__(
+        self, machine: "Machine", row: Row, action: Any = None, decode: Decode | None = None
+    ) -> None:
+        super().__init__(machine.loop)
+        if machine.loop.is_closed():
+            raise GeneratorExit  # a ``finally`` block runs because the workflow leaves this worker
+        self.row, self.kind, self.action, self.decode = row, row.kind, action, decode
+        self.asked_at = machine.event_count
+        self._machine = machine
+        machine.pending[self] = None
+
+    def cancel(self, msg: Any = None) -> bool:
+        """Cancel the future at once, as cancel scopes expect. Work that may have begun stays open until it ends."""
+        if not self.done():
+            self.must_stop, self.cancelled_at = True, self._machine.event_count
+            self._machine.pending.pop(self, None)
+            if self.kind == "timer":
+                self._machine.open.pop(self.number, None)
+        return super().cancel(msg)
+
+
+class Machine:
+    """The state of one workflow. Close it after use."""
+
+    def __init__(self, body: Body) -> None:
+        self.loop = BodyLoop(self.timer)
+        self.pending: dict[Command, None] = {}
+        self.open: dict[int, Command] = {}
+        self.signals: list[wire.Signal] = []  # unread, oldest first
+        self.receivers: dict[asyncio.Future[Any], Sequence[str]] = {}  # the names that each wants
+        self.new_patches: list[str] = []  # since the last entry
+        self.outcome: Outcome | None = None
+        self.rerun: wire.Rerun | None = None
+        self.is_cancel_requested = self.has_timed_out = False
+        self.entry_count = self.event_count = self.command_count = 0
+        self._body = body
+        self._seed = ""
+        self._random: Random | None = None
+        self._main: asyncio.Task[None] | None = None
+        self._replayed: Entry | None = None
+        self._patches: dict[str, bool] = {}
+        self._signal_ids: dict[str, None] = {}
+        self._is_cancel_delivered = False
+        self._stopped: list[Command] = []  # children that the held cancellation has stopped
+        self._undos: list[tuple[Command, Any]] = []  # each with its result
+        self._drained: asyncio.Future[None] | None = None
+        # For ``redoable``, in terms of ``event_count``.
+        self._failures: list[tuple[int, Command]] = []  # when the body learnt of each
+        self._last_asked_at = 0  # of the recorded commands
+
+    # --- for the runner -------------------------------------------------------------------------
+
+    def replay(self, entries: Sequence[Entry]) -> None:
+        """Rebuild the state from a journal. Raises CodeChanged."""
+        events = [event for entry in entries for event in entry.events]
+        redone = {n for event in events if isinstance(event, wire.Redo) for n in event.numbers}
+        for entry in entries:
+            self._replayed = entry
+            for event in entry.events:
+                # The body must not see a failure that a requeue has taken back.
+                if not (isinstance(event, wire.Failed | wire.Stopped) and event.number in redone):
+                    self.feed(entry.time, event)
+            self.record(entry.commands)
+        self._replayed = None
+
+    def feed(self, now_ms: int, event: Event) -> None:
+        """Give the body one event, and run it until all its tasks wait. Raises CodeChanged."""
+        self.event_count += 1
+        self.loop.now_ms = now_ms
+        self.loop.run(_HANDLERS[type(event)], self, event)
+        if self._is_cancel_held() and not any(map(self._may_be_running, self.open.values())):
+            self.loop.run(self._deliver_cancel)
+        if self._drained is not None and not (self._drained.done() or self.open or self.pending):
+            self.loop.run(self._drained.set_result, None)
+
+    def recordable(self) -> list[Command]:
+        """Return the pending commands that may begin. While cancelled work is still ending, only timers may."""
+        if not self.pending:
+            return []
+        is_held = self._is_cancel_held() or any(
+            command.must_stop and command.kind in ("step", "job") for command in self.open.values()
+        )
+        return [command for command in self.pending if not is_held or command.kind == "timer"]
+
+    def record(self, rows: Iterable[Row]) -> None:
+        """Open the commands of an entry that is stored. Raises CodeChanged."""
+        for row in rows:
+            self.command_count += 1
+            command = self._pending_for(row)
+            del self.pending[command]
+            self.open[self.command_count] = command
+            command.row, command.number = row, self.command_count
+            command.first_number = command.first_number or command.number
+            command.at = row.arguments if row.kind == "timer" else 0
+            self._last_asked_at = max(self._last_asked_at, command.asked_at)
+        self.entry_count += 1
+        self.new_patches = []
+
+    def _pending_for(self, row: Row) -> Command:
+        """Match by content, because the order of commands within an entry differs between versions of Python."""
+        similar = None
+        for command in self.pending:
+            asked = command.row
+            if asked.kind != row.kind or asked.name != row.name:
+                continue
+            if asked.digest == row.digest and asked.arguments == row.arguments:
+                return command
+            # A recorded timer keeps its time, whatever the code asks for now.
+            if similar is None and (
+                row.kind == "timer" or outlines_match(row.arguments, asked.arguments)
+            ):
+                similar = command
+        if similar is None:
+            raise CodeChanged(
+                f"step {self.command_count} was {_describe(row)}, but now {self._describe_state()}"
+            )
+        return similar
+
+    def _describe_state(self) -> str:
+        if self.pending:
+            return f"the code asks for {', '.join([_describe(c.row) for c in self.pending][:3])}"
+        if self.outcome is None:
+            return "the code waits for something else"
+        if self.outcome.state == "failed":
+            return f"the code raises {self.outcome.value!r}"
+        return "the code ends before it"
+
+    def has_started(self) -> bool:
+        return self._main is not None
+
+    def is_over(self) -> bool:
+        """Return whether the body, the work that it has begun, and the undos have ended."""
+        return self.outcome is not None and not (self.loop.tasks or self.open or self.pending)
+
+    def redoable(self) -> list[int]:
+        """Return the failed commands that a requeue may repeat: those after whose failure nothing was begun."""
+        failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
+        if any(command.kind == "workflow" for command in failed):
+            return []  # a new child would repeat the steps that the old one has done
+        return [command.number for command in failed]
+
+    def carried(self) -> list[Event]:
+        """Return the events with which the next journal begins, after a restart."""
+        events: list[Event] = [*self.signals, wire.Seen(list(self._signal_ids)[-MAX_CARRIED_IDS:])]
+        events += [wire.Cancel()] if self.is_cancel_requested else []
+        return events if self.rerun is None else [*events, self.rerun]
+
+    def close(self) -> None:
+        """End the body's coroutines. Their ``finally`` blocks run, but begin no commands."""
+        self.loop.close()
+
+    # --- for the body ---------------------------------------------------------------------------
+
+    @property
+    def random(self) -> Random:
+        if self._random is None:
+            self._random = Random(self._seed)  # noqa: S311 - it has to be repeatable
+        return self._random
+
+    def timer(self, at_ms: int, name: str = "") -> Command:
+        return Command(self, Row("timer", name, at_ms))
+
+    def patched(self, name: str) -> bool:
+        if name not in self._patches:
+            self._patches[name] = self._replayed is None or name in self._replayed.patches
+            self.new_patches.append(name)
+        return self._patches[name]
+
+    # --- the main task --------------------------------------------------------------------------
+
+    def _on_start(self, start: wire.Start) -> None:
+        self._seed = start.seed
+        begin = self._body(self, start)
+        self._main = self.loop.create_task(self._run(start, begin))
+
+    async def _run(self, start: wire.Start, begin: Callable[[], Awaitable[Any]]) -> None:
+        try:
+            if start.needs_slot:
+                await Command(self, Row("slot", "", None))
+            if start.timeout_ms:
+                deadline = self.timer(self.loop.now_ms + start.timeout_ms, "timeout")
+                deadline.add_done_callback(self._on_deadline)
+            self.outcome = Outcome("finished", await begin())
+        except BaseException as error:
+            if self.loop.is_closed():
+                raise
+            self.outcome = self._outcome_of(only_error(error))
+        has_succeeded = self.outcome.state in ("finished", "restarted")
+        await self._drain(has_succeeded)
+        try:
+            for command, result in reversed(self._undos):
+                assert command.undo is not None
+                if not has_succeeded or command.cancelled():  # then the body never saw the result
+                    await command.undo(result)
+        except Exception as error:  # noqa: BLE001 - it becomes the workflow's error
+            self.outcome = Outcome("failed", error)
+
+    def _outcome_of(self, error: BaseException | None) -> Outcome:
+        if isinstance(error, Restart):
+            return Outcome("restarted", error.args[0])
+        if isinstance(error, asyncio.CancelledError) and self.is_cancel_requested:
+            return Outcome("cancelled")
+        return Outcome("failed", error)
+
+    async def _drain(self, has_succeeded: bool) -> None:
+        """Cancel the other tasks, as ``asyncio.run`` does. Wait for the commands, so a missing ``await`` loses none."""
+        while others := [task for task in self.loop.tasks if task is not self._main]:
+            for task in others:
+                task.cancel()
+            await asyncio.wait(others)
+        for command in [*self.pending, *self.open.values()]:
+            if not has_succeeded or command.kind == "timer":
+                command.cancel()
+        if self.pending or self.open:
+            self._drained = self.loop.create_future()
+            await self._drained
+
+    # --- events ---------------------------------------------------------------------------------
+
+    def _on_signal(self, signal: wire.Signal) -> None:
+        if signal.id in self._signal_ids:
+            return
+        if signal.id:
+            self._signal_ids[signal.id] = None
+        self.signals.append(signal)
+        for receiver, names in self.receivers.items():
+            if signal.name in names and not receiver.done():
+                receiver.set_result(None)
+
+    def _on_seen(self, seen: wire.Seen) -> None:
+        self._signal_ids |= dict.fromkeys(seen.ids)
+
+    def _on_rerun(self, rerun: wire.Rerun) -> None:
+        self.rerun = rerun
+
+    def _on_retry(self, retry: wire.Retry) -> None:
+        command = self.open[retry.number]
+        command.failures += bool(retry.error)
+        command.at = self.loop.now_ms + retry.pause_ms
+
+    def _on_crashed(self, crashed: wire.Crashed) -> None:
+        self.open[crashed.number].crashes += 1
+
+    def _on_done(self, done: wire.Done) -> None:
+        command = self.open.pop(done.number, None)
+        if command is None:  # a timer that newer code has cancelled
+            return
+        result = None
+        if command.decode is not None:
+            try:
+                result = command.decode(msgspec.json.decode(done.result), done.zones)
+            except TypeError as error:
+                raise CodeChanged(f"step {done.number}, {command.row.name}: {error}") from None
+        if command.undo is not None:
+            self._undos.append((command, deepcopy(result)))
+        if not command.done():
+            command.set_result(result)
+
+    def _on_failed(self, failed: wire.Failed) -> None:
+        command = self._close_unsuccessful(failed.number)
+        if not command.done():
+            command.set_exception(load_error(failed.error))
+
+    def _on_stopped(self, stopped: wire.Stopped) -> None:
+        command = self._close_unsuccessful(stopped.number)
+        if command.done():
+            return
+        if command.must_stop:
+            self._stopped.append(command)
+        elif command.kind == "step":
+            raise CodeChanged(
+                f"step {stopped.number}, {command.row.name}, was cancelled, but now the code waits for it"
+            )
+        else:
+            command.set_exception(ChildCancelled(f"{command.row.child} has not run to its end"))
+
+    def _close_unsuccessful(self, number: int) -> Command:
+        command = self.open.pop(number)
+        self._failures.append((command.cancelled_at or self.event_count, command))
+        return command
+
+    def _on_redo(self, _redo: wire.Redo) -> None:
+        for command in [command for command in self.open.values() if command.kind != "timer"]:
+            del self.open[command.number]
+            command.number = command.failures = command.crashes = command.at = 0
+            if not command.done():
+                self.pending[command], command.must_stop = None, False
+
+    # --- cancellation ---------------------------------------------------------------------------
+
+    def _on_cancel(self, _cancel: wire.Cancel) -> None:
+        self.rerun = None
+        if self.outcome is not None and self.outcome.state == "failed" and self.is_over():
+            self.outcome = Outcome("cancelled")  # it comes from the dead-letter queue
+        self._request_cancel()
+
+    def _on_deadline(self, deadline: asyncio.Future[Any]) -> None:
+        if not (deadline.cancelled() or self.is_cancel_requested):
+            self.has_timed_out = True
+            self._request_cancel()
+
+    def _request_cancel(self) -> None:
+        if not self.is_cancel_requested:
+            self.is_cancel_requested = True
+            for command in self.open.values():
+                command.must_stop |= command.kind in CHILD_KINDS
+
+    def _is_cancel_held(self) -> bool:
+        return self.is_cancel_requested and self.has_started() and not self._is_cancel_delivered
+
+    def _may_be_running(self, command: Command) -> bool:
+        return command.kind != "timer" and command.at <= self.loop.now_ms
+
+    def _deliver_cancel(self) -> None:
+        assert self._main is not None
+        self._is_cancel_delivered = True
+        if self.outcome is None:
+            self._main.cancel()
+        is_draining = self._drained is not None and not self._drained.done()
+        for command in [*self._stopped, *(self.open.values() if is_draining else ())]:
+            command.cancel()
+
+
+_HANDLERS: Final[dict[type[Event], Callable[[Machine, Any], None]]] = {
+    kind: getattr(Machine, f"_on_{kind.__name__.lower()}") for kind in Event.__args__
+}
+
+
+def _describe(row: Row) -> str:
+    if not isinstance(row.arguments, dict):
+        return f"a {row.kind}"
+    arguments = [
+        ("" if name.isdecimal() else f"{name}=") + msgspec.json.encode(value).decode()
+        for name, value in row.arguments.items()
+    ]
+    return f"{row.name}({', '.join(arguments)})"

@@ -1,0 +1,351 @@
+"""One claim of a workflow: replay its journal, then append entries and run steps until only waiting is left.
+
+Each turn collects events, feeds them to the machine, and appends one entry with them and the commands that they have
+caused. Work begins only when its entry is stored. If an append fails, the machine is ahead of the journal, so it is
+discarded with the claim.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+
+from raftq.errors import DependencyError, RaftqError
+from raftq.jobs import job_state
+from raftq.jobs.definition import JobDefinition
+from raftq.jobs.dependencies import aended_jobs
+from raftq.jobs.handler import Middleware
+from raftq.jobs.serialization.stored_errors import store_error
+from raftq.model.docs import Doc
+from raftq.model.tasks import Insert, Task
+from raftq.wire import workflows as wire
+from raftq.worker.completions import Completion
+from raftq.worker.exceptions import Reject, Snooze
+from raftq.worker.execution import WorkerServices
+from raftq.worker.handlers import Context, HandlerFunction
+from raftq.workflows import chores, store
+from raftq.workflows.attempts import Attempt, StepEnvironment
+from raftq.workflows.endings import Endings
+from raftq.workflows.journal import Journal, TimedEvent
+from raftq.workflows.machine import CHILD_KINDS, Body, CodeChanged, Command, Machine
+from raftq.workflows.values import to_raw
+
+POLL_S: Final = 1.0  # how often the mailbox is read while a step runs
+# Expired leases in one step. Fewer than a worker's ``max_expired_leases``, so that the body can still compensate.
+MAX_CRASHES: Final = 5
+MAX_ENTRY_COMMANDS: Final = 200  # the others stay pending
+MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024  # and one more event; so an entry fits into a doc
+MAX_ENTRIES: Final = 50_000
+MAX_JOURNAL_BYTES: Final = 32 * 2**20
+_INSERTING_KINDS: Final = (*CHILD_KINDS, "enqueue")
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Program:
+    """What the runner needs of a workflow function."""
+
+    function: JobDefinition
+    body: Body
+    middlewares: Sequence[Middleware]
+    timeout_ms: int
+    needs_slot: bool
+
+
+async def _release() -> None:
+    raise Snooze(0)  # mail has come just before the commit
+
+
+_RELEASE: Final = HandlerFunction(_release, is_async=True, arguments=0)
+
+
+class Runner:
+    """Runs a workflow for as long as this worker holds its task."""
+
+    def __init__(
+        self, program: Program, services: WorkerServices, task: Task, context: Context
+    ) -> None:
+        self._program, self._services, self._task, self._context = program, services, task, context
+        self._header = job_state.header_of(task)
+        keep_ms = self._header.get(job_state.KEEP_MS)
+        if not (isinstance(keep_ms, int) and keep_ms >= 0):
+            keep_ms = program.function.config.keep_ms or 0
+        self._machine = Machine(program.body)
+        self._journal = Journal(services, task, keep_ms)
+        self._endings = Endings(program.function, task, self._journal, keep_ms)
+        self._environment = StepEnvironment(
+            program.function, program.middlewares, context, services.threads, self._journal.run
+        )
+        self._loop = services.threads.loop
+        self._wakeup = asyncio.Event()
+        self._events: list[TimedEvent] = []  # of this worker, which no entry has yet
+        self._worker_name = services.client.claimant  # for the first entry of this claim
+        self._refusal = ""  # why children are still pending
+        # By the number of an open command.
+        self._attempts: dict[int, Attempt] = {}
+        self._alarms: dict[int, asyncio.TimerHandle] = {}
+        self._handled: set[int] = set()  # it has an outcome in ``_events``, or was told to stop
+        # Times.
+        self._poll_at_s = self._loop.time() + POLL_S if self._journal.is_new else 0.0
+        self._min_now_ms = task.modified
+        self._clock_offset_ms = task.modified - services.client.clock.monotonic() * 1_000
+
+    def _now_ms(self) -> int:
+        """Return the cluster's time, or a little less. The worker's own time of day is never used."""
+        estimate = round(self._clock_offset_ms + self._services.client.clock.monotonic() * 1_000)
+        return max(estimate, self._min_now_ms, self._machine.loop.now_ms)
+
+    def notice_mail(self) -> None:
+        """Read the mailbox in the next turn."""
+        self._poll_at_s = 0.0
+        self._wakeup.set()
+
+    async def run(self) -> Completion:
+        """Run until the workflow has ended or only waits, and return the commit."""
+        self._context.on_id_conflict = _RELEASE
+        try:
+            entries = await self._journal.read()
+            deadline_ms = self._header.get(job_state.START_DEADLINE)
+            if not entries and isinstance(deadline_ms, int) and deadline_ms < self._task.modified:
+                return self._endings.expired()
+            await self._resume(entries)
+            return await self._take_turns()
+        except CodeChanged as error:
+            await self._journal.read_mail()
+            return self._endings.code_changed(error, self._now_ms())
+        finally:
+            self._machine.close()
+            await self._abort_work()
+
+    async def _abort_work(self) -> None:
+        for alarm in self._alarms.values():
+            alarm.cancel()
+        for attempt in self._attempts.values():
+            attempt.stop()
+        while self._attempts:  # they occupy the worker's slot until they have ended
+            self._wakeup.clear()
+            await self._wakeup.wait()
+
+    async def _resume(self, entries: Sequence[wire.Entry]) -> None:
+        machine = self._machine
+        machine.replay(entries)
+        if not machine.has_started():
+            self._events.append(TimedEvent(0, await self._start_event()))
+        for number, command in machine.open.items() if self._task.expired_leases else ():
+            if command.kind != "step" or command.at > self._now_ms():
+                continue
+            if command.crashes + 1 < MAX_CRASHES:
+                self._events.append(TimedEvent(0, wire.Crashed(number)))
+            else:
+                error = RuntimeError(f"{MAX_CRASHES} leases expired during {command.row.name}")
+                self._events.append(TimedEvent(0, wire.Failed(number, store_error(error))))
+
+    async def _start_event(self) -> wire.Start:
+        program, value = self._program, self._task.value
+        if not isinstance(value, dict):
+            raise Reject("the value of a workflow is an object with its arguments by name")
+        try:
+            arguments = to_raw(value)
+        except RaftqError as error:
+            raise Reject(f"the arguments of the workflow are too large: {error}") from None
+        ids = self._header.get(job_state.JOBS)
+        parents = await aended_jobs(program.function.app, ids) if ids else {}
+        needs_slot = program.needs_slot and not self._journal.length  # a restart keeps its slot
+        run = self._journal.run
+        return wire.Start(arguments, run, program.timeout_ms, needs_slot, dict(parents))
+
+    async def _take_turns(self) -> Completion:
+        machine = self._machine
+        while True:
+            self._wakeup.clear()
+            has_appended = await self._append(*await self._collect())
+            await self._begin_work()
+            if self._events or (has_appended and not self._refusal and machine.recordable()):
+                continue
+            if self._attempts:
+                poll = self._loop.call_later(self._poll_at_s - self._loop.time(), self.notice_mail)
+                try:
+                    await self._wakeup.wait()
+                finally:
+                    poll.cancel()
+            elif not self._journal.is_mailbox_empty and not self._context.is_worker_stopping:
+                self._poll_at_s = 0.0
+            elif not self._journal.is_mailbox_empty:
+                raise Snooze(0)
+            elif machine.is_over():
+                return self._endings.end(machine, self._now_ms())
+            elif self._context.is_worker_stopping or not self._due_timers(self._now_ms()):
+                return self._endings.sleep(machine, self._now_ms(), self._refusal)
+
+    # --- events ---------------------------------------------------------------------------------
+
+    def _due_timers(self, now_ms: int) -> list[Command]:
+        return [c for c in self._machine.open.values() if c.kind == "timer" and c.at <= now_ms]
+
+    async def _collect(self) -> tuple[int, list[TimedEvent]]:
+        """Return the time of the next entry, and its events in the order of the cluster's clock."""
+        now_ms = self._now_ms()
+        events: list[TimedEvent] = []
+        # No timer fires before the mail that is older has been read.
+        if self._loop.time() >= self._poll_at_s or self._due_timers(now_ms):
+            self._poll_at_s = self._loop.time() + POLL_S
+            events = await self._journal.read_mail()
+            if events:
+                now_ms, self._poll_at_s = max(now_ms, *[each.at for each in events]), 0.0
+            complete_ms = events[-1].at - 1 if len(events) >= store.MAX_MAIL else now_ms
+            timers = self._due_timers(complete_ms)
+            events += [TimedEvent(timer.at, wire.Done(timer.number)) for timer in timers]
+        own, self._events = self._events, []
+        events += own
+        if len(events) > 1:
+            events.sort(key=lambda each: each.at)
+            size_bytes = 0
+            for count, each in enumerate(events):
+                if size_bytes > MAX_ENTRY_EVENT_BYTES:  # mail and timers are collected again
+                    left = {id(other) for other in events[count:]}
+                    self._events = [other for other in own if id(other) in left]
+                    return now_ms, events[:count]
+                size_bytes += len(msgspec.json.encode(each.event))
+        return now_ms, events
+
+    def _feed(self, now_ms: int, events: Sequence[TimedEvent]) -> list[wire.Event]:
+        """Feed the events that still matter to the machine, and return them."""
+        fed: list[wire.Event] = []
+        for _, event, mail in events:
+            if isinstance(event, wire.CommandEvent):
+                command = self._machine.open.get(event.number)
+                if command is None or (mail is not None and command.kind not in CHILD_KINDS):
+                    continue  # a cancelled timer, or a child that was reported twice
+                self._handled.discard(event.number)
+                if alarm := self._alarms.pop(event.number, None):
+                    alarm.cancel()
+            self._machine.feed(now_ms, event)
+            fed.append(event)
+        return fed
+
+    # --- entries --------------------------------------------------------------------------------
+
+    async def _append(self, now_ms: int, events: Sequence[TimedEvent]) -> bool:
+        """Feed the events, and store them with the commands that may begin. Return False if there was nothing."""
+        if self._journal.length >= MAX_ENTRIES or self._journal.size_bytes > MAX_JOURNAL_BYTES:
+            raise Reject(
+                f"the journal has reached {MAX_ENTRIES:,} entries or {MAX_JOURNAL_BYTES >> 20} MiB:"
+                " call flow.restart(…) when flow.is_long()"
+            )
+        fed = self._feed(now_ms, events)
+        mail = [each.mail for each in events if each.mail is not None]
+        max_children, self._refusal = MAX_ENTRY_COMMANDS, ""
+        keys_in_use: set[Command] = set()
+        while True:
+            commands = _limited(self._machine.recordable(), max_children)
+            if not (fed or mail or commands):
+                return False
+            children = {
+                command: chores.child_inserts(
+                    self._journal.queue, self._task, self._journal.run, number, command
+                )
+                for number, command in enumerate(commands, self._machine.command_count + 1)
+                if command.kind in _INSERTING_KINDS and command not in keys_in_use
+            }
+            try:
+                await self._store(now_ms, fed, mail, commands, children)
+            except RaftqError as error:
+                if not children:
+                    raise
+                if conflicting := _conflicting(children, error):
+                    keys_in_use |= conflicting
+                else:  # a full queue must not cost the results of steps, so try with fewer children
+                    max_children = (len(children) + 2) // 4
+                    self._refusal = "" if max_children else f"a child cannot be enqueued: {error}"
+            else:
+                return True
+
+    async def _store(
+        self,
+        now_ms: int,
+        events: list[wire.Event],
+        mail: Sequence[Doc],
+        commands: Sequence[Command],
+        children: dict[Command, list[Insert]],
+    ) -> None:
+        rows = [
+            command.row
+            if command.kind not in _INSERTING_KINDS
+            else msgspec.structs.replace(
+                command.row, child=children[command][0].id if command in children else ""
+            )
+            for command in commands
+        ]
+        entry = wire.Entry(now_ms, events, rows, self._machine.new_patches, self._worker_name)
+        inserts = [insert for each in children.values() for insert in each]
+        await self._journal.append(entry, mail, inserts)
+        self._worker_name = ""
+        self._machine.record(rows)
+
+    # --- work -----------------------------------------------------------------------------------
+
+    async def _begin_work(self) -> None:
+        """Make the world follow the open commands. This is idempotent, so a new claim needs no other recovery."""
+        now_ms = self._now_ms()
+        for number, command in list(self._machine.open.items()):
+            if number in self._handled:
+                continue
+            if command.kind in _INSERTING_KINDS:
+                await self._follow_child(command)
+            else:
+                self._follow_step_or_timer(command, now_ms)
+
+    def _follow_step_or_timer(self, command: Command, now_ms: int) -> None:
+        number = command.number
+        if number in self._attempts:
+            if command.must_stop and command.undo is None:
+                self._attempts[number].stop()
+        elif command.must_stop and (command.undo is None or command.at > now_ms):
+            self._end_command(wire.Stopped(number))
+        elif command.at > now_ms:
+            if number not in self._alarms:
+                delay_s = (command.at - now_ms) / 1_000
+                self._alarms[number] = self._loop.call_later(delay_s, self._ring, command)
+        elif command.kind == "timer":
+            self._wakeup.set()
+        elif not self._context.is_worker_stopping:
+            self._attempts[number] = Attempt(self._environment, command, self._end_command)
+
+    async def _follow_child(self, command: Command) -> None:
+        number, child = command.number, command.row.child
+        if command.kind == "enqueue":
+            self._end_command(wire.Done(number, to_raw(child)))
+        elif not child:
+            error = DependencyError(f"the key of the child is in use in {command.row.name}")
+            self._end_command(wire.Failed(number, store_error(error)))
+        elif command.must_stop and command.undo is None:
+            self._handled.add(number)
+            await chores.cancel_child(self._services.client, command)
+            if command.kind == "slot":  # which has no chore that reports its end
+                self._end_command(wire.Stopped(number))
+
+    def _end_command(self, event: Any) -> None:
+        self._attempts.pop(event.number, None)
+        self._handled.add(event.number)
+        self._events.append(TimedEvent(self._now_ms(), event))
+        self._wakeup.set()
+
+    def _ring(self, command: Command) -> None:
+        if command.number in self._machine.open:
+            self._min_now_ms = max(self._min_now_ms, command.at)  # a test's clock may stand still
+            self._wakeup.set()
+
+
+def _limited(commands: list[Command], max_children: int) -> list[Command]:
+    """Return as many commands as fit into an entry."""
+    children = [command for command in commands if command.kind in _INSERTING_KINDS]
+    left_out = set(children[max_children:])
+    return [command for command in commands if command not in left_out][:MAX_ENTRY_COMMANDS]
+
+
+def _conflicting(children: dict[Command, list[Insert]], error: RaftqError) -> set[Command]:
+    """Return the commands whose tasks were refused because their keys are in use."""
+    failed = error.failed if isinstance(error, DependencyError) else []
+    ids = {part.id for part in failed if part.reason == "exists"}
+    return {command for command, inserts in children.items() if inserts[0].id in ids}

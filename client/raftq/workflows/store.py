@@ -1,0 +1,188 @@
+"""Read a workflow's journal, post mail to it, and fork it. None of this needs the workflow's code.
+
+:mod:`raftq.wire.workflows` describes what is stored where.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+import msgspec
+from msgspec import Raw
+
+from raftq.client.async_client import AsyncClient
+from raftq.errors import DependencyError
+from raftq.jobs import job_state
+from raftq.jobs.cancel_and_rerun import MAX_TRIES, RETRY_PAUSE_S
+from raftq.jobs.listing import queue_of_function
+from raftq.jobs.serialization.arguments import ZONES
+from raftq.model.docs import Doc, DocInsert
+from raftq.model.tasks import Insert, Task
+from raftq.wire import workflows as wire
+from raftq.wire.workflows import Entry, Event
+
+MAX_MAIL: Final = 100  # docs in one read of a mailbox
+FORK_S: Final = 3_600  # how long a fork may take; an unfinished one is deleted then
+
+
+def uid_of(task: Task) -> str:
+    """Return the key of a workflow's mailbox."""
+    return wire.uid_of(task.id, task.created)
+
+
+def run_of(task: Task) -> str:
+    """Return the name of a workflow's current journal."""
+    return wire.run_of(uid_of(task), job_state.header_of(task))
+
+
+def json_of(doc: Doc) -> Raw:
+    """Return the value of a doc as JSON text."""
+    return doc.value_json if isinstance(doc.value_json, Raw) else Raw(b"null")
+
+
+def entry_doc(queue: str, run: str, index: int, entry: Entry | Raw) -> DocInsert:
+    """Return the insert of a journal's entry."""
+    key, id_ = wire.journal_key(run, index), wire.entry_id(run, index)
+    return DocInsert(wire.journal_namespace(queue), key, entry, id=id_)
+
+
+def waits_doc(queue: str, task: Task, waits: wire.Waits) -> DocInsert:
+    """Return the insert of the first doc of a mailbox. It fails if the mailbox exists."""
+    uid = uid_of(task)
+    return DocInsert(wire.mail_namespace(queue), uid, waits, id=uid)
+
+
+def sweeper(queue: str, task: Task, keep_ms: int = 0) -> Insert:
+    """Return the chore that deletes a workflow's docs, however it ends. Having several is harmless."""
+    chore = wire.Sweep(task.id, uid_of(task))
+    return Insert(queue + wire.CHORES_SUFFIX, chore, after=[task.id], delay=keep_ms / 1_000)
+
+
+async def read_journal_docs(client: AsyncClient, queue: str, run: str) -> list[Doc]:
+    """Return the docs of a journal, oldest first."""
+    docs: list[Doc] = []
+    while True:
+        key = wire.journal_key(run, len(docs))
+        page = await client.docs(wire.journal_namespace(queue), key=key, limit=wire.ENTRIES_PER_SET)
+        docs += page
+        if len(page) < wire.ENTRIES_PER_SET:
+            return docs
+
+
+async def read_journal(client: AsyncClient, task: Task) -> list[Entry]:
+    """Return the current journal of the workflow with this task. It is empty if the task is a plain job."""
+    docs = await read_journal_docs(client, queue_of_function(task.queue), run_of(task))
+    return [wire.decode_entry(json_of(doc)) for doc in docs]
+
+
+async def read_mailbox(client: AsyncClient, task: Task, limit: int = MAX_MAIL) -> list[Doc]:
+    """Return the doc with the ``Waits``, followed by the oldest mail; or nothing, if there is no mailbox yet."""
+    namespace = wire.mail_namespace(queue_of_function(task.queue))
+    return await client.docs(namespace, key=uid_of(task), limit=limit)
+
+
+async def post(client: AsyncClient, queue: str, id_: str, event: Event, run: str = "") -> bool:
+    """Put an event into a workflow's mailbox and wake the workflow, atomically.
+
+    Return False if the workflow has ended, or if ``run`` is given and is no longer its journal.
+
+    Raises:
+        DependencyError: the workflow has changed during each try.
+    """
+    for _ in range(MAX_TRIES):
+        tasks = await client.tasks(id=id_)
+        if not tasks or queue_of_function(tasks[0].queue) != queue:
+            return False
+        task = tasks[0]
+        if job_state.is_done(task, queue) or run not in ("", run_of(task)):
+            return False
+        with suppress(DependencyError):
+            await _try_post(client, queue, task, event)
+            return True
+        await asyncio.sleep(RETRY_PAUSE_S)
+    raise DependencyError(f"the workflow {id_} has changed during each of {MAX_TRIES} tries")
+
+
+async def _try_post(client: AsyncClient, queue: str, task: Task, event: Event) -> None:
+    mailbox = await read_mailbox(client, task, limit=1)
+    position = wire.mail_position(mailbox[0].version if mailbox else None)
+    mail = DocInsert(wire.mail_namespace(queue), uid_of(task), event, secondary_key=position)
+    changes = {
+        "wake": [task.change(queue=queue, delay=0)],
+        "touch": [task.change(at=None if task.after else task.at)],
+        "depend": [],
+    }[wire.wake_action(task, queue, event)]
+    await client.modify(
+        changes=changes,
+        depends=[] if changes else [task],
+        doc_inserts=[mail] if mailbox else [waits_doc(queue, task, wire.Waits(task.id)), mail],
+        inserts=[] if mailbox else [sweeper(queue, task)],  # the workflow may never start
+    )
+
+
+async def rerun(client: AsyncClient, insert: Insert, request: wire.Rerun) -> str:
+    """Make sure that a workflow with the key of ``insert`` starts after this call, without interrupting another.
+
+    Return the id of the new workflow, or "" if the current one will enqueue it at its end.
+
+    Raises:
+        DependencyError: the key has changed hands during each try.
+    """
+    for _ in range(MAX_TRIES):
+        old = next(iter(await client.tasks(insert.queue, key=insert.key)), None)
+        with suppress(DependencyError):
+            if old is None:
+                modified = await client.modify(inserts=[insert])
+            elif old.queue == job_state.done_queue(insert.queue):
+                # This frees the key only if ``old`` still has it, whereas "replace" could hit a newer workflow.
+                free = old.change(queue=old.queue, at=old.at)
+                modified = await client.modify(inserts=[insert], changes=[free])
+            elif not old.version:  # it has neither started nor got mail
+                replacing = replace(insert, if_key_exists="replace")
+                modified = await client.modify(inserts=[replacing], depends=[old])
+            elif await post(client, insert.queue, old.id, request):
+                return ""
+            else:
+                continue
+            if not modified.inserted[0].duplicate:
+                return modified.inserted[0].id
+        await asyncio.sleep(RETRY_PAUSE_S)
+    raise DependencyError(f"the key {insert.key!r} has changed during each of {MAX_TRIES} tries")
+
+
+async def fork(client: AsyncClient, old: Task, step: int) -> Task:
+    """Start a new workflow whose journal is that of ``old`` before the command ``step``, and return its task.
+
+    Raises:
+        ValueError: the journal has no such step.
+    """
+    queue = queue_of_function(old.queue)
+    entries = _before_step(await read_journal(client, old), step)
+    entries.append(Entry(entries[-1].time, [wire.Redo([], f"forked from {old.id} at step {step}")]))
+    header = job_state.header_of(old)
+    kept: dict[str, object] = {
+        name: header[name] for name in (job_state.KEEP_MS, ZONES) if name in header
+    }
+    # The copy is made in the done queue, so that no worker can run half of it, and an abandoned one disappears.
+    value = job_state.with_header(old.value, kept)
+    insert = Insert(
+        job_state.done_queue(queue), value, delay=FORK_S, group=old.group, priority=old.priority
+    )
+    (task,) = (await client.modify(inserts=[insert])).inserted
+    await client.modify(inserts=[sweeper(queue, task)])
+    for index, entry in enumerate(entries):
+        await client.modify(doc_inserts=[entry_doc(queue, run_of(task), index, entry)])
+    start = task.change(queue=queue, delay=0)
+    return (await client.modify(changes=[start])).changed[0]
+
+
+def _before_step(entries: Sequence[Entry], step: int) -> list[Entry]:
+    count = 0
+    for index, entry in enumerate(entries):
+        if count < step <= count + len(entry.commands):
+            last = msgspec.structs.replace(entry, commands=entry.commands[: step - count - 1])
+            return [*entries[:index], last]
+        count += len(entry.commands)
+    raise ValueError(f"there is no step {step}: the workflow has the steps 1 to {count}")

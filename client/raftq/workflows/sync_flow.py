@@ -1,0 +1,236 @@
+"""``Flow``, the first argument of a ``def`` workflow.
+
+The body has a thread of its own, which takes turns with the workflow's event loop: the two never run at the same time.
+So a ``def`` body is as deterministic as a coroutine.
+"""
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Iterable
+from contextvars import copy_context
+from datetime import datetime
+from queue import SimpleQueue
+from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar, overload
+
+from raftq.errors import MisuseError
+from raftq.jobs.functions import JobFunction
+from raftq.wire.durations import Duration
+from raftq.workflows.flow import MAP_CONCURRENCY, AsyncFlow, BaseFlow
+from raftq.workflows.machine import Machine
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+MAX_REFUSALS: Final = 100  # after a release; then a body that catches everything is left blocked
+
+
+class BodyThread:
+    """Runs a ``def`` body as if it were a coroutine."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._thread: threading.Thread | None = None
+        # To the loop: a function to call there, or None and the body's outcome. Back: a result and an error.
+        self._requests: SimpleQueue[tuple[Any, Any, BaseException | None]] = SimpleQueue()
+        self._responses: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
+
+    async def run(self, body: Callable[[], Any]) -> Any:
+        """Start the body, serve its calls, and return its result."""
+        self._thread = threading.Thread(
+            target=copy_context().run, args=(self._main, body), name="raftq-workflow", daemon=True
+        )
+        self._thread.start()
+        refusals = 0
+        while refusals < MAX_REFUSALS:
+            request, result, error = self._requests.get()
+            if request is None:
+                return _unwrap(result, error)
+            if self._machine.loop.is_closed():
+                refusals += 1
+                self._responses.put((None, GeneratorExit()))
+                continue
+            try:
+                self._responses.put((await request(), None))
+            except BaseException as raised:  # noqa: BLE001 - raised in the body's thread
+                self._responses.put((None, raised))
+        return None
+
+    def _main(self, body: Callable[[], Any]) -> None:
+        try:
+            self._requests.put((None, body(), None))
+        except BaseException as error:  # noqa: BLE001 - raised on the loop
+            self._requests.put((None, None, error))
+
+    def call(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Await ``request()`` on the workflow's loop, and return its result."""
+        if threading.current_thread() is not self._thread:
+            raise MisuseError(
+                "only the body of a workflow can use its flow; a step or thread cannot"
+            )
+        self._requests.put((request, None, None))
+        result: T = _unwrap(*self._responses.get())
+        return result
+
+
+def _unwrap(result: Any, error: BaseException | None) -> Any:
+    if error is not None:
+        raise error
+    return result
+
+
+class Pending(Generic[R]):
+    """Work that ``flow.begin`` has begun. Pass it to :meth:`Flow.wait` or :meth:`Flow.first`."""
+
+    def __init__(self, future: asyncio.Future[R]) -> None:
+        self.future = future
+
+
+class Flow(BaseFlow):
+    """The first argument of a ``def`` workflow. It has the methods of :class:`~raftq.AsyncFlow`, but they block.
+
+    If the workflow is cancelled, the current call raises ``asyncio.CancelledError``.
+    """
+
+    def __init__(self, machine: Machine, workflow: JobFunction[..., Any], body: BodyThread) -> None:
+        super().__init__(machine, workflow)
+        self._body = body
+
+    def _await(self, request: Callable[[Any], Awaitable[Any]]) -> Any:
+        return self._body.call(lambda: request(AsyncFlow.like(self)))
+
+    @overload
+    def step(
+        self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+    @overload
+    def step(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def step(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Call a function until it succeeds, store its result, and return it."""
+        return self._await(lambda flow: flow.step(function, *args, **kwargs))
+
+    def child(self, function: JobFunction[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run a job or a workflow on any worker, and return its result."""
+        return self.wait(self.begin.child(function, *args, **kwargs))
+
+    def enqueue(self, function: JobFunction[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> str:
+        """Enqueue a job or a workflow exactly once, and return its id."""
+        return str(self._await(lambda flow: flow.enqueue(function, *args, **kwargs)))
+
+    @overload
+    def map(
+        self,
+        function: JobFunction[[T], R],
+        items: Iterable[T],
+        *,
+        concurrency: int = MAP_CONCURRENCY,
+        return_exceptions: Literal[False] = False,
+    ) -> list[R]: ...
+    @overload
+    def map(
+        self,
+        function: JobFunction[[T], R],
+        items: Iterable[T],
+        *,
+        concurrency: int = MAP_CONCURRENCY,
+        return_exceptions: bool,
+    ) -> list[R | Exception]: ...
+    def map(self, function: Any, items: Iterable[Any], **options: Any) -> Any:
+        """Run a child for each item, and return the results in order."""
+        listed = list(items)  # here, because a generator may use the flow
+        return self._await(lambda flow: flow.map(function, listed, **options))
+
+    def sleep(self, duration: Duration) -> None:
+        """Wait without occupying a worker."""
+        self._await(lambda flow: flow.sleep(duration))
+
+    def sleep_until(self, at: datetime) -> None:
+        """Wait until the cluster's clock shows ``at``."""
+        self._await(lambda flow: flow.sleep_until(at))
+
+    @overload
+    def receive(self, name: str, *, timeout: Duration | None = None) -> Any: ...
+    @overload
+    def receive(self, name: str, type_: type[T], *, timeout: Duration | None = None) -> T: ...
+    def receive(self, name: str, type_: Any = Any, *, timeout: Duration | None = None) -> Any:
+        """Return the value of the oldest unread signal with this name. Raises TimeoutError."""
+        return self._await(lambda flow: flow.receive(name, type_, timeout=timeout))
+
+    def receive_any(self, *names: str, timeout: Duration | None = None) -> tuple[str, Any]:
+        """Return the name and the value of the oldest unread signal with one of these names."""
+        return self.wait(self.begin.receive_any(*names, timeout=timeout))
+
+    @property
+    def begin(self) -> "Begin":
+        """Begins work without waiting for it: ``flow.begin.step(…)`` returns a handle for :meth:`wait`."""
+        return Begin(self._await)
+
+    def wait(self, pending: Pending[R]) -> R:
+        """Return the result of work from :attr:`begin`, or raise its exception."""
+        return self._body.call(lambda: pending.future)
+
+    def first(self, *pending: Pending[Any]) -> Pending[Any]:
+        """Wait until one of these has ended, and return it. The others continue, unless you :meth:`cancel` them."""
+        futures = [each.future for each in pending]
+        self._body.call(lambda: asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED))
+        return next(each for each in pending if each.future.done())
+
+    def cancel(self, pending: Pending[Any]) -> None:
+        """Cancel work from :attr:`begin`, unless it has ended."""
+
+        async def cancel() -> None:
+            pending.future.cancel()
+
+        self._body.call(cancel)
+
+
+class Begin:
+    """The methods of :class:`Flow` that wait, in a form that returns at once."""
+
+    def __init__(self, await_: Callable[[Callable[[Any], Awaitable[Any]]], Any]) -> None:
+        self._await = await_
+
+    def _begin(self, request: Callable[[Any], Awaitable[Any]]) -> Pending[Any]:
+        async def begin(flow: AsyncFlow) -> Pending[Any]:
+            return Pending(asyncio.ensure_future(request(flow)))
+
+        pending: Pending[Any] = self._await(begin)
+        return pending
+
+    @overload
+    def step(
+        self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Pending[R]: ...
+    @overload
+    def step(
+        self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Pending[R]: ...
+    def step(self, function: Any, /, *args: Any, **kwargs: Any) -> Pending[Any]:
+        return self._begin(lambda flow: flow.step(function, *args, **kwargs))
+
+    def child(
+        self, function: JobFunction[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Pending[R]:
+        return self._begin(lambda flow: flow.child(function, *args, **kwargs))
+
+    def map(
+        self,
+        function: JobFunction[[T], R],
+        items: Iterable[T],
+        *,
+        concurrency: int = MAP_CONCURRENCY,
+    ) -> Pending[list[R]]:
+        listed = list(items)
+        return self._begin(lambda flow: flow.map(function, listed, concurrency=concurrency))
+
+    def sleep(self, duration: Duration) -> Pending[None]:
+        return self._begin(lambda flow: flow.sleep(duration))
+
+    def sleep_until(self, at: datetime) -> Pending[None]:
+        return self._begin(lambda flow: flow.sleep_until(at))
+
+    def receive(self, name: str, *, timeout: Duration | None = None) -> Pending[Any]:
+        return self._begin(lambda flow: flow.receive(name, timeout=timeout))
+
+    def receive_any(self, *names: str, timeout: Duration | None = None) -> Pending[tuple[str, Any]]:
+        return self._begin(lambda flow: flow.receive_any(*names, timeout=timeout))

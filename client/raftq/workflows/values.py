@@ -1,0 +1,152 @@
+"""What the journal keeps of calls and results. Pure."""
+
+import inspect
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from hashlib import blake2b
+from types import FunctionType
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw
+
+from raftq.jobs.serialization.arguments import Result
+from raftq.jobs.serialization.round_trip import Zones
+from raftq.jobs.serialization.stored_errors import NOT_JSON, to_json_types
+from raftq.model.values import encode_value
+from raftq.wire.workflows import MAX_PAYLOAD_BYTES
+
+# An outline shows only so much of a value.
+_OUTLINE_DEPTH: Final = 3
+_OUTLINE_KEYS: Final = 20
+_OUTLINE_ITEMS: Final = 3
+_OUTLINE_CHARS: Final = 60
+
+
+# --- calls --------------------------------------------------------------------------------------
+
+
+def label_of(value: object) -> str:
+    """Return what stands for an object that is not JSON. A row of an ORM is identified by its primary key."""
+    fields = getattr(value, "__dict__", {})  # not ``getattr``, which may query a database
+    key = fields.get("pk", fields.get("id"))
+    return f"<object {key}>" if isinstance(key, int) else "<object>"
+
+
+def outline(value: Any, depth: int = _OUTLINE_DEPTH) -> Any:
+    """Return a short form of JSON types. It is shown in the timeline, and compared to detect changed code."""
+    if isinstance(value, str):
+        return _outline_text(value)
+    if isinstance(value, dict):
+        if not depth or len(value) > _OUTLINE_KEYS:
+            return {}  # matches any object, so that a new field stays harmless
+        return {outline(key): outline(item, depth - 1) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        if not depth or len(value) > _OUTLINE_ITEMS:
+            return f"<{len(value)} items>"
+        return [outline(item, depth - 1) for item in value]
+    return repr(value) if isinstance(value, float) else value  # JSON has no NaN
+
+
+def _outline_text(text: str) -> str:
+    data = text.encode(errors="replace")
+    if len(text) <= _OUTLINE_CHARS:
+        return data.decode()
+    return f"{data.decode()[:40]}…{blake2b(data, digest_size=6).hexdigest()}"
+
+
+def outlines_match(recorded: Any, asked: Any) -> bool:
+    """Return whether two outlines agree in all fields that both have."""
+    if isinstance(recorded, dict) and isinstance(asked, dict):
+        return all(
+            outlines_match(item, asked[key]) for key, item in recorded.items() if key in asked
+        )
+    if isinstance(recorded, list) and isinstance(asked, list):
+        return len(recorded) == len(asked) and all(map(outlines_match, recorded, asked))
+    return bool(recorded == asked)
+
+
+def digest_of(arguments: Mapping[str, Any], objects: Iterable[object] = ()) -> str:
+    """Return a digest of JSON arguments, and of the JSON fields of other objects that take part in a call."""
+    parts = [to_json_types(field) for each in objects for field in _fields_of(each)]
+    text = ascii([arguments, [part for part in parts if part is not NOT_JSON]])
+    return blake2b(text.encode(), digest_size=4).hexdigest()
+
+
+def captured_by(function: Any) -> list[object]:
+    """Return the objects that a function brings along: a method's ``self``, a closure's variables, and defaults."""
+    if inspect.ismethod(function):
+        return [function.__self__]
+    if not isinstance(function, FunctionType):
+        return [function]
+    objects = list(function.__defaults__ or ())
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # the variable is not assigned yet
+            objects.append(cell.cell_contents)
+    return objects
+
+
+def _fields_of(value: object) -> Iterable[object]:
+    if callable(value) and hasattr(value, "__name__"):  # code, not data
+        return ()
+    if hasattr(value, "__dict__"):
+        return list(vars(value).values())
+    if slots := getattr(value, "__slots__", ()):
+        return [getattr(value, name, None) for name in slots]
+    return [value]
+
+
+# --- results ------------------------------------------------------------------------------------
+
+
+def to_raw(value: object) -> Raw:
+    """Return JSON types as JSON text. Raise TooLarge above ``MAX_PAYLOAD_BYTES``, and InvalidRequest for NaN."""
+    text, _ = encode_value(value, MAX_PAYLOAD_BYTES)
+    assert isinstance(text, Raw)
+    return text
+
+
+class StepResult(Result):
+    """The codec of a step's results. If msgspec cannot decode the return type hint, pydantic does, if it is loaded.
+
+    Raises:
+        TypeError: no result could be decoded.
+    """
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        super().__init__(function)
+        self._adapter: Any = None
+        try:
+            self.check_result()
+        except TypeError:
+            if "pydantic" not in sys.modules:
+                raise
+            self._adapter = sys.modules["pydantic"].TypeAdapter(self._result_type)
+
+    def encode_result(self, result: object) -> tuple[Any, Zones]:
+        if self._adapter is None:
+            return super().encode_result(result)
+        encoded = self._adapter.dump_python(result, mode="json", by_alias=True, round_trip=True)
+        if self.decode_result(encoded) != result:
+            raise TypeError("the result would not be decoded as the same value by its type hint")
+        return encoded, {}
+
+    def decode_result(self, result: object, zones: Zones | None = None) -> Any:
+        if self._adapter is None:
+            return super().decode_result(result, zones)
+        try:
+            return self._adapter.validate_json(msgspec.json.encode(result))
+        except ValueError as error:
+            raise TypeError(str(error)) from error
+
+
+_cached_codec: Final = lru_cache(1_000)(StepResult)
+
+
+def codec_of(function: Callable[..., Any]) -> StepResult:
+    """Return the codec of a step function. Closures are not cached, because that would keep their variables alive."""
+    function = getattr(function, "__func__", function)
+    is_static = isinstance(function, FunctionType) and "<locals>" not in function.__qualname__
+    return _cached_codec(function) if is_static else StepResult(function)

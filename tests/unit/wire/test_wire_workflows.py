@@ -1,0 +1,86 @@
+"""The stored form of workflows."""
+
+import msgspec
+import pytest
+
+from raftq import Task
+from raftq.wire import workflows as wire
+
+JOURNAL = [
+    '{"t":1,"in":[["start",{},"seed"]],"out":[["step","shop.pay",{"0":7},"ab"],["timer","",50],["timer","",90]],"worker":"w1"}',
+    '{"t":2,"in":[["retry",1,5,"OSError"],["signal","ok",true,"a","ada"],["signal","ok",false,"a"],["signal","ok",1]]}',
+    '{"t":3,"in":[["retry",1,5],["crashed",1]],"worker":"w2"}',
+    '{"t":4,"in":[["done",1,"receipt"]],"out":[["job","/shop/pack",{},"cd","r.4"],["step","shop.ship",{}]]}',
+    '{"t":5,"in":[["failed",4,{"classes":[],"text":"KeyError"}],["stopped",5],["cancel"]]}',
+]
+ENTRIES = [wire.decode_entry(text) for text in JOURNAL]
+
+
+def test_entry_survives_encoding():
+    assert [wire.decode_entry(msgspec.json.encode(entry)) for entry in ENTRIES] == ENTRIES
+
+
+def test_timeline_has_times_attempts_and_outcomes():
+    pay, _, _, pack, ship = wire.timeline(ENTRIES).steps
+    assert (pay.started, pay.ended, pay.result, pay.worker) == (1, 4, "receipt", "w2")
+    assert [(each.at, each.error) for each in pay.retries] == [
+        (2, "OSError"),
+        (3, "the worker's lease expired"),
+    ]
+    assert (pack.state, pack.error, pack.child, ship.state) == (
+        "failed",
+        "KeyError",
+        "r.4",
+        "cancelled",
+    )
+
+
+def test_timeline_has_each_signal_id_once():
+    signals = wire.timeline(ENTRIES).signals
+    assert [(each.value, each.sender, each.at) for each in signals] == [
+        (True, "ada", 2),
+        (1, "", 2),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("until", "states"),
+    [(None, "open open"), (50, "open open"), (90, "cancelled open"), (0, "cancelled cancelled")],
+)
+def test_timeline_infers_cancelled_timers(until, states):
+    waits = None if until is None else wire.Waits("id", until=until)
+    assert [step.state for step in wire.timeline(ENTRIES, waits).steps[1:3]] == states.split()
+
+
+@pytest.mark.parametrize(
+    ("fields", "for_signal", "for_cancel"),
+    [
+        ({"version": 0, "claims": 0, "claimant": "inserter"}, "touch", "wake"),
+        ({"claims": 0}, "depend", "wake"),
+        ({"claimant": "worker"}, "depend", "depend"),
+        ({}, "wake", "wake"),
+        ({"at": 5}, "depend", "wake"),
+        ({"queue": "/q/err"}, "depend", "wake"),
+    ],
+)
+def test_wake_action_by_state(fields, for_signal, for_cancel):
+    task = Task(
+        **{"id": "t", "version": 2, "queue": "/q", "at": 9, "modified": 5, "claims": 1, **fields}
+    )
+    events = [wire.Signal("ok", msgspec.Raw(b"1")), wire.Cancel()]
+    assert [wire.wake_action(task, "/q", event) for event in events] == [for_signal, for_cancel]
+
+
+@pytest.mark.parametrize("restarts", [None, "1/../x", -1, True, 1.5, 2**53])
+def test_run_of_ignores_forged_header(restarts):
+    assert wire.run_of("uid", {wire.RESTARTS: restarts}) == "uid.0"
+
+
+def test_names_of_docs_are_stable():
+    run = wire.run_of(wire.uid_of("order", 1), {wire.RESTARTS: 2})
+    assert (wire.journal_namespace("/q"), wire.mail_namespace("/q")) == ("/q/journal", "/q/mail")
+    assert [wire.journal_key(run, 1_000), wire.entry_id(run, 7)] == [
+        "c0ba6e8f41a9e56845ab.2/1",
+        "c0ba6e8f41a9e56845ab.2/00007",
+    ]
+    assert wire.mail_position(None) < wire.mail_position(0) < wire.mail_position(10)

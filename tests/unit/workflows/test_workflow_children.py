@@ -1,0 +1,320 @@
+"""Child jobs and child workflows, and how workflows work with the other features of an app."""
+
+import asyncio
+import logging
+
+import pytest
+
+import raftq
+from raftq.testing import InMemoryApp
+from raftq.workflows import chores
+
+
+def pack(item: int) -> str:
+    if item < 0:
+        raise LookupError(item)
+    return f"parcel {item}"
+
+
+def test_map_failure_reaches_the_body_and_no_dead_letter_queue(app, jobs, log):
+    job = app.job(attempts=1)(pack)
+
+    @app.workflow
+    def order(flow) -> list[str]:
+        try:
+            flow.map(job, [1, -1, 2], concurrency=1)
+        except LookupError as error:
+            flow.step(log.append, error.args)
+        return [repr(each) for each in flow.map(job, [-2, 3], return_exceptions=True)]
+
+    handle = order.enqueue()
+    jobs.advance()
+    assert (log, handle.result()) == ([(-1,)], ["LookupError(-2)", "'parcel 3'"])
+    assert len(handle.read().steps) == 5
+    assert app.client.queues("/shop/pack") == []
+
+
+def test_map_feeds_queue_with_task_limit(app, jobs):
+    job = app.job(pack)
+    app.client.configure("/shop/pack", max_tasks=4)
+
+    @app.workflow
+    async def order(flow) -> list[str]:
+        return await flow.map(job, range(10))
+
+    handle = order.enqueue()
+    jobs.advance("1m")
+    assert handle.result() == [pack(item) for item in range(10)]
+
+
+def test_child_refused_by_full_queue_is_reported_as_problem(app, jobs):
+    job = app.job(pack)
+    app.client.configure("/shop/pack", max_tasks=1)
+    job.options(delay="1m").enqueue(0)
+
+    @app.workflow
+    async def order(flow) -> str:
+        return await flow.child(job, 1)
+
+    handle = order.enqueue()
+    jobs.advance()
+    assert handle.read().waits.problem.code == "children_refused"
+    assert "max_tasks" in handle.status().error
+    app.client.configure("/shop/pack", max_tasks=2)
+    jobs.advance("5s")
+    assert handle.result() == "parcel 1"
+
+
+def test_map_results_may_exceed_limit_of_one_value_together(app, jobs):
+    @app.job
+    def load(item: int) -> str:
+        return "x" * 200_000
+
+    @app.workflow
+    async def load_all(flow) -> int:
+        return sum(map(len, await flow.map(load, range(8))))
+
+    handle = load_all.enqueue()
+    jobs.advance()
+    assert handle.result() == 1_600_000
+
+
+@pytest.mark.parametrize("end", ["expires", "is deleted"])
+def test_child_that_never_runs_raises_child_cancelled(app, jobs, end):
+    job = app.job(external=True, expires="1m")(pack)
+
+    @app.workflow
+    def order(flow) -> str:
+        try:
+            return flow.child(job, 1)
+        except raftq.ChildCancelled:
+            return "caught"
+
+    handle = order.enqueue()
+    jobs.advance()
+    if end == "is deleted":
+        app.client.delete(app.client.task(*handle.read().waits.children))
+    jobs.advance("2m")
+    jobs.advance("1m")
+    assert handle.result() == "caught"
+
+
+def test_child_workflow_can_be_found_by_key_and_is_cancelled_with_parent(app, jobs, log):
+    @app.workflow
+    def shipment(flow, number: int) -> str:
+        flow.options(undo=log.append).step(str, f"recall {number}")
+        return flow.receive("delivered")
+
+    @app.workflow
+    def order(flow) -> None:
+        try:
+            for number in (1, 2):
+                flow.step(log.append, flow.child(shipment.options(key=str(number)), number))
+        finally:
+            flow.step(log.append, "close")
+
+    handle = order.enqueue()
+    jobs.advance()
+    shipment.job("1").send("delivered", "at the door")
+    jobs.advance()
+    handle.cancel()
+    jobs.advance()
+    assert log == ["at the door", "recall 2", "close"]
+    assert [shipment.job(key).status().state for key in "12"] == ["finished", "cancelled"]
+
+
+def test_child_workflow_failure_reaches_parent_and_is_not_requeued(app, jobs, log):
+    @app.workflow(attempts=1)
+    def shipment(flow) -> None:
+        flow.step(log.append, "label")
+        flow.step(pack, -1)
+
+    @app.workflow
+    def order(flow) -> None:
+        flow.child(shipment)
+
+    handle = order.enqueue()
+    for _ in range(2):
+        jobs.advance()
+        assert handle.status().error.startswith("LookupError")
+        handle.requeue()
+    child = shipment.job(id=handle.read().steps[0].child).read()
+    assert (log, child.state) == (["label"], "failed")
+
+
+def test_child_with_key_in_use_raises_and_enqueue_skips(app, jobs):
+    job = app.job(external=True)(pack)
+
+    @app.workflow
+    async def order(flow) -> list[bool]:
+        keyed = job.options(key="7")
+        ids = await asyncio.gather(flow.enqueue(keyed, 1), flow.enqueue(keyed, 2))
+        (error,) = await asyncio.gather(flow.child(keyed, 3), return_exceptions=True)
+        return [*map(bool, ids), isinstance(error, raftq.DependencyError)]
+
+    handle = order.enqueue()
+    jobs.advance()
+    assert handle.result() == [True, False, True]
+
+
+def test_enqueue_happens_once_despite_replays(app, jobs, log):
+    @app.job
+    def mail() -> None:
+        log.append("mail")
+
+    @app.workflow
+    def onboard(flow) -> None:
+        flow.enqueue(mail)
+        flow.sleep("1m")
+        flow.sleep("1m")
+
+    onboard.enqueue()
+    jobs.advance("1h")
+    assert log == ["mail"]
+
+
+@pytest.mark.parametrize(
+    ("misuse", "says"),
+    [
+        (lambda _flow, job, _order: job.enqueue(1), "write flow.enqueue"),
+        (lambda flow, job, _order: flow.step(job.enqueue, 1), "write flow.enqueue(pack"),
+        (lambda flow, _job, order: flow.step(order), "write flow.child(order"),
+        (lambda flow, job, _order: flow.map(job.options(key="7"), [1]), "cannot share a key"),
+        (
+            lambda flow, job, _order: flow.step(lambda: raftq.current_job().then(job, 1)),
+            "use current_step",
+        ),
+    ],
+)
+def test_workflow_refuses_enqueue_that_could_repeat_or_get_lost(app, jobs, misuse, says):
+    job = app.job(external=True)(pack)
+
+    @app.workflow
+    def order(flow) -> None:
+        misuse(flow, job, order)
+
+    handle = order.enqueue()
+    jobs.advance()
+    assert says in handle.status().error
+    assert app.client.queues("/shop/pack") == []
+
+
+def test_max_running_counts_waiting_workflows(app, jobs, log):
+    @app.workflow(max_running_per_group=1)
+    def deploy(flow, name: str) -> None:
+        flow.step(log.append, name)
+        flow.sleep("10d")
+
+    handles = {}
+    for name in ("a1", "a2", "a3", "b1"):
+        handles[name] = deploy.options(group=name[0]).enqueue(name)
+        jobs.advance("1s")
+    handles["a2"].cancel()
+    jobs.advance("9d")
+    assert log == ["a1", "b1"]
+    jobs.advance("2d")
+    assert log == ["a1", "b1", "a3"]
+
+
+@pytest.mark.parametrize("end", ["finishes", "is deleted", "never starts"])
+def test_docs_are_deleted_after_workflow_is_gone(app, jobs, end, monkeypatch):
+    monkeypatch.setattr(chores, "MAX_SWEPT", 2)
+
+    @app.workflow(keep="1h")
+    def order(flow) -> None:
+        for number in range(4):
+            flow.step(abs, number)
+        flow.sleep("1m")
+
+    handle = order.options(delay="1d" if end == "never starts" else None).enqueue()
+    handle.send("unread")
+    jobs.advance()
+    if end == "finishes":
+        jobs.advance("1h")
+        assert len(handle.read().steps) == 5
+    else:
+        app.client.delete(app.client.task(handle.id))
+    for _ in range(3):
+        jobs.advance("1h")
+    assert app.client.namespaces() == []
+    assert app.client.queues("/shop/order") == []
+
+
+def test_workflow_runs_from_batch_schedule_and_follow_up(app, log):
+    @app.workflow(schedule="1h")
+    def report(flow, source: str = "schedule") -> None:
+        flow.step(log.append, source)
+
+    @app.job
+    def before() -> None:
+        raftq.current_job().then(report, "then")
+
+    with InMemoryApp(app) as jobs:
+        with app.batch():
+            handles = [report.options(key="7").enqueue("batch") for _ in range(2)]
+            before.enqueue()
+            with pytest.raises(raftq.MisuseError, match="rerun"):
+                report.options(key="7", rerun=True).enqueue()
+        jobs.advance("1h")
+        assert sorted(log) == ["batch", "schedule", "then"]
+        assert handles[1].read().state == "finished"
+        assert {type(job) for job in app.jobs()} == {raftq.WorkflowHandle}
+
+
+@pytest.mark.asyncio
+async def test_handle_has_async_methods(app, jobs):
+    @app.workflow
+    async def order(flow) -> int:
+        return await flow.step(abs, await flow.receive("amount"))
+
+    handle = await order.aenqueue()
+    await handle.asend("amount", -7)
+    await jobs.aadvance()
+    await handle.acheck()
+    fork = await handle.afork(1)
+    await jobs.aadvance()
+    assert (await fork.aresult(), (await handle.aread()).result) == (7, 7)
+
+
+def test_middleware_runs_around_each_attempt_of_step(app, jobs, log):
+    @app.middleware
+    def record(job):
+        try:
+            yield
+        except LookupError as error:
+            log.append((job.name, job.attempt, job.is_final(error)))
+            raise
+        log.append(raftq.current_step().name)
+
+    async def wrap() -> None: ...
+
+    @app.workflow(attempts=2)
+    async def order(flow) -> None:
+        await flow.options(name="wrap").step(wrap)
+        await flow.step(pack, -1)
+
+    order.enqueue()
+    jobs.advance("1m")
+    assert log == ["wrap", ("order", 0, False), ("order", 1, True)]
+
+
+def test_log_records_of_body_and_step_name_the_workflow(app, jobs, caplog):
+    @app.workflow
+    def order(flow) -> None:
+        logging.getLogger("shop").warning("body")
+        flow.step(logging.getLogger("shop").warning, "step")
+
+    handle = order.enqueue()
+    jobs.advance()
+    records = [(each.message, each.raftq_job_id) for each in caplog.records if each.name == "shop"]
+    assert records == [("body", handle.id), ("step", handle.id)]
+
+
+def test_workflow_is_refused_inline_and_without_flow(app):
+    with pytest.raises(TypeError, match="takes the flow first"):
+        app.workflow(lambda: None, name="none")
+    with pytest.raises(TypeError, match=r"is a raftq\.Flow"):
+        app.workflow(pack)
+    order = app.workflow(name="order")(lambda _flow: None)
+    with app.inline(), pytest.raises(raftq.MisuseError, match="InMemoryApp"):
+        order.enqueue()

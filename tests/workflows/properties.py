@@ -1,0 +1,96 @@
+"""What must hold for each random program. Each function raises AssertionError, or returns how much it has checked."""
+
+import json
+import sys
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+
+from raftq.wire.workflows import Failed, decode_entry
+from raftq.workflows.machine import Machine
+from tests.workflows.programs import World, app_of, generate
+from tests.workflows.simulation import FAULTS, Fault, Run, run_plain
+
+
+def check_uninterrupted(seed: int) -> Counter[str]:
+    """A workflow does what plain asyncio does, starts no attempt twice, and undoes its steps if it is cancelled."""
+    program = generate(seed)
+    run = Run(program)
+    state, result = run.outcome
+    assert state in ("finished", "cancelled"), run.reports
+    assert max(run.world.starts.values(), default=1) == 1, run.world.starts
+    if program.is_plain():
+        assert result == run_plain(program), (result, run_plain(program))
+    undos = {-label for label in run.world.successes if label < 0}
+    assert undos <= run.world.successes.keys(), "a step was undone that has not succeeded"
+    if state == "cancelled":
+        in_children = {
+            n.label for node in program.root.walk() if node.kind == "child" for n in node.walk()
+        }
+        undoable = {
+            node.label for node in program.root.walk() if node.kind == "undoable"
+        } - in_children
+        assert {label for label, _ in run.world.began} & undoable <= undos, "a step was not undone"
+    return Counter({state: 1, "compared with asyncio": program.is_plain(), "undos": len(undos)})
+
+
+def check_faults(seed: int, faults: Iterable[Fault] = FAULTS) -> Counter[str]:
+    """A fault at any write changes neither the outcome, nor its times, nor which work is done."""
+    program, counts = generate(seed), Counter[str]()
+    expected = Run(program)
+    for fault in faults:
+        for position in range(1, expected.writes + 1):
+            run, where = Run(program, fault, position), f"seed {seed}: {fault} write {position}"
+            assert run.outcome == expected.outcome, (where, run.outcome, expected.outcome)
+            assert run.world.began.keys() == expected.world.began.keys(), where
+            max_starts = 1 if fault == "loses the response" else 2
+            assert max(run.world.starts.values(), default=1) <= max_starts, where
+            counts["runs with a fault"] += 1
+    return counts
+
+
+def check_requeue(seed: int) -> Counter[str]:
+    """A requeue repeats no success, forgets no step, and does not continue after an undo."""
+    run = Run(generate(seed)._replace(mail=[]), requeues=True)
+    before, after = run.reports[0], run.reports[-1]
+    assert after.state in ("finished", "failed"), after
+    assert after.waits is None or after.waits.problem is None, after.waits
+    assert max(run.world.successes.values(), default=1) == 1, run.world.successes
+    old, new = ([step for step in each.steps if step.kind != "timer"] for each in (before, after))
+    assert new[: len(old)] == old
+    if any(step.name.endswith(".undo") for step in old):
+        assert new == old, "it has continued after an undo"
+    return Counter([f"{before.state}, then {after.state}"])
+
+
+def write_journals(path: Path, seeds: Iterable[int]) -> None:
+    """Store the journals and outcomes of programs, one per line, for :func:`check_replay` on another Python."""
+    with path.open("wb") as file:
+        for seed in seeds:
+            run = Run(generate(seed)._replace(hides_labels=False))
+            for entry in run.journal:
+                entry.worker = ""  # it has the name of the host
+                for failed in [event for event in entry.events if isinstance(event, Failed)]:
+                    failed.error.text = ""  # and this has paths
+            case = [seed, sys.version.split()[0], run.outcome, run.journal]
+            file.write(msgspec.json.encode(case) + b"\n")
+
+
+def check_replay(path: Path) -> Counter[str]:
+    """Each stored journal leads to its stored outcome."""
+    counts = Counter[str]()
+    for line in path.read_bytes().splitlines():
+        seed, version, outcome, entries = json.loads(line)
+        program = generate(seed)._replace(hides_labels=False)
+        app_of(program, world := World(program))
+        machine = Machine(world.workflow.body)
+        try:
+            machine.replay([decode_entry(json.dumps(entry)) for entry in entries])
+            assert machine.is_over(), seed
+            assert list(machine.outcome or ()) == outcome, (seed, machine.outcome, outcome)
+        finally:
+            machine.close()
+        counts[f"journals of Python {version}"] += 1
+    return counts

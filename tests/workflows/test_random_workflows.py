@@ -1,0 +1,44 @@
+"""A sample of the random workflows of ``scripts/e2e workflows``."""
+
+import logging
+from pathlib import Path
+
+import pytest
+
+from tests.workflows import properties
+from tests.workflows.simulation import FAULTS
+
+pytestmark = [
+    pytest.mark.slow,
+    # A simulated crash can cancel a handler before it has begun.
+    pytest.mark.filterwarnings("ignore:coroutine .*register.* was never awaited"),
+]
+
+JOURNALS = Path(__file__).parent.parent / "vectors" / "workflow_journals"
+
+
+@pytest.fixture(autouse=True)
+def _quiet(caplog):
+    caplog.set_level(logging.CRITICAL, "raftq")
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_random_workflow_equals_plain_asyncio_and_undoes_its_steps(seed):
+    properties.check_uninterrupted(seed)
+
+
+@pytest.mark.parametrize("seed", range(25, 45))
+def test_requeue_of_random_workflow_repeats_no_success(seed):
+    properties.check_requeue(seed)
+
+
+@pytest.mark.parametrize(
+    ("seed", "fault"), [(17, FAULTS[0]), (38, FAULTS[1]), (39, FAULTS[2]), (1, FAULTS[3])]
+)
+def test_random_workflow_survives_fault_at_each_write(seed, fault):
+    assert properties.check_faults(seed, [fault])
+
+
+@pytest.mark.parametrize("version", ["3.11", "3.13"])
+def test_replay_of_journals_from_each_python_has_same_outcome(version):
+    assert properties.check_replay(JOURNALS / f"{version}.jsonl")
