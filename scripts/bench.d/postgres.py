@@ -1,15 +1,19 @@
 """Compare the throughput of a node on PostgreSQL with that of other queues on the same server.
 
-usage: postgres.py [--in-flight N] [--seconds S] [--no-peers]
+usage: postgres.py [--in-flight N] [--seconds S] [--no-peers] [--beside COMMIT [--runs N]]
 
 A PostgreSQL server of its own, with fsync and synchronous_commit on. A cycle is insert, claim and delete, each
 acknowledged before the next is sent. The other queues (PgQueuer, Procrastinate) run by their own producers and workers,
 installed in a separate environment on the first run.
+
+With --beside, nodes of this version and of that commit alternate on the same server, each with its own schema. The
+exit code is 1 if this version has less than 90 % of the other's throughput.
 """
 
 import argparse
 import json
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -20,7 +24,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from tests.support.postgres.server import PostgresServer
-from tests.support.processes.node import NodeProcess
+from tests.support.processes.node import NodeProcess, run_raftqd
+
+from bench_table.earlier import built
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVER = {"shared_buffers": "256MB", "max_wal_size": "4GB", "synchronous_commit": "on"}
@@ -29,6 +35,7 @@ PACKAGES = ("pgqueuer>=1.6", "procrastinate>=3.10", "asyncpg", "psycopg[binary,p
 HERE = Path(__file__).resolve().parent
 ENVIRONMENT = ROOT / ".venv" / "postgres-peers"
 PEER_S = 300.0
+MIN_RATIO = 0.9
 
 
 def run(*command: str) -> str:
@@ -45,11 +52,20 @@ def run(*command: str) -> str:
     return done.stdout
 
 
-def own_figures(server: PostgresServer, in_flight: int, seconds: float) -> list[dict[str, Any]]:
-    run(sys.executable, "-m", "raftq_cluster", "pg", "init", "--postgres-dsn", server.dsn)
+def own_figures(
+    server: PostgresServer, in_flight: int, seconds: float, sources: dict[str, str] | None = None
+) -> list[dict[str, Any]]:
+    """Measure a node on a new schema. ``sources`` is the environment that selects another version."""
     with tempfile.TemporaryDirectory(prefix="raftq-bench-") as folder:
-        flags = ("--backend", "postgres", "--postgres-dsn", server.dsn)
-        with NodeProcess(Path(folder) / "data", *flags) as node:
+        database = (
+            "--postgres-dsn",
+            server.dsn,
+            "--postgres-schema",
+            f"raftq_{os.urandom(4).hex()}",
+        )
+        run_raftqd("pg", "init", *database, cwd=Path(folder), env=sources).check_returncode()
+        flags = ("--backend", "postgres", *database)
+        with NodeProcess(Path(folder) / "data", *flags, env=sources) as node:
             client = str(HERE / "text_client.py")
             load = ("--in-flight", str(in_flight), "--seconds", str(seconds))
             figures: list[dict[str, Any]] = json.loads(
@@ -60,6 +76,22 @@ def own_figures(server: PostgresServer, in_flight: int, seconds: float) -> list[
         figure.pop("cpu_s")  # without that of node and server it says little
         figure.pop("cycles")
     return figures
+
+
+def compare(server: PostgresServer, given: argparse.Namespace) -> int:
+    """Print the throughput of both versions, run by run, and return the exit code."""
+    ratios = []
+    with built(given.beside, is_compiled=False) as earlier, built(None, is_compiled=False) as ours:
+        for _ in range(given.runs):
+            new, old = (
+                own_figures(server, given.in_flight, given.seconds, sources)[0]["value"]
+                for sources in (ours, earlier)
+            )
+            print(f"this version {new:.0f} cycles/s, {given.beside} {old:.0f} cycles/s", flush=True)
+            ratios.append(new / old)
+    ratio = statistics.median(ratios)
+    print(f"median ratio {ratio:.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+    return int(ratio < MIN_RATIO)
 
 
 def peer_figure(server: PostgresServer, name: str, own: float) -> dict[str, Any]:
@@ -88,11 +120,15 @@ def main() -> None:
     parser.add_argument("--in-flight", type=int, default=256)
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("--no-peers", action="store_true")
+    parser.add_argument("--beside", metavar="COMMIT")
+    parser.add_argument("--runs", type=int, default=5)
     given = parser.parse_args()
     os.environ["PYTHONPATH"] = ""
     server = PostgresServer(SERVER)
     try:
         server.start()
+        if given.beside:
+            raise SystemExit(compare(server, given))
         figures = own_figures(server, given.in_flight, given.seconds)
         if not given.no_peers:
             make_environment()
