@@ -271,7 +271,7 @@ def test_target_refuses_what_it_cannot_take(monkeypatch):
         "another prefix" in step(table, "part", records=[(snapshot.QUEUE, "/b", 1, False)]).detail
     )
     monkeypatch.setattr(prefixes, "MAX_PREFIXES", 1)
-    assert step(table, "fence", prefix="b").limit_name == "max_moved_prefixes"
+    assert "at most 1000 different prefixes" in step(table, "fence", prefix="b").detail
 
 
 @pytest.mark.parametrize(

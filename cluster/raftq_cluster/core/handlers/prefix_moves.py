@@ -25,7 +25,7 @@ from typing import Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import group_rates, queue_settings
-from raftq_cluster.core.outcomes import Done, Outcome, Refused, store_full
+from raftq_cluster.core.outcomes import Done, Outcome, Refused
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.snapshots.prefix_copy import PrefixLoader, namespaces_of, queues_of
 from raftq_cluster.core.snapshots.snapshot import SETTING, TOKEN_BUCKET, Record
@@ -40,7 +40,9 @@ MAX_DROPPED: Final = 500  # tasks or docs that one entry deletes (a few millisec
 IMPOSSIBLE: Final = "change_refused"  # the code of refusals after which the move must be cancelled
 _DONE: Final = Done()
 _OUT_OF_DATE: Final = Refused("unavailable", "the move of this prefix is in another phase")
-_TOO_MANY: Final = store_full("max_moved_prefixes", prefixes.MAX_PREFIXES)
+_TOO_MANY: Final = Refused(
+    IMPOSSIBLE, f"a shard can move at most {prefixes.MAX_PREFIXES} different prefixes"
+)
 
 
 def move_prefix(state: State, operation: op.MovePrefix) -> Outcome:

@@ -241,7 +241,7 @@ VERB_ROUTES: Final = (
         method="POST",
         path="/v1/cluster/move",
         verb="move_prefix",
-        errors=(*_BODY_ERRORS, "change_refused", "store_full", "unavailable", "outcome_unknown"),
+        errors=(*_BODY_ERRORS, "change_refused", "unavailable", "outcome_unknown"),
         summary="Move a prefix to another shard",
     ),
     VerbRoute(path="/v1/settings", verb="settings", summary="List the settings of queues"),
