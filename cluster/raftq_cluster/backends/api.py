@@ -160,9 +160,7 @@ class Status:
 class InboxTask(NamedTuple):
     """A task that an application has committed to the database, and that no node has validated yet."""
 
-    may_change: (
-        bool  # the application has the permission ``change`` on the queue, besides ``insert``
-    )
+    may_change: bool  # the application has the permission ``change`` on the queue
     is_new_id: bool  # the database has generated the id
     is_json: bool  # ``value`` is JSON text
     fields: str  # all but the value, as the JSON of a ``wire.Insert``

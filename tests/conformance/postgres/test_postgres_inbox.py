@@ -236,6 +236,14 @@ async def test_insert_checks_the_permissions_of_the_role(database, app, queue, v
         assert ids_of(node) == [id_]
 
 
+async def test_insert_by_limited_role_applies_keys_and_headers(database, app):
+    fields = {"key": "order-7", "headers": {"trace": "1"}, "schema": database.schema}
+    first, _duplicate = [await insert(app, "/mail/out", number, **fields) for number in (1, 2)]
+    async with node_over(database) as node:
+        await node.ask(queries.Time())
+        assert ids_of(node) == [first]
+
+
 async def test_role_with_usage_cannot_bypass_insert_or_stop_the_nodes(database, app):
     name = database.schema
     for sql in (
