@@ -66,6 +66,7 @@ ERRORS = [
     ("GetQueueAttributes", QUEUE | {"AttributeNames": ["Colour"]}, "InvalidAttributeName"),
     ("ListQueues", {"MaxResults": 0}, INVALID),
     ("ReceiveMessage", QUEUE | {"MaxNumberOfMessages": 11}, INVALID),
+    ("ReceiveMessage", QUEUE | {"AttributeNames": ["All"] * 101}, INVALID),
     ("ReceiveMessage", QUEUE | {"WaitTimeSeconds": 21}, INVALID),
     ("ReceiveMessage", QUEUE | {"VisibilityTimeout": "long"}, INVALID),
     ("SendMessage", {"MessageBody": "x"}, "MissingParameter"),
@@ -290,6 +291,17 @@ async def test_full_key_table_throttles_whole_batch_and_replays_earlier_send(sqs
         sqs.node.pass_time(idempotency.WINDOW_MS)
         assert (await ask(peer, "SendMessage", SEND, invocation)).body == first.body
     assert sqs.node.service.load().tasks == 1
+
+
+async def test_large_receive_is_throttled_while_responses_are_unread(sqs):
+    await sqs.create("jobs")
+    await sqs.send_message(**QUEUE, MessageBody="x" * 100_000)
+    unread, invocation = sqs.node.service.quotas.unread, ("amz-sdk-invocation-id", "1")
+    async with sqs.node.peer() as peer:
+        unread.count("", unread.total)
+        assert error_of(await ask(peer, "ReceiveMessage", QUEUE, invocation)) == "RequestThrottled"
+        unread.count("", -unread.total)
+        assert (await ask(peer, "ReceiveMessage", QUEUE, invocation)).document()["Messages"]
 
 
 async def test_keys_that_no_retry_needs_are_deleted(sqs):

@@ -149,7 +149,7 @@ class IdempotencyTable:
             block = self._last = self._add_block()
             self._shared.clear()
         stored = record.fingerprint_and_token
-        if stored.startswith(DEDUPLICATE):
+        if stored.startswith(DEDUPLICATE) and not record.outcome_fields:
             record = self._shared.setdefault(record, record)
         save_before_change(self.copies, block)
         block.records[key] = record

@@ -59,9 +59,12 @@ async def receive_message(call: Call, request: Receive) -> Reply:
     """Claim messages, waiting for them if the request or the queue says so."""
     queue = await catalog.queue_at(call, request.queue_url, CLAIM)
     limit = in_range("MaxNumberOfMessages", request.max_number_of_messages, 1, MAX_MESSAGES)
-    in_range(
-        "The number of MessageAttributeNames", len(request.message_attribute_names), 0, _MAX_NAMES
-    )
+    for names in (
+        request.attribute_names,
+        request.message_system_attribute_names,
+        request.message_attribute_names,
+    ):
+        in_range("The number of attribute names", len(names), 0, _MAX_NAMES)
     lease_s, wait_s = request.visibility_timeout, request.wait_time_seconds
     lease_s = queue.number("VisibilityTimeout") if lease_s is None else lease_s
     wait_s = queue.number("ReceiveMessageWaitTimeSeconds") if wait_s is None else wait_s

@@ -14,10 +14,9 @@ from typing import Final, NamedTuple
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.field_types import OptionalFields
-from raftq_cluster.core.outcomes import Done, Modified
+from raftq_cluster.core.outcomes import EXISTS, Done, Modified, Refused
 from raftq_cluster.dialects.sqs import message_format as fmt
 from raftq_cluster.dialects.sqs.calls import FINGERPRINT, Call, digest
-from raftq_cluster.dialects.sqs.catalog import is_conflict
 from raftq_cluster.dialects.sqs.definitions import MAX_DELAY_S, MAX_MESSAGE_BYTES, Queue
 from raftq_cluster.dialects.sqs.documents import Reply, Send
 from raftq_cluster.dialects.sqs.errors import SqsError, error_of, in_range, invalid, missing
@@ -148,8 +147,9 @@ async def _store(call: Call, queue: Queue, messages: list[_Message]) -> None:
         inserts.append(message.insert._replace(id=id_))
     modify = op.Modify(op.MODIFY, key, DEDUPLICATE, call.claimant, inserts, (), (), ())
     index, (outcome,) = await call.run([modify])
-    # After a conflict, the ids are in use: this is a retry whose key has expired.
-    if not (isinstance(outcome, Done) or is_conflict(outcome)):
+    # If an id is in use, this is a retry whose key has expired.
+    is_stored = isinstance(outcome, Refused) and any(it.reason == EXISTS for it in outcome.failed)
+    if not (is_stored or isinstance(outcome, Done)):
         checked(outcome, index, Modified)
     if not call.invocation_id:
         call.spend_key(key)
