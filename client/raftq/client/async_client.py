@@ -620,7 +620,7 @@ class AsyncClient:
         """Enqueue a new job with the arguments of a record, and without its key. A workflow starts at its first step.
 
         Raises:
-            InvalidRequest: the arguments were truncated in the record.
+            InvalidRequest: the arguments were truncated in the record, or they include other jobs.
         """
         modified = await self.modify(inserts=[record.as_insert()], idempotency_key=idempotency_key)
         return modified.inserted[0]

@@ -9,15 +9,15 @@ from msgspec import UNSET, Raw, Struct, UnsetType
 from raftq.errors import InvalidRequest
 from raftq.model.tasks import Insert
 from raftq.model.values import decode_json
-from raftq.wire.history import Attempt, Gap, RecordState
+from raftq.wire.history import Attempt, Gap, RecordState, Signal, Step
 
 
 class HistoryRecord(Struct, frozen=True, kw_only=True):
     """A task or job that has ended. Times are milliseconds since the epoch, by the cluster's clock.
 
     ``truncated`` names ``value`` or ``result`` if only its start was recorded; it is then a string. ``result_omitted``
-    says why a result was not recorded. ``by`` is the client that cancelled the task. ``attempts`` has the earlier
-    attempts only if you searched by ``id``.
+    says why a result was not recorded. ``by`` is the client that cancelled the task, and ``reason`` says why. A
+    record has its earlier ``attempts``, and a workflow's ``steps`` and ``signals``, only if you searched by ``id``.
     """
 
     cursor: str
@@ -29,6 +29,7 @@ class HistoryRecord(Struct, frozen=True, kw_only=True):
     ended: int
     expires: int
     by: str = ""
+    reason: str = ""
     error: str = ""
     group: str = ""
     priority: int = 0
@@ -36,6 +37,10 @@ class HistoryRecord(Struct, frozen=True, kw_only=True):
     result_omitted: str = ""
     truncated: tuple[str, ...] = ()
     attempts: tuple[Attempt, ...] = ()
+    parents: tuple[str, ...] = ()
+    is_workflow: bool = False
+    steps: tuple[Step, ...] = ()
+    signals: tuple[Signal, ...] = ()
     value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
     value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")
     result_json: Raw | UnsetType = msgspec.field(default=UNSET, name="result")
@@ -61,12 +66,14 @@ class HistoryRecord(Struct, frozen=True, kw_only=True):
         """Return the insert of a new task with the same queue, value, group, priority and headers.
 
         Raises:
-            InvalidRequest: the value was not recorded completely.
+            InvalidRequest: the value was not recorded completely, or it refers to other jobs, which ``parents`` lists.
         """
         if "value" in self.truncated:
             raise InvalidRequest(
                 f"{self.id} cannot run again: its arguments were not recorded in full"
             )
+        if self.parents:
+            raise InvalidRequest(f"{self.id} cannot run again: its arguments include other jobs")
         return Insert(
             self.queue, self.value, priority=self.priority, group=self.group, headers=self.headers
         )

@@ -60,12 +60,51 @@ class Attempt(Reply, kw_only=True, omit_defaults=True):
     error: str = ""
 
 
+class Retry(Reply, kw_only=True):
+    """A failed attempt of a step: when it ended, and the first line of its error."""
+
+    at: int
+    error: str
+
+
+class Step(Reply, kw_only=True, omit_defaults=True):
+    """What a workflow has waited for: a step, a timer, or a child, whose id is ``child``.
+
+    ``arguments`` and ``result`` are JSON text. Texts are truncated to 500 characters. ``ended`` is missing in the state
+    ``open``. ``retries`` has the last ten failed attempts.
+    """
+
+    kind: str
+    name: str
+    state: Literal["open", "done", "failed", "cancelled"]
+    started: int
+    ended: int = 0
+    worker: str = ""
+    child: str = ""
+    arguments: str = ""
+    result: str = ""
+    error: str = ""
+    attempts: int = 1
+    retries: list[Retry] = field(default_factory=list)
+
+
+class Signal(Reply, kw_only=True):
+    """A signal that a workflow has received. ``value`` is JSON text, truncated to 500 characters."""
+
+    name: str
+    value: str
+    sender: str
+    at: int
+
+
 class Record(Reply, kw_only=True, omit_defaults=True):
     """A task that has ended. A failed task that is requeued gets another record when it ends again.
 
     ``value`` has a job's arguments. If ``truncated`` names ``value`` or ``result``, that field is a string with the
     start of its JSON text. ``result_omitted`` says why a result could not be recorded. ``by`` is the client that
-    cancelled the task. ``attempts`` has at most the last 100, oldest first. ``cursor`` is the position after the record.
+    cancelled the task, and ``reason`` says why. ``attempts`` has at most the last 100, oldest first. ``steps`` and
+    ``signals`` have at most the first 500; if there are more, ``truncated`` names ``steps``.
+    ``cursor`` is the position after the record.
     """
 
     cursor: str
@@ -77,6 +116,7 @@ class Record(Reply, kw_only=True, omit_defaults=True):
     ended: int
     expires: int
     by: str = ""
+    reason: str = ""
     error: str = ""
     group: str = ""
     priority: int = 0
@@ -87,6 +127,10 @@ class Record(Reply, kw_only=True, omit_defaults=True):
     result_omitted: str = ""
     truncated: list[str] = field(default_factory=list)
     attempts: list[Attempt] = field(default_factory=list)
+    parents: list[str] = field(default_factory=list)  # the first 100 jobs among the arguments
+    is_workflow: bool = False
+    steps: list[Step] = field(default_factory=list)
+    signals: list[Signal] = field(default_factory=list)
 
 
 class Gap(Reply, kw_only=True):

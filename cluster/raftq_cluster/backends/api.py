@@ -19,6 +19,7 @@ from raftq_cluster.core.operations import Claim, Insert, Operation
 from raftq_cluster.core.outcomes import Outcome, TaskRow
 from raftq_cluster.core.queries import Query, Tasks
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.usage import Growth
@@ -333,8 +334,8 @@ class EventListener(Protocol):
         """Called with the events of each applied entry that has any."""
         ...
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
-        """Called after :meth:`applied` with the entry's marks for the job history, if it has any."""
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark], docs: DocStore) -> None:
+        """Called after :meth:`applied` with the entry's marks for the job history, if it has any. Do not keep ``docs``."""
         ...
 
 

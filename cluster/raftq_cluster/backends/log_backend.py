@@ -98,7 +98,7 @@ class LogBackend(ABC):
         if applied.events and self._event_listener is not None:
             self._event_listener.applied(index, machine.now_ms, applied.events)
             if applied.marks:
-                self._event_listener.marked(index, machine.now_ms, applied.marks)
+                self._event_listener.marked(index, machine.now_ms, applied.marks, machine.docs)
         if self._ready_listener is not None:
             self._ready_listener(machine.still_claimable(applied.ready))
         if not self._is_tick_scheduled and machine.is_behind():

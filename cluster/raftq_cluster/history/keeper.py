@@ -15,6 +15,7 @@ from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.queries import AllSettings, Time
 from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.history import store
 from raftq_cluster.history.coverage import Span
@@ -22,6 +23,7 @@ from raftq_cluster.history.database import Database, Program, T
 from raftq_cluster.history.deletions import Deletions
 from raftq_cluster.history.recorder import BATCH_BYTES, Entry, Recorder
 from raftq_cluster.history.sqlite import SqliteDatabase
+from raftq_cluster.history.workflows import with_journals
 
 WRITE_INTERVAL_S: Final = 0.5  # a full batch is written at once
 REPAIR_INTERVAL_S: Final = 2.0  # between checks for new deletions and for gaps
@@ -79,8 +81,15 @@ class History:
         """See ``EventListener.restart``."""
         self._recorder.restart(index, now_ms)
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark], docs: DocStore) -> None:
         """See ``EventListener.marked``."""
+        try:
+            self._add(index, now_ms, with_journals(marks, docs))
+        except Exception:  # noqa: BLE001 - the history must never stop a node
+            _log.exception("the job history skips the log entry %d", index)
+            self._recorder.restart(index, now_ms)  # which leaves a gap
+
+    def _add(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
         on_disk = [
             row for mark in marks if type((row := mark.after or mark.before).value) is Stored
         ]
@@ -111,7 +120,7 @@ class History:
 
     def warnings(self) -> Iterator[str]:
         """Yield a warning if the history cannot be written."""
-        if "write" in self._failures:
+        if "write" in self._failures and self._recorder.has_marks():
             yield f"new jobs may be missing from the history: {self._failures['write']}"
 
     # --- background work ----------------------------------------------------------------------
@@ -152,8 +161,10 @@ class History:
                 await job()
             except Exception as error:  # noqa: BLE001 - the history must never stop a node
                 if name not in self._failures:
+                    # A backend that is unavailable reports that itself, and ``warnings`` the consequence.
                     is_bug = not isinstance(error, BackendError)
-                    _log.warning("the job history cannot %s: %s", name, error, exc_info=is_bug)
+                    level = logging.ERROR if is_bug else logging.INFO
+                    _log.log(level, "the job history cannot %s: %s", name, error, exc_info=is_bug)
                 self._failures[name] = str(error)
                 await asyncio.sleep(WRITE_INTERVAL_S)
             else:

@@ -42,6 +42,10 @@ class Recorder:
     def __len__(self) -> int:
         return len(self._entries)
 
+    def has_marks(self) -> bool:
+        """Return whether a record or an attempt waits to be written."""
+        return any(entry.marks for entry in self._entries)
+
     def restart(self, index: int, now_ms: int) -> None:
         """Skip to a log entry, as after loading a snapshot."""
         if index < self._index:  # a database has lost the end of the log
@@ -90,6 +94,8 @@ class Recorder:
 
 
 def _size_of(mark: Mark) -> int:
-    _, _, _, _, before, after, result = mark
+    _, _, _, _, before, after, result, journal = mark
     size_bytes = _MARK_BYTES + len(before.value) + len(result)
+    if journal:
+        size_bytes += sum(map(len, journal))
     return size_bytes if after is None else size_bytes + len(after.value) + len(after.err)

@@ -13,14 +13,15 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import DecodeError, Raw, Struct, field, json
 
-from raftq.wire.history import MAX_FIELD_BYTES
+from raftq.wire.history import MAX_FIELD_BYTES, Signal, Step
 from raftq_cluster.core import events
-from raftq_cluster.core.field_types import OptionalFields, headers_of, key_of
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import FINISHED_SUFFIX
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.history.workflows import steps_and_signals
 
 # The outcomes of rows. The first three are the states of records.
 OUTCOMES: Final = ("finished", "failed", "cancelled", "retried", "expired", "released")
@@ -37,6 +38,7 @@ _OUTCOME_OF_EVENT: Final = {
 }
 _MARK_BITS: Final = 20  # a log entry has fewer than 2**20 marks
 _MAX_BINARY_BYTES: Final = (MAX_FIELD_BYTES - 2) // 4 * 3  # fits as a string in Base64
+_MAX_PARENTS: Final = 100
 _HEADER: Final = "#"
 _members: Final = json.Decoder(dict[str, Raw]).decode
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
@@ -66,12 +68,17 @@ class Details(Struct, omit_defaults=True):
     """What few records have. The fields are those of ``raftq.wire.history.Record``."""
 
     by: str = ""
+    reason: str = ""
     group: str = ""
     priority: int = 0
     headers: dict[str, str] = field(default_factory=dict)
     is_binary: bool = False  # ``Row.value`` is a string in Base64
     result_omitted: str = ""
     truncated: list[str] = field(default_factory=list)
+    parents: list[str] = field(default_factory=list)
+    is_workflow: bool = False
+    steps: list[Step] = field(default_factory=list)
+    signals: list[Signal] = field(default_factory=list)
 
 
 class _Header(Struct):
@@ -80,8 +87,12 @@ class _Header(Struct):
     result: Raw = Raw()
     truncated: Any = False
     omitted: Any = ""
+    jobs: list[str] = field(default_factory=list)
+    zones: Raw = Raw()
+    error: Any = None  # of a workflow's child, which is kept as cancelled if it fails
 
 
+_NO_CONTENTS: Final = ("", "", "", "")  # of an attempt
 _NO_DETAILS: Final = Details()
 _NO_HEADER: Final = _Header()
 _decode_header: Final = json.Decoder(_Header).decode
@@ -96,49 +107,53 @@ def rows_of(index: int, now_ms: int, marks: Sequence[Mark]) -> list[Row]:
     """Return the rows for the marks of a log entry."""
     rows: list[Row] = []
     for position, mark in enumerate(marks, last_position(index - 1) + 1):
-        kind, _, retention_ms, started, task, after, _ = mark
+        kind, _, retention_ms, started, task, after, _, _ = mark
         outcome = _OUTCOME_OF_EVENT[kind]
         if kind == events.MOVED and after is not None and after.queue.endswith(FINISHED_SUFFIX):
             outcome = FINISHED  # by another client, unless it is cancelled
-        if outcome == FINISHED and OptionalFields(*(after or task).optional).cancelled:
-            outcome = CANCELLED
         worker = task.claimant if task.version else ""  # at version 0, it only inserted the task
-        has_error = after is not None and outcome in {FAILED, RETRIED}
-        error = _truncated(after.err.encode()).replace("\0", " ") if after and has_error else ""
+        error = after.err if after is not None and outcome in {FAILED, RETRIED} else ""
+        contents = _NO_CONTENTS
         if outcome <= CANCELLED:
-            contents = _contents(mark, outcome)
-        elif worker:
-            contents = ("", "", "", "")
-        else:
+            outcome, error, contents = _record(mark, outcome, error)
+        elif not worker:
             continue  # no attempt has ended
+        if error:
+            error = _truncated(error.encode(errors="replace")).replace("\0", " ")
         common = (position, now_ms, now_ms + retention_ms, task.queue, task.id, task.created)
         rows.append(_new(Row, (*common, outcome, task.claims, started, worker, error, *contents)))
     return rows
 
 
-def _contents(mark: Mark, outcome: int) -> tuple[str, str, str, str]:
-    """Return a record's key, value, result and details."""
-    task = mark.before
+def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[str, str, str, str]]:
+    """Return a record's state and error, which the task can correct, and its key, value, result and details."""
+    task = mark.after or mark.before
     details = Details(group=task.group, priority=task.priority)
-    if headers := headers_of(task.optional):
-        details.headers = json.decode(headers)
-    value, header = _value_and_header(mark.after or task, details)
+    value, header = _value_and_header(task, details)
     if mark.result:
         header = _header_in(mark.result)
-    if outcome == CANCELLED:
+    key = ""
+    if task.optional:
+        fields = OptionalFields(*task.optional)
+        key, details.headers = fields.key, json.decode(fields.headers or b"{}")
+        if fields.cancelled and isinstance(header.error, dict):
+            outcome, error = FAILED, str(header.error.get("text"))
+        elif fields.cancelled:
+            outcome, details.reason = CANCELLED, fields.cancelled
+    if outcome == CANCELLED and mark.by != mark.before.claimant:  # a holder only carries it out
         details.by = mark.by
     result = ""
     if header is not _NO_HEADER and outcome == FINISHED:
         details.result_omitted = str(header.omitted)[:MAX_FIELD_BYTES]
         details.truncated += ["result"] if header.truncated else []
         result = _json_field(bytes(header.result), "result", details)
+    if mark.journal:
+        details.is_workflow = True
+        details.steps, details.signals, is_complete = steps_and_signals(mark.journal)
+        details.truncated += [] if is_complete else ["steps"]
     text = _json_field(value, "value", details)
-    return (
-        key_of(task.optional),
-        text,
-        result,
-        "" if details == _NO_DETAILS else json.encode(details).decode(),
-    )
+    details_text = "" if details == _NO_DETAILS else json.encode(details).decode()
+    return outcome, error, (key.replace("\0", " "), text, result, details_text)
 
 
 def _value_and_header(task: TaskRow, details: Details) -> tuple[bytes, _Header]:
@@ -156,9 +171,11 @@ def _value_and_header(task: TaskRow, details: Details) -> tuple[bytes, _Header]:
             members = _members(value)
         except (DecodeError, ValueError, RecursionError):
             return value, _NO_HEADER
-        if (header := bytes(members.get(_HEADER, b""))).startswith(b"{"):
-            del members[_HEADER]
-            return json.encode(members), _header_in(header)
+        if (header := _header_in(bytes(members.pop(_HEADER, b"")))) is not _NO_HEADER:
+            details.parents = header.jobs[:_MAX_PARENTS]
+            if header.zones:  # they belong to the arguments
+                members[_HEADER] = Raw(b'{"zones":%b}' % bytes(header.zones))
+            return json.encode(members), header
     return value, _NO_HEADER
 
 

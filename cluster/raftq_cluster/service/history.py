@@ -56,7 +56,7 @@ class HistoryView:
         program = search.records(request, self._readable(request.queue), self._backend.now_ms())
         (page, cursor), coverage = await self._read(program)
         return wire.SearchReply(
-            records=[_record(rows, fmt) for rows in page],
+            records=[_record(rows, fmt, with_steps=bool(request.id)) for rows in page],
             next="" if cursor is None else _cursor_text(*cursor),
             gaps=_gaps(coverage, request.since, request.until),
         )
@@ -113,7 +113,7 @@ def _cursor_text(ended: int, position: int) -> str:
     return f"{ended}-{position}"
 
 
-def _record(rows: Sequence[Row], fmt: Format) -> wire.Record:
+def _record(rows: Sequence[Row], fmt: Format, *, with_steps: bool) -> wire.Record:
     """Return the document for a record, whose row follows those of its earlier attempts."""
     row = rows[-1]
     details = json.decode(row.details or "{}", type=Details)
@@ -127,6 +127,7 @@ def _record(rows: Sequence[Row], fmt: Format) -> wire.Record:
         ended=row.ended,
         expires=row.expires,
         by=details.by,
+        reason=details.reason,
         error=row.error,
         group=details.group,
         priority=details.priority,
@@ -137,6 +138,10 @@ def _record(rows: Sequence[Row], fmt: Format) -> wire.Record:
         result_omitted=details.result_omitted,
         truncated=details.truncated,
         attempts=[_attempt(each) for each in rows if each.worker],
+        parents=details.parents,
+        is_workflow=details.is_workflow,
+        steps=details.steps if with_steps else [],
+        signals=details.signals if with_steps else [],
     )
 
 

@@ -1,7 +1,10 @@
 """What workers contribute to the job history, and the job's fields in log records."""
 
 import logging
+from contextlib import suppress
+from datetime import datetime
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -67,6 +70,87 @@ def test_history_shows_job_that_missed_its_deadline_as_cancelled() -> None:
         jobs.queue.clock.jump(120_000)
         jobs.advance()
         assert [it.state for it in records_of(app)] == ["cancelled"]
+
+
+def test_history_has_a_record_for_each_use_of_a_key() -> None:
+    app = raftq.App("/shop")
+    double = app.job(name="double")(lambda n: 2 * n)
+    with InMemoryApp(app) as jobs:
+        for number in (1, 2):
+            double.options(key="k").enqueue(number)
+            jobs.advance()
+        double.options(key="other").enqueue(3).cancel()
+        second, first = records_of(app, key="k")
+        (cancelled,) = records_of(app, state="cancelled")
+    assert (first.result, second.result, first.id != second.id) == (2, 4, True)
+    assert (cancelled.key, cancelled.reason) == ("other", "on request")
+
+
+def test_run_again_keeps_time_zones_and_refuses_job_among_arguments() -> None:
+    app, zones = raftq.App("/shop"), []
+
+    @app.job
+    def remind(at: datetime) -> None:
+        zones.append(at.tzinfo)
+
+    @app.job(keep="1h")
+    def first() -> int:
+        return 1
+
+    @app.job
+    def second(earlier: raftq.Job[int]) -> int:
+        return earlier.result()
+
+    with InMemoryApp(app) as jobs:
+        remind.enqueue(datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")))
+        second.enqueue(first.enqueue())
+        jobs.advance()
+        app.client.run_again(*records_of(app, queue=remind.queue))
+        jobs.advance()
+        with pytest.raises(raftq.InvalidRequest, match="include other jobs"):
+            app.client.run_again(*records_of(app, queue=second.queue))
+    assert zones == [ZoneInfo("Europe/Berlin")] * 2
+
+
+def test_history_keeps_steps_and_signals_after_journal_is_deleted() -> None:
+    app, failures = raftq.App("/shop"), [OSError("the bank is down")]
+
+    def charge(number: int) -> str:
+        if failures:
+            raise failures.pop()
+        return f"receipt {number}"
+
+    @app.job(attempts=1)
+    def pack() -> None:
+        raise KeyError("box")
+
+    @app.workflow(keep=0)
+    async def order(flow: raftq.AsyncFlow, number: int) -> str:
+        receipt = await flow.step(charge, number)
+        await flow.receive("approved")
+        with suppress(KeyError):
+            await flow.child(pack)
+        return receipt
+
+    with InMemoryApp(app) as jobs:
+        handle = order.enqueue(7)
+        jobs.advance("1h")
+        handle.send("approved", True)
+        jobs.advance("3d")
+        assert app.client.docs(f"{order.queue}/journal") == []
+        (found,) = records_of(app, queue=order.queue, text="bank is down")
+        (record,) = records_of(app, id=found.id)
+        (child,) = records_of(app, id=record.steps[1].child)
+        sender = app.client.claimant
+    assert (record.result, found.is_workflow, found.steps) == ("receipt 7", True, ())
+    assert [(it.kind, it.state, it.attempts, it.result) for it in record.steps] == [
+        ("step", "done", 2, '"receipt 7"'),
+        ("job", "failed", 1, ""),
+    ]
+    assert [(it.name, it.value, it.sender) for it in record.signals] == [
+        ("approved", "true", sender)
+    ]
+    assert (child.state, child.error.partition("\n")[0]) == ("failed", "KeyError: 'box'")
 
 
 def test_log_records_of_job_have_its_id_function_and_attempt(

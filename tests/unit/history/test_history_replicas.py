@@ -13,6 +13,7 @@ from raftq_cluster.backends.api import Status
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.history import recorder, store
@@ -32,7 +33,7 @@ class Log(MemoryBackend):
     def __init__(self) -> None:
         self.time_ms = 1_700_000_000_000
         super().__init__(lambda: self.time_ms)
-        self.entries: list[tuple[int, int, Sequence[Mark]]] = []
+        self.entries: list[tuple[int, int, Sequence[Mark], DocStore]] = []
         self.followers: list[History] = []
         self.on_events(self)
         self.submit([SettingsRow("*", history_ms=10**9).operation("me")], lambda *_: None)
@@ -47,10 +48,10 @@ class Log(MemoryBackend):
 
     def applied(self, index: int, now_ms: int, events: Any) -> None: ...
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
-        self.entries.append((index, now_ms, marks))
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark], docs: DocStore) -> None:
+        self.entries.append((index, now_ms, marks, docs))
         for history in self.followers:
-            history.marked(index, now_ms, marks)
+            history.marked(index, now_ms, marks, docs)
 
     async def end(self, *values: str) -> None:
         """End one task for each value, all in one entry."""
@@ -156,6 +157,18 @@ async def test_delete_leaves_no_trace_of_records_in_file(tmp_path: Path) -> None
     stored = b"".join(file.read_bytes() for file in tmp_path.iterdir())
     await node.history.stop()
     assert (b"born 1815" in stored, b"born 1900" in stored) == (False, True)
+
+
+async def test_write_keeps_marks_while_database_is_unusable(tmp_path: Path) -> None:
+    (tmp_path / "folder").touch()  # so the folder cannot be created
+    log = Log()
+    node = Replica(log, tmp_path / "folder" / "history")
+    await log.end("waiting")
+    with pytest.raises(Refusal, match="cannot be used"):
+        await node.page()
+    (tmp_path / "folder").unlink()
+    assert (await node.values(), (await node.page()).gaps) == (["waiting"], [])
+    await node.history.stop()
 
 
 async def test_damaged_file_is_replaced_and_filled_from_peer(tmp_path: Path) -> None:

@@ -43,8 +43,8 @@ def _outcome(record: "HistoryRecord") -> str:
         return printable(record.error.partition("\n")[0])
     if record.result_omitted:
         return printable(f"(omitted: {record.result_omitted})")
-    if record.by:
-        return printable(f"by {record.by}")
+    if record.state == "cancelled":
+        return printable(", ".join(filter(None, [record.reason, record.by and f"by {record.by}"])))
     return "" if record.result is None else value_text(record.result)
 
 
@@ -187,19 +187,41 @@ def _details(record: "HistoryRecord") -> "Iterator[str]":
         "id": record.id,
         "queue": record.queue,
         "key": record.key,
-        "state": f"{record.state} by {record.by}" if record.by else record.state,
+        "state": record.state,
         "created": local_clock(record.created),
         "ended": f"{local_clock(record.ended)}, after {_span(record.created, record.ended)}",
         "value": value_text(record.value),
-        "result": "" if record.error or record.by else _outcome(record),
+        "reason" if record.state == "cancelled" else "result": ""
+        if record.error
+        else _outcome(record),
         "truncated": ", ".join(record.truncated),
         "error": record.error,
     }
     for name, text in fields.items():
         if text:
             yield f"{name:<10}{printable(text, keep=chr(10))}".replace("\n", "\n" + " " * 10)
+    for step in record.steps:
+        took = _span(step.started, step.ended) if step.ended else ""
+        tries = f"{step.attempts} attempts" if step.attempts > 1 else ""
+        outcome = step.error.partition("\n")[0] or step.result
+        yield _line(
+            "step",
+            local_clock(step.started),
+            took,
+            step.state,
+            step.name or step.kind,
+            tries,
+            outcome,
+        )
+    for signal in record.signals:
+        yield _line(
+            "signal", local_clock(signal.at), signal.name, f"from {signal.sender}", signal.value
+        )
     for attempt in record.attempts:
         start = local_clock(attempt.started) if attempt.started else "?"
-        parts = (start, _span(attempt.started, attempt.ended), attempt.outcome, attempt.worker)
-        error = attempt.error.partition("\n")[0]
-        yield printable(f"{'attempt':<10}{attempt.number}  {'  '.join([*parts, error])}".rstrip())
+        took, error = _span(attempt.started, attempt.ended), attempt.error.partition("\n")[0]
+        yield _line("attempt", start, took, attempt.outcome, attempt.worker, error)
+
+
+def _line(label: str, *parts: str) -> str:
+    return printable(f"{label:<10}{'  '.join(filter(None, parts))}")

@@ -21,7 +21,8 @@ class Mark(NamedTuple):
     ``kind`` is that of the event (``core.events``), and ``by`` the client that caused it. ``before`` is the task before
     the event, and ``after`` the task after it, or None if it was deleted or did not change. ``started`` is the log time
     of the last claim. It is 0 if the task has no lease, or if the claim precedes the snapshot from which this node
-    started. ``result`` is what the modification reported about the task (``Transact.results``).
+    started. ``result`` is what the modification reported about the task (``Transact.results``). The history adds the
+    ``journal`` of a workflow.
     """
 
     kind: int
@@ -31,6 +32,7 @@ class Mark(NamedTuple):
     before: TaskRow
     after: TaskRow | None
     result: bytes = b""
+    journal: Sequence[bytes] = ()
 
 
 class HistoryMarks:
@@ -57,7 +59,16 @@ class HistoryMarks:
             del self.claimed_at[task.id]
         # A task in a dead-letter queue or among the finished ones got its record when it was moved there.
         if queue.history_ms and not (task.has_ended() or queue.name.endswith(DEAD_LETTER_SUFFIX)):
-            fields: tuple[Any, ...] = (kind, by, queue.history_ms, started, task.row(), after, b"")
+            fields: tuple[Any, ...] = (
+                kind,
+                by,
+                queue.history_ms,
+                started,
+                task.row(),
+                after,
+                b"",
+                (),
+            )
             self.marks.append(_new(Mark, fields))
 
     def attach_results(self, first: int, results: Sequence[tuple[str, bytes]]) -> None:

@@ -199,7 +199,7 @@ class Applier:
         if applied.wants_digest and self._digest_listener is not None:
             self._digest_listener(index)
         if applied.events and self._event_listener is not None:
-            _notify_events(self._event_listener, index, self.machine.now_ms, applied)
+            _notify_events(self._event_listener, index, self.machine, applied)
         if self._ready_listener is not None:
             _notify_ready(self._ready_listener, self.machine.still_claimable(applied.ready))
 
@@ -243,11 +243,13 @@ def fail_proposals(proposals: Iterable[Proposal], index: int, code: str, detail:
         call_sink(proposal.sink, index, [outcome] * len(proposal.operations))
 
 
-def _notify_events(listener: EventListener, index: int, now_ms: int, applied: ApplyResult) -> None:
+def _notify_events(
+    listener: EventListener, index: int, machine: Machine, applied: ApplyResult
+) -> None:
     try:
-        listener.applied(index, now_ms, applied.events)
+        listener.applied(index, machine.now_ms, applied.events)
         if applied.marks:
-            listener.marked(index, now_ms, applied.marks)
+            listener.marked(index, machine.now_ms, applied.marks, machine.docs)
     except Exception:  # noqa: BLE001 - a faulty listener must not affect the callers
         _log.exception("the event listener raised an exception")
 

@@ -5,6 +5,7 @@ import { queues } from './cluster.js'
 import { historyPage, PAGES, queuePage, taskPage } from './routes.js'
 
 const MAX_FOUND = 12
+const GENERATED_ID = /^[0-9a-f]{20}[\d.]*$/
 
 const KEYS = [
   ['/', 'Search (also Ctrl K)'],
@@ -74,8 +75,9 @@ function search(dialog, first) {
     const wanted = input.value.trim()
     const words = wanted.toLowerCase().split(/\s+/)
     hits = all.filter(({ text }) => words.every((word) => text.toLowerCase().includes(word))).slice(0, MAX_FOUND)
-    if (wanted && words.length === 1) hits.push(entry('right', `Go to task ${wanted}`, { page: taskPage(wanted) }))
-    if (wanted) hits.push(entry('history', `Search the job history for ${wanted}`, { page: historyPage({ text: wanted }) }))
+    const task = words.length === 1 && entry('right', `Go to task ${wanted}`, { page: taskPage(wanted) })
+    const jobs = entry('history', `Search the job history for ${wanted}`, { page: historyPage({ text: wanted }) })
+    if (wanted) hits.push(...(GENERATED_ID.test(wanted) ? [task, jobs] : [jobs, task]).filter(Boolean))
     select(0)
   }
   const go = (hit) => {

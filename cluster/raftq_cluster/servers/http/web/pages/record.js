@@ -13,13 +13,11 @@ import { Page } from '../lib/page.js'
 import '../lib/traceback.js'
 
 const MAX_RECORDS = 20 // of one id
-const MAX_PREVIEW = 200
 const MARKS = { done: 'finished', retried: 'warning', expired: 'gone', released: 'scheduled', open: 'waiting' }
 
 const time = (at) => `${dayOf(at, now())} ${clock(at)}`
 const mark = (outcome) => state(MARKS[outcome] ?? outcome, outcome === 'open' ? 'unfinished' : outcome)
 const json = (value) => html`<pre class="call" tabindex="0">${JSON.stringify(value, null, 4)}</pre>`
-const preview = (value) => (typeof value === 'string' ? value : JSON.stringify(value ?? null)).slice(0, MAX_PREVIEW)
 
 // A truncated field is the start of its JSON text.
 function contents(title, record, name) {
@@ -54,8 +52,8 @@ const stepRow = (step, record, slowest) => html`
     <td class="name">${step.child ? html`<a href="${recordPage({ id: step.child })}">${step.name}</a>` : html`<b>${step.name || step.kind}</b>`}
       <p class="note">${time(step.started)}${step.worker && `, ${step.worker}`}</p></td>
     <td class="wide">${mark(step.state)}
-      ${step.retries?.length > 0 && html`<p class="note" title="${step.retries.at(-1).error}">attempt ${step.retries.length + 1}</p>`}</td>
-    <td class="wide fill clip"><code>${step.error ? headlineOf(step.error) : step.result !== undefined && preview(step.result)}</code></td>
+      ${step.retries?.length > 0 && html`<p class="note" title="${step.retries.at(-1).error}">attempt ${step.attempts}</p>`}</td>
+    <td class="wide fill clip"><code>${step.error ? headlineOf(step.error) : step.result}</code></td>
     <td class="wide">${span(step, record, step.state === 'failed' ? 'bad' : step.kind === 'timer' && 'wait')}</td>
     <td class="n">${step === slowest ? html`<b>${elapsed(step)}</b><p class="note">slowest</p>` : elapsed(step)}</td>
   </tr>`
@@ -70,7 +68,7 @@ function stepsSection(record) {
 const signalsSection = ({ signals }) => section('Signals', '', table('signals',
   [['Signal'], ['Sent by'], ['Value', 'wide'], ['Received', 'n']], signals.map(({ name, sender, value, at }) => html`
     <tr><td class="name"><b>${name}</b></td><td class="name">${sender}</td>
-      <td class="wide fill clip"><code>${preview(value)}</code></td><td class="n">${time(at)}</td></tr>`)))
+      <td class="wide fill clip"><code>${value}</code></td><td class="n">${time(at)}</td></tr>`)))
 
 const attemptsSection = (record) => section(record.is_workflow ? 'Runs' : 'Attempts', '', table('attempts',
   [['Started'], ['Outcome'], ['Worker', 'wide'], ['Timeline', 'wide'], ['Duration', 'n']],
@@ -87,6 +85,7 @@ function details(record, others) {
   const rows = {
     Function: html`<a href="${historyPage({ queue: record.queue })}">${queueName(record.queue)}</a>`,
     Key: record.key && html`<a href="${historyPage({ key: record.key })}">${record.key}</a>`,
+    'Results of': record.parents?.map((id) => html`<p><a class="id" href="${recordPage({ id })}">${id}</a></p>`),
     Group: record.group,
     Priority: record.priority,
     Enqueued: time(record.created),
@@ -105,6 +104,7 @@ function summary(record) {
     `${formatElapsed(record.ended - record.created)} after it was enqueued`,
     attempts > 1 && `in ${exact(attempts)} attempts`,
     record.by && `by ${record.by}`,
+    record.reason && `reason: ${record.reason}`,
   ]
   return html`${stateMark(record)} ${time(record.ended)}, ${parts.filter(Boolean).join(', ')}.`
 }
@@ -127,7 +127,7 @@ class Record extends Page {
   }
 
   view({ record, others }) {
-    const canRun = !record.truncated?.includes('value')
+    const canRun = !record.truncated?.includes('value') && !record.parents
     return html`
       ${pageHeader({
         breadcrumb: html`<a href="${historyPage({})}">History</a> /
@@ -159,7 +159,7 @@ class Record extends Page {
     if (traceback) traceback.text = parseError(this.data.record.error).traceback
   }
 
-  command(options) { return `raftq history --id=${shellQuote(this.jobId)} ${options}`.trim() }
+  command(options) { return `raftq history --id ${shellQuote(this.jobId)} ${options}`.trim() }
 
   async runAgain() {
     const { record } = this.data
