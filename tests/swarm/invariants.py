@@ -54,8 +54,9 @@ def _check_usage(machine: Machine, tasks: list[Task]) -> None:
 
 
 def _size_bytes(row: TaskRow) -> int:
-    headers = OptionalFields(*row.optional).headers
-    return len(row.value) + len(row.err) + len(headers) + LINK_BYTES * len(row.after.split())
+    fields = OptionalFields(*row.optional)
+    texts = (row.value, row.err, fields.headers, fields.key)
+    return sum(map(len, texts)) + LINK_BYTES * len(row.after.split())
 
 
 def _check_tasks(machine: Machine, tasks: list[Task]) -> None:

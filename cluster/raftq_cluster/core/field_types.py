@@ -69,6 +69,11 @@ def key_of(optional: Sequence[Any]) -> str:
     return optional[_KEY] if len(optional) > _KEY else ""
 
 
+def optional_bytes(optional: Sequence[Any]) -> int:
+    """Return how much the optional fields of a task add to the size of the store: its headers and its key."""
+    return len(headers_of(optional)) + len(key_of(optional))
+
+
 def with_fields(optional: Sequence[Any], **fields: Any) -> OptionalTuple:
     """Return the optional fields of a task with new values for some of them."""
     changed = OptionalFields(*optional)._replace(**fields)

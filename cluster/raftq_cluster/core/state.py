@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED, INSERTED, Raw
 from raftq_cluster.core.events import DELETED as DELETED_EVENT
-from raftq_cluster.core.field_types import OptionalFields, as_inserted, headers_of, with_fields
+from raftq_cluster.core.field_types import OptionalFields, as_inserted, optional_bytes, with_fields
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.rules import NEWEST
@@ -254,7 +254,7 @@ class State:
             if group:
                 self.rate_limits.prepare_group(queue, group)
             if optional:
-                self.count_bytes(task, len(headers_of(optional)))
+                self.count_bytes(task, optional_bytes(optional))
                 self.task_keys.add(task)
             if err:
                 self.count_bytes(task, len(err))
@@ -511,7 +511,7 @@ class State:
         """Add a task's value, headers and error to the size of the store, and the task to its indexes."""
         self.count_bytes(task, len(task.value) + len(task.traits.err))
         if task.traits.optional:
-            self.count_bytes(task, len(headers_of(task.traits.optional)))
+            self.count_bytes(task, optional_bytes(task.traits.optional))
             self.task_keys.add(task)
         if task.traits.err or task.traits.origin:
             self._failure_table_for(task).add(task)
@@ -520,7 +520,7 @@ class State:
         """Undo ``count_contents``. Call this before the task's value, error, queue or ``modified`` changes."""
         self.count_bytes(task, -len(task.value) - len(task.traits.err))
         if task.traits.optional:
-            self.count_bytes(task, -len(headers_of(task.traits.optional)))
+            self.count_bytes(task, -optional_bytes(task.traits.optional))
             self.task_keys.remove(task)
         if task.traits.err or task.traits.origin:
             self._failure_table_for(task).remove(task)

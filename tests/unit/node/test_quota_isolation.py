@@ -231,7 +231,6 @@ CLIENTS: Final[dict[str, tuple[Greedy, ...]]] = {
 }
 # The limits that this node cannot reach, or that its honest client does not use.
 TESTED_IN_STORAGE_QUOTAS: Final = {"min_disk_free_bytes", "max_settings", "max_tasks"}
-USED_BY_OPERATORS_ONLY: Final = {"max_moved_prefixes"}
 GREEDY_CLIENTS: Final = list(dict.fromkeys(take for each in CLIENTS.values() for take in each))
 
 
@@ -240,7 +239,7 @@ async def test_every_shared_limit_has_greedy_client() -> None:
     limits = {*re.findall(r'store_full\(\s*"(\w+)"', source), *vars(Quotas(LIMITS))}
     in_quotas = {getattr(quota, "name", "") for quota in vars(Quotas(LIMITS)).values()}
     limits |= set(re.findall(r'\bQuota\(\s*"(\w+)"', source)) - in_quotas
-    assert limits == {*CLIENTS, *TESTED_IN_STORAGE_QUOTAS, *USED_BY_OPERATORS_ONLY}, (
+    assert limits == {*CLIENTS, *TESTED_IN_STORAGE_QUOTAS}, (
         "give the new limit a quota and a client"
     )
 

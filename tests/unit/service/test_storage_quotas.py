@@ -149,6 +149,13 @@ async def test_cap_limits_prefix_for_every_client(tmp_path: Path, quota: str, co
 
 
 @pytest.mark.asyncio
+async def test_cap_counts_keys_of_tasks(tmp_path: Path) -> None:
+    async with teams(tmp_path, "max_stored_bytes = 1500", Limits()) as team:
+        answers = [await insert(team.blog, "/blog/a", "", key=digit * 256) for digit in "123"]
+    assert [answer.partition(":")[0] for answer in answers] == ["ok", "ok", "store_full"]
+
+
+@pytest.mark.asyncio
 async def test_prefix_over_quota_can_finish_tasks_but_not_grow(tmp_path: Path) -> None:
     async with teams(tmp_path, 'max_stored_bytes = "64KiB"', Limits()) as team:
         await fill(team.blog, "/blog/a")

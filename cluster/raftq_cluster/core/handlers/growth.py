@@ -9,7 +9,7 @@ from itertools import starmap
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.field_types import optional_bytes
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import DOC_BYTES
@@ -83,7 +83,7 @@ def _settings_growth(state: State, row: SettingsRow) -> list[Growth]:
 def _parts(state: State, operation: Any) -> Iterator[_Part]:
     inserts, changes, deletes = operation[4:7]  # the same positions in both operations
     for insert in starmap(op.Insert, inserts):
-        size_bytes = len(insert.value) + len(insert.err) + len(headers_of(insert.optional))
+        size_bytes = len(insert.value) + len(insert.err) + optional_bytes(insert.optional)
         yield _Part(insert.queue, 1, TASK_BYTES + size_bytes)
     for change in starmap(op.Change, changes):
         yield from _change_parts(state.tasks.get(change.id), change)
@@ -100,7 +100,7 @@ def _parts(state: State, operation: Any) -> Iterator[_Part]:
 
 def _size_bytes(task: Task) -> int:
     traits = task.traits
-    return TASK_BYTES + len(task.value) + len(traits.err) + len(headers_of(traits.optional))
+    return TASK_BYTES + len(task.value) + len(traits.err) + optional_bytes(traits.optional)
 
 
 def _linked_queue(state: State, transact: op.Transact, position: int) -> str:
