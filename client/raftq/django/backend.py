@@ -1,7 +1,7 @@
 """The class ``RaftqBackend``, which runs each Django task as a raftq job.
 
-In this module, a *task* is usually Django's: a function with ``@task``. Each of Django's queues gets two job functions,
-``NAME`` for ``def`` tasks and ``NAME-async`` for ``async def`` tasks, which look a task up and call it. So
+In this module, a *task* is usually Django's: a function with ``@task``. Each of Django's queues gets one job function,
+which looks up a task and calls it. So the queue's limits and priorities hold across ``def`` and ``async def`` tasks.
 ``send_mail.enqueue("ada")`` becomes a job with the arguments ``TaskReference(path="shop.send_mail", …), ["ada"], {}``.
 
 Any client that may insert can write such a job. So nothing is ever imported by a name in it: tasks and exception classes
@@ -39,6 +39,7 @@ from raftq.jobs.job_state import RESULT, header_of, state_of
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.worker.error_text import format_error
 from raftq.worker.exceptions import Reject
+from raftq.worker.loop_calls import run_in_worker_loop
 
 try:
     from django.tasks import task_backends
@@ -160,8 +161,8 @@ class RaftqBackend(BaseTaskBackend):
                 f"TASKS[{alias!r}]: list the queues in QUEUES, because workers claim only from those"
             )
         key = repr((alias, params))
-        # With setdefault, two threads get the same app. The app calls ``_run`` and ``_arun`` of the first backend, in
-        # any thread, so these methods must use no state that belongs to a thread.
+        # With setdefault, two threads get the same app. The app calls ``_run`` of the first backend, in
+        # any thread, so that method must use no state that belongs to a thread.
         self.app = _apps.get(key) or _apps.setdefault(key, self._new_app())
 
     def _new_app(self) -> App:
@@ -171,7 +172,6 @@ class RaftqBackend(BaseTaskBackend):
         app = App(options.pop("path", f"/django/{self.alias}"), options.pop("url", None))
         for name in sorted(self.queues):
             app.job(name=name, **options)(self._run)
-            app.job(name=_async_name(name), **options)(self._arun)
         return app
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> TaskResult:
@@ -183,33 +183,8 @@ class RaftqBackend(BaseTaskBackend):
             ValueError: the arguments contain NaN, infinity, or bytes that are not UTF-8.
             RaftqError: the task is not enqueued, or the outcome is unknown.
         """
-        if self._is_async_inline(task):
-            return async_to_sync(self._enqueue_in_this_loop)(task, args, kwargs)
         function, job_args = self._prepare(task, args, kwargs)
         return self._signal_enqueued(function.enqueue(*job_args), job_args)
-
-    async def aenqueue(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> TaskResult:
-        """The same as :meth:`enqueue`, for ``async`` programs."""
-        if self._is_async_inline(task):
-            return await self._enqueue_in_this_loop(task, args, kwargs)
-        return await super().aenqueue(task, args, kwargs)  # runs ``enqueue`` in a thread
-
-    def _is_async_inline(self, task: Task) -> bool:
-        """Return whether this is an ``async def`` task that runs as it is enqueued, in a test with ``app.inline()``."""
-        return inline_runner(self.app) is not None and iscoroutinefunction(task.func)
-
-    async def _enqueue_in_this_loop(
-        self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]
-    ) -> TaskResult:
-        """Enqueue an ``async def`` task inline, so that it runs in the caller's event loop.
-
-        Django sends the ORM calls of such a task to the test's thread, which holds the transaction of the ``TestCase``.
-        That thread serves them while it waits in ``async_to_sync``. The blocking ``function.enqueue`` would run the
-        task in the event loop of raftq's client while the test's thread serves nothing, so the task would wait forever.
-        """
-        function, job_args = self._prepare(task, args, kwargs)
-        job = await function.aenqueue(*job_args)
-        return await sync_to_async(self._signal_enqueued)(job, job_args)
 
     def _prepare(
         self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]
@@ -235,7 +210,7 @@ class RaftqBackend(BaseTaskBackend):
 
     def _queue_of(self, task: Task) -> str:
         name = task.queue_name
-        return f"{self.app.path}/{_async_name(name) if iscoroutinefunction(task.func) else name}"
+        return f"{self.app.path}/{name}"
 
     def _binding_error(self, reference: TaskReference, queue: str) -> str:
         """Return why ``bind_queues`` forbids a task in a raftq queue; "" if it does not."""
@@ -290,7 +265,12 @@ class RaftqBackend(BaseTaskBackend):
         )
 
     def _run(self, task: TaskReference, args: list[Any], kwargs: dict[str, Any]) -> Any:
-        """Run a ``def`` task. This is the job's function, so the names of its parameters are stored in each job."""
+        """Run a task. This is the job's function, so the names of its parameters are stored in each job."""
+        if iscoroutinefunction(task.load().func):
+            if inline_runner(self.app) is None:
+                return run_in_worker_loop(self._arun(task, args, kwargs))
+            # Django then sends the task's ORM calls to this thread, which holds the transaction of the ``TestCase``.
+            return async_to_sync(self._arun)(task, args, kwargs)
         result = self._start_run((task, args, kwargs))
         try:
             returned = _encode_result(result.task.func(*_positional_args(result), **kwargs))
@@ -379,11 +359,6 @@ class RaftqBackend(BaseTaskBackend):
 
     def _now(self) -> datetime:
         return _to_datetime(self.app.client.clock.time_ms())
-
-
-def _async_name(queue_name: str) -> str:
-    """Return the name of the job function that runs the ``async def`` tasks of a queue."""
-    return f"{queue_name}-async"
 
 
 def _as_json(value: Any) -> Any:

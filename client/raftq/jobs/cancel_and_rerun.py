@@ -54,7 +54,7 @@ def requeued(task: Task, queue: str, now_ms: int) -> Change | None:
         InvalidRequest: the job was cancelled, and its function is still running.
     """
     was_done = is_done(task, queue)
-    waits_for_retry = task.err and not task.claimant
+    waits_for_retry = task.err and not task.claimant and task.at > now_ms and not task.after
     has_stopped = task.queue != queue or was_done or waits_for_retry
     if not has_stopped:
         return None

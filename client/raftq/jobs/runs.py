@@ -80,6 +80,9 @@ class Run:
         deadline_ms = self._header.get(job_state.START_DEADLINE)
         if deadline_ms is None or job_state.has_started(task) or task.modified <= deadline_ms:
             return None
+        # The cluster has checked a first claim, and knows better when the job became due: it may have been blocked.
+        if task.expires_ms and job_state.INCOMPATIBLE_SINCE not in self._header:
+            return None
         _log.warning(
             "%s: no worker started the job %s in time; it is cancelled", function.queue, task.id
         )

@@ -1,5 +1,6 @@
 """Run each task in its own ``contextvars.Context``, so that its trace and Sentry data do not leak into other tasks."""
 
+import asyncio
 import sys
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
@@ -12,6 +13,8 @@ R = TypeVar("R")
 
 running_task: Final = ContextVar[Task | None]("raftq_running_task", default=None)
 """The task to which the current context belongs, as it was claimed."""
+worker_loop: Final = ContextVar[asyncio.AbstractEventLoop]("raftq_worker_loop")
+"""In a handler: the event loop of its worker."""
 
 
 class TaskContexts:
@@ -19,6 +22,7 @@ class TaskContexts:
 
     def __init__(self) -> None:
         self._base = copy_context()
+        self._base.run(worker_loop.set, asyncio.get_running_loop())
 
     def new(self, task: Task) -> Context:
         """Return a new context for one task."""

@@ -97,6 +97,8 @@ class WorkerServices:
     """Stops the worker: as a handler has asked, or with an error, which is a FatalWorkerError or a bug in raftq."""
     on_ended: Callable[["TaskRun"], None]
     """Frees the slot of a run that is finalized, and whose handler has ended or was abandoned. Idempotent."""
+    children_ended: asyncio.Event
+    """Set after the drain, when the processes that handlers have started are gone."""
 
 
 class TaskRun:
@@ -312,6 +314,8 @@ class TaskRun:
 
     async def _wait_for_interrupted(self, work: asyncio.Future[Any]) -> None:
         """Wait up to ``CANCEL_S`` for an interrupted handler to end, and log a warning if it does not."""
+        if self.lease.end_reason == "drain":
+            await self._services.children_ended.wait()
         _, pending = await asyncio.wait({work}, timeout=CANCEL_S)
         if pending:
             id_ = self.lease.task.id

@@ -28,6 +28,7 @@ from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import Duration, duration_s
 from raftq.worker.blocked_loop import FallbackRenewer
+from raftq.worker.child_processes import ChildProcesses
 from raftq.worker.commits import Committer
 from raftq.worker.completions import Replacement
 from raftq.worker.contexts import TaskContexts
@@ -155,6 +156,7 @@ class Worker:
         # Stopping. Other threads set these events through the loop.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop_claiming = asyncio.Event()  # ``stop_when_done``: handlers finish at their pace
+        self._children: ChildProcesses | None = None  # to end before tasks are released
         self._stop_requested = asyncio.Event()  # ``stop``: they have ``drain`` to finish
         self._drain_over = asyncio.Event()  # ``stop_now``: they are interrupted
         self._fatal_error: Exception | None = None  # what ``serve`` raises when it has stopped
@@ -218,7 +220,8 @@ class Worker:
     def run(self, loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
         """Work until stopped, in a new event loop. ``loop_factory`` is passed to ``asyncio.Runner``.
 
-        In the main thread SIGTERM and SIGINT stop the worker; a second one ends the drain at once. Log lines go to
+        In the main thread SIGTERM and SIGINT stop the worker; a second one ends the drain at once. Before it releases
+        unfinished tasks, it then ends all processes that the program has started since this call. Log lines go to
         stderr if the program has set up no logging.
 
         Raises:
@@ -314,6 +317,7 @@ class Worker:
             notify=self._slots.notify,
             on_stop=self._stop_after,
             on_ended=self._slots.remove,
+            children_ended=asyncio.Event(),
         )
 
     async def _serve(self, services: WorkerServices) -> None:
@@ -432,11 +436,20 @@ class Worker:
         for run in self._slots.runs:
             run.lease.context.is_worker_stopping = True
         await self._wait_for_runs(services.clock.sleep(self._drain_s), self._drain_over.wait())
-        for run in self.active_runs:
+        unfinished = list(self.active_runs)
+        for run in unfinished:
             if run.phase == "finalized":
                 run.abandon()  # only its handler still runs: stop waiting for it
             else:
                 run.lease.end("drain")
+        try:
+            if unfinished and self._children is not None:
+                await asyncio.sleep(
+                    0
+                )  # interrupt the handlers first, or they would fail with their processes
+                await self._children.end()
+        finally:
+            services.children_ended.set()
         await self._wait_for_runs(services.clock.sleep(GRACE_S))
         for run in self.active_runs:
             if run.phase != "finalized":
@@ -465,6 +478,7 @@ class Worker:
         if threading.current_thread() is not threading.main_thread():
             await self.serve()
             return
+        self._children = ChildProcesses()  # the worker is this program's main activity
         with call_on_stop_signals(self._on_stop_signal):
             await self.serve()
 

@@ -62,7 +62,8 @@ class GroupUse(NamedTuple):
     """How much of its limits one group of a queue is using.
 
     Result: ``(claimed, next_claim_at)``. ``claimed`` is the number of the group's claimed tasks, or 0 if the queue
-    has no ``max_running_per_group``. ``next_claim_at`` is the time from which the group's rate allows the next claim,
+    has no ``max_running_per_group``; in strict order, a wait for a retry counts too.
+    ``next_claim_at`` is the time from which the group's rate allows the next claim,
     or 0 if the rate imposes no wait.
     """
 

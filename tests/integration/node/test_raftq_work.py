@@ -9,6 +9,7 @@ import pytest
 from tests.support.processes.node import NodeProcess, child_environment, run_raftq
 
 import raftq
+from raftq.worker.child_processes import parents
 
 SHOP = """
 import asyncio, raftq
@@ -86,3 +87,35 @@ def test_work_rejects_module_without_app(url: str, tmp_path: Path) -> None:
         ran = run_raftq("work", module, "--url", url, cwd=tmp_path)
         assert (ran.returncode, ran.stderr.count("\n")) == (2, 2)
         assert words in ran.stderr
+
+
+STUBBORN = """
+import subprocess
+import raftq
+
+app = raftq.App("/films")
+
+@app.job
+def encode() -> None:
+    subprocess.run("trap '' TERM; sleep 600 & echo $! ; wait", shell=True)
+"""
+
+
+def test_work_ends_child_processes_before_it_releases_their_job(tmp_path: Path) -> None:
+    (tmp_path / "films.py").write_text(STUBBORN)
+    with (
+        NodeProcess(tmp_path / "node", "--backend", "memory") as node,
+        raftq.Client(node.text_url) as client,
+    ):
+        client.put("/films/encode", {})
+        command = [sys.executable, "-m", "raftq.cli", "work", "films", "--url", node.text_url, "--drain", "0s"]  # fmt: skip
+        with subprocess.Popen(
+            command, cwd=tmp_path, env=child_environment(), stdout=subprocess.PIPE
+        ) as worker:
+            assert worker.stdout is not None
+            grandchild = int(worker.stdout.readline())
+            assert grandchild in parents()
+            worker.terminate()
+            (released,) = client.claim("/films/encode", wait="60s")
+            assert (grandchild in parents(), released.attempt) == (False, 0)
+            assert worker.wait(30) == 0

@@ -107,6 +107,16 @@ def test_async_tasks_share_worker_event_loop(jobs: InMemoryApp) -> None:
     assert [loop_and_attempt.get_result(result.id).return_value for result in results] == [1, 1, 1]
 
 
+def test_queue_limits_hold_across_def_and_async_tasks(jobs: InMemoryApp) -> None:
+    app = task_backends["default"].app
+    app.client.configure(f"{app.path}/*", rate="1/h", order="priority")
+    low, high = echo.enqueue(), loop_and_attempt.using(priority=5).enqueue()
+    jobs.advance()
+    for result in (low, high):
+        result.refresh()
+    assert (low.status, high.status) == (TaskResultStatus.READY, TaskResultStatus.SUCCESSFUL)
+
+
 def test_failing_task_is_retried_then_dead_lettered(jobs: InMemoryApp) -> None:
     told: list[Any] = []
 

@@ -49,7 +49,8 @@ def command(
 ) -> int:
     """Move failed tasks back to the queues in which they failed, and run them again.
 
-    Their failure counts are reset to 0. Ids are requeued atomically. QUEUE is a dead-letter queue, or
+    Their failure counts are reset to 0. An id can also be a finished or cancelled job.
+    Ids are requeued atomically. QUEUE is a dead-letter queue, or
     the path of an app or function; its claimed tasks are skipped. With a path, jobs that are waiting for a retry also
     run immediately. A workflow resumes at its failed step.
     """
@@ -74,9 +75,29 @@ def _requeue_ids(invocation: Invocation, client: "Client", ids: tuple[str, ...],
     from raftq.client.sync_client import run_on
 
     _reject_queue_name(client, ids[0])
+    if not to and (count := _requeue_with_ended_jobs(invocation, client, ids)):
+        return count
     if invocation.dry_run:
         return run_on(client, partial(requeue_tasks, ids=ids, to=to, dry_run=True))
     return client.requeue(id=ids, to=to)
+
+
+def _requeue_with_ended_jobs(invocation: Invocation, client: "Client", ids: tuple[str, ...]) -> int:
+    """If one of the ids is a finished or cancelled job, requeue all as ``Job.requeue`` does. Return their number."""
+    from raftq.cli.targets import read_tasks
+    from raftq.jobs.cancel_and_rerun import requeued
+    from raftq.jobs.job_state import DONE_SUFFIX
+    from raftq.jobs.listing import queue_of_function
+
+    listed = client.tasks(id=ids, limit=len(ids), omit_values=True)
+    if not any(task.queue.endswith(DONE_SUFFIX) for task in listed):
+        return 0
+    now_ms, tasks = client.time(), read_tasks(client, ids, omit_values=False)
+    wanted = [
+        requeued(task, task.origin or queue_of_function(task.queue), now_ms) for task in tasks
+    ]
+    changes = [change for change in wanted if change is not None]
+    return len(client.modify(changes=changes, dry_run=invocation.dry_run).changed)
 
 
 def _requeue_all(

@@ -130,6 +130,8 @@ def _group_use(state: State, query: queries.GroupUse, _: int) -> tuple[int, int]
         return 0, 0
     limit = queue.max_running_per_group
     claimed = 0 if limit is None else limit - queue.group_free_slots(query.group)
+    if queue.groups is not None and queue.groups.is_held_back(query.group):
+        claimed += 1
     return claimed, group_rates.next_claim_at(state, queue, query.group)
 
 

@@ -200,6 +200,10 @@ class GroupedReady(Generic[T]):
             self._throttled.remove(name)
         self._reposition(self.group_for(name))
 
+    def is_held_back(self, name: str) -> bool:
+        """Return whether the order is strict, and a task of a group waits for a retry."""
+        return self._is_strict and name in self._groups and self._groups[name].retrying > 0
+
     def free_slots(self, name: str) -> int:
         """Return how many more tasks of a group may be held."""
         group = self._groups.get(name)

@@ -140,6 +140,8 @@ async def _blocking_group_limit(
     claimed, next_at = (await service.read(GroupUse(queue.name, group), stale=True)).value
     if limit is not None and claimed >= limit:
         text = f"{_running_text(claimed, f'the group {group}')}, which is its limit"
+        if queue.order == "strict":
+            text = f"the order is strict, and another task of the group {group} is running or waits for its retry"
         return Reason(code="max_running_per_group", text=text)
     if next_at > now_ms:
         next_in = format_duration(next_at - now_ms)

@@ -1,0 +1,41 @@
+"""Let a ``def`` handler run a coroutine in the event loop of its worker."""
+
+import asyncio
+import threading
+from collections.abc import Coroutine
+from typing import Any, Final
+
+from raftq.worker.contexts import worker_loop
+
+_POLL_S: Final = 0.1  # a thread can be interrupted only while it runs Python code
+
+
+def run_in_worker_loop(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Return the coroutine's result. If the handler is interrupted, cancel the coroutine and wait for its end."""
+    loop, ended = worker_loop.get(), threading.Event()
+    started: list[asyncio.Task[Any]] = []
+
+    async def run() -> Any:
+        try:
+            return await coroutine
+        except SystemExit as error:  # it would stop the event loop
+            return error
+
+    def start() -> None:
+        started.append(loop.create_task(run()))
+        started[0].add_done_callback(lambda _task: ended.set())
+
+    def cancel() -> None:
+        started[0].cancel()
+
+    loop.call_soon_threadsafe(start)
+    try:
+        while not ended.wait(_POLL_S):
+            pass
+    finally:
+        if not ended.is_set():
+            loop.call_soon_threadsafe(cancel)
+            ended.wait()
+    if isinstance(result := started[0].result(), SystemExit):
+        raise result
+    return result
