@@ -42,7 +42,7 @@ def replacement(task: Task, queue: str, keep_ms: int | None) -> Replacement | No
     """Return what to commit if another client has cancelled a running job. ``keep_ms`` is that of the function."""
     if not task.cancelled:
         return None
-    return Replacement(change=cancellation(task, queue, keep_ms, task.cancelled), is_cancelled=True)
+    return Replacement(change=cancellation(task, queue, keep_ms, task.cancelled))
 
 
 def requeued(task: Task, queue: str, now_ms: int) -> Change | None:

@@ -27,17 +27,17 @@ Operations = Modification | Target
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Replacement:
-    """The outcome that another client has requested for a running task. It overrides the handler's.
+    """What to commit instead of the handler's outcome, because another client has cancelled the running task.
 
-    A client cancels a running job, or enqueues it again with new arguments, by writing a request into the task's value.
-    The worker keeps the lease. It sees the new version, turns the request into a replacement
-    (``QueueConfig.replacement``), and commits that when the handler has ended.
+    The worker keeps the lease. It sees the new version (``QueueConfig.replacement``), interrupts the handler, and
+    commits the replacement when the handler has ended.
     """
 
-    change: Change | None
-    """The change to commit for the task; None deletes the task."""
-    is_cancelled: bool
-    """If true, the handler is interrupted and its result discarded. If false, the handler runs to its end."""
+    change: Change
+
+    def completion(self) -> "Completion":
+        """Return the completion to commit. The task counts as lost."""
+        return Completion(kind="lost", modification=Modification(changes=[self.change]))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -70,28 +70,6 @@ class Completion:
         if id_ not in touched:
             deletes.append(Target(id_, version))
         return replace(modification, changes=changes, deletes=deletes, depends=depends)
-
-    def replaced_by(self, replacement: Replacement, id_: str) -> "Completion":
-        """Return the completion to commit instead, because another client has changed the handler's task."""
-        # Without a change of its own, the task is deleted.
-        own_changes = [] if replacement.change is None else [replacement.change]
-        if replacement.is_cancelled:
-            return Completion(kind="lost", modification=Modification(changes=own_changes))
-        # Keep the rest of the handler's result, but let the replacement decide what happens to the task itself. So a
-        # failed task does not move to a dead-letter queue: it runs again, with its new arguments.
-        modification = self.modification
-        return replace(
-            self,
-            kind="retried" if self.kind == "moved" else self.kind,
-            modification=replace(
-                modification,
-                changes=[
-                    *(change for change in modification.changes if change.id != id_),
-                    *own_changes,
-                ],
-                deletes=[target for target in modification.deletes if target.id != id_],
-            ),
-        )
 
 
 _MODIFICATION_FIELDS: Final = tuple(field.name for field in fields(Modification))

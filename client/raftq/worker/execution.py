@@ -20,10 +20,6 @@ Four events make the worker interrupt a handler. They decide what is committed; 
 A result is complete if the handler has returned it without noticing the interruption. For example, a ``def`` handler
 that returns just as it times out has done all its work, so its task is done. ``StopWorker`` and ``FatalWorkerError``
 are addressed to the worker, so they keep their effect after a timeout.
-
-Another client can cancel a running job, or give it new arguments. The run gets either request as a ``Replacement``,
-which a later change of the task can withdraw. New arguments do not interrupt the handler: the rest of its result is
-committed, but the task itself stays, to run again with these arguments.
 """
 
 import asyncio
@@ -72,7 +68,7 @@ class WorkTimeoutError(Exception):
 
 
 class HandlerCancelledError(Exception):
-    """The handler has raised ``CancelledError`` itself, or was interrupted for a cancellation that was withdrawn."""
+    """The handler has raised ``CancelledError`` itself."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -260,7 +256,7 @@ class TaskRun:
         assert self._config.replacement is not None
         self._replacement = self._config.replacement(task)
         self.lease.is_replaced = self._replacement is not None
-        if self._replacement is not None and self._replacement.is_cancelled:
+        if self._replacement is not None:
             self._interrupt("task_cancelled", FunctionStopped("the task was cancelled"))
 
     def _interrupt(self, cause: _Interruption, reason: BaseException) -> None:
@@ -331,7 +327,7 @@ class TaskRun:
         if self.lease.end_reason == "lost":
             _ignore_result(work)
             self._finalize_as_lost()
-        elif self._replacement is not None and self._replacement.is_cancelled:
+        elif self._replacement is not None:
             _ignore_result(work)
             self._commit_replacement()
         elif was_aborted:
@@ -406,8 +402,7 @@ class TaskRun:
 
     def _commit_replacement(self) -> None:
         """Commit the replacement and nothing else."""
-        # ``_send`` puts the replacement in place of this release. The release is sent only if the other client has
-        # withdrawn its request by then, with another change of the task.
+        # ``_send`` puts the replacement in place of this release.
         self._commit(release(self.lease.task))
 
     def _send(self, completion: Completion) -> None:
@@ -417,7 +412,7 @@ class TaskRun:
             return
         task, value = self.lease.task, self.lease.unwritten_value()
         if self._replacement is not None:
-            completion = completion.replaced_by(self._replacement, task.id)
+            completion = self._replacement.completion()
         try:
             operations = completion.for_version(task.version, task.id, value)
         except Exception as error:  # noqa: BLE001 - the handler's lists may hold anything

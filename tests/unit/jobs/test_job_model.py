@@ -1,6 +1,7 @@
 """Random actions on jobs, with real workers and the real state machine, compared with the table in the manual.
 
 Responses get lost, producers die after their first write, and workers crash. The mutants are bugs that raftq has had.
+For a longer search, set ``RAFTQ_MODEL_EPISODES``.
 """
 
 import asyncio
@@ -45,7 +46,7 @@ from raftq.jobs.worker_setup import handle_jobs
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire.documents import Document, Reply
 
-EPISODES = int(os.environ.get("RAFTQ_MODEL_EPISODES", "25"))
+EPISODES = int(os.environ.get("RAFTQ_MODEL_EPISODES", "35"))
 STEPS = 50
 QUEUE = "/shop/step"
 STATES = {"ready": "waiting", RETRY: "scheduled", DEAD: "failed", FINISHED: "finished"}
@@ -60,7 +61,7 @@ class LossyQueue(MemoryQueue[ManualClock]):
         self.crashed: set[str] = set()  # the workers whose requests no longer arrive
 
     async def call(self, verb: str, document: Document) -> tuple[int, Reply]:
-        if getattr(document, "claimant", "") in self.crashed:
+        if (getattr(document, "by", "") or getattr(document, "claimant", "")) in self.crashed:
             raise InvalidRequest("the worker is dead")
         response = await super().call(verb, document)
         if verb in {"modify", "claim"} and self._random.random() < 1 / 3:
@@ -103,6 +104,7 @@ class Episode:
 
     async def run(self) -> None:
         actions = [self.enqueue, self.start, self.stop] * 3 + [self.operate] * 2 + [self.wait]
+        await self.client.configure(QUEUE, order="fifo")  # so that a seed determines the episode
         try:
             for _ in range(STEPS):
                 await self.random.choice(actions)()

@@ -88,9 +88,12 @@ def _requeue_with_ended_jobs(invocation: Invocation, client: "Client", ids: tupl
     from raftq.jobs.cancel_and_rerun import requeued
     from raftq.jobs.job_state import DONE_SUFFIX
     from raftq.jobs.listing import queue_of_function
+    from raftq.wire.workflows import CHORES_SUFFIX
 
     listed = client.tasks(id=ids, limit=len(ids), omit_values=True)
-    if not any(task.queue.endswith(DONE_SUFFIX) for task in listed):
+    ended = {queue_of_function(task.queue) for task in listed if task.queue.endswith(DONE_SUFFIX)}
+    # A workflow that has ended never runs again. While it is kept, a chore waits to delete its journal.
+    if not ended or client.queues(exact=[queue + CHORES_SUFFIX for queue in sorted(ended)]):
         return 0
     now_ms, tasks = client.time(), read_tasks(client, ids, omit_values=False)
     wanted = [
