@@ -48,6 +48,7 @@ from raftq.jobs.worker_setup import worker_of
 from raftq.model.tasks import Insert
 from raftq.wire.documents import Order
 from raftq.wire.durations import Duration, duration_ms, duration_s
+from raftq.wire.workflows import CHORES_SUFFIX
 from raftq.worker.handlers import is_async_function
 from raftq.worker.log_records import add_job_to_log_records
 from raftq.worker.worker import MAX_ATTEMPTS, Worker
@@ -352,6 +353,8 @@ class App(MigrationHints):
         timezone: str | tzinfo = "UTC",
     ) -> Workflow[..., Any]:
         queue = self._new_queue(function, name or getattr(function, "__name__", ""))
+        if len((queue + CHORES_SUFFIX).encode()) > MAX_JOB_QUEUE_BYTES:
+            raise ValueError(f"{queue} is too long for a workflow: give it a shorter name=")
         check_limits(queue, (max_running, max_running_per_group), (), None)
         config = JobConfig(
             attempts=attempts,

@@ -89,7 +89,9 @@ def check_replay(path: Path) -> Counter[str]:
         try:
             machine.replay([decode_entry(json.dumps(entry)) for entry in entries])
             assert machine.is_over(), seed
-            assert list(machine.outcome or ()) == outcome, (seed, machine.outcome, outcome)
+            assert machine.outcome is not None
+            state, fields = machine.outcome
+            assert [state, fields and fields["result"]] == outcome, (seed, state, fields, outcome)
         finally:
             machine.close()
         counts[f"journals of Python {version}"] += 1

@@ -62,6 +62,21 @@ def served_functions(client: "Client") -> set[str]:
     }
 
 
+def has_workflows(client: "Client", queue: str) -> bool:
+    """Return whether a function is known to be a workflow: it has chores, or a worker that waits for them.
+
+    One of the two holds as soon as one of its workflows is claimed.
+    """
+    from raftq.cli.suggestions import served_queues
+    from raftq.model.tasks import MAX_QUEUE_BYTES
+    from raftq.wire.workflows import CHORES_SUFFIX
+
+    chores = queue + CHORES_SUFFIX
+    if len(chores.encode()) > MAX_QUEUE_BYTES:
+        return False
+    return bool(client.queues(exact=chores)) or chores in served_queues(client)
+
+
 def functions_under(client: "Client", path: str) -> list[str]:
     """Return the queues of an app's functions, or of one function. "shop" also finds /shop; "" means all."""
     from raftq.jobs.listing import count_jobs

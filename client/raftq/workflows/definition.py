@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 import msgspec
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import MisuseError
+from raftq.errors import MisuseError, RaftqError
 from raftq.jobs import job_state
 from raftq.jobs.config import JobConfig
 from raftq.jobs.definition import JobApp, active_run, inline_runner
@@ -152,14 +152,27 @@ class Workflow(JobFunction[P, R_co]):
         except TypeError as error:
             raise CodeChanged(str(error)) from None
 
-        def begin() -> Awaitable[Any]:
+        async def begin() -> dict[str, Any]:
             active_run.set(_InBody())
             if is_async_function(self.function):
-                return self.function(AsyncFlow(machine, self), *args, **kwargs)  # type: ignore[no-any-return]
-            thread = BodyThread(machine)
-            return thread.run(partial(self.function, Flow(machine, self, thread), *args, **kwargs))
+                result = await self.function(AsyncFlow(machine, self), *args, **kwargs)
+            else:
+                thread = BodyThread(machine)
+                flow = Flow(machine, self, thread)
+                result = await thread.run(partial(self.function, flow, *args, **kwargs))
+            return self._encode_result(result)
 
         return begin
+
+    def _encode_result(self, result: object) -> dict[str, Any]:
+        """Return the header fields of a result. This is part of the body, so that a failure runs the undos."""
+        try:
+            fields = job_state.with_result(self.arguments, result)
+            to_raw(fields)
+        except (TypeError, RaftqError) as error:
+            error.add_note("the workflow has run, but its result cannot be stored")
+            raise
+        return fields
 
     def check_journal(self, entries: list[wire.Entry], value: object) -> None:
         """Raise CodeChanged unless this code can continue a workflow with this journal and this task value."""

@@ -3,7 +3,6 @@
 from dataclasses import replace
 from typing import Any, Final
 
-from raftq.errors import RaftqError
 from raftq.jobs import job_state
 from raftq.jobs.children import end_of_failed_child
 from raftq.jobs.definition import JobDefinition
@@ -18,7 +17,6 @@ from raftq.worker.error_text import format_error, headline, truncate
 from raftq.workflows import store
 from raftq.workflows.journal import Journal
 from raftq.workflows.machine import CHILD_KINDS, CodeChanged, Machine
-from raftq.workflows.values import to_raw
 
 REFUSAL_PAUSE_MS: Final = 5_000  # before refused children are tried again
 MAX_SLEEP_MS: Final = 30 * DAY_MS  # also without a timer
@@ -91,13 +89,7 @@ class Endings:
             reason = TIMED_OUT if machine.has_timed_out else job_state.ON_REQUEST
             change = replace(job_state.move_to_done(task, queue, self._keep_ms), cancel=reason)
             return self._done(machine, change)
-        try:
-            fields = job_state.with_result(self._function.arguments, value)
-            to_raw(fields)
-        except (TypeError, RaftqError) as error:
-            error.add_note("the workflow has run, but its result cannot be stored")
-            return self._fail(machine, error, now_ms)
-        return self._done(machine, job_state.move_to_done(task, queue, self._keep_ms, **fields))
+        return self._done(machine, job_state.move_to_done(task, queue, self._keep_ms, **value))
 
     def _done(self, machine: Machine, change: Change) -> Completion:
         """A requested rerun is the next use of the key, which this commit frees."""

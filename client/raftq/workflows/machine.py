@@ -46,7 +46,7 @@ class Restart(BaseException):
 
 
 class Outcome(NamedTuple):
-    """How the body has ended. ``value`` is its result, its exception, or the task value for the restart."""
+    """How the body has ended. ``value`` is its encoded result, its exception, or the task value for the restart."""
 
     state: Literal["finished", "failed", "cancelled", "restarted"]
     value: Any = None

@@ -108,7 +108,7 @@ def test_step_has_one_result_despite_worker_and_leader_kills(tmp_path: Path, nod
 
 
 class Killing:
-    """The connection of a worker, whose leader is killed while each change is in flight, and again after its response."""
+    """The connection of a worker, whose leader is killed while each append is in flight, and again after its response."""
 
     def __init__(self, client: raftq.AsyncClient, cluster: ClusterProcess) -> None:
         self.kills = 0
@@ -119,13 +119,15 @@ class Killing:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._transport, name)
 
-    async def call(self, verb: str, *args: Any, **kwargs: Any) -> Any:
-        if verb != "modify":
-            return await self._transport.call(verb, *args, **kwargs)
+    async def call(self, verb: str, request: Any, *args: Any, **kwargs: Any) -> Any:
+        if verb != "modify" or not any(
+            doc.namespace.endswith("/journal") for doc in request.doc_inserts
+        ):
+            return await self._transport.call(verb, request, *args, **kwargs)
         async with self._one_at_a_time:
             killed = asyncio.create_task(asyncio.to_thread(self._kill))
             try:
-                return await self._transport.call(verb, *args, **kwargs)
+                return await self._transport.call(verb, request, *args, **kwargs)
             finally:
                 await killed
                 await asyncio.to_thread(self._kill)
@@ -138,7 +140,7 @@ class Killing:
 
 
 @pytest.mark.parametrize("nodes", OF_THREE)
-def test_step_has_one_result_with_leader_killed_at_each_write(
+def test_step_has_one_result_with_leader_killed_at_each_append(
     tmp_path: Path, nodes: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "seen"))

@@ -45,6 +45,14 @@ def test_cancel_lets_workflow_compensate(shop, is_by_path):
     assert (handle.status().state, log) == ("cancelled", ["refund"])
 
 
+def test_send_refuses_plain_job(shop):
+    jobs, _, _ = shop
+    with jobs.queue.client() as client:
+        job = client.put("/shop/mail", {})
+        ran = invoke(Opened(jobs.queue), "send", job.id, "approved")
+        assert (ran.code, client.task(job.id)) == (2, job)
+
+
 def test_jobs_hides_internal_queues_of_workflows(shop):
     jobs, _, _ = shop
     shown = invoke(Opened(jobs.queue), "jobs").out

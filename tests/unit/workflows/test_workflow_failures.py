@@ -157,6 +157,17 @@ def test_step_with_unstorable_result_is_not_repeated(app, jobs, log):
     assert "its result cannot be stored" in handle.status().error
 
 
+def test_workflow_with_unstorable_result_runs_its_undos(app, jobs, log):
+    @app.workflow
+    def order(flow) -> object:
+        flow.options(undo=log.append).step(str, "refund")
+        return object()
+
+    handle = order.enqueue()
+    jobs.advance()
+    assert (handle.status().state, log) == ("failed", ["refund"])
+
+
 @dataclass
 class Request:
     prompt: str

@@ -6,7 +6,10 @@ from datetime import date
 import pytest
 
 import raftq
+from raftq.client.sync_client import run_on
 from raftq.workflows import flow as flow_module
+from raftq.workflows import store
+from raftq.workflows.handles import signal_event
 
 
 def test_signal_wakes_its_branch_while_another_sleeps(app, jobs, log):
@@ -78,6 +81,20 @@ def test_receive_reads_early_signals_in_order_and_each_id_once(app, jobs, delay)
     assert handle.result() == days
     assert {signal.sender for signal in handle.read().signals} == {app.client.claimant}
     assert not handle.send("day", days[0])
+
+
+def test_signal_from_other_client_keeps_delay_of_workflow(app, jobs):
+    @app.workflow
+    def order(flow) -> int:
+        return flow.receive("amount", timeout=0)
+
+    handle = order.options(delay="1h").enqueue()
+    with jobs.queue.client() as other:
+        signal = signal_event("amount", 7, "", "other")
+        assert run_on(other, lambda client: store.post(client, order.queue, handle.id, signal))
+    assert handle.status().state == "scheduled"
+    jobs.advance("1h")
+    assert handle.result() == 7
 
 
 def test_signal_to_blocked_workflow_is_kept_and_does_not_unblock_it(app, jobs):

@@ -13,11 +13,12 @@ from raftq.cli.job_search import (
     ACTIVE_STATES,
     find_jobs,
     functions_under,
+    has_workflows,
     pages_of,
     served_functions,
     state_options,
 )
-from raftq.cli.suggestions import served_queues, warn_if_unknown_path
+from raftq.cli.suggestions import warn_if_unknown_path
 
 if TYPE_CHECKING:
     from raftq import AsyncClient, Client, Task
@@ -161,20 +162,12 @@ class _Canceller:
         return run_on(self._client, partial(post, queue=queue, id_=id_, event=request))
 
     def _is_workflow(self, task: "Task") -> bool:
-        """Return whether a task may be a workflow that has started. Then it has chores, or a worker that awaits them."""
         from raftq.jobs.listing import queue_of_function
-        from raftq.model.tasks import MAX_QUEUE_BYTES
-        from raftq.wire.workflows import CHORES_SUFFIX
 
         queue = queue_of_function(task.queue)
         if queue not in self._has_workflows:
-            chores = (queue + CHORES_SUFFIX).encode()[:MAX_QUEUE_BYTES].decode(errors="ignore")
-            self._has_workflows[queue] = bool(self._client.queues(exact=chores))
-        return self._has_workflows[queue] or queue + CHORES_SUFFIX in self._served_queues
-
-    @cached_property
-    def _served_queues(self) -> set[str]:
-        return set(served_queues(self._client))
+            self._has_workflows[queue] = has_workflows(self._client, queue)
+        return self._has_workflows[queue]
 
     @cached_property
     def _job_queues(self) -> set[str]:

@@ -28,6 +28,7 @@ def command(invocation: Invocation, id_: str, name: str, value: str, signal_id: 
 
     VALUE is JSON or plain text, by default true. The exit code is 4 if the workflow has ended.
     """
+    from raftq.cli.job_search import has_workflows
     from raftq.cli.verbs.put import parse_value
     from raftq.client.sync_client import run_on
     from raftq.jobs.listing import queue_of_function
@@ -42,6 +43,10 @@ def command(invocation: Invocation, id_: str, name: str, value: str, signal_id: 
         )
     with invocation.client() as client:
         queue = queue_of_function(client.task(id_).queue)
+        if not has_workflows(client, queue):
+            raise click.UsageError(
+                f"Only workflows take signals. {queue} is not a workflow, or no worker has run it yet."
+            )
         try:
             signal = signal_event(name, answer, signal_id, client.claimant)
         except ValueError as error:

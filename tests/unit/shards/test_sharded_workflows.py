@@ -1,0 +1,35 @@
+"""Workflows whose worker is connected to another shard than the one that owns them."""
+
+import pytest
+from tests.support.client.workers import serving, until
+from tests.support.in_process.shard_pair import client_of, ids_in, joined_shards
+
+import raftq
+from raftq.wire.workflows import Signal
+from raftq.workflows import store
+from raftq.workflows.values import to_raw
+
+pytestmark = pytest.mark.asyncio
+
+
+async def test_workflow_runs_through_other_shard():
+    app, log = raftq.App("/mail"), []
+
+    @app.job
+    async def render(text: str) -> str:
+        return text.upper()
+
+    async def deliver(text: str) -> None:
+        log.append(text)
+
+    @app.workflow
+    async def letter(flow) -> None:
+        await flow.step(deliver, await flow.child(render, await flow.receive("text")))
+
+    async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
+        task = await client.put(letter.queue, {})
+        assert await store.post(client, letter.queue, task.id, Signal("text", to_raw("hi")))
+        async with serving(worker := app.worker(client=client, concurrency=4)):
+            await until(lambda: worker.stats.done == 3)  # the child, its report and the workflow
+        assert log == ["HI"]
+        assert await ids_in(shards.own("mail"), "/mail/letter/done/gc=0") == [task.id]
