@@ -156,6 +156,24 @@ async def test_cap_counts_keys_of_tasks(tmp_path: Path) -> None:
 
 
 @pytest.mark.asyncio
+async def test_forbidden_change_neither_uses_nor_reveals_quota_of_other_prefix(
+    tmp_path: Path,
+) -> None:
+    with stored_in(RAFT):
+        async with teams(tmp_path, 'max_stored_bytes = "16KiB"', Limits()) as team:
+            await insert(team.shop, "/shop/a", "", id="own")
+            await insert(team.blog, "/blog/a", "", id="hidden")
+            move = {"id": "own", "version": 0, "queue": "/blog/a", "value": LARGE}
+            probe = {"id": "hidden", "version": 0, "value": LARGE * 10}
+            answers = await asyncio.gather(
+                ask(team.shop, "modify", changes=[move]),
+                insert(team.blog, "/blog/a"),
+                ask(team.shop, "modify", changes=[probe]),
+            )
+    assert [answer.partition(":")[0] for answer in answers] == ["forbidden", "ok", "dependency"]
+
+
+@pytest.mark.asyncio
 async def test_prefix_over_quota_can_finish_tasks_but_not_grow(tmp_path: Path) -> None:
     async with teams(tmp_path, 'max_stored_bytes = "64KiB"', Limits()) as team:
         await fill(team.blog, "/blog/a")

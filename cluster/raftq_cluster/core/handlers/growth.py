@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import optional_bytes
 from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.permissions import CHANGE, DELETE, INSERT, allows
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import DOC_BYTES
 from raftq_cluster.core.tables.job_links import LINK_BYTES
@@ -53,8 +54,13 @@ def growth_by_prefix(state: State, operation: Any) -> list[Growth]:
         )
     if inner[0] not in (op.MODIFY, op.TRANSACT):
         return []
+    outer = operation[4] if operation[0] == op.WHEN_FULL else operation
+    grants = outer[3] if outer[0] == op.RESTRICTED else None  # Restricted.grants
     sums: dict[str, tuple[int, int]] = {}
     for name, tasks, size_bytes, _ in _parts(state, inner):
+        # A part that the token may not write would fail. It must neither use nor reveal another team's quota.
+        if name and grants is not None and not allows(grants, INSERT | CHANGE | DELETE, name):
+            continue
         prefix = prefix_of(name)
         earlier_tasks, earlier_bytes = sums.get(prefix, (0, 0))
         sums[prefix] = earlier_tasks + tasks, earlier_bytes + size_bytes
