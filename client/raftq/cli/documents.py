@@ -181,7 +181,7 @@ def member_digest_document(member: "MemberDigest") -> Document:
 
 def about_shard(reply: "ClusterReply | VerifyReply", message: str) -> str:
     """Return a message about the nodes of one cluster, with the name of their shard if there are others."""
-    return f"shard {reply.shard} only: {message}" if reply.shard else message
+    return f"in the shard {reply.shard}: {message}" if reply.shard else message
 
 
 def verification_document(verification: "VerifyReply") -> Document:

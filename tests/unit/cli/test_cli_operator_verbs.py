@@ -174,7 +174,7 @@ def test_cluster_command_names_the_shard_that_it_covers(verb):
     status, result = cluster(shard="mail"), digests(n1="same")
     status.members, result.shard = status.members[:1], "mail"
     client = RecordingClient(cluster=status, transfer=status, verify=result)
-    assert "shard mail only: " in invoke(client, "cluster", verb).err
+    assert "in the shard mail: " in invoke(client, "cluster", verb).err
 
 
 @pytest.mark.parametrize(("owner", "failure", "code"), [("mail", "", 0), ("main", "it is full", 1)])

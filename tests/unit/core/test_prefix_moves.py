@@ -19,6 +19,7 @@ from tests.support.state_machine.task_table import (
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions, queries
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import prefix_moves
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Done, Modified, Refused
@@ -137,7 +138,7 @@ def test_move_leaves_other_prefixes_alone_and_accepts_a_repeated_set():
     old, new = DocTable(), DocTable()
     old.do(configure("/b")._replace(rate="1/h"))
     old.insert("/b")
-    old.claim_one("/b")
+    old.delete(old.claim_one("/b"))
     old.configure("*", lease_ms=1)
     old.configure("/n*", lease_ms=2)
     new.configure("*", lease_ms=3)
@@ -151,6 +152,20 @@ def test_move_leaves_other_prefixes_alone_and_accepts_a_repeated_set():
         ("/n*", 2),
     ]
     assert (new.machine.docs.doc_count(), list(new.machine.rate_limits.items())) == (2, [])
+
+
+def test_move_keeps_keys_of_tasks_and_strict_order():
+    old = DocTable()
+    old.configure("/ns", order="strict")
+    keyed = op.Insert("/ns", "x", group="g", optional=OptionalFields(key="k"))
+    old.do(transact()._replace(inserts=[keyed]))
+    old.insert("/ns", "y", group="g")
+    old.change(old.claim_one("/ns"), arrival=op.DELAY, ms=5)  # its retry holds back the group
+    new = move(old)
+    assert isinstance(new.do(transact()._replace(inserts=[keyed._replace(id="z")])), Refused)
+    assert (new.claim("/ns"), old.machine.task_keys.latest("/ns", "k")) == ((), None)
+    new.pass_ms(5)
+    assert [row.id for row in new.claim("/ns", limit=2)] == ["x"]
 
 
 def test_move_extends_leases_until_workers_can_renew():
@@ -304,6 +319,31 @@ def test_copy_unblocks_task_whose_dependency_expires_meanwhile(monkeypatch):
     step(new, "begin")
     step(new, "part", records=records)
     assert [task.row().after for task in new.machine.tasks.values()] == [""]
+
+
+def test_copy_cancels_task_whose_dependency_expires_in_the_target_before_it_arrives():
+    old, new = DocTable(), DocTable()
+    old.insert("/ns", "x", optional=(5,))
+    needs_success = op.Insert("/ns/next", "y", optional=OptionalFields(after_needs="success"))
+    old.do(waiting("/ns/next", "y", "x")._replace(inserts=[needs_success]))
+    step(old, "fence")
+    step(new, "begin")
+    records = [record for batch in prefix_records(old.machine, "ns") for record in batch]
+    step(new, "part", records=records[:2])
+    new.pass_ms(5)
+    step(new, "part", number=1, records=records[2:])
+    assert step(new, "seal", number=2) == step(new, "open") == Done()
+    assert new.claim("/ns/next") == ()
+    assert "x has expired" in OptionalFields(*new.task("y").optional).cancelled
+
+
+def test_prefix_records_refuses_to_separate_a_task_from_its_key():
+    table = DocTable()
+    keyed = op.Insert("/ns", "x", optional=OptionalFields(key="k"))
+    (row,) = table.do(transact()._replace(inserts=[keyed])).inserted
+    table.change(row, queue="/errors")
+    with pytest.raises(InseparableError, match="x belongs to /ns, but is in /errors"):
+        next(prefix_records(table.machine, "ns"))
 
 
 def test_drop_deletes_in_portions_and_unblocks_nothing(monkeypatch):

@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
+from raftq_cluster.core.field_types import OptionalFields, key_of, with_fields
 from raftq_cluster.core.outcomes import Done, Refused, TaskRow
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.routing_keys import names_in
@@ -95,7 +96,7 @@ def _has(task: Task, prefix: str) -> bool:
 
 
 def _check_separable(state: State, task: Task, prefix: str) -> None:
-    """Raise if the move would separate a task from one that it waits for, or from the queue that its id names."""
+    """Raise if the move would separate a task from one that it waits for, or from the queue of its id or key."""
     for id_ in task.traits.after or ():
         awaited = state.tasks.get(id_)
         if awaited is not None and _has(awaited, prefix) != _has(task, prefix):
@@ -103,10 +104,14 @@ def _check_separable(state: State, task: Task, prefix: str) -> None:
                 f"the task {task.id} in {task.queue.name} waits for {id_} in {awaited.queue.name}"
             )
     named, colon, _ = task.id.partition(":")  # see ``handlers/named_ids``
-    if colon and named.startswith("/") and (prefix_of(named) == prefix) != _has(task, prefix):
-        raise InseparableError(
-            f"the task {task.id} belongs to {named}, but is in {task.queue.name}"
-        )
+    homes = [named] if colon and named.startswith("/") else []
+    if key_of(task.traits.optional):
+        homes.append(OptionalFields(*task.traits.optional).key_queue)
+    for home in homes:
+        if (prefix_of(home) == prefix) != _has(task, prefix):
+            raise InseparableError(
+                f"the task {task.id} belongs to {home}, but is in {task.queue.name}"
+            )
 
 
 def _setting_records(state: State, prefix: str) -> Iterator[Record]:
@@ -192,15 +197,22 @@ class PrefixLoader(RecordLoader):
 
     def _create_task(self, record: Record) -> Task:
         state, (kind, _seq, fields) = self._state, record
-        id_ = TaskRow(*fields).id
-        if id_ in state.tasks:
-            raise MachineError(f"it has a task {id_!a} too, in {state.tasks[id_].queue.name!a}")
-        task = super()._create_task((kind, state.seq + 1, fields))
+        row = TaskRow(*fields)
+        if (other := state.tasks.get(row.id)) is not None:
+            raise MachineError(f"it has a task {row.id!a} too, in {other.queue.name!a}")
+        # An awaited task that has ended did so behind the fence, so it cannot have succeeded.
+        ended = [
+            id_
+            for id_ in row.after.split()
+            if id_ not in state.tasks or state.tasks[id_].has_ended()
+        ]
+        if ended and (own := OptionalFields(*row.optional)).after_needs and not own.cancelled:
+            reason = f"its dependency {ended[0]} has expired"
+            row = row._replace(optional=with_fields(row.optional, cancelled=reason))
+        task = super()._create_task((kind, state.seq + 1, row))
         state.seq += 1
-        for awaited in task.traits.after or ():
-            # The awaited task may have expired during the copy.
-            if awaited not in state.tasks or state.tasks[awaited].has_ended():
-                state.links.end(awaited)
+        for id_ in ended:
+            state.links.end(id_)
         return task
 
     def _begin_set(self, record: Record) -> None:
