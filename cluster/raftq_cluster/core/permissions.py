@@ -7,7 +7,7 @@ A grant is ``(pattern, permissions)``: a pattern of queue names, and a bit mask 
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from raftq_cluster.core.patterns import matches
+from raftq_cluster.core.patterns import FINISHED_SUFFIX, matches
 
 READ: Final = 1
 INSERT: Final = 2
@@ -26,9 +26,16 @@ NAMES: Final[dict[int, str]] = {
 }
 ALL: Final = sum(NAMES)
 EVERYWHERE: Final = "*"  # the pattern of all queues
+# The queues of finished jobs, of schedules, and of the bookkeeping of workflows.
+_WORKER_SUFFIXES: Final = (FINISHED_SUFFIX, "/schedules", "/raftq-chores", "/raftq-slots")
 
 Grant: TypeAlias = tuple[str, int]
 Grants: TypeAlias = Sequence[Grant]
+
+
+def is_worker_queue(queue: str) -> bool:
+    """Return whether workers trust the tasks in a queue. Adding one then needs ``CHANGE`` as well as ``INSERT``."""
+    return queue.endswith(_WORKER_SUFFIXES)
 
 
 def allows(grants: Grants, permission: int, queue: str) -> bool:

@@ -18,6 +18,7 @@ from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.handlers.modification import id_refusal
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.tables.usage import Growth
+from raftq_cluster.service.access.worker_data import is_worker_insert
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.requests import modify_of
@@ -74,6 +75,8 @@ class InboxAdmission:
         for _, permission, queue, _ in required_permissions(modify, lambda _id: ""):
             if queue != insert.queue or not permission & granted:
                 refused = forbidden(permission, queue)
+        if is_worker_insert(insert) and not task.may_change:
+            refused = forbidden(permissions.CHANGE, insert.queue)
         if refused is not None:
             raise Refusal(refused.code, refused.detail)
         return insert._replace(is_new_id=task.is_new_id)

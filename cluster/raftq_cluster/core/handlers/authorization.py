@@ -33,6 +33,7 @@ from raftq_cluster.core.permissions import (
     READ,
     Grants,
     allows,
+    is_worker_queue,
 )
 from raftq_cluster.core.state import State
 
@@ -156,6 +157,8 @@ def required_permissions(
         else:  # a move needs the permissions of a delete and of an insert
             yield RequiredPermission(id_, MAY_DELETE, queue, is_source=True)
             yield RequiredPermission(id_, MAY_INSERT, destination, is_source=False)
+            if is_worker_queue(destination):  # the service checks this for inserts
+                yield RequiredPermission(id_, MAY_CHANGE, destination, is_source=False)
     # Deletes, depends and links each need one permission on the queue in which their task is.
     others = [(deleted, MAY_DELETE) for deleted, _ in deletes]
     others += [(depended_on, READ) for depended_on, _ in depends]

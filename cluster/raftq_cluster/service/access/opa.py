@@ -37,6 +37,7 @@ from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 from raftq_cluster.core.permissions import ADMIN, CHANGE, CLAIM, NAMES, READ, Grants, covers
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.permissions import PERMISSION_TO_SETTLE, permissions_for_docs
+from raftq_cluster.service.access.worker_data import is_worker_insert
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.waiters import NO_TASKS
@@ -290,19 +291,7 @@ def _requirements(request: Any, queues: Mapping[str, str]) -> Iterator[Requireme
     """Yield the permissions that a request needs. ``queues`` maps its task ids to queues."""
     match request:
         case op.Modify() | op.Transact():
-            # Stored values are not read, because they can be large and in another shard. So a move of a job's recorded
-            # steps is refused unless it sends the value, or the token itself has ``change`` on the destination.
-            required = required_permissions(request, lambda id_: queues.get(id_, ""))
-            for _id, permission, queue, _is_source in required:
-                yield Requirement(permission, queue)
-            # Only the state machine knows whether an insert replaces a task, and refuses it without this permission.
-            for position, rule in getattr(request, "key_rules", ()):
-                if rule in {op.REPLACE, op.REPLACE_FAILED}:
-                    yield Requirement(CHANGE, request.inserts[position].queue)
-            for permission, namespace in permissions_for_docs(
-                getattr(request, "docs", op.DocParts())
-            ):
-                yield Requirement(permission, namespace, is_namespace=True)
+            yield from _modification_requirements(request, queues)
         case op.Renew():
             yield from (Requirement(CLAIM, queue) for queue in queues.values())
         case op.ClaimDocs():
@@ -316,6 +305,20 @@ def _requirements(request: Any, queues: Mapping[str, str]) -> Iterator[Requireme
             yield Requirement(PERMISSION_TO_SETTLE[request.action], request.queue)
         case _:
             yield from _read_requirements(request, queues)
+
+
+def _modification_requirements(request: Any, queues: Mapping[str, str]) -> Iterator[Requirement]:
+    required = required_permissions(request, lambda id_: queues.get(id_, ""))
+    for _id, permission, queue, _is_source in required:
+        yield Requirement(permission, queue)
+    for insert in filter(is_worker_insert, request.inserts):
+        yield Requirement(CHANGE, insert.queue)
+    # Only the state machine knows whether an insert replaces a task, and refuses it without this permission.
+    for position, rule in getattr(request, "key_rules", ()):
+        if rule in {op.REPLACE, op.REPLACE_FAILED}:
+            yield Requirement(CHANGE, request.inserts[position].queue)
+    for permission, namespace in permissions_for_docs(getattr(request, "docs", op.DocParts())):
+        yield Requirement(permission, namespace, is_namespace=True)
 
 
 def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requirement]:

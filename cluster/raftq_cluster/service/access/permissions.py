@@ -22,6 +22,7 @@ from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers
+from raftq_cluster.service.access.worker_data import is_worker_insert, is_worker_namespace
 
 _FINGERPRINT_BYTES: Final = 8  # the same length as in ``requests``
 # The permission that each action needs. Ack deletes the task; touch and nack only change its lease.
@@ -63,6 +64,8 @@ def _insert_refusal(grants: Grants, inserts: Sequence[op.Insert]) -> Refused | N
     for insert in inserts:
         if not allows(grants, permissions.INSERT, insert.queue):
             return forbidden(permissions.INSERT, insert.queue)
+        if is_worker_insert(insert) and not allows(grants, permissions.CHANGE, insert.queue):
+            return forbidden(permissions.CHANGE, insert.queue)
     return None
 
 
@@ -116,6 +119,9 @@ def permissions_for_docs(docs: op.DocParts) -> Iterator[tuple[int, str]]:
     ):
         for part in parts:
             yield permission, part.namespace
+    for insert in docs.inserts:
+        if is_worker_namespace(insert.namespace):
+            yield permissions.CHANGE, insert.namespace
 
 
 def _authorize_claim_docs(caller: Caller, claim: op.ClaimDocs) -> Operation | Refused:

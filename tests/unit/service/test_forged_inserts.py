@@ -1,0 +1,178 @@
+"""What workers and clients believe about a task cannot be produced with the permission ``insert`` alone.
+
+The names come from the client's code, so that the node's lists cannot drift from it.
+"""
+
+import json
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+import pytest
+import pytest_asyncio
+from tests.support.in_process.node import ManualClock, running
+
+from raftq.jobs import job_state
+from raftq.jobs.scheduling.scheduler import schedules_queue
+from raftq.jobs.serialization.arguments import ZONES
+from raftq.wire import workflows
+from raftq.wire.formats import MalformedError, decode
+from raftq_cluster.auth.policy_agent import PolicyAgent
+from raftq_cluster.auth.tokens import Principal, parse_grants
+from raftq_cluster.backends.api import InboxTask
+from raftq_cluster.backends.memory import MemoryBackend
+from raftq_cluster.core.operations import Tick
+from raftq_cluster.core.permissions import CHANGE
+from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
+from raftq_cluster.service.access.opa import PolicyService
+from raftq_cluster.service.access.worker_data import WORKER_FIELDS
+from raftq_cluster.service.inbox_admission import InboxAdmission
+from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
+from raftq_cluster.service.verbs import VERBS, call
+
+QUEUE: Final = "/shop/order"
+# The header fields that the enqueuer chooses, as it chooses the arguments.
+OF_ENQUEUER: Final = {job_state.KEEP_MS, job_state.JOBS, job_state.START_DEADLINE, ZONES}
+DJANGO_RUNS: Final = "runs"  # raftq.django needs configured settings
+
+WORKER_QUEUES: Final = {
+    "a job has finished with this result": job_state.done_queue(QUEUE),
+    "a child has ended, or a task is to be deleted": QUEUE + workflows.CHORES_SUFFIX,
+    "a workflow has a slot": QUEUE + workflows.SLOTS_SUFFIX,
+    "a job is due in any queue": schedules_queue("/shop"),
+}
+WORKER_NAMESPACES: Final = {
+    "a step is done": workflows.journal_namespace(QUEUE),
+    "a signal or a cancellation was sent": workflows.mail_namespace(QUEUE),
+    "newer code is deployed": schedules_queue("/shop"),
+}
+FORGED_TASKS: Final[dict[str, dict[str, Any]]] = {
+    **{belief: {"queue": queue} for belief, queue in WORKER_QUEUES.items()},
+    **{name: {"queue": QUEUE, "value": {"a": 1, "#": {name: 1}}} for name in sorted(WORKER_FIELDS)},
+}
+FORGERIES: Final[dict[str, dict[str, Any]]] = {
+    **{belief: {"inserts": [task]} for belief, task in FORGED_TASKS.items()},
+    **{
+        belief: {"doc_inserts": [{"namespace": namespace, "key": "k"}]}
+        for belief, namespace in WORKER_NAMESPACES.items()
+    },
+}
+
+
+class AllButChange(PolicyAgent):
+    async def allows(self, principal: Principal, claimant: str, requirements: Any) -> bool:
+        return all(requirement.permission != CHANGE for requirement in requirements)
+
+
+@pytest_asyncio.fixture
+async def service() -> AsyncIterator[Service]:
+    made = Service(MemoryBackend(seed=1))
+    await made.start()
+    yield made
+    await made.stop()
+
+
+def with_grants(service: Service, *grants: str) -> AuthorizedService:
+    return AuthorizedService(service, Principal("caller", parse_grants(grants)))
+
+
+async def ask(service: Any, request: dict[str, Any] | str, verb: str = "modify") -> Any:
+    text = request if isinstance(request, str) else json.dumps(request)
+    document = decode(text.encode(), VERBS[verb].request, "json")
+    return (await call(service, VERBS[verb], document, "json"))[1]
+
+
+def test_every_header_field_belongs_to_enqueuer_or_to_workers() -> None:
+    fields = {
+        value
+        for module in (job_state, workflows)
+        for name, value in vars(module).items()
+        if name.isupper() and isinstance(value, str) and value.isidentifier()
+    }
+    assert fields | {ZONES, DJANGO_RUNS} == OF_ENQUEUER | WORKER_FIELDS
+
+
+@pytest.mark.parametrize("forgery", FORGERIES.values(), ids=FORGERIES)
+@pytest.mark.asyncio
+async def test_insert_alone_cannot_forge_what_workers_write(
+    service: Service, forgery: dict[str, Any]
+) -> None:
+    waits, agent = AuthorizedWaits(service), AllButChange("")
+    by_policy = PolicyService(service, Principal("caller", ()), agent, digest="", waits=waits)
+    for enqueuer in (with_grants(service, "insert,read:*"), by_policy):
+        with pytest.raises(Refusal, match="needs the permission change"):
+            await ask(enqueuer, forgery)
+    await ask(with_grants(service, "insert,change:/shop/*"), forgery)
+
+
+@pytest.mark.parametrize("task", FORGED_TASKS.values(), ids=FORGED_TASKS)
+def test_sql_insert_cannot_forge_what_workers_write(task: dict[str, Any]) -> None:
+    row = InboxTask(
+        may_change=False,
+        is_new_id=True,
+        is_json=True,
+        fields=json.dumps({"queue": task["queue"], "id": "t"}),
+        value=json.dumps(task.get("value")).encode(),
+    )
+    admit = InboxAdmission(Limits()).admit
+    assert "needs the permission change" in admit(row)
+    assert not isinstance(admit(row._replace(may_change=True)), str)
+
+
+@pytest.mark.parametrize("queue", WORKER_QUEUES.values())
+@pytest.mark.asyncio
+async def test_move_into_worker_queue_needs_change(service: Service, queue: str) -> None:
+    team = with_grants(service, "all:/blog/*", "insert:/shop/*")
+    await ask(team, {"inserts": [{"queue": "/blog/a", "id": "t"}]})
+    with pytest.raises(Refusal, match="needs the permission change"):
+        await ask(team, {"changes": [{"id": "t", "version": 0, "queue": queue}]})
+
+
+@pytest.mark.parametrize(
+    ("value", "is_forged"),
+    [
+        (r'{"\u0023": {"progress": 1}}', True),
+        (r'{"#" : {"pro\u0067ress" : 1}}', True),
+        ('{"#": {}, "#": {"progress": 1}}', True),
+        ('{"#": {"keep_ms": 1, "traceparent": "x"}, "result": 1}', False),
+        ('{"argument": {"#": {"result": 1}}}', False),
+        ('["#", {"result": 1}]', False),
+        ('{"#": "result"}', False),
+    ],
+)
+@pytest.mark.asyncio
+async def test_insert_finds_header_as_workers_do(
+    service: Service, value: str, is_forged: bool
+) -> None:
+    assert (not WORKER_FIELDS.isdisjoint(job_state.header_of_value(json.loads(value)))) == is_forged
+    request = f'{{"inserts": [{{"queue": "{QUEUE}", "value": {value}}}]}}'
+    enqueuer = with_grants(service, f"insert:{QUEUE}")
+    if is_forged:
+        with pytest.raises(Refusal, match="needs the permission change"):
+            await ask(enqueuer, request)
+    else:
+        await ask(enqueuer, request)
+
+
+@pytest.mark.parametrize(
+    "field", ["version", "claimant", "claims", "created", "origin", "cancelled", "replaced"]
+)
+def test_insert_has_no_field_that_nodes_write(field: str) -> None:
+    request = json.dumps({"inserts": [{"queue": QUEUE, field: 1}]}).encode()
+    with pytest.raises(MalformedError, match=field):
+        decode(request, VERBS["modify"].request, "json")
+
+
+@pytest.mark.asyncio
+async def test_expired_job_with_keep_is_cancelled_not_finished() -> None:
+    """An insert can reach the done queue this way, and no other."""
+    clock = ManualClock()
+    async with running(clock) as node:
+        enqueuer = with_grants(node.service, "insert,read:/shop/*")
+        insert = {"queue": QUEUE, "id": "t", "expires_ms": 1, "keep_ms": 60_000}
+        await ask(enqueuer, {"inserts": [insert]})
+        clock.now_ms += 1_000
+        await node.service.run([Tick()])
+        task = await ask(enqueuer, {"id": "t"}, "task")
+    assert (task.queue, bool(task.cancelled)) == (job_state.done_queue(QUEUE), True)
