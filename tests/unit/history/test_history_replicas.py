@@ -13,6 +13,7 @@ from raftq_cluster.backends.api import Status
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.settings import SettingsRow
@@ -169,6 +170,25 @@ async def test_write_keeps_marks_while_database_is_unusable(tmp_path: Path) -> N
     (tmp_path / "folder").unlink()
     assert (await node.values(), (await node.page()).gaps) == (["waiting"], [])
     await node.history.stop()
+
+
+async def test_marked_loads_values_from_disk_and_flags_damaged_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    log = Log()
+    await log.end("on disk", "in memory", "damaged")
+    ((index, now_ms, marks, docs),) = log.entries
+    spilled = [it._replace(before=it.before._replace(value=Stored(9))) for it in marks]
+
+    async def load_values(rows: Sequence[Any]) -> list[Any]:
+        assert rows == [spilled[0].before, spilled[2].before]
+        return [marks[0].before, None]
+
+    monkeypatch.setattr(log, "load_values", load_values)
+    node = Replica(log)
+    node.history.marked(index, now_ms, [spilled[0], marks[1], spilled[2]], docs)
+    found = [(bytes(it.value or b""), it.truncated) for it in (await node.page()).records]
+    assert found == [(b"", ["value"]), (b'"in memory"', []), (b'"on disk"', [])]
 
 
 async def test_damaged_file_is_replaced_and_filled_from_peer(tmp_path: Path) -> None:
