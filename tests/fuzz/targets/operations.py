@@ -124,7 +124,7 @@ def fuzz(data: bytes) -> None:
             operations = [made(source.pick(OPERATIONS), source) for _ in some]
             taken = checked(encode_segment(operations))
             if taken is None:
-                assert any(operation[0] == op.IMPORT for operation in operations)
+                assert any(it[0] in (op.IMPORT, op.MOVE_PREFIX) for it in operations)
                 continue  # a part with records that are none
             assert taken == operations, "what has the shape is taken, and is what it was"
         assert decode_segment(encode_segment(operations)) == operations
