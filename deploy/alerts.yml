@@ -55,6 +55,37 @@ groups:
           summary: "{{ $labels.node }} has a warning"
           description: A disk or the memory is nearly full, a certificate expires soon, or a clock is skewed. `raftq check` says which.
 
+      - alert: RaftqMemoryFillingUp
+        expr: raftq_task_memory_bytes / raftq_task_memory_limit_bytes > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks take {{ $value | humanizePercentage }} of the memory limit of {{ $labels.instance }}"
+          description: At 100 %, new tasks are refused. Drain the backlog, or add memory and raise --max-stored-bytes.
+
+      - alert: RaftqDiskFillingUp
+        expr: predict_linear(raftq_disk_available_bytes[1h], 4 * 3600) < 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} will be full within four hours"
+          description: New tasks are then refused. Drain the backlog, or enlarge the disk.
+
+      - alert: RaftqValuesDamaged
+        expr: raftq_damaged_values > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot read or repair the values of {{ $value }} tasks"
+          description: It does not deliver these tasks. `raftq check` names them (docs/operations.md).
+
+      - alert: RaftqValuesRepaired
+        expr: increase(raftq_repaired_values_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has repaired damaged values from a peer"
+          description: Its disk may be failing. Run raftq cluster verify, which reads and repairs all values.
+
       - alert: RaftqNoWorker
         expr: max by (cluster, queue) (raftq_problems{kind="no_worker"}) > 0
         for: 30s

@@ -60,6 +60,7 @@ class Connection(asyncio.Protocol):
         self._out: list[bytes] = []
         self._tag = 0
         self.on_confirmed: Callable[[], None] = lambda: None
+        self.confirmed_tag = 0  # the number of the last confirmed message
         self._publish = method(PUBLISH, bytes(2) + short("") + short(queue) + b"\0")
 
     async def begin(self) -> None:
@@ -141,6 +142,7 @@ class Connection(asyncio.Protocol):
         elif number in {CLOSE, CHANNEL_CLOSE}:
             raise ConnectionError(f"RabbitMQ closes the connection: {answer!r}")
         elif number == ACK:
+            self.confirmed_tag = int.from_bytes(answer[4:12], "big")
             self.on_confirmed()
         else:
             self._answers.popleft().set_result(answer)

@@ -330,15 +330,16 @@ async def wait_ms(system: System, seconds: float, is_near: bool, is_whole: bool)
 
 
 @contextmanager
-def rabbitmq(folder: Path) -> Iterator[list[int]]:
-    """Run three nodes of RabbitMQ as one cluster, and return their ports."""
-    folder.mkdir()
+def rabbitmq(folder: Path, count: int = 3) -> Iterator[list[int]]:
+    """Run up to three nodes of RabbitMQ as one cluster, and return their ports. A second call finds their data."""
+    folder.mkdir(exist_ok=True)
     epmd, *ports = free_ports(7)
     cookie = folder / ".erlang.cookie"
+    cookie.unlink(missing_ok=True)
     cookie.write_text(secrets.token_hex())
     cookie.chmod(0o400)
     (folder / "plugins").write_text("[].")
-    nodes = [f"node{number}@localhost" for number in range(3)]
+    nodes = [f"node{number}@localhost" for number in range(count)]
     with ExitStack() as stack:
         names = ["epmd", "-address", "127.0.0.1", "-port", str(epmd)]
         stack.enter_context(_running(names, folder / "epmd.out", {}))
@@ -358,18 +359,20 @@ def rabbitmq(folder: Path) -> Iterator[list[int]]:
                 "RABBITMQ_DIST_PORT": str(ports[3 + number]),
                 "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
                 "RABBITMQ_MNESIA_BASE": str(folder / f"data{number}"),
+                "RABBITMQ_PID_FILE": str(folder / f"{number}.pid"),
                 "RABBITMQ_LOG_BASE": str(folder / "logs"),
                 "RABBITMQ_CONFIG_FILE": str(folder / f"{number}.conf"),
                 "RABBITMQ_ENABLED_PLUGINS_FILE": str(folder / "plugins"),
             }
             program = [str(PROGRAMS / "rabbitmq-server")]
             stack.enter_context(_running(program, folder / f"{number}.out", environment))
-        for port in ports[:3]:
+        for port in ports[:count]:
             _await_port(port)
-        for wait in (["await_startup"], ["await_online_nodes", "3"]):  # its port is open before
+        # Its port is open before it is ready.
+        for wait in (["await_startup"], ["await_online_nodes", str(count)]):
             control = [str(PROGRAMS / "rabbitmqctl"), *wait]
             subprocess.run(control, env=environment, check=True, stdout=sys.stderr, timeout=START_S)
-        yield ports[:3]
+        yield ports[:count]
 
 
 @contextmanager

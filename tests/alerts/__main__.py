@@ -25,10 +25,15 @@ from tests.support.processes.node import REPOSITORY
 
 PROGRAMS: Final = Path(sys.executable).parent  # scripts/lib/install-debian puts them there
 RULES: Final = (REPOSITORY / "deploy/alerts.yml").read_text("utf-8")
+# A busy machine makes nodes slow, and the state of its disk is not ours to choose.
 RECORDED_ONLY: Final = {
     "RaftqNodeLagging",
     "RaftqHighEventLoopDelay",
-}  # a busy machine makes nodes slow
+    "RaftqMemoryFillingUp",
+    "RaftqDiskFillingUp",
+    "RaftqValuesDamaged",
+    "RaftqValuesRepaired",
+}
 SCRAPE_S: Final = 5
 SILENCE_S: Final = 60  # within it, a node reports a growing backlog
 QUEUES: Final = 200
@@ -51,13 +56,30 @@ tests:
       - {series: 'raftq_event_loop_delay_seconds_bucket{instance="a", le="0.1"}', values: 0+1x40}
       - {series: 'raftq_event_loop_delay_seconds_bucket{instance="a", le="0.2"}', values: 0+2x40}
       - {series: 'raftq_event_loop_delay_seconds_bucket{instance="a", le="+Inf"}', values: 0+2x40}
+      - {series: 'raftq_task_memory_bytes{instance="a"}', values: 90x80}
+      - {series: 'raftq_task_memory_bytes{instance="b"}', values: 70x80}
+      - {series: 'raftq_task_memory_limit_bytes{instance="a"}', values: 100x80}
+      - {series: 'raftq_task_memory_limit_bytes{instance="b"}', values: 100x80}
+      - {series: 'raftq_disk_available_bytes{instance="a"}', values: 900-1x80}
+      - {series: 'raftq_disk_available_bytes{instance="b"}', values: 2000-1x80}
+      - {series: 'raftq_damaged_values{instance="a"}', values: 1x80}
+      - {series: 'raftq_damaged_values{instance="b"}', values: 0x80}
+      - {series: 'raftq_repaired_values_total{instance="a"}', values: 0x20 1x60}
+      - {series: 'raftq_repaired_values_total{instance="b"}', values: 3x80}
     promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing", alertname="RaftqDiskFillingUp"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="RaftqDiskFillingUp", instance="a"}', value: 1}
       - expr: count by (alertname, node, instance) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples:
           - {labels: '{alertname="RaftqNodeLagging", node="n3"}', value: 1}
           - {labels: '{alertname="RaftqHighEventLoopDelay", instance="a"}', value: 1}
           - {labels: '{alertname="RaftqClusterUnreachable"}', value: 1}
+          - {labels: '{alertname="RaftqMemoryFillingUp", instance="a"}', value: 1}
+          - {labels: '{alertname="RaftqValuesDamaged", instance="a"}', value: 1}
+          - {labels: '{alertname="RaftqValuesRepaired", instance="a"}', value: 1}
 """
 
 

@@ -21,6 +21,7 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
+from raftq_cluster.backends.raft.values.spiller import SpillLimits
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.service.limits import Limits
 from tests.simulation.checker import Checker
@@ -81,6 +82,7 @@ class Cluster:
         self.clock_spread_ns = 0
         self.limits = Limits()  # of all nodes
         self.bounds, self.segment_bytes = _bounds(world.random("bounds"))
+        self.spill_limits: SpillLimits | None = None  # None: each life of each node has its own
         # Some clusters upgrade to a later version. Their nodes are upgraded one by one in the middle of everything, and
         # then the operator allows the later log format.
         chance = world.random("log format")

@@ -14,6 +14,7 @@ from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, Plan
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.raft.storage.journal import PagingLimits
+from raftq_cluster.backends.raft.values.spiller import SpillLimits
 from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.config import StartError
 from raftq_cluster.core.rules import NEWEST
@@ -43,6 +44,15 @@ def _paging_limits(chance: Random) -> PagingLimits:
     return PagingLimits(chance.choice((1, 1, 256)), applied_bytes, unapplied_bytes)
 
 
+def spill_limits(chance: Random) -> SpillLimits:
+    """Return limits under which anything from no value to every value goes to disk, at once or later."""
+    return SpillLimits(
+        min_value_bytes=chance.choice((0, 0, 0, 30, 512, 1 << 30)),
+        young_bytes=chance.choice((0, 0, 1 << 10, 4 << 10)),
+        batch_bytes=chance.choice((0, 512, 2 << 10)),
+    )
+
+
 class SimNode:
     """``name`` is its id and that of its machine. The parts of its process are there from ``start`` on."""
 
@@ -66,6 +76,7 @@ class SimNode:
         self.is_serving = False  # its start is complete
         self.has_served = False  # in this life or one before
         self.is_damaged = False  # its directory may hold what a disk should not: it may refuse it
+        self.has_rot = False  # values in its value files may be damaged
         self.is_removed = False  # it was a member
         self.is_leaving = False  # it was ordered to be removed or replaced
         self.is_draining = False  # it was told to stop
@@ -145,6 +156,7 @@ class SimNode:
                 plan=self.plan,
                 compaction_limits=cluster.bounds,
                 paging_limits=self.paging_limits,
+                spill_limits=cluster.spill_limits or spill_limits(world.random(f"spill/{label}")),
                 segment_bytes=cluster.segment_bytes,
                 formats=dict.fromkeys(range(NEWEST, reads + 1), FORMATS[NEWEST]),
                 new_log_format=cluster.new_log_format,

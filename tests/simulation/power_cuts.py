@@ -21,6 +21,7 @@ from typing import Final
 
 from raftq_cluster.backends.api import AddMember
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
+from raftq_cluster.backends.raft.values.spiller import SpillLimits
 from tests.simulation.mutants import MUTANTS, mutated
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options
@@ -34,6 +35,7 @@ BOUNDS: Final = CompactionLimits(
     bytes_lagging=0,
     lagging_ratio=0,
 )
+SPILL_LIMITS: Final = SpillLimits(min_value_bytes=0, young_bytes=256, batch_bytes=1 << 10)
 SEGMENT_BYTES: Final = 8 << 10
 SCRIPT_S: Final = 6.1
 THINK_S: Final = 0.25  # of each client, at most: the script is short, and its calls shall be many
@@ -90,6 +92,7 @@ class PowerCuts:
         simulation = Simulation(Options(1, 3, SCRIPT_S, faults=(), clients=CLIENTS))
         self._simulation = simulation
         simulation.cluster.bounds, simulation.cluster.segment_bytes = BOUNDS, SEGMENT_BYTES
+        simulation.cluster.spill_limits = SPILL_LIMITS
         simulation.cluster.on_new_node = self._watch
         for client in simulation.clients:
             client.think_s = THINK_S

@@ -14,11 +14,13 @@ from zlib import crc32
 from raftq_cluster.backends.raft import gc_scheduler
 from raftq_cluster.backends.raft.consensus import pysyncobj_overrides
 from raftq_cluster.backends.raft.node import RaftNode
-from raftq_cluster.backends.raft.snapshots import compaction, receiver, sender
-from raftq_cluster.backends.raft.storage import memory_log
+from raftq_cluster.backends.raft.snapshots import compaction, outgoing, receiver, sender
+from raftq_cluster.backends.raft.storage import memory_log, value_files
 from raftq_cluster.backends.raft.storage.records import RECORD_HEADER_BYTES
+from raftq_cluster.backends.raft.values import references, spiller
 from raftq_cluster.core import state
 from raftq_cluster.core.snapshots import digest
+from raftq_cluster.core.stored_value import Stored
 from tests.simulation.packing import Packing
 from tests.simulation.raft_rules import Raft
 
@@ -31,6 +33,10 @@ if TYPE_CHECKING:
 PORTIONS: Final = (
     (state, "MAX_ARRIVALS", 9),
     (memory_log, "MAX_RUN_BYTES", 2 << 10),
+    (value_files, "MAX_FILE_BYTES", 2 << 10),
+    (value_files, "MAX_OPEN_FILES", 4),
+    (spiller, "SLICE_VALUES", 5),
+    (outgoing, "MARGIN_BYTES", 12 << 10),
     (compaction, "SLICE_RECORDS", 9),
     (compaction, "SYNC_BYTES", 12 << 10),
     (receiver, "SYNC_BYTES", 12 << 10),
@@ -115,6 +121,7 @@ class Probe:
         written.read_back(self.journal.memory)
         self._watch_log(engine._disk)
         self._watch_replica(running.applier)
+        self._watch_values(running._files.store.values)
 
     def _watch_log(self, disk: Any) -> None:
         journal, written, raft = self.journal, self.written, self._raft
@@ -147,7 +154,7 @@ class Probe:
         def watched_apply(index: int, command: bytes) -> None:
             raft.applies(self._life, replica.index, index, crc32(command))
             apply(index, command)
-            raft.applied(self._life, index, replica.machine)
+            raft.applied(self._life, index, replica.machine, self.digest)
 
         replace = replica.replace
 
@@ -160,6 +167,59 @@ class Probe:
 
         raft.restored(self._life, replica.index, replica.members)
         replica.apply, replica.replace = watched_apply, watched_replace
+
+    def _watch_values(self, files: Any) -> None:
+        """Count what happens to value files, and report unreadable values, because a repair would hide such a bug."""
+        counts, read = self.node.cluster.coverage.counts, files.read
+
+        def watched_read(wanted: list[Stored]) -> Any:
+            results = read(wanted)
+            for result in results:
+                if not isinstance(result, bytes):
+                    self._note_unreadable(str(result))
+            return results
+
+        def count(method: str, what: str) -> None:
+            call = getattr(files, method)
+
+            def counted(argument: Any) -> Any:
+                counts[what] += 1
+                return call(argument)
+
+            setattr(files, method, counted)
+
+        files.read = watched_read
+        count("read", "reads of value files")
+        count("write", "value files written")
+        count("records", "value files emptied")
+        count("delete", "deletions of value files")
+        count("restore", "repairs of values")
+
+    def _note_unreadable(self, what: str) -> None:
+        node = self.node
+        if not (node.has_rot or node.has_failing_disk):
+            node.cluster.checker.report(f"{self._life} has lost a value: {what}")
+
+    def digest(self) -> str:
+        """Return the state's digest, or "" if a value is damaged. Makes no call to the disk that a fault could hit."""
+        machine, files = self.running.applier.machine, self.running._files.store.values
+        steps = machine.start_digest()
+        for _ in steps:
+            pass
+        wanted = [stored for _, stored in references.in_records(steps.unloaded)]
+        if machine.stored_bytes != sum(map(len, wanted)):
+            self.node.cluster.checker.report(f"{self._life} miscounts the bytes on disk")
+        paths = set(self.node.disk.paths()) if wanted else set()
+        values = {}
+        for stored in wanted:
+            number, offset, _, size = stored.location()
+            path = files.path(number)
+            values[stored] = self.node.disk.content(path)[offset:][:size] if path in paths else b""
+            if not value_files.is_value_of(stored, values[stored]):
+                self._note_unreadable(f"{path.name} at byte {offset}")
+                return ""
+        steps.add_loaded(references.replace_in_records(steps.unloaded, values.__getitem__))
+        return steps.result
 
     def data_at(self, index: int) -> bytes:
         """Return the data of an entry, without a call to the disk that a fault could hit."""

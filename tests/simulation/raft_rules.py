@@ -137,7 +137,7 @@ class Raft:
         if known is not None and known[1] != crc:
             self._report(f"{life} applies another entry {index} than is committed")
 
-    def applied(self, life: str, index: int, machine: Any) -> None:
+    def applied(self, life: str, index: int, machine: Any, digest: Callable[[], str]) -> None:
         look = (machine.seq, machine.now_ms, len(machine.tasks), machine.value_bytes,
                 len(machine.keys))  # fmt: skip
         known = self._states.setdefault(index, look)
@@ -146,10 +146,12 @@ class Raft:
                 f"{life} has another state at entry {index} than others: {look}, not {known}"
             )
         if index % DIGEST_EVERY == 0:
-            self.digest(life, index, machine)
+            self.digest(life, index, digest())
 
-    def digest(self, life: str, index: int, machine: Any) -> None:
-        found = machine.digest()
+    def digest(self, life: str, index: int, found: str) -> None:
+        """``found`` is "" if the node has a damaged value."""
+        if not found:
+            return
         known = self._digests.setdefault(index, found)
         self.digests_compared += 1
         if known != found:

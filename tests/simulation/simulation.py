@@ -219,8 +219,8 @@ class Simulation:
 
         self._within(EQUAL_S, are_equal, lambda: "members are at different entries")
         for node in self._serving():
-            replica = node.running.applier
-            self.cluster.raft.digest(node.process.name, replica.index, replica.machine)
+            index = node.running.applier.index
+            self.cluster.raft.digest(node.process.name, index, node.probe.digest())
 
     def _list(self) -> None:
         """Every member lists all tasks, and all list the same.

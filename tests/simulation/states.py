@@ -39,6 +39,7 @@ _RUNNING: Final[dict[str, Callable[[Any], bool]]] = {
     "learner": _is_learner,
     "syncing": lambda node: node.engine._is_syncing,
     "snapshotting": _is_snapshotting,
+    "spilling": lambda node: node.running._spiller._task is not None,
     "sending": _is_sending,
     "installing": _is_installing,
     "transferring": lambda node: bool(node.engine.transfer.transferee),
@@ -63,7 +64,7 @@ IMPOSSIBLE: Final = frozenset(
     }
     | {(fault, "starting") for fault in ("restart", "compact", "put_back")}
     | {("restart", "draining")}
-    | {(fault, "changing") for fault in ("flip", "spoil", "wipe")}
+    | {(fault, "changing") for fault in ("flip", "spoil", "rot", "wipe")}
 )
 
 

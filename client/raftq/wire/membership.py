@@ -30,6 +30,8 @@ class Member(Reply):
     finish writes, so it acknowledges no change.
 
     ``unreachable`` and ``warnings`` are from the node's last report: the nodes that are lost to it, and its own problems.
+    So are ``memory_bytes``, the memory that its tasks take, and ``value_file_bytes``, the disk space of the values that
+    it has moved out of memory. Both are null if unknown.
     """
 
     id: str
@@ -49,6 +51,8 @@ class Member(Reply):
     disk_stalled: bool = False
     unreachable: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    memory_bytes: int | None = None
+    value_file_bytes: int | None = None
 
 
 class ClusterReply(Reply):

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raftq_cluster.core.events import Raw
+from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.operations import Claim, Insert, Operation
 from raftq_cluster.core.outcomes import Outcome, TaskRow
 from raftq_cluster.core.queries import Query, Tasks
@@ -39,6 +40,7 @@ Ready: TypeAlias = Mapping[str, int]
 # --- queries ----------------------------------------------------------------------------------
 
 FIRST_PAGE: Final = "0"
+MAX_LISTING_BYTES: Final = 64 << 20  # the most bytes of values that one query loads from disk
 
 
 class TaskPage(NamedTuple):
@@ -85,6 +87,12 @@ class Load(NamedTuple):
     # Disk space left for new tasks, updated once a second. Unlimited for a backend without a local disk.
     disk_free_bytes: int = sys.maxsize
     stored_bytes: int = 0  # the part of ``value_bytes`` that is on disk and not in memory
+    value_file_bytes: int = 0  # the files that hold that part, including their unused space
+
+    @property
+    def memory_bytes(self) -> int:
+        """The memory that the tasks take, which ``max_stored_bytes`` limits."""
+        return self.value_bytes - self.stored_bytes + self.tasks * TASK_BYTES
 
 
 class WorkerStatus(NamedTuple):
@@ -129,6 +137,9 @@ class MemberStatus(NamedTuple):
     unreachable: Sequence[str] = ()  # the members from which it gets no reports
     warnings: Sequence[str] = ()  # human-readable problems of that node
     is_relayed: bool = False  # it is "lost" to this node, but another member passes on its reports
+    # Its ``Load.memory_bytes`` and ``Load.value_file_bytes``; None if unknown.
+    memory_bytes: int | None = None
+    value_file_bytes: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +162,8 @@ class Status:
     banned: tuple[str, ...] = ()  # nodes that must not join
     slow_sync_ms: int = 0  # how long a majority needs for a disk sync, if that is slow; otherwise 0
     outage: str = ""  # why the node cannot use its database; "" if it can, or has none
+    damaged_tasks: tuple[str, ...] = ()  # ids of the tasks whose values this node cannot read
+    repaired_values: int = 0  # damaged values that this node has replaced since it started
     shard: str = ""  # this node's shard; "" without sharding
     shards: dict[str, str] | None = None  # which queues each shard owns
 
@@ -359,7 +372,8 @@ class Backend(Protocol):
 
         Does not block. ``sink`` may be called before this method returns. Operations of earlier calls are applied
         before those of later calls. An outcome is reported only when it is durable. A claim that finds no task may
-        complete without a log entry.
+        complete without a log entry. If claimed values must be read from disk, ``sink`` may be called after the sinks
+        of later calls. Of the rows in outcomes, only those of claims are sure to have their values.
         """
         ...
 
@@ -383,7 +397,8 @@ class Backend(Protocol):
         """Run a query. The read is linearizable, unless ``stale`` allows a read from this node's own state.
 
         Raises:
-            BackendError: ``unavailable``: no leader could confirm that the result is current.
+            BackendError: ``unavailable``: no leader could confirm that the result is current, or a value in it is
+                damaged. ``too_large``: more than ``MAX_LISTING_BYTES`` of its values are on disk.
         """
         ...
 

@@ -11,8 +11,9 @@ run again, it skips the parts that are applied already.
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import aclosing, closing
+from typing import Final, TypeAlias
 
 from raftq_cluster.backends.api import UNAVAILABLE, UNKNOWN, BackendError, ImportSource
 from raftq_cluster.backends.sinks import Submit, submitted
@@ -21,6 +22,7 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import IMPORT, Import, Operation
 from raftq_cluster.core.outcomes import Imported, NotDone, Outcome, Refused
 from raftq_cluster.core.snapshots.export import ExportDigest
+from raftq_cluster.core.snapshots.snapshot import Record
 
 # Limit of parts that are submitted but not applied yet. They can all end up in one log entry, which takes about 20 ms
 # to apply if each task has its own queue.
@@ -29,6 +31,11 @@ RETRY_TIMEOUT_S: Final = 30.0  # how long a step is retried; enough for several 
 _RETRY_DELAY_S: Final = 0.05
 SLICE_RECORDS: Final = 200  # records hashed per event loop iteration: 1 to 2 ms of work
 _RETRYABLE_CODES: Final = frozenset({UNAVAILABLE, UNKNOWN})
+
+LoadRecords: TypeAlias = Callable[
+    [Iterable[Sequence[Record]]], AsyncGenerator[Sequence[Record], None]
+]
+"""Yields the records of a snapshot with all their values in memory."""
 
 
 def refuse_while_importing(machine: Machine) -> None:
@@ -41,8 +48,17 @@ def refuse_while_importing(machine: Machine) -> None:
         raise BackendError(state_import.UNFINISHED.code, state_import.UNFINISHED.detail)
 
 
+async def in_memory(batches: Iterable[Sequence[Record]]) -> AsyncGenerator[Sequence[Record], None]:
+    """Yield records as they are: the ``LoadRecords`` of a backend that keeps all values in memory."""
+    for records in batches:
+        yield records
+
+
 async def import_state(
-    submit: Submit, get_machine: Callable[[], Machine], incoming: ImportSource
+    submit: Submit,
+    get_machine: Callable[[], Machine],
+    incoming: ImportSource,
+    load: LoadRecords = in_memory,
 ) -> None:
     """Run a whole import; see :meth:`Backend.import_state`. ``get_machine`` returns the current state machine."""
     id_ = incoming.id
@@ -60,7 +76,7 @@ async def import_state(
         await asyncio.sleep(0)
     while in_flight:
         await _run_step(submit, *in_flight.popleft())
-    digest = await export_digest(get_machine)
+    digest = await export_digest(get_machine, load)
     if digest != incoming.digest():
         raise BackendError(
             state_import.REFUSED,
@@ -78,18 +94,20 @@ async def abandon(submit: Submit) -> None:
         raise _error_of(outcome)
 
 
-async def export_digest(get_machine: Callable[[], Machine]) -> str:
+async def export_digest(get_machine: Callable[[], Machine], load: LoadRecords = in_memory) -> str:
     """Return the state's digest, computed in slices. Start over if a snapshot replaces the machine meanwhile."""
     while True:
         machine = get_machine()
-        digest, snapshot = ExportDigest(), machine.snapshot(SLICE_RECORDS)
-        try:
-            for records in snapshot:
-                for record in records:
-                    digest.add(record)
-                await asyncio.sleep(0)
-        finally:
-            snapshot.close()
+        digest, count = ExportDigest(), 0
+        with closing(machine.snapshot(SLICE_RECORDS)) as snapshot:
+            async with aclosing(load(snapshot)) as batches:
+                async for records in batches:
+                    for record in records:
+                        digest.add(record)
+                    count += len(records)
+                    if count >= SLICE_RECORDS:
+                        count = 0
+                        await asyncio.sleep(0)
         if get_machine() is machine:
             return digest.result
 

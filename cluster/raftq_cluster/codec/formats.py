@@ -15,7 +15,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftq_cluster.codec.entries import PackedEntry, encode_entry, split_entry
-from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
+from raftq_cluster.codec.snapshots import (
+    decode_chunk,
+    decode_local_chunk,
+    encode_chunk,
+    encode_local_chunk,
+)
 from raftq_cluster.core.rules import FIRST, NEWEST
 from raftq_cluster.core.snapshots.snapshot import Record
 
@@ -27,11 +32,22 @@ class Format(NamedTuple):
     split_entry: Callable[[bytes], PackedEntry]
     encode_chunk: Callable[[Sequence[Record]], bytes]
     decode_chunk: Callable[[bytes], list[Record]]
+    # The same for the snapshot files of a Raft node, which may have references to values on its disk.
+    encode_local_chunk: Callable[[Sequence[Record]], bytes]
+    decode_local_chunk: Callable[[bytes], list[Record]]
 
 
 Formats = Mapping[int, Format]
 """The formats that a node reads and writes, by number. The numbers start at ``FIRST`` and have no gaps."""
 
 FORMATS: Final[Formats] = dict.fromkeys(
-    range(FIRST, NEWEST + 1), Format(encode_entry, split_entry, encode_chunk, decode_chunk)
+    range(FIRST, NEWEST + 1),
+    Format(
+        encode_entry,
+        split_entry,
+        encode_chunk,
+        decode_chunk,
+        encode_local_chunk,
+        decode_local_chunk,
+    ),
 )

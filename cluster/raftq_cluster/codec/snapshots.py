@@ -1,15 +1,20 @@
 """Pack and unpack the chunks of a snapshot. Files and checksums are handled by ``backends/raft/storage``.
 
-A chunk is one MessagePack array of records; see :mod:`raftq_cluster.core.snapshots.snapshot`.
+A chunk is one MessagePack array of records; see :mod:`raftq_cluster.core.snapshots.snapshot`. A *local* chunk
+belongs to the snapshot file of a Raft node, and can hold references to that node's value files as extension values.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 import msgpack
 
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.core.stored_value import Stored
 
+_REFERENCE: Final = 1  # the extension type of a ``Stored``
+_REFERENCE_BYTES: Final = 16
 _packb = msgpack.Packer(use_bin_type=True).pack
 
 
@@ -25,8 +30,38 @@ def decode_chunk(data: bytes) -> list[Record]:
     Raises:
         CodecError: the bytes are not a valid chunk.
     """
+    return _decode(data, msgpack.ExtType)
+
+
+def encode_local_chunk(records: Sequence[Record]) -> bytes:
+    """Pack records that may have references. Thread-safe."""
+    packed: bytes = msgpack.packb(records, use_bin_type=True, default=_pack_reference)
+    return packed
+
+
+def decode_local_chunk(data: bytes) -> list[Record]:
+    """Unpack a chunk that may have references, which are valid only on the node that wrote it.
+
+    Raises:
+        CodecError: the bytes are not a valid chunk.
+    """
+    return _decode(data, _unpack_reference)
+
+
+def _pack_reference(stored: Stored) -> Any:
+    data = stored.packed.to_bytes(_REFERENCE_BYTES, "little")
+    return tuple.__new__(msgpack.ExtType, (_REFERENCE, data))  # without its slow checks
+
+
+def _unpack_reference(code: int, data: bytes) -> Stored:
+    if code != _REFERENCE or len(data) != _REFERENCE_BYTES:
+        raise ValueError("an unknown extension type")
+    return Stored(int.from_bytes(data, "little"))
+
+
+def _decode(data: bytes, ext_hook: Callable[[int, bytes], Any]) -> list[Record]:
     try:
-        records = msgpack.unpackb(data, use_list=False, raw=False)
+        records = msgpack.unpackb(data, use_list=False, raw=False, ext_hook=ext_hook)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise CodecError(f"not MessagePack: {error}") from None
     if not isinstance(records, tuple):

@@ -8,7 +8,8 @@ import asyncio
 import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing, closing
 from dataclasses import replace
 from pathlib import Path
 from random import SystemRandom
@@ -21,12 +22,17 @@ from raftq_cluster.backends.memory import MemoryBackend, wall_clock_ms
 from raftq_cluster.backends.poison_entry import Recovery
 from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
 from raftq_cluster.backends.raft.storage.files import DiskFiles
+from raftq_cluster.backends.raft.values.loading import ValueLoader
+from raftq_cluster.backends.raft.values.reader import ValueReader
+from raftq_cluster.backends.state_export import export_records
+from raftq_cluster.backends.state_import import LoadRecords, in_memory
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.commands.force_new_cluster import NEXT_STEPS, reachable_members
 from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.settings import Settings
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation, unwrap
+from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.service.backup import export_file
 from raftq_cluster.service.inbox_admission import InboxAdmission
 from raftq_cluster.service.limits import Limits
@@ -74,7 +80,12 @@ def _recover_raft(
     machine, node_id = survivor.state.machine, survivor.identity.node_id
     _report(recovery, machine)
     if export is not None:
-        asyncio.run(_export(_Offline(machine, "raft", survivor.identity.cluster_id), export))
+        reader = ValueReader(survivor.store, lambda: machine, asyncio.to_thread)
+        load = ValueLoader(reader, on_omitted=lambda: None).records
+        with closing(survivor.store.values):
+            asyncio.run(
+                _export(_Offline(machine, "raft", survivor.identity.cluster_id, load), export)
+            )
         return
     assert new_dir is not None
     _refuse_if_running([member.id for member in reachable_members(survivor.others)])
@@ -177,8 +188,11 @@ def _without_bytes(value: object) -> str:
 class _Offline(MemoryBackend):
     """Presents a replayed state to ``export_file``. It applies no entry, because that could raise again."""
 
-    def __init__(self, machine: Machine, backend: str, cluster_id: str) -> None:
+    def __init__(
+        self, machine: Machine, backend: str, cluster_id: str, load: LoadRecords = in_memory
+    ) -> None:
         super().__init__()
+        self._load = load
         # A running node refuses to export until this deferred work is done, but here it may be the work that raises. An
         # import derives both again, from the settings and from the dependencies of the tasks.
         machine.pending_patterns.clear()
@@ -188,6 +202,15 @@ class _Offline(MemoryBackend):
 
     def status(self) -> Status:
         return self._status
+
+    async def export(
+        self, *, stale: bool = False, prefix: str = ""
+    ) -> AsyncIterator[Sequence[Record]]:
+        del stale
+        with closing(export_records(self._machine, prefix)) as batches:
+            async with aclosing(self._load(batches)) as loaded:
+                async for records in loaded:
+                    yield records
 
 
 async def _export(state: _Offline, path: Path) -> None:

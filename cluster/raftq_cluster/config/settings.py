@@ -288,7 +288,9 @@ class Settings(Struct, frozen=True, kw_only=True):
     max_value_bytes: Annotated[Bytes, Meta(description="maximum size of a task's value")] = MIB
     max_stored_bytes: Annotated[
         Bytes,
-        Meta(description="memory for tasks and their values; above it, inserts are refused"),
+        Meta(
+            description="memory for tasks, not counting values on disk; above it, inserts are refused"
+        ),
     ] = 4 * GIB
     min_disk_free_bytes: Annotated[
         Bytes, Meta(description="free disk space below which inserts are refused")

@@ -1,6 +1,6 @@
 """Queries, which change nothing. Every backend answers the same ones."""
 
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from raftq_cluster.core.operations import Modify, Transact
 from raftq_cluster.core.permissions import Grants
@@ -41,12 +41,17 @@ class StuckQueues(NamedTuple):
     grants: Grants | None = None  # the caller's permissions; None if it may read everything
 
 
+ANY_SIZE: Final = 2**32  # as ``Tasks.max_value_bytes``
+
+
 class Tasks(NamedTuple):
     """The tasks of a queue, or the tasks with the given ids, in the order of ``ids``.
 
     With ``ids``, ``queue`` may be "" for any queue. If ``claimant`` is given, only tasks that it holds under a live
     lease are listed. ``state`` filters by ``ready``, ``claimed`` or ``delayed``. With ``key``, the result is the
     latest use of that key of ``queue``, in whichever queue it is now. Result: ``list[TaskRow]``.
+
+    The caller needs only the length of values above ``max_value_bytes``, so the backend may leave these on disk.
     """
 
     queue: str
@@ -56,6 +61,7 @@ class Tasks(NamedTuple):
     omit_values: bool
     state: str = ""
     key: str = ""
+    max_value_bytes: int = ANY_SIZE
 
 
 class GroupUse(NamedTuple):

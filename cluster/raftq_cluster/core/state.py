@@ -24,6 +24,7 @@ from raftq_cluster.core.field_types import OptionalFields, as_inserted, optional
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.rules import NEWEST
+from raftq_cluster.core.stored_value import Stored, Value
 from raftq_cluster.core.tables.by_name import ByName
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
 from raftq_cluster.core.tables.docs import DocStore
@@ -36,6 +37,7 @@ from raftq_cluster.core.tables.import_progress import ImportProgress
 from raftq_cluster.core.tables.job_links import LINK_BYTES, JobLinks
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
 from raftq_cluster.core.tables.numbered_queues import NumberedQueues
+from raftq_cluster.core.tables.offered_values import OfferedValues
 from raftq_cluster.core.tables.prefixes import PrefixTable
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.queue import Queue, Task
@@ -84,6 +86,7 @@ class State:
         "needs_rows",
         "now_ms",
         "numbered_queues",
+        "offered",
         "pending_patterns",
         "prefixes",
         "prng",
@@ -94,6 +97,7 @@ class State:
         "seq",
         "settings",
         "sorts_left",
+        "stored_bytes",
         "task_keys",
         "tasks",
         "timers",
@@ -141,6 +145,14 @@ class State:
         # Snapshots in progress. ``Snapshot`` sets these fields, and they differ between nodes.
         self.epoch = 0  # number of the last snapshot that was started
         self.copies: CopyOnWrite | None = None  # for the newest snapshot in progress
+
+        self._init_transient()
+
+    def _init_transient(self) -> None:
+        """Set the fields that are in no snapshot, and are not derived from the tasks either."""
+        # Values on disk; see ``stored_value``. These fields differ between nodes, and nothing may depend on them.
+        self.offered = OfferedValues()
+        self.stored_bytes = 0  # the part of ``value_bytes`` that is on disk
 
         # The current entry; in no snapshot. ``begin`` sets ``prng`` and ``sorts_left``.
         self.prng, self.history = Prng(), HistoryMarks()
@@ -247,6 +259,8 @@ class State:
         usage.tasks += 1
         usage.size_bytes += len(value)  # ``count_bytes`` inlined
         self.value_bytes += len(value)
+        if len(value) >= self.offered.min_bytes:
+            self.offered.add(task, value)
         if attempt or priority or err or group or optional:
             if optional:
                 optional = as_inserted(optional, queue.name)
@@ -510,6 +524,8 @@ class State:
     def count_contents(self, task: Task) -> None:
         """Add a task's value, headers and error to the size of the store, and the task to its indexes."""
         self.count_bytes(task, len(task.value) + len(task.traits.err))
+        if not isinstance(task.value, bytes):
+            self.stored_bytes += len(task.value)
         if task.traits.optional:
             self.count_bytes(task, optional_bytes(task.traits.optional))
             self.task_keys.add(task)
@@ -519,6 +535,8 @@ class State:
     def uncount_contents(self, task: Task) -> None:
         """Undo ``count_contents``. Call this before the task's value, error, queue or ``modified`` changes."""
         self.count_bytes(task, -len(task.value) - len(task.traits.err))
+        if not isinstance(task.value, bytes):
+            self.stored_bytes -= len(task.value)
         if task.traits.optional:
             self.count_bytes(task, -optional_bytes(task.traits.optional))
             self.task_keys.remove(task)
@@ -536,6 +554,31 @@ class State:
 
     def _failure_table_for(self, task: Task) -> FailureTable:
         return self.failures if task.traits.origin else self.retried_failures
+
+    # --- values on disk --------------------------------------------------------------------------
+
+    def offer_value(self, task: Task) -> None:
+        """Let the backend move a task's new value to disk, if it is large."""
+        value = task.value
+        if isinstance(value, bytes) and len(value) >= self.offered.min_bytes:
+            self.offered.add(task, value)
+
+    def offer_values_from(self, min_bytes: int) -> None:
+        """Offer all values of at least this size, those that tasks have now and all future ones."""
+        self.offered = OfferedValues(min_bytes)
+        for task in self.tasks.values():
+            self.offer_value(task)
+
+    def has_value(self, task: Task, value: Value) -> bool:
+        """Return whether a task still exists, and has this very object as its value."""
+        return task.value is value and self.tasks.get(task.id) is task
+
+    def swap_value(self, task: Task, old: Value, new: Value) -> None:
+        """Replace a value by its reference or a reference by its value, if the task still has ``old``."""
+        if self.has_value(task, old):
+            task.value = new
+            self.stored_bytes += len(new) if isinstance(new, Stored) else -len(new)
+            self.offer_value(task)
 
     # --- queues ----------------------------------------------------------------------------------
 
@@ -646,6 +689,7 @@ class State:
         self.queues.clear()
         for _ in self.timers.free():
             pass  # other threads can run between the steps
+        self.offered = OfferedValues()
         self.links, self.task_keys = JobLinks(), TaskKeys()
         self.failures, self.retried_failures = FailureTable(), FailureTable()
         keys, self.keys = self.keys, IdempotencyTable()

@@ -6,6 +6,7 @@ kind. Source: OpenMetrics 1.0 (base units, ``_total``, ``_seconds``).
 """
 
 import re
+import sys
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
@@ -76,6 +77,7 @@ class Reading(NamedTuple):
     work: Mapping[str, Sequence[int]] = MappingProxyType({})
     durations: bytes = b""  # the result of ``Metrics.render_durations``
     is_full: bool = False
+    max_memory_bytes: int = 0  # ``max_stored_bytes``
     problems: Sequence[Problem] = ()  # what needs attention, as the dashboard shows it
 
 
@@ -228,6 +230,7 @@ class _StateCollector(Collector):
         if self.reading is None:
             return
         yield from _node_metrics(self.reading, self._version)
+        yield from _storage_metrics(self.reading)
         yield _unauthenticated_metric(self.reading)
         yield from _sweep_metrics(self.reading.sweeps)
         yield _problems_metric(self.reading)
@@ -250,7 +253,7 @@ def _node_metrics(reading: Reading, version: str) -> Iterator[_Family]:
     member = next((member for member in status.members if member.id == status.node), None)
     gauges = (
         ("raftq_tasks", "Stored tasks.", load.tasks),
-        ("raftq_value_bytes", "Bytes of stored values and error texts.", load.value_bytes),
+        ("raftq_value_bytes", "Bytes of values and errors, also on disk.", load.value_bytes),
         ("raftq_idempotency_keys", "Stored idempotency records.", load.keys),
         ("raftq_idempotency_key_bytes", "Bytes of stored idempotency records.", load.key_bytes),
         ("raftq_raft_applied_index", "Log index applied by this node.", status.index),
@@ -283,6 +286,27 @@ def _node_metrics(reading: Reading, version: str) -> Iterator[_Family]:
             member.verified,
         )
         yield from _clock_metrics(member)
+
+
+def _storage_metrics(reading: Reading) -> Iterator[_Family]:
+    load, status = reading.load, reading.status
+    # A backend without a local disk reports no limit.
+    available_bytes = float("inf") if load.disk_free_bytes == sys.maxsize else load.disk_free_bytes
+    gauges = [
+        ("raftq_task_memory_bytes", "Memory that tasks and docs take.", load.memory_bytes),
+        ("raftq_task_memory_limit_bytes", "Task memory at which new tasks are refused.", reading.max_memory_bytes),
+        ("raftq_value_disk_bytes", "Bytes of values that are on disk and not in memory.", load.stored_bytes),
+        ("raftq_value_file_bytes", "Size of the files with those values, including unused space.", load.value_file_bytes),
+        ("raftq_disk_available_bytes", "Free disk space, less the reserve for the next snapshot.", available_bytes),
+        ("raftq_damaged_values", "Values that are damaged on this node and not repaired.", len(status.damaged_tasks)),
+    ]  # fmt: skip
+    for name, documentation, value in gauges:
+        yield GaugeMetricFamily(name, documentation, value)
+    yield CounterMetricFamily(
+        "raftq_repaired_values",
+        "Damaged values that were replaced from a peer.",
+        status.repaired_values,
+    )
 
 
 def _clock_metrics(member: MemberStatus) -> Iterator[GaugeMetricFamily]:

@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from typing import Annotated
 
+from raftq_cluster.backends.api import MAX_LISTING_BYTES
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Limits:
@@ -18,13 +20,15 @@ class Limits:
     max_connections: int = 4_096  # per listener
     # Requests a second on one text connection; further requests are delayed. 0 means no limit.
     max_text_rate: int = 0
-    # Total size of values, headers and error texts, plus 400 bytes for each task. When it is reached, inserts are refused.
+    # Size of the values, headers and error texts in memory, plus 400 bytes for each task. At this size, inserts are refused.
     max_stored_bytes: int = 4 * 2**30
 
     # These are not settings. The manual takes their descriptions from the annotations.
     max_err_bytes: Annotated[int, "the error text of a task"] = 64 * 2**10
     max_header_bytes: Annotated[int, "all headers of a task, as a JSON object"] = 256 * 2**10
-    max_listing_bytes: Annotated[int, "all values and headers in one list of tasks"] = 64 * 2**20
+    max_listing_bytes: Annotated[int, "all values and headers in one list of tasks"] = (
+        MAX_LISTING_BYTES
+    )
     max_readers: Annotated[int, "requests and streams that wait for events at one node"] = 1_000
     max_exports: Annotated[int, "exports that one node sends at the same time"] = 3
     max_receiving_bytes: Annotated[

@@ -34,7 +34,6 @@ from raftq_cluster.backends.api import (
 )
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.operations import Claim, Forget, Operation, is_new_work
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused, store_full
 from raftq_cluster.core.queries import AllSettings, Tasks, Time
@@ -61,6 +60,7 @@ STOPPING: Final = NotDone("unavailable", "the node is stopping")
 
 # Timeout of the test write in ``can_commit``. A slow disk needs a tenth of this, and `raftq check` waits for 2 s.
 TEST_WRITE_TIMEOUT_S: Final = 1.5
+MAX_LISTED_IDS: Final = 5  # in the warning about damaged values; the log has all
 MAX_WARNING_CHARS: Final = 1_000  # warnings are sent to all other nodes every second
 TEST_WRITE_CACHE_S: Final = 1.0  # how long a successful test write is cached
 _log: Final = logging.getLogger(__name__)
@@ -319,13 +319,15 @@ class Service:
     def cluster(self) -> Status:
         """Return :meth:`status` with this node's addresses, workers and warnings added."""
         status = self._backend.status()
-        warnings = self._own_warnings()
+        warnings, load = self._own_warnings(), self._backend.load()
         members = tuple(
             member._replace(
                 http=self._http,
                 text=self._text,
                 workers=self._waiters.workers.statuses(),
                 warnings=warnings,
+                memory_bytes=load.memory_bytes,
+                value_file_bytes=load.value_file_bytes,
             )
             if member.id == status.node
             else member
@@ -337,12 +339,13 @@ class Service:
     def _own_warnings(self) -> tuple[str, ...]:
         """Return the warnings that the backend does not know itself. It publishes them to the other nodes."""
         warnings = [warning for source in self.warning_sources for warning in source()]
-        full = self._refusal_if_full()
-        if full is not None:
-            status = self._backend.status()
-            # Warn that this node is full, unless the backend's status says so already.
-            if not any(member.is_full for member in status.members if member.id == status.node):
-                warnings.insert(0, f"new tasks are refused: {full.detail}")
+        full, status = self._refusal_if_full(), self._backend.status()
+        if damaged := status.damaged_tasks:
+            warnings.insert(0, _damage_warning(damaged))
+        # Warn that this node is full, unless the backend's status says so already.
+        is_known = any(member.is_full for member in status.members if member.id == status.node)
+        if full is not None and not is_known:
+            warnings.insert(0, f"new tasks are refused: {full.detail}")
         # A warning can quote a path or another server, but neither MessagePack nor PostgreSQL takes every string.
         return tuple(
             warning[:MAX_WARNING_CHARS].encode(errors="replace").decode().replace("\0", "?")
@@ -534,7 +537,7 @@ class Service:
     def _refusal_if_full(self) -> Refused | None:
         """Return the refusal for new tasks if a storage limit is reached; None if there is capacity."""
         load, limits = self._backend.load(), self.limits
-        if load.value_bytes + load.tasks * TASK_BYTES >= limits.max_stored_bytes:
+        if load.memory_bytes >= limits.max_stored_bytes:
             return store_full("max_stored_bytes", limits.max_stored_bytes)
         # The state machine's limit for keys is the same on all nodes, and too high for one with little memory.
         if load.key_bytes > MIN_KEY_BYTES and load.key_bytes >= limits.max_stored_bytes:
@@ -596,6 +599,14 @@ def _when_full(operation: Operation, full: Refused) -> Operation | Refused:
 
 def noop_cancel(**_: bool) -> None:
     """Do nothing. This is the cancel function of a claim that completed immediately."""
+
+
+def _damage_warning(ids: Sequence[str]) -> str:
+    listed = ", ".join(ids[:MAX_LISTED_IDS]) + (", …" if len(ids) > MAX_LISTED_IDS else "")
+    return (
+        f"the values of {len(ids)} task(s) are damaged: {listed}. No reachable node has a copy, so this node does not"
+        ' deliver them; see "A value is damaged" in docs/operations.md'
+    )
 
 
 def _upgrade_notes(log_format: int) -> tuple[str, ...]:

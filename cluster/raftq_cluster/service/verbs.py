@@ -181,6 +181,7 @@ async def _read_listing(
         document.omit_values,
         document.state,
         document.key,
+        document.max_value_bytes,
     )
     is_stale = document.consistency == "stale"
     # ``after`` is not a position: it selects the tasks that wait for that task. They are listed in pages.

@@ -29,6 +29,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.fencing import moving
 from raftq_cluster.core.outcomes import STORE_FULL, NotDone, Outcome, Refused
 from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.queries import ANY_SIZE, Tasks
 from raftq_cluster.core.routing_keys import parts_of
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.api import ServiceApi
@@ -233,6 +234,8 @@ class ShardServer:
 
     async def _run_query(self, name: str, fields: Any, stale: bool, tenant: str) -> tuple[int, Any]:
         query = wire.QUERIES[name]._make(fields)
+        if isinstance(query, Tasks):  # the rows are sent with all their values
+            query = query._replace(max_value_bytes=ANY_SIZE)
         response = await self._service.read(query, stale=stale, tenant=tenant)
         if name in {"Tasks", "Docs"}:
             check_listing(response.value, self._service.limits)

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from bench_table.earlier import built, run_alternately
-from bench_table.programs import PROGRAMS
+from bench_table.programs import PROGRAMS, scaled
 from bench_table.rows import regressions, save, table
 from bench_table.running import BenchmarkFailedError, run
 
@@ -24,6 +24,9 @@ def arguments() -> argparse.Namespace:
     )
     parser.add_argument("name", nargs="*", help=f"which ones, default all: {', '.join(NAMES)}")
     parser.add_argument("--runs", type=int, default=3, help="runs of each [3]")
+    parser.add_argument(
+        "--scale", type=float, default=1.0, help="for backlog: the fraction of its tasks [1]"
+    )
     parser.add_argument("--save", type=Path, metavar="FILE", help="keep the medians as a baseline")
     parser.add_argument("--against", type=Path, metavar="FILE", help="compare with a baseline")
     parser.add_argument(
@@ -61,7 +64,7 @@ def main() -> int:
                 if given.name and name not in given.name:
                     continue
                 print(f"{name} …", file=sys.stderr, flush=True)
-                programs = [program for program in PROGRAMS if program.name == name]
+                programs = [scaled(one, given.scale) for one in PROGRAMS if one.name == name]
                 if earlier is None:
                     rows += [row for program in programs for row in run(program, given.runs)]
                 else:

@@ -1,6 +1,6 @@
 """The list of benchmarks: which program, with which arguments, against which listener."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 
 
@@ -23,6 +23,14 @@ class Program:
     waiting: int = 0  # tasks in the node before it begins
     nodes: int = 1
     is_long: bool = False  # then it is run once, whatever --runs says
+    takes_scale: bool = False  # it has the option --scale
+
+
+def scaled(program: Program, scale: float) -> Program:
+    """Return the program with the option ``--scale``, if it has one."""
+    if not program.takes_scale:
+        return program
+    return replace(program, arguments=(*program.arguments, "--scale", str(scale)))
 
 
 FILLING = "fill.py"
@@ -81,6 +89,8 @@ PROGRAMS = (
     Program("three-paused", "failover.py", ("--pause",)),
     Program("five-paused", "failover.py", ("--nodes", "5", "--pause")),
     Program("large-state", "large_state.py", is_long=True),
+    Program("backlog", "backlog.py", ("100000", "16384"), is_long=True, takes_scale=True),
+    Program("backlog", "backlog.py", ("1000000", "1024"), is_long=True, takes_scale=True),
     Program("export-import", "export_import.py", is_long=True),
     Program("queues", "many_queues.py", is_long=True),
     Program("noisy-neighbor", "noisy_neighbor.py", is_long=True),

@@ -20,6 +20,7 @@ import msgspec
 from bench_table.programs import FILLING, FILLING_VALUE_BYTES, Listener, Program
 from bench_table.rows import Figure, Row, Sample
 from local_cluster import LocalCluster
+from process_usage import cpu_s
 
 FOLDER: Final = Path(__file__).resolve().parents[2] / "bench.d"
 PROGRAM_S: Final = 900.0  # the slowest fills three nodes with a million tasks
@@ -130,7 +131,7 @@ def _spent(pids: list[int]) -> Spent:
     children = resource.getrusage(resource.RUSAGE_CHILDREN)
     fields = Path("/proc/stat").read_text().split("\n", 1)[0].split()
     return Spent(
-        node_s=sum(map(_process_s, pids)),
+        node_s=sum(map(cpu_s, pids)),
         program_s=children.ru_utime + children.ru_stime,
         machine_s=sum(int(fields[position]) for position in _BUSY) / TICKS_A_SECOND,
         clock_s=time.monotonic(),
@@ -139,9 +140,3 @@ def _spent(pids: list[int]) -> Spent:
 
 def _resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_BYTES
-
-
-def _process_s(pid: int) -> float:
-    """User and system time of a process: fields 14 and 15, counted after the name's parenthesis."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_A_SECOND

@@ -72,7 +72,7 @@ def _crafted(source: Source) -> None:
         body += frame + chunk
     end = len(body) if source.below(3) else source.pick((*NUMBERS, 2**64 - 1))
     told = count if source.below(3) else source.pick((*NUMBERS, 2**64 - 1))
-    trailer = snapshots._TRAILER.pack(b"RAFTQEND", told, end, digest.digest())
+    trailer = snapshots._TRAILER.pack(b"RAFTQEND", told, end, 0, digest.digest())
     trailer += zlib.crc32(trailer).to_bytes(4, "little")
     found = read(body + snapshots._FRAME.pack(0, source.below(2)) + trailer)
     if found is not None:

@@ -82,6 +82,27 @@ def spoil(context: FaultContext, chance: Random) -> None:
     _damaged(context, chance, node, f"{path.name} is {way}")
 
 
+def rot(context: FaultContext, chance: Random) -> None:
+    """Value files are damaged under a running node, which must repair them from its peers and go on.
+
+    It is always the same node, so that no value is lost on all of them.
+    """
+    rotten = [node for node in context.cluster.nodes.values() if node.has_rot]
+    node = rotten[0] if rotten else context.victim(chance)
+    paths = [path for path in node.disk.paths() if path.suffix == ".val"]
+    if not paths or not context.cluster.may_damage():
+        context.spare()
+        return
+    node.has_rot = True
+    for path in chance.sample(paths, chance.randint(1, len(paths))):
+        data = node.disk.content(path)
+        if data and chance.random() < 0.7:
+            node.disk.flip(path, chance.randrange(len(data) * 8))
+        else:
+            node.disk.replace(path, data[: chance.randrange(len(data) + 1)])
+    context.world.note(f"value files of {node.name} are damaged")
+
+
 def wipe(context: FaultContext, chance: Random) -> None:
     """A machine comes back under its name with an empty disk."""
     node = context.victim(chance)

@@ -51,6 +51,7 @@ FAULTS: Final[dict[str, tuple[Strike, float]]] = {
     "failing_read": (disk.failing_read, 0.7),
     "flip": (damage.flip, 1.0),
     "spoil": (damage.spoil, 1.0),
+    "rot": (damage.rot, 1.5),
     "wipe": (damage.wipe, 1.0),
     "put_back": (damage.put_back, 1.0),
     "jump": (clock.jump, 1.0),

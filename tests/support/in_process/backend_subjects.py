@@ -19,7 +19,7 @@ from raftq_cluster.core.outcomes import Outcome
 from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.server import Server, fresh_schema, shared_server
 from tests.support.virtual.disk import Loss, VirtualDisk
-from tests.support.virtual.raft_node import RaftNode
+from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
 
 START_MS: Final = 1_700_000_000_000
 ANSWER_S: Final = 60.0  # on a machine that others keep busy
@@ -172,7 +172,7 @@ async def memory() -> AsyncIterator[Subject]:
 
 @asynccontextmanager
 async def raft() -> AsyncIterator[Subject]:
-    subject = Subject(OneNodeOfRaft(await RaftNode(VirtualDisk()).start()))
+    subject = Subject(OneNodeOfRaft(await RaftNode(VirtualDisk(), spill=SPILL_ALL).start()))
     try:
         yield subject
     finally:

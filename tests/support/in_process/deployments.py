@@ -20,6 +20,7 @@ from tests.support.in_process.node import (
     ELSEWHERE,
     MEMORY,
     POSTGRES,
+    RAFT,
     http_server,
     listening,
     running,
@@ -118,5 +119,11 @@ DEPLOYMENTS: Final[dict[str, Callable[[], AbstractAsyncContextManager[Cluster]]]
     "http": _over("http", http_server),
     "text-elsewhere": _over("raftq", text_server, ELSEWHERE),
     "text-postgres": _over("raftq", text_server, POSTGRES),
-    **bounded({}, {"http-postgres": _over("http", http_server, POSTGRES)}),
+    **bounded(
+        {},
+        {
+            "http-postgres": _over("http", http_server, POSTGRES),
+            "text-raft": _over("raftq", text_server, RAFT),
+        },
+    ),
 }

@@ -32,7 +32,7 @@ from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.server import fresh_schema, shared_server
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_cluster import RaftCluster
-from tests.support.virtual.raft_node import NS_PER_MS, FakeClocks, RaftNode
+from tests.support.virtual.raft_node import NS_PER_MS, SPILL_ALL, FakeClocks, RaftNode
 
 S = TypeVar("S", bound=Server)
 
@@ -172,9 +172,11 @@ async def _opened_store(
         async with fresh_schema(shared_server()) as database:
             yield postgres_backend(database, node_id=NODE_ID, clock=clock, seed=1)
     elif store == RAFT:
-        yield RaftNode(VirtualDisk(), clocks=_HandsOf(clock), node_id=NODE_ID).backend
+        yield RaftNode(
+            VirtualDisk(), clocks=_HandsOf(clock), node_id=NODE_ID, spill=SPILL_ALL
+        ).backend
     elif store == CLUSTER:
-        cluster = RaftCluster(clock=clock)
+        cluster = RaftCluster(clock=clock, spill=SPILL_ALL)
         yield await cluster.form_around(NODE_ID, 3)
         del cluster.backends[NODE_ID]  # its creator has stopped it
         await cluster.close()

@@ -102,12 +102,12 @@ class ClusterProcess:
         assert code, node.logs()
         return node.logs()
 
-    def join(self, id_: str, through: str = "") -> NodeProcess:
+    def join(self, id_: str, through: str = "", *flags: str) -> NodeProcess:
         """Start a new node that asks to join, and wait until it is ready."""
         asked = [through] if through else self._answering()
         addresses = ",".join(self._peers[name] for name in asked)
         self._ports += free_ports(3)
-        return self._make(id_, "--join", addresses).start()
+        return self._make(id_, "--join", addresses, *flags).start()
 
     def rejoin(self, id_: str, through: tuple[str, int]) -> None:
         """Have a node ask to join at its next start, with the directory that it has."""

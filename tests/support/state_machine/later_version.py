@@ -39,5 +39,7 @@ LATER_FORMATS: Final[Formats] = {
         lambda data: _NEWEST.split_entry(_strip(data)),
         _encode_chunk,
         lambda data: _NEWEST.decode_chunk(_strip(data)),
+        lambda records: _MARK + _NEWEST.encode_local_chunk(records),
+        lambda data: _NEWEST.decode_local_chunk(_strip(data)),
     ),
 }

@@ -208,7 +208,7 @@ class Model:
                 self._insert(insert, version)
                 for insert, version in zip(modify.inserts, versions, strict=True)
             ]
-            assert answer == Modified(tuple(inserted), tuple(changed))
+            self._check_rows(answer, Modified(tuple(inserted), tuple(changed)))
 
     def failed_parts(self, modify: op.Modify) -> list[FailedPart]:
         failed = [
@@ -291,7 +291,7 @@ class Model:
                 lost.append(LostTask(row.id, "claimed"))
             else:
                 renewed.append(self._move(row, row.claimant, renew.lease_ms))
-        assert answer == Renewed(tuple(renewed), tuple(lost))
+        self._check_rows(answer, Renewed(tuple(renewed), tuple(lost)))
 
     def _settle(self, settle: dialect.Settle, answer: Any) -> None:
         found = [
@@ -303,13 +303,13 @@ class Model:
             assert isinstance(answer, Refused)
             assert answer.code == "task_not_found"
         elif settle.action == dialect.ACK:
-            assert answer == Settled(self._end(found[0].id))
+            self._check_rows(answer, Settled(self._end(found[0].id)))
         elif settle.action == dialect.TOUCH:
             lease_ms = self.setting(settle.queue, "lease_ms")
-            assert answer == Settled(self._move(found[0], found[0].claimant, lease_ms))
+            self._check_rows(answer, Settled(self._move(found[0], found[0].claimant, lease_ms)))
         else:
             given_back = found[0]._replace(expired_leases=0)
-            assert answer == Settled(self._move(given_back, "", settle.ms))
+            self._check_rows(answer, Settled(self._move(given_back, "", settle.ms)))
 
     def _configure(self, configure: op.Configure, answer: Any) -> None:
         row = SettingsRow.of(configure)
@@ -338,6 +338,13 @@ class Model:
         if not self.in_queue(queue) and not self.last_serial.get(queue):
             (self.fifo_born.add if fifo else self.fifo_born.discard)(queue)
 
+    may_omit_values = False  # from rows that no response shows with values, as a backend may
+
+    def _check_rows(self, answer: Any, expected: Any) -> None:
+        if self.may_omit_values:
+            answer, expected = _without_values(answer), _without_values(expected)
+        assert answer == expected
+
     def _next_serial(self, queue: str) -> int:
         self.last_serial[queue] = self.last_serial.get(queue, 0) + 1
         return self.last_serial[queue]
@@ -352,6 +359,12 @@ def repeated(answer: Any) -> Any:
     if isinstance(answer, Settled):
         return Settled(*_bare([answer.row]))
     return answer
+
+
+def _without_values(item: Any) -> Any:
+    if isinstance(item, TaskRow):
+        return item._replace(value=b"")
+    return tuple(map(_without_values, item)) if isinstance(item, tuple) else item
 
 
 def _bare(rows: Sequence[TaskRow]) -> tuple[TaskRow, ...]:

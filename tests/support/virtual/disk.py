@@ -105,6 +105,13 @@ class VirtualFile:
             raise storage_error(fault, self.path, "reading") from fault
         return get(self._inode.live, offset, min(size, max(self._inode.live_size - offset, 0)))
 
+    def read_cached(self, size: int, offset: int) -> bytes | None:
+        """Two of three pages count as cached."""
+        self._check()
+        if offset // PAGE_BYTES % 3 == 2 or offset + size > self._inode.live_size:
+            return None
+        return get(self._inode.live, offset, size)
+
     def size(self) -> int:
         self._check()
         return self._inode.live_size

@@ -25,6 +25,7 @@ from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.backends.raft.storage.runners import Job
 from raftq_cluster.backends.raft.transport.network import PeerNetwork
 from raftq_cluster.backends.raft.transport.tls import PeerTls
+from raftq_cluster.backends.raft.values.spiller import SpillLimits
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.codec.formats import FORMATS, Formats
 from raftq_cluster.core.operations import Operation
@@ -32,7 +33,7 @@ from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.core.queries import Digest
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.inline_runner import InlineRunner
-from tests.support.virtual.raft_node import DIRECTORY, NS_PER_MS, run_soon
+from tests.support.virtual.raft_node import DIRECTORY, NS_PER_MS, SPILL_LARGE, run_soon
 from tests.support.virtual.steady_clock import steady_loop
 
 SECRET = b"the secret of this cluster"
@@ -59,6 +60,7 @@ class RaftCluster:
         entries_kept: int = 1_000,
         bytes_lagging: int = 5_000,
         clock: Callable[[], int] | None = None,
+        spill: SpillLimits = SPILL_LARGE,
     ) -> None:
         self.addresses: dict[str, str] = {}
         self.disks: dict[str, VirtualDisk] = {}
@@ -71,9 +73,13 @@ class RaftCluster:
         self.stalled: dict[str, list[Job]] = {}  # syncs of nodes whose disks are stalled
         self.wall_offset_ms: dict[str, int] = {}  # of nodes whose wall clock is wrong
         self._clock = clock
+        self._spill = spill
         self._steady = steady_loop()
         self._bounds = CompactionLimits(
-            min_bytes_between=snapshot_bytes, entries_kept=entries_kept, bytes_lagging=bytes_lagging
+            min_bytes_between=snapshot_bytes,
+            entries_kept=entries_kept,
+            bytes_lagging=bytes_lagging,
+            lagging_ratio=0,
         )
 
     async def form(self, count: int) -> None:
@@ -116,6 +122,7 @@ class RaftCluster:
                 ),
                 plan=self.plans[node_id],
                 compaction_limits=self._bounds,
+                spill_limits=self._spill,
                 segment_bytes=64 << 10,
                 formats=self.formats.get(node_id, FORMATS),
             ),

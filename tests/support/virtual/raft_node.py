@@ -18,6 +18,7 @@ from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.backends.raft.storage.runners import Job
+from raftq_cluster.backends.raft.values.spiller import SpillLimits
 from raftq_cluster.core.operations import Operation
 from tests.support.state_machine.moves import Cut
 from tests.support.virtual.disk import Loss, PowerCut, VirtualDisk
@@ -28,6 +29,9 @@ DIRECTORY = Path("/node")
 EPOCH_MS = 1_700_000_000_000
 NS_PER_MS = 1_000_000
 MAX_TURNS = 10_000
+# Every value is on disk before the next entry is applied.
+SPILL_ALL = SpillLimits(min_value_bytes=0, young_bytes=0, batch_bytes=0)
+SPILL_LARGE = SpillLimits()
 
 
 async def run_soon(job: Callable[[], Any]) -> Any:
@@ -64,6 +68,7 @@ class RaftNode:
         segment_bytes: int = 64 << 10,
         node_id: str = "n1",
         schedule: Callable[[Job], None] | None = None,
+        spill: SpillLimits = SPILL_LARGE,
     ) -> None:
         self.disk = disk
         self.clocks = clocks or FakeClocks()
@@ -74,6 +79,7 @@ class RaftNode:
             "segment_bytes": segment_bytes,
             "node_id": node_id,
             "seed": seed,
+            "spill": spill,
         }
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._on_exception)
@@ -93,6 +99,7 @@ class RaftNode:
                 in_thread=run_soon,
                 compaction_limits=CompactionLimits(min_bytes_between=min_snapshot_bytes),
                 segment_bytes=segment_bytes,
+                spill_limits=spill,
             ),
         )
 
@@ -158,8 +165,10 @@ class RaftNode:
             running.engine.stop("the process is gone")
             if running._timer is not None:
                 running._timer.cancel()
-            if running._compactor._task is not None:
-                running._compactor._task.cancel()
+            workers = (running._compactor, running._spiller, running._log_reader)
+            for task in [*(worker._task for worker in workers), *running.value_reader._tasks]:
+                if task is not None:
+                    task.cancel()
         for _ in range(3):  # what it had handed to the loop finds its files gone
             await asyncio.sleep(0)
 

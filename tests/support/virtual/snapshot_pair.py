@@ -70,7 +70,7 @@ class Follower:
             in_thread=run_soon,
         )
         self.receiver = SnapshotReceiver(
-            self.store.snapshots,
+            self.store,
             self,
             self.upkeep,
             self.applier,

@@ -19,6 +19,7 @@ from raftq_cluster.core.snapshots.snapshot import HEAD, VERSION
 pytestmark = pytest.mark.asyncio
 
 IDS = [f"t{number:02d}" for number in range(40)]
+RECEIVER = "raftq_cluster.backends.raft.snapshots.receiver"
 RAW = snapshot_of(50, IDS)
 SIZE = len(RAW)
 
@@ -192,9 +193,11 @@ async def test_receiver_restarts_on_smaller_size(disk):
     assert follower.give(other, 3_000, 4_000) == 0
 
 
-async def test_receiver_discards_stalled_transfer(disk):
+async def test_receiver_discards_stalled_transfer(disk, monkeypatch):
+    monkeypatch.setattr(f"{RECEIVER}.SYNC_BYTES", 1_000)
     follower = Follower(disk)
     follower.give(RAW, 0, 3_000)
+    await follower.rest()
     follower.seconds += SILENT_S - 1
     follower.receiver.tick()
     await follower.rest()
@@ -221,7 +224,9 @@ def broken():
     yield "a chunk is damaged", bytes(flipped)
     yield "the trailer is damaged", RAW[:-1] + b"?"
     yield "the header is damaged", snapshot_of(49, IDS)
-    yield "the trailer is not where it belongs", RAW[:200] + RAW[300:]
+    yield "a chunk is damaged", RAW[:200] + RAW[300:]
+    yield "the snapshot is cut off", RAW[:-1]
+    yield "the trailer is damaged", RAW + b"?"
 
 
 @pytest.mark.parametrize(("why", "raw"), list(broken()))
@@ -317,7 +322,8 @@ async def test_receiver_retries_within_five_seconds_of_regaining_space(disk):
     assert follower.ids() == IDS
 
 
-async def test_receiver_restarts_transfer_after_disk_fills(disk, caplog):
+async def test_receiver_restarts_transfer_after_disk_fills(disk, monkeypatch):
+    monkeypatch.setattr(f"{RECEIVER}.SYNC_BYTES", 2_000)
     follower = Follower(disk)
     opened = len(disk.opened)
     follower.give(RAW, 0, 1_000)

@@ -39,6 +39,7 @@ class Leader:
             lambda: self.seconds,
             base_index=lambda: self.base_index,
             on_delivered=lambda peer, index: self.arrived.append((peer, index)),
+            sources=lambda: pytest.fail("these snapshots name no values on disk"),
         )
 
     def _send(self, peer, chunk):

@@ -2,6 +2,7 @@
 
 import errno
 import json
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -315,9 +316,21 @@ def sent(index: int = 42) -> bytes:
     return disk.content(disk.paths()[0])
 
 
+class NoValues:
+    def rewrite(self, config: bytes, chunk: bytes) -> Generator[int, bytes, bytes]:
+        yield from ()
+        return chunk
+
+    def flush(self) -> None:
+        pass
+
+    def discard(self) -> None:
+        pass
+
+
 def received(disk: VirtualDisk, raw: bytes, info: SnapshotInfo | None = None) -> ReceivedSnapshot:
     store = SnapshotStore(disk, SNAPSHOTS)
-    snapshot = store.receive(info or SnapshotInfo(42, 3), len(raw))
+    snapshot = store.receive(info or SnapshotInfo(42, 3), len(raw), NoValues())
     for offset in range(0, len(raw), 700):
         snapshot.write(raw[offset : offset + 700])
     return snapshot
@@ -400,9 +413,9 @@ def test_receive_rejects_snapshot_needing_space_reserved_for_log() -> None:
     disk = new_disk()
     disk.room_bytes = LOG_RESERVE_BYTES + 1_000
     store = SnapshotStore(disk, SNAPSHOTS)
-    store.receive(SnapshotInfo(42, 3), 1_000).abort()
+    store.receive(SnapshotInfo(42, 3), 1_000, NoValues()).abort()
     with pytest.raises(StorageFullError, match="no space for 1001 bytes"):
-        store.receive(SnapshotInfo(42, 3), 1_001)
+        store.receive(SnapshotInfo(42, 3), 1_001, NoValues())
     assert (disk.opened, disk.paths()) == ([], [])
 
 
@@ -410,7 +423,10 @@ def test_received_and_own_snapshot_of_same_entry_do_not_collide() -> None:
     disk = new_disk()
     store = SnapshotStore(disk, SNAPSHOTS)
     own = store.begin(42, 3, b"members")
-    one, other = (store.receive(SnapshotInfo(42, 3), 100) for _ in range(2))
+    one, other = (store.receive(SnapshotInfo(42, 3), len(sent()), NoValues()) for _ in range(2))
+    for snapshot in (one, other):
+        snapshot.write(sent())
+        snapshot.sync()
     one.abort()
     other.abort()
     own.finish()

@@ -39,7 +39,13 @@ def raft(said):
 
 def probe(log, term=1, life="n1.1"):
     engine = SimpleNamespace(members=THREE)
-    return SimpleNamespace(_life=life, journal=log, core=SimpleNamespace(term=term), engine=engine)
+    return SimpleNamespace(
+        _life=life,
+        journal=log,
+        core=SimpleNamespace(term=term),
+        engine=engine,
+        data_at=lambda index: log.memory.entry(index)[1],
+    )
 
 
 def commit(raft, *terms, term=1, life="n1.1"):
@@ -149,12 +155,13 @@ def test_restored_requires_membership_as_of_snapshot_entry(raft, said):
 
 
 def test_state_check_reports_divergence_after_equal_entries(raft, said):
-    machine = SimpleNamespace(seq=1, now_ms=2, tasks={}, value_bytes=0, keys={}, digest=lambda: "d")
-    other = SimpleNamespace(**{**vars(machine), "now_ms": 3, "digest": lambda: "e"})
-    raft.applied("n1.1", 7, machine)
-    raft.applied("n2.1", 7, machine)
+    machine = SimpleNamespace(seq=1, now_ms=2, tasks={}, value_bytes=0, keys={})
+    other = SimpleNamespace(**{**vars(machine), "now_ms": 3})
+    raft.applied("n1.1", 7, machine, str)
+    raft.applied("n2.1", 7, machine, str)
     assert said == []
-    raft.applied("n3.1", 7, other)
-    raft.digest("n1.1", 9, machine)
-    raft.digest("n3.1", 9, other)
+    raft.applied("n3.1", 7, other, str)
+    raft.digest("n1.1", 9, "d")
+    raft.digest("n2.1", 9, "")
+    raft.digest("n3.1", 9, "e")
     assert ["another state at entry 7" in said[0], "another digest" in said[1]] == [True, True]

@@ -10,10 +10,10 @@ voter, they stay unconfirmed until ReadIndex has confirmed that this node's stat
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import aclosing, closing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from raftq_cluster.backends.api import (
     UNAVAILABLE,
@@ -37,6 +37,7 @@ from raftq_cluster.backends.raft.node import RaftNode
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
 from raftq_cluster.backends.raft.rpc import RpcError
+from raftq_cluster.backends.raft.values.loading import ValueLoader
 from raftq_cluster.backends.sinks import call_sink, submitted
 from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.backends.state_import import abandon, import_state, refuse_while_importing
@@ -44,7 +45,7 @@ from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import CLAIM, RENEW, RESTRICTED, Claim, Operation, Tick, Verify
 from raftq_cluster.core.outcomes import Done, NotDone, Outcome, TaskRow
-from raftq_cluster.core.queries import Time
+from raftq_cluster.core.queries import Digest, Time
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.usage import Growth
@@ -96,16 +97,20 @@ class RaftBackend:
         self._handoff_listener: HandoffListener | None = None
         self._pages = TaskPages()
         self._node: RaftNode | None = None
+        self._loader: ValueLoader | None = None  # set before ``_node``
         self._is_stopped = False
 
     async def start(self) -> None:
         """Open the directory, load the state, and serve. See ``Backend``."""
         self._node = await RaftNode.open(
-            self._directory, self._node_id, self._environment, self._on_fatal
+            self._directory, self._node_id, self._environment, self._on_fatal, self._set_loader
         )
         self._node.applier.on_ready(self._ready_listener)
         if self._handoff_listener is not None:
             self._node.engine.claims.on_handoff = self._handoff_listener
+
+    def _set_loader(self, loader: ValueLoader) -> None:
+        self._loader = loader
 
     async def stop(self) -> None:
         """Finish the submitted operations and close the node. Idempotent."""
@@ -117,6 +122,7 @@ class RaftBackend:
                 with suppress(TimeoutError, StoppedError):
                     async with asyncio.timeout(LAST_ENTRY_S):
                         await self._tick()
+                        await self._node.values.wait_for_sinks()
             await self._node.close()
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
@@ -217,11 +223,20 @@ class RaftBackend:
             refuse_while_importing(node.applier.machine)
         while node.applier.poison is None:
             machine, index = node.applier.machine, node.applier.index
-            value = await self._pages.answer(machine, query, node.engine.now_ms())
+            value = await self._answer(node, query)
             # Meanwhile a snapshot may have replaced the state, or a poison entry may have half changed it.
             if machine is node.applier.machine and node.applier.poison is None:
                 return ReadResult(index, value)
         raise BackendError(UNAVAILABLE, str(node.applier.poison))
+
+    async def _answer(self, node: RaftNode, query: ReadRequest) -> Any:
+        machine = node.applier.machine
+        if isinstance(query, Digest) and node.value_reader.inventory.has_files:
+            with closing(machine.start_digest()) as digest:
+                await node.values.complete(digest, lambda: machine is node.applier.machine)
+            return digest.result
+        answer = self._pages.answer(machine, query, node.engine.now_ms())
+        return await node.values.query(query, answer)
 
     async def _catch_up(self, node: RaftNode) -> None:
         """Wait until all committed entries are applied, and log a tick if tasks have become due since."""
@@ -235,8 +250,10 @@ class RaftBackend:
         if not isinstance(outcome, Done):
             raise StoppedError(f"no entry could be logged: {outcome}")
 
-    async def load_values(self, rows: Sequence[TaskRow]) -> list[TaskRow | None]:
-        return list(rows)
+    def load_values(self, rows: Sequence[TaskRow]) -> Awaitable[list[TaskRow | None]]:
+        if self._loader is None:
+            raise BackendError(UNAVAILABLE, _NOT_RUNNING)
+        return self._loader.rows(rows)
 
     def prefixes(self) -> tuple[PrefixRow, ...]:
         return () if self._node is None else self._node.applier.machine.prefixes.rows
@@ -267,7 +284,7 @@ class RaftBackend:
     def load(self) -> Load:
         if self._node is None:
             return Load(tasks=0, value_bytes=0, keys=0, key_bytes=0)
-        return Load(*self._node.applier.machine.usage(), self._node.disk_left_bytes)
+        return self._node.load()
 
     def advertise(
         self, http: str, text: str, workers: WorkersOf = list, warnings: WarningsOf = list
@@ -296,6 +313,8 @@ class RaftBackend:
             members=tuple(members),
             log_format=node.engine.applied_format,
             comparisons=node.hash_check.comparisons,
+            damaged_tasks=tuple(node.value_reader.damaged),
+            repaired_values=node.value_reader.repaired,
             slow_sync_ms=node.disk_watch.slow_sync_ms,
             banned=tuple(member.id for member in consensus.member_lists[-1].banned),
         )
@@ -315,11 +334,14 @@ class RaftBackend:
     ) -> AsyncIterator[Sequence[Record]]:
         await self.read(Time(), stale=stale)  # brings the state up to date, unless stale
         with closing(export_records(self._machine(), prefix)) as batches:
-            for records in batches:
-                yield records
+            async with aclosing(self._started_node().values.records(batches)) as loaded:
+                async for records in loaded:
+                    yield records
 
     async def import_state(self, incoming: ImportSource) -> None:
-        await import_state(self.submit, self._machine, incoming)
+        await import_state(
+            self.submit, self._machine, incoming, self._started_node().values.records
+        )
 
     async def abandon_import(self) -> None:
         await abandon(self.submit)

@@ -85,6 +85,7 @@ class Engine:
         self._will_send_soon = False  # a round is scheduled, or is running and has yet to send
         self._needs_flush = False  # ``send`` has buffered messages for step 3
         self._is_syncing = False
+        self._is_apply_paused = False
         self._is_disk_full = False  # only so that the error is logged once
         self._blocked_since_s: float | None = None  # since when proposals wait for a commit
         # Added to the timeouts of proposals, reads and transfers. ``DiskWatch`` raises it while the disks are slow.
@@ -325,6 +326,12 @@ class Engine:
 
     # --- the round ----------------------------------------------------------------------------
 
+    def pause_applying(self, is_paused: bool) -> None:
+        """Apply no entries while ``is_paused``, because their values would pile up in memory."""
+        was_paused, self._is_apply_paused = self._is_apply_paused, is_paused
+        if was_paused and not is_paused:
+            self._wake()
+
     def wake(self) -> None:
         """Schedule a round, because something that the last one waited for has arrived."""
         self._wake()
@@ -464,8 +471,8 @@ class Engine:
                 self.consensus.replication.await_commit(node, index)
 
     def _can_apply(self) -> bool:
-        """Return False while the next committed entry waits for the disk. The node then calls ``wake`` later."""
-        return self._disk.memory.request(self._applier.index + 1)
+        """Return False while the next committed entry waits for the disk. A round follows when it is ready."""
+        return not self._is_apply_paused and self._disk.memory.request(self._applier.index + 1)
 
     def _apply(self) -> bool:
         """Apply committed entries for up to ``APPLY_S``, and return whether any were applied."""

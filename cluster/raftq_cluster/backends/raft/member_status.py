@@ -40,6 +40,13 @@ class SyncTimes(NamedTuple):
     running_ms: int = 0  # the sync in progress, so far; 0 if there is none
 
 
+class StorageUse(NamedTuple):
+    """The bytes that a member's tasks take; None if unknown."""
+
+    memory_bytes: int | None = None
+    value_file_bytes: int | None = None
+
+
 class PeerStatus(NamedTuple):
     """The last status report of one member."""
 
@@ -58,6 +65,7 @@ class PeerStatus(NamedTuple):
     leader: str = ""
     unreachable: Sequence[str] = ()
     warnings: Sequence[str] = ()
+    storage: StorageUse = StorageUse()
 
 
 _NO_REPORT: Final = PeerStatus(
@@ -99,6 +107,7 @@ class MemberStatuses:
         self._workers: WorkersOf = list  # returns no workers
         self._warnings: WarningsOf = list
         self.is_full = self.disk_stalled = False
+        self.storage = StorageUse()
         self.sync_times = SyncTimes()
         # What this node knows about the members, by id.
         self._reports: dict[str, PeerStatus] = {}
@@ -137,6 +146,7 @@ class MemberStatuses:
                 "disk_stalled": self.disk_stalled,
                 "workers": self._workers(),
                 "sync_ms": list(self.sync_times),
+                "storage": list(self.storage),
                 "up_ms": self._up_ms(),
                 "leader": self._engine.consensus.leader,
                 "unreachable": self._unreachable(),
@@ -191,6 +201,7 @@ class MemberStatuses:
             workers=_field(fields, "workers", tuple[WorkerStatus, ...], ()),
             up_ms=up_ms if isinstance(up_ms, int) else None,
             sync_times=_field(fields, "sync_ms", SyncTimes, SyncTimes()),
+            storage=_field(fields, "storage", StorageUse, StorageUse()),
             commit_index=self._engine.core.commit_index,
             leader=_text_of(fields, "leader"),
             unreachable=_field(fields, "unreachable", tuple[str, ...], ()),
@@ -268,6 +279,8 @@ class MemberStatuses:
             unreachable=report.unreachable,
             warnings=report.warnings,
             is_relayed=relayed is not None,
+            memory_bytes=report.storage.memory_bytes,
+            value_file_bytes=report.storage.value_file_bytes,
         )
 
     def _own_report(self) -> PeerStatus:

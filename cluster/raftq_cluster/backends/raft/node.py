@@ -8,10 +8,11 @@ import asyncio
 import logging
 import shlex
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from raftq_cluster.backends.api import Load
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.digest_check import DigestCheck
 from raftq_cluster.backends.raft.checks.divergence import (
@@ -32,7 +33,7 @@ from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
 from raftq_cluster.backends.raft.gc_scheduler import YoungCollector
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.log_reader import LogReader
-from raftq_cluster.backends.raft.member_status import MemberStatuses
+from raftq_cluster.backends.raft.member_status import MemberStatuses, StorageUse
 from raftq_cluster.backends.raft.membership.admin import ClusterAdmin
 from raftq_cluster.backends.raft.membership.admission import (
     check_peer,
@@ -49,6 +50,7 @@ from raftq_cluster.backends.raft.peer_handler import PeerHandler
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
 from raftq_cluster.backends.raft.rpc import PeerRpc
 from raftq_cluster.backends.raft.snapshots.compaction import Compactor
+from raftq_cluster.backends.raft.snapshots.outgoing import Sources
 from raftq_cluster.backends.raft.snapshots.receiver import SnapshotReceiver
 from raftq_cluster.backends.raft.snapshots.sender import SnapshotSender
 from raftq_cluster.backends.raft.status_log import StatusLog
@@ -59,8 +61,14 @@ from raftq_cluster.backends.raft.storage.data_dir import (
 from raftq_cluster.backends.raft.storage.errors import StorageError
 from raftq_cluster.backends.raft.storage.store import DurableLog
 from raftq_cluster.backends.raft.transport import api
+from raftq_cluster.backends.raft.value_repair import fetch_values, serve_values
+from raftq_cluster.backends.raft.values.loading import ValueLoader
+from raftq_cluster.backends.raft.values.reader import Loaded, ValueReader
+from raftq_cluster.backends.raft.values.references import Reference
+from raftq_cluster.backends.raft.values.spiller import Spiller
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
+from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Tick
 
 _log: Final = logging.getLogger(__name__)
@@ -81,6 +89,10 @@ class RaftNode:
     """
 
     # The parts around the engine. Each group is made once, by the method that its comment names.
+    # ``_set_up_values``: move values to disk, and read them.
+    value_reader: ValueReader
+    values: ValueLoader
+    _spiller: Spiller
     # ``_set_up_checks``: watch this node and its peers.
     statuses: MemberStatuses
     hash_check: HashCheck
@@ -90,7 +102,6 @@ class RaftNode:
     _status_log: StatusLog
     # ``_set_up_membership``: change the members, and find them.
     membership: MembershipChanges
-    rpc: PeerRpc
     _join_handler: JoinHandler
     _discovery: PeerDiscovery
     # ``_set_up_snapshots``: take and receive snapshots.
@@ -126,6 +137,13 @@ class RaftNode:
             env.compaction_limits.min_disk_free_bytes, env.segment_bytes
         )
 
+        self._set_up_engine(files, env)
+        self._set_up_values(files, env)
+        self._set_up_checks(files, env)
+        self._set_up_membership(env)  # needs ``statuses``
+        self._set_up_snapshots(files, env)
+
+    def _set_up_engine(self, files: NodeFiles, env: NodeEnvironment) -> None:
         # The engine and what it is built from. The sender and the clock monitor need the engine in turn, so the sender
         # reaches it through methods of this class, and the monitor gets it afterwards.
         self._runner = env.runner()
@@ -136,6 +154,7 @@ class RaftNode:
             env.monotonic,
             base_index=lambda: journal.memory.base_index,
             on_delivered=self._on_snapshot_delivered,
+            sources=self._snapshot_sources,
         )
         self._clocks = ClockMonitor(
             self.identity.node_id, env.clock, env.monotonic, env.max_clock_skew_ms
@@ -146,10 +165,7 @@ class RaftNode:
         self._journal = journal
         self._log_reader = LogReader(journal, env.in_thread, self.engine.wake, self.engine.fail)
         journal.note_applied(self.applier.index)
-
-        self._set_up_checks(files, env)
-        self._set_up_membership(env)  # needs ``statuses``
-        self._set_up_snapshots(files, env)
+        self.rpc = PeerRpc(self.engine)
 
     def _make_engine(self, env: NodeEnvironment) -> Engine:
         environment = Environment(
@@ -172,6 +188,28 @@ class RaftNode:
             snapshots=self._sender,
         )
 
+    def _set_up_values(self, files: NodeFiles, env: NodeEnvironment) -> None:
+        self.value_reader = ValueReader(
+            files.store, self._machine, env.in_thread, self._fetch_values
+        )
+        self.values = ValueLoader(self.value_reader, self.applier.announce_claimable)
+        self.applier.call_sink = self.values.call_sink
+        serve_values(self.rpc, self.value_reader, self._machine)
+        self._spiller = Spiller(
+            files.store,
+            self._machine,
+            env.spill_limits,
+            in_thread=env.in_thread,
+            pause=self.engine.pause_applying,
+            fail=self.engine.fail,
+        )
+
+    def _machine(self) -> Machine:
+        return self.applier.machine
+
+    async def _fetch_values(self, wanted: Sequence[Reference]) -> Loaded:
+        return await fetch_values(self.rpc, sorted(self.engine.consensus.peers()), wanted)
+
     def _set_up_checks(self, files: NodeFiles, env: NodeEnvironment) -> None:
         self._rollback_detector = RollbackDetector(
             files.peer_positions, self.engine, env.in_thread, self.engine.fail
@@ -186,11 +224,12 @@ class RaftNode:
         self.disk_watch = DiskWatch(self._disk, self.engine, self.statuses, self._is_eligible)
         me, engine, applier = self.identity.node_id, self.engine, self.applier
         self.hash_check = HashCheck(me, engine, applier, env.monotonic, self._on_diverged)
-        self.digests = DigestCheck(me, engine, applier, env.monotonic, self._on_diverged)
+        self.digests = DigestCheck(
+            me, engine, applier, self.values, env.monotonic, self._on_diverged
+        )
         self._status_log = StatusLog(env.monotonic)
 
     def _set_up_membership(self, env: NodeEnvironment) -> None:
-        self.rpc = PeerRpc(self.engine)
         node_id, data_dir_id = self.identity.node_id, self.identity.data_dir_id
         member = Member(node_id, env.network.address, voter=True, data_dir_id=data_dir_id)
         upgrade = FormatUpgrade(self.engine, self.statuses)
@@ -213,7 +252,7 @@ class RaftNode:
             needed_from=self._needed_from,
         )
         self._receiver = SnapshotReceiver(
-            files.store.snapshots,
+            files.store,
             self.engine,
             self._compactor,
             self.applier,
@@ -230,8 +269,11 @@ class RaftNode:
         node_id: str,
         env: NodeEnvironment,
         on_fatal: Callable[[str], None],
+        on_loader: Callable[[ValueLoader], None],
     ) -> "RaftNode":
         """Open the directory, load the state, and wait until the node has caught up with the log.
+
+        ``on_loader`` is called before any entry is applied, because the event listener may need values by then.
 
         Raises:
             StartError: the node cannot start; the message tells the operator why.
@@ -243,6 +285,7 @@ class RaftNode:
         except StorageError as error:
             raise StartError(str(error)) from error
         node = cls(files, env, peer_handler, on_fatal)
+        on_loader(node.values)
         try:
             await node._start()
         except BaseException:
@@ -286,6 +329,8 @@ class RaftNode:
         self._sender.close()
         await self._compactor.close()
         await self._log_reader.close()
+        await self._spiller.close()
+        await self.value_reader.close()
         await self._network.stop()
         await self._rollback_detector.close()
         self._runner.close()
@@ -297,6 +342,7 @@ class RaftNode:
     def applied(self) -> None:
         """Collect garbage and take a snapshot if they are due, and compare the applied hash with other members."""
         self._journal.note_applied(self.applier.index)
+        self._spiller.consider()
         if self.applier.index >= self._compactor.next_index:  # every few entries
             self._young_collector.consider(self.applier.machine.seq)
             self._compactor.consider()
@@ -361,6 +407,10 @@ class RaftNode:
     def _send(self, peer: str, message: Message) -> bool:
         return self.engine.send(peer, message)
 
+    def _snapshot_sources(self) -> Sources:
+        formats, request = self.applier.formats, self._compactor.request_snapshot
+        return Sources(self.value_reader, formats, self._in_thread, request, self.engine.fail)
+
     def _on_snapshot_delivered(self, peer: str, index: int) -> None:
         self.engine.consensus.replication.on_snapshot_delivered(peer, index)
 
@@ -398,9 +448,12 @@ class RaftNode:
         self._check_disk_space()
         self._mark_idle_log()
         self._receiver.tick()
+        self.value_reader.tick()
         self.membership.tick()
         is_full = self.disk_left_bytes < self._min_disk_left_bytes
         self.disk_watch.tick(is_full=is_full, is_started=self._is_started)
+        load = self.load()
+        self.statuses.storage = StorageUse(load.memory_bytes, load.value_file_bytes)
         self.statuses.tick()
         self._clocks.tick()
         self.hash_check.tick()
@@ -417,6 +470,11 @@ class RaftNode:
             self._min_disk_left_bytes,
         )
 
+    def load(self) -> Load:
+        """Return how much memory and disk the state takes, and how much disk is left."""
+        machine, file_bytes = self.applier.machine, self._files.store.inventory.total_bytes
+        return Load(*machine.usage(), self.disk_left_bytes, machine.stored_bytes, file_bytes)
+
     def _mark_idle_log(self) -> None:
         """Let the log record how far it is synced, if nothing was written since the last ``_tick``."""
         store = self._files.store
@@ -431,6 +489,10 @@ class RaftNode:
             self._on_lost_directory(error)
         self._compactor.tick(self._disk_free_bytes)
         self.disk_left_bytes = self._compactor.task_capacity_bytes(self._disk_free_bytes)
+        # Emptying sparse files frees more than it takes, so it may use half of the reserve of a full disk.
+        self._spiller.tick(self.disk_left_bytes - self._min_disk_left_bytes // 2)
+        if self._spiller.is_disk_full:
+            self.disk_left_bytes = min(self.disk_left_bytes, 0)
 
     # --- a data directory that cannot be used any more -----------------------------------------
 

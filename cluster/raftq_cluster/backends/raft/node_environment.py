@@ -18,6 +18,7 @@ from raftq_cluster.backends.raft.storage.runners import InThread, Runner, best_r
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES
 from raftq_cluster.backends.raft.transport.api import Network
 from raftq_cluster.backends.raft.transport.null import NullNetwork
+from raftq_cluster.backends.raft.values.spiller import SpillLimits
 from raftq_cluster.codec.formats import FORMATS, Formats
 from raftq_cluster.core.rules import NEWEST
 
@@ -58,6 +59,7 @@ class NodeEnvironment:
     plan: Plan = Standalone()  # noqa: RUF009 - an immutable tuple
     compaction_limits: CompactionLimits = CompactionLimits()  # noqa: RUF009 - an immutable tuple
     paging_limits: PagingLimits = PagingLimits()  # noqa: RUF009 - an immutable tuple
+    spill_limits: SpillLimits = SpillLimits()  # noqa: RUF009 - an immutable tuple
     segment_bytes: int = SEGMENT_BYTES
     formats: Formats = field(default_factory=lambda: FORMATS)  # the log formats that it can read
     new_log_format: int = NEWEST  # the log format that a new cluster starts with

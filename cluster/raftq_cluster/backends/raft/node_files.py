@@ -70,6 +70,7 @@ def _load(
     )
     store_cleanup.callback(store.close)
     recovered = recover(store, initial_members_of(identity), env.formats)
+    recovered.applier.machine.offer_values_from(env.spill_limits.min_value_bytes)
     check_plan(env.plan, identity.node_id, recovered.members)
     peer_positions = PeerPositionsFile.open(env.files, data_dir.path)
     return NodeFiles(data_dir, identity, store, recovered, peer_positions)

@@ -321,10 +321,13 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
     if is_moved:
         state.leave_queue(task)
         state.enter_queue(task, row.queue)
+    has_new_value = row.value is not task.value
     _overwrite(task, row)
 
     # Enter the tables.
     state.count_contents(task)
+    if has_new_value:
+        state.offer_value(task)
     if is_moved and state.links.dependents and task.has_ended():
         # Its new queue has ``gc=0``, so the tasks that wait for it can proceed.
         state.links.end(task.id)

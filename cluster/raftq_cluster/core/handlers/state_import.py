@@ -239,7 +239,7 @@ def discard(state: State) -> None:
     docs.first_version = state.docs.first_version
     docs.copies = state.copies
     state.docs = docs
-    state.value_bytes = 0
+    state.value_bytes = state.stored_bytes = 0
     state.usage_by_prefix = {}
     state.claims_to_wake = {}
 

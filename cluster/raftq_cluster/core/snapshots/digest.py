@@ -12,21 +12,29 @@ record is left out, because each new leader changes it, and a restart of the clu
 from hashlib import blake2b
 from typing import Any, Final
 
+from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.snapshot import Record, Snapshot
 from raftq_cluster.core.state import State
+from raftq_cluster.core.stored_value import Stored, UnloadedValueError
 
 _BYTES: Final = 16
+_TASK_VALUE: Final = TaskRow._fields.index("value")
 # One step hashes at most this many records and bytes, which takes one to two milliseconds.
 SLICE_RECORDS: Final = 200
 SLICE_BYTES: Final = 1 << 20
 
 
 def digest(state: State) -> str:
-    """Return the digest of the state as 32 hexadecimal digits. This takes about 5 s for a million tasks."""
+    """Return the digest of the state as 32 hexadecimal digits. This takes about 5 s for a million tasks.
+
+    Raises ``UnloadedValueError`` if a value is on disk.
+    """
     steps = IncrementalDigest(state)
     for _ in steps:
         pass
+    if steps.unloaded:
+        raise UnloadedValueError("the digest needs values that are on disk")
     return steps.result
 
 
@@ -34,6 +42,8 @@ class IncrementalDigest:
     """Calculates the digest of the state at the moment of its creation, one slice for each step of an iteration.
 
     Close it if you do not iterate to the end. ``result`` is "" until it is complete, then 32 hexadecimal digits.
+
+    A step puts the records of tasks whose values are on disk into ``unloaded``. Pass them to ``add_loaded``.
     """
 
     def __init__(self, state: State) -> None:
@@ -43,6 +53,8 @@ class IncrementalDigest:
         self._key_count = 0  # idempotency keys so far
         self._set_name: Record = ()  # namespace and key of the current set of docs
         self._total = 0
+        self._has_ended = False
+        self.unloaded: list[Record] = []
         self.result = ""
 
     def __iter__(self) -> "IncrementalDigest":
@@ -55,16 +67,39 @@ class IncrementalDigest:
             (record,) = next(self._snapshot)
             if record[0] == snapshot.END:
                 self.close()
-                self.result = f"{self._total % 2 ** (8 * _BYTES):0{2 * _BYTES}x}"
+                self._has_ended = True
+                self._set_result()
                 raise StopIteration
             if record[0] == snapshot.GRACE:
                 continue
             self._advance(record)
-            hashed = canonical_bytes(self._hashed_form(record))
-            self._total += int.from_bytes(blake2b(hashed, digest_size=_BYTES).digest(), "big")
-            size += len(hashed)
+            if (
+                record[0] in snapshot.TASK_KINDS
+                and type(value := record[-1][_TASK_VALUE]) is Stored
+            ):
+                self.unloaded.append(self._hashed_form(record))
+                size += len(value)
+            else:
+                size += self._add(self._hashed_form(record))
             if size >= SLICE_BYTES:
                 break
+
+    def add_loaded(self, records: list[Record]) -> None:
+        """Hash the records of ``unloaded``, with bytes in place of their references, and empty that list."""
+        for record in records:
+            self._add(record)
+        self.unloaded = []
+        self._set_result()
+
+    def _add(self, record: Record) -> int:
+        """Hash a record in its hashed form, and return its size in bytes."""
+        hashed = canonical_bytes(record)
+        self._total += int.from_bytes(blake2b(hashed, digest_size=_BYTES).digest(), "big")
+        return len(hashed)
+
+    def _set_result(self) -> None:
+        if self._has_ended and not self.unloaded:
+            self.result = f"{self._total % 2 ** (8 * _BYTES):0{2 * _BYTES}x}"
 
     def close(self) -> None:
         """Close the underlying snapshot. Idempotent."""

@@ -146,6 +146,7 @@ class RecordLoader:
         state.tasks[task.id] = task
         state.enter_queue(task, queue.name)
         state.count_contents(task)
+        state.offer_value(task)
         if row.after:
             state.add_links(task)
         # TaskQ's clients can name a task by its serial only after a claim, so other tasks need not be indexed. An

@@ -58,6 +58,8 @@ ENDED: Final = 20  # an ended task whose dependents are not all unblocked
 CHANGED_PATTERN: Final = 15  # a pattern whose new settings have not reached all its queues
 OLD_SETTINGS: Final = 13  # the settings in force for a queue that such a pattern matches
 
+TASK_KINDS: Final = frozenset({READY, WAITING, UNSORTED})
+
 # The field types of a SettingsRow. They are read from ``Configure``, because the compiled build drops the annotations
 # of SettingsRow.
 _CONFIGURE_TYPES: Final = get_type_hints(Configure, include_extras=True)

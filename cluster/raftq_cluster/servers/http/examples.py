@@ -83,6 +83,8 @@ _CLUSTER: Final[Json] = {
             "verified": 41,
             "unreachable": [],
             "warnings": [],
+            "memory_bytes": 5_200_000,
+            "value_file_bytes": 163_000_000,
         }
     ],
 }

@@ -95,6 +95,7 @@ async def metrics(
         work=node.event_counts(),
         durations=durations,
         is_full=node.is_full(),
+        max_memory_bytes=service.limits.max_stored_bytes,
         problems=await _read_problems(context),
     )
     body, content_type = context.metrics.render(reading, request.headers.get("Accept", ""))

@@ -34,6 +34,7 @@ from raftq_cluster.backends.raft.checks.divergence import (
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.messages import StateDigest, StateDigestRequest
 from raftq_cluster.backends.raft.proposals.applier import Applier
+from raftq_cluster.backends.raft.values.loading import ValueLoader
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.snapshots.digest import IncrementalDigest
 
@@ -72,12 +73,14 @@ class DigestCheck:
         me: str,
         engine: Engine,
         applier: Applier,
+        values: ValueLoader,
         monotonic: Callable[[], float],
         on_diverged: Callable[[Divergence], None],
     ) -> None:
         self._me = me
         self._engine = engine
         self._applier = applier
+        self._values = values
         self._monotonic = monotonic
         self._on_diverged = on_diverged
         self._comparisons: dict[int, _Comparison] = {}  # by log index
@@ -169,10 +172,8 @@ class DigestCheck:
 
     async def _calculate(self, index: int, machine: Machine, digest: IncrementalDigest) -> None:
         try:
-            for _ in digest:
-                await asyncio.sleep(0)
-                if self._applier.machine is not machine:
-                    break  # an installed snapshot has replaced the state; the result is then ""
+            # If an installed snapshot replaces the state, the result is "".
+            await self._values.complete(digest, lambda: self._applier.machine is machine)
         finally:
             digest.close()
             del self._running[index]

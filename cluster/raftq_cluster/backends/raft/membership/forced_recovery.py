@@ -29,6 +29,8 @@ from raftq_cluster.backends.raft.storage.errors import StorageError
 from raftq_cluster.backends.raft.storage.files import Files
 from raftq_cluster.backends.raft.storage.journal import PagingLimits
 from raftq_cluster.backends.raft.storage.store import Store
+from raftq_cluster.backends.raft.storage.value_inventory import Usage
+from raftq_cluster.backends.raft.values import references
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.config import StartError
 
@@ -42,6 +44,7 @@ class Survivor(NamedTuple):
     members: Members  # the last member list in the log, with this node and without banned ones
     term: int  # the term of the last log entry
     state: Applier
+    store: Store  # closed; the state refers to its value files
 
     @property
     def others(self) -> Members:
@@ -77,7 +80,7 @@ def read_survivor(files: Files, directory: Path, recovery: Recovery | None = Non
                         state.apply(index, command)
                 elif not recovery.replay(state.machine, _entries(store, state)):
                     continue
-                return Survivor(identity, members, store.journal.memory.last_term, state)
+                return Survivor(identity, members, store.journal.memory.last_term, state, store)
     except PoisonEntryError as error:
         raise StartError(f"{error}; use raftqd recover {error.index} instead") from error
     except (StorageError, ApplyError, CodecError) as error:
@@ -141,16 +144,23 @@ def write_new_cluster(
 def _write_store(
     files: Files, directory: Path, survivor: Survivor, identity: NodeIdentity, members: Members
 ) -> None:
-    """Write a snapshot of the state, an empty log after it, and a vote file with the snapshot's term."""
+    """Write a snapshot of the state with its value files, an empty log, and a vote file with the snapshot's term."""
     state, term = survivor.state, survivor.term
     store = Store.open(files, directory, identity.seed)
     try:
         meta = encode_snapshot_meta(members, state.machine.rules)
         writer = store.snapshots.begin(state.index, term, meta)
         try:
+            usage = Usage(state.index, ())
             for records in state.machine.snapshot():
-                for chunk in pack_chunks(records, state.formats[state.machine.rules].encode_chunk):
+                usage.add(references.in_records(records))
+                for chunk in pack_chunks(
+                    records, state.formats[state.machine.rules].encode_local_chunk
+                ):
                     writer.write(chunk)
+            for number in usage.bytes_by_file:
+                store.values.copy_from(survivor.store.values, number)
+            writer.value_bytes = usage.value_bytes
             writer.finish()
         except StorageError:
             writer.abort()

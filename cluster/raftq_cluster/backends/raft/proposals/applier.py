@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, TypeAlias
 from zlib import crc32
 
-from raftq_cluster.backends.api import UNKNOWN, EventListener, Ready
+from raftq_cluster.backends.api import UNKNOWN, EventListener, Ready, Sink
 from raftq_cluster.backends.claimable import Claimable
 from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.raft import log_entries
@@ -35,6 +35,7 @@ CHAINS_KEPT: Final = 4_096
 
 
 PopProposal: TypeAlias = Callable[[Origin, bytes], Proposal | None]
+CallSink: TypeAlias = Callable[[Sink, int, Sequence[Outcome]], None]
 
 
 class ApplyError(Exception):
@@ -76,6 +77,7 @@ class Applier:
         # Two ways to get an entry's operations without decoding them again.
         self._appended: dict[int, Appended] = {}  # entries that this node built, by log index
         self._pop_proposal: PopProposal = _no_proposal
+        self.call_sink: CallSink = call_sink  # the node replaces it to load values from disk
         # Set by ``on_ready``, ``on_digest`` and ``on_events``.
         self._ready_listener: Callable[[Ready], None] | None = None
         self._digest_listener: Callable[[int], None] | None = None
@@ -117,8 +119,12 @@ class Applier:
         self._record_chain()
         if self._event_listener is not None:
             self._event_listener.restart(index, machine.now_ms)
+        self.announce_claimable()
+
+    def announce_claimable(self) -> None:
+        """Notify the listener of all claimable tasks."""
         if self._ready_listener is not None:
-            _notify_ready(self._ready_listener, Claimable(machine))
+            _notify_ready(self._ready_listener, Claimable(self.machine))
 
     def apply(self, index: int, command: bytes) -> None:
         """Apply the next committed entry and call its sinks.
@@ -190,7 +196,8 @@ class Applier:
             self.poison = PoisonEntryError(index, error)
             fail_proposals(local.values(), index, UNKNOWN, "the node has stopped")
             raise self.poison from error
-        _call_sinks(local, index, applied.outcomes)  # first, because clients are waiting for them
+        # First, because clients are waiting for them.
+        _call_sinks(self.call_sink, local, index, applied.outcomes)
         try:
             self.machine.extend_applied_hash(self._command_crc, applied)
         except Exception as error:
@@ -223,13 +230,13 @@ class Applier:
 
 
 def _call_sinks(
-    local: dict[int, Proposal], index: int, outcomes: Sequence[Sequence[Outcome]]
+    call: CallSink, local: dict[int, Proposal], index: int, outcomes: Sequence[Sequence[Outcome]]
 ) -> None:
     """Call the sinks with their outcomes, waiting claims first, so that workers start sooner."""
     for is_first in (True, False):
         for position, proposal in local.items():
             if proposal.responds_first == is_first:
-                call_sink(proposal.sink, index, outcomes[position])
+                call(proposal.sink, index, outcomes[position])
 
 
 def _no_proposal(_origin: Origin, _data: bytes) -> None:

@@ -1,8 +1,8 @@
 """Decide when to take a snapshot, take it, and delete the log entries that it makes unnecessary.
 
-A snapshot is due when the log has grown long, the state has shrunk, or the disk is nearly full. The event loop writes
-the state in slices and serves requests between them; another thread syncs the file. A stopping node takes no snapshot,
-because it starts in the same way as after a crash.
+A snapshot is due when the log has grown long, the state has shrunk, value files can be freed, or the disk is nearly
+full. The event loop writes the state in slices and serves requests between them; another thread syncs the file. A
+stopping node takes no snapshot, because it starts in the same way as after a crash.
 
 The compactor also estimates the size of the next snapshot, so that new tasks leave space for it on the disk.
 """
@@ -21,6 +21,8 @@ from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFull
 from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
 from raftq_cluster.backends.raft.storage.store import Store
+from raftq_cluster.backends.raft.storage.value_inventory import Usage
+from raftq_cluster.backends.raft.values import references
 from raftq_cluster.core.snapshots.snapshot import Record, Snapshot
 
 _log: Final = logging.getLogger(__name__)
@@ -29,6 +31,11 @@ _log: Final = logging.getLogger(__name__)
 MAX_ENTRIES_BETWEEN: Final = 200_000
 # For the same reason, no more entries than this are kept for a lagging follower.
 MAX_ENTRIES_LAGGING: Final = 500_000
+# A snapshot that only names values takes as much CPU time as one that holds them. So the log may grow to this multiple
+# of it, but not beyond the size of those values.
+MAX_LOG_RATIO: Final = 8
+# A snapshot is due when it might free one part in this many of the value files.
+RECLAIM_RATIO: Final = 4
 # The number of entries between two checks whether a snapshot is due. An entry normally has at most 1 MiB, so the log
 # grows little in between.
 CONSIDER_EVERY: Final = 8
@@ -106,7 +113,7 @@ class Compactor:
         # The last snapshot, taken here or received from the leader.
         self._last_index = applier.index
         self._last_bytes = last_bytes  # the size of its file
-        # The bytes of task values in it. After a restart they are unknown, so assume the whole size.
+        # The bytes of task values that it holds. After a restart they are unknown, so assume the whole size.
         self._last_value_bytes = last_bytes
         self._kept_bytes = 0  # the size of the entries that it covers and that are still in the log
         self._estimate_factor = 1.0  # real size / estimated size; see ``MIN_CALIBRATION_BYTES``
@@ -116,6 +123,7 @@ class Compactor:
         """Call :meth:`consider` once this entry is applied. A call for every entry would cost 5 % of the CPU time."""
         self._not_before_s = 0.0  # no snapshot begins earlier; set when one finds the disk full
         self._is_disk_low = False  # as of the last ``tick``
+        self._is_requested = False
         self._is_paused = False
         self._is_closing = False
 
@@ -129,15 +137,20 @@ class Compactor:
         if self._task is None and self._is_due():
             self._task = asyncio.create_task(self._guard(self._take_snapshot), name="raft snapshot")
 
+    def request_snapshot(self) -> None:
+        """Take a snapshot soon, if the state is newer than the last one."""
+        self._is_requested = True
+
     def tick(self, disk_free_bytes: int) -> None:
-        """Begin a due snapshot, even on an idle node, and delete unneeded log segments. Called once a second."""
+        """Begin a due snapshot, even on an idle node, and delete unneeded files. Called once a second."""
         self._is_disk_low = (
             self.task_capacity_bytes(disk_free_bytes) < 2 * self._limits.min_disk_free_bytes
         )
         self.consider()
         if self._task is None and not self._is_suspended and self._is_kept_log_unneeded():
             self._trim_log(self._last_index)
-        self._delete_obsolete_segments()
+        if self._task is None and not self._is_closing:
+            self._start_deleting()
 
     def _is_kept_log_unneeded(self) -> bool:
         """Return whether a long log was kept for a follower that has caught up or left, or the space is needed."""
@@ -146,11 +159,19 @@ class Compactor:
         needed = self._needed_from()
         return self._is_disk_low or needed is None or needed > self._last_index
 
-    def _delete_obsolete_segments(self) -> None:
-        if self._task is None and not self._is_closing:
-            job = self._journal.collect()
-            if job is not None:
-                self._task = asyncio.create_task(self._guard(lambda: self._in_thread(job)))
+    def _start_deleting(self) -> None:
+        delete_segments = self._journal.collect()
+        if delete_segments is not None or self._store.inventory.deletable():
+            self._task = asyncio.create_task(self._guard(lambda: self._delete(delete_segments)))
+
+    async def _delete(self, delete_segments: Callable[[], None] | None) -> None:
+        """Delete obsolete log segments, and the value files that no snapshot and no reader needs."""
+        if delete_segments is not None:
+            await self._in_thread(delete_segments)
+        if numbers := self._store.inventory.deletable():
+            self._store.values.close()
+            await self._in_thread(lambda: self._store.values.delete(numbers))
+            self._store.inventory.note_deleted(numbers)
 
     async def pause(self) -> None:
         """Take no snapshot until ``resume``. A running snapshot is aborted at its next slice."""
@@ -178,7 +199,9 @@ class Compactor:
     def _is_due(self) -> bool:
         is_new = self._applier.index > self._last_index
         is_wanted = self._is_log_long() or self._has_state_shrunk() or self._is_space_needed()
-        return is_new and is_wanted and not self._is_suspended and _now_s() >= self._not_before_s
+        # Emptying sparse files changes no entry, so the snapshot of the same entry is then written again.
+        is_due = (is_new and (is_wanted or self._is_requested)) or self._can_free_value_files()
+        return is_due and not self._is_suspended and _now_s() >= self._not_before_s
 
     @property
     def _is_suspended(self) -> bool:
@@ -186,7 +209,8 @@ class Compactor:
 
     def _is_log_long(self) -> bool:
         """Return whether the log since the last snapshot has too many entries, or has outgrown that snapshot."""
-        bound = max(self._limits.min_bytes_between, self._last_bytes)
+        for_stored = min(self._applier.machine.stored_bytes, MAX_LOG_RATIO * self._last_bytes)
+        bound = max(self._limits.min_bytes_between, self._last_bytes, for_stored)
         return (
             self._applier.index - self._last_index >= MAX_ENTRIES_BETWEEN
             or self._log_bytes() >= bound
@@ -196,6 +220,18 @@ class Compactor:
         """Return whether so many task values were deleted that a new snapshot would be at most half as large."""
         bound = max(self._limits.min_bytes_between, self._last_bytes // 2)
         return self._last_value_bytes - self._value_bytes() >= bound
+
+    def _can_free_value_files(self) -> bool:
+        """Return whether so many values on disk were deleted that looking for unused files is worth a snapshot."""
+        inventory, applier, limits = self._store.inventory, self._applier, self._limits
+        if not inventory.total_bytes:
+            return False
+        bound = max(
+            limits.min_bytes_between, self._last_bytes, inventory.total_bytes // RECLAIM_RATIO
+        )
+        if self._is_disk_low:
+            bound = min(bound, max(limits.min_early_bytes, self._last_bytes // 8))
+        return inventory.reclaimable_bytes(applier.index, applier.machine.stored_bytes) >= bound
 
     def _is_space_needed(self) -> bool:
         """Return whether the disk is nearly full, and an early snapshot would free enough log to be worth writing."""
@@ -208,8 +244,9 @@ class Compactor:
         return self._journal.memory.data_bytes - self._kept_bytes
 
     def _value_bytes(self) -> int:
-        _, value_bytes, _, _ = self._applier.machine.usage()
-        return value_bytes
+        """Return the size of the values that a snapshot would hold, because they are in memory."""
+        machine = self._applier.machine
+        return machine.usage()[1] - machine.stored_bytes
 
     # --- space for the next snapshot ------------------------------------------------------------
 
@@ -227,8 +264,8 @@ class Compactor:
 
     def _raw_estimate_bytes(self) -> int:
         """Estimate the size of a snapshot from the state alone, without the correction by ``_estimate_factor``."""
-        tasks, value_bytes, _, key_bytes = self._applier.machine.usage()
-        return value_bytes + tasks * TASK_BYTES + int(key_bytes * KEY_SHARE)
+        tasks, _, _, key_bytes = self._applier.machine.usage()
+        return self._value_bytes() + tasks * TASK_BYTES + int(key_bytes * KEY_SHARE)
 
     # --- taking a snapshot ---------------------------------------------------------------------
 
@@ -249,9 +286,8 @@ class Compactor:
 
     async def _take_snapshot(self) -> None:
         """Write a snapshot of the current state, then trim the log and delete older snapshots."""
-        # ``tick`` gets no turn to delete segments while snapshots follow each other.
-        if (delete_segments := self._journal.collect()) is not None:
-            await self._in_thread(delete_segments)
+        # ``tick`` gets no turn to delete files while snapshots follow each other.
+        await self._delete(self._journal.collect())
         applier = self._applier
         if applier.poison is not None:  # a restart would load the half changed state, and diverge
             return
@@ -259,13 +295,14 @@ class Compactor:
         index, term = applier.index, self._journal.memory.term_at(applier.index)
         value_bytes, estimated_bytes = self._value_bytes(), self._raw_estimate_bytes()
         meta = encode_snapshot_meta(applier.members, applier.machine.rules)
-        encode_chunk = applier.formats[applier.machine.rules].encode_chunk
+        encode_chunk = applier.formats[applier.machine.rules].encode_local_chunk
+        usage, self._is_requested = self._store.inventory.begin_snapshot(index), False
         self._writer = writer = self._store.snapshots.begin(index, term, meta)
         with gc_paused():  # the garbage collector must not scan the long lists that this makes
             records = applier.machine.snapshot(self._records_per_slice())
             freeze_large_state(len(applier.machine.tasks))
         try:
-            is_complete = await self._write(records, writer, encode_chunk)
+            is_complete = await self._write(records, writer, encode_chunk, usage)
         except BaseException:
             writer.abort()
             raise
@@ -273,6 +310,7 @@ class Compactor:
             self._writer = None
             records.close()
         if is_complete:
+            self._store.inventory.end_snapshot(usage)
             self._record_snapshot(index, writer.size, value_bytes)
             if estimated_bytes >= MIN_CALIBRATION_BYTES:
                 self._estimate_factor = writer.size / estimated_bytes
@@ -282,11 +320,12 @@ class Compactor:
             await self._in_thread(self._store.snapshots.prune)
 
     async def _write(
-        self, records: Snapshot, writer: SnapshotWriter, encode_chunk: EncodeChunk
+        self, records: Snapshot, writer: SnapshotWriter, encode_chunk: EncodeChunk, usage: Usage
     ) -> bool:
         """Write all slices and finish the file. Return False if ``pause`` or ``close`` has aborted the snapshot."""
         synced_bytes = 0
         for slice_ in records:
+            usage.add(references.in_records(slice_))
             for chunk in pack_chunks(slice_, encode_chunk):
                 writer.write(chunk)
             if self._is_suspended:
@@ -296,12 +335,13 @@ class Compactor:
                 synced_bytes = writer.size
                 await self._in_thread(writer.sync)
             await asyncio.sleep(0)
+        writer.value_bytes = usage.value_bytes
         await self._in_thread(writer.finish)
         return True
 
     def _records_per_slice(self) -> int:
-        tasks, value_bytes, _, _ = self._applier.machine.usage()
-        average_bytes = value_bytes // (tasks + 1) + 1  # the ones prevent divisions by zero
+        tasks = len(self._applier.machine.tasks)
+        average_bytes = self._value_bytes() // (tasks + 1) + 1  # the ones prevent divisions by zero
         return max(1, min(SLICE_RECORDS, SLICE_BYTES // average_bytes))
 
     def _record_snapshot(self, index: int, size: int, value_bytes: int) -> None:
@@ -319,7 +359,8 @@ class Compactor:
         lowest = max(journal.memory.first_index, index + 1 - max(limits.entries_kept, lagging))
         # ``totals[n]`` is the size of the newest n + 1 entries.
         totals = list(accumulate(reversed(journal.memory.sizes(lowest, index + 1))))
-        state_bytes = 0 if self._is_disk_low else self._last_bytes
+        stored_bytes = self._applier.machine.stored_bytes
+        state_bytes = 0 if self._is_disk_low else self._last_bytes + stored_bytes
         bytes_lagging = max(limits.bytes_lagging, limits.lagging_ratio * state_bytes)
         # ``bisect_right`` gives the number of newest entries that fit into a byte limit. Keep the usual number of
         # entries or those for the follower, whichever is more, each within its own byte limit.

@@ -1,7 +1,7 @@
 """Receive a snapshot from the leader, check it, and continue from its state.
 
-Chunks are written in order and synced in batches. A chunk that would leave a gap is dropped, and the leader sends it
-again. When the file is complete, another thread checks it and loads the state. The event loop then installs the state,
+Chunks are checked, stored and synced in batches. A chunk that would leave a gap is dropped, and the leader sends it
+again. When the file is complete, another thread loads the state. The event loop then installs the state,
 unless this node has advanced further meanwhile. Only then does the leader get the last acknowledgement. Bytes of
 different leaders or terms are never mixed. A damaged file is deleted and requested again.
 
@@ -18,7 +18,8 @@ from raftq_cluster.backends.raft.log_entries import FormatTooNewError, Member
 from raftq_cluster.backends.raft.messages import Message, SnapshotAck, SnapshotChunk
 from raftq_cluster.backends.raft.proposals.applier import Applier
 from raftq_cluster.backends.raft.snapshots.compaction import SYNC_BYTES
-from raftq_cluster.backends.raft.snapshots.recovery import read_snapshot_meta
+from raftq_cluster.backends.raft.snapshots.incoming import IncomingValues
+from raftq_cluster.backends.raft.snapshots.recovery import read_records, read_snapshot_meta
 from raftq_cluster.backends.raft.storage.errors import (
     CorruptError,
     StorageError,
@@ -29,15 +30,14 @@ from raftq_cluster.backends.raft.storage.runners import InThread
 from raftq_cluster.backends.raft.storage.snapshots import (
     ReceivedSnapshot,
     SnapshotInfo,
-    SnapshotStore,
 )
+from raftq_cluster.backends.raft.storage.store import Store
+from raftq_cluster.backends.raft.storage.value_inventory import Usage
 from raftq_cluster.backends.raft.transport.api import PeerError
-from raftq_cluster.codec.checks import check_snapshot
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import Formats
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.restore import SnapshotVersionError, restore
-from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.state import MachineError
 
 _log: Final = logging.getLogger(__name__)
@@ -117,7 +117,7 @@ class SnapshotReceiver:
 
     def __init__(
         self,
-        snapshots: SnapshotStore,
+        store: Store,
         node: InstallTarget,
         taker: SnapshotTaker,
         applier: Applier,
@@ -125,7 +125,8 @@ class SnapshotReceiver:
         in_thread: InThread,
         monotonic: Callable[[], float],
     ) -> None:
-        self._snapshots = snapshots
+        self._store = store
+        self._snapshots = store.snapshots
         self._node = node
         self._taker = taker
         self._applier = applier
@@ -134,6 +135,7 @@ class SnapshotReceiver:
         # The file that is being received. ``_partial`` and ``_source`` are set and cleared together.
         self._partial: ReceivedSnapshot | None = None
         self._source: _Source | None = None
+        self._values = IncomingValues(store.values, applier.formats)  # of ``_partial``
         self._synced_bytes = 0
         self._last_chunk_s = 0.0
         # The background task. ``_guard`` clears both when it ends.
@@ -180,7 +182,8 @@ class SnapshotReceiver:
         self._last_chunk_s = self._monotonic()
         try:
             if self._partial is None:
-                self._partial = self._snapshots.receive(source.info, source.size)
+                self._values = IncomingValues(self._store.values, self._applier.formats)
+                self._partial = self._snapshots.receive(source.info, source.size, self._values)
                 self._source, self._synced_bytes = source, 0
             # Negative if the chunk would leave a gap; at least the chunk's length if it has nothing new.
             duplicate_bytes = self._partial.received_bytes - chunk.offset
@@ -191,7 +194,7 @@ class SnapshotReceiver:
         self._advance()
 
     def _postpone(self, error: StorageFullError) -> None:
-        """Begin a pause because the disk is full. During a pause, ``_advance`` deletes the partial file."""
+        """Begin a pause because the disk is full."""
         self._not_before_s = self._monotonic() + PAUSE_S
         _log.warning(
             "no space for the leader's snapshot; the next attempt is in %d s: %s", PAUSE_S, error
@@ -202,9 +205,7 @@ class SnapshotReceiver:
         partial, source = self._partial, self._source
         if partial is None or source is None or self._task is not None or self._is_stopped:
             return
-        if self._monotonic() < self._not_before_s:  # a write has found the disk full
-            self._discard_partial()
-        elif partial.received_bytes == source.size:
+        if partial.received_bytes == source.size:
             self._is_installing = True
             self._start(self._install(partial, source))
         elif partial.received_bytes - self._synced_bytes >= SYNC_BYTES:
@@ -292,12 +293,21 @@ class SnapshotReceiver:
         old_machine = self._applier.machine
         await self._taker.pause()
         try:
-            formats = self._applier.formats
-            machine, members = await self._in_thread(lambda: _load(partial, formats))
+            formats, min_bytes = self._applier.formats, old_machine.offered.min_bytes
+            machine, members, usage = await self._in_thread(
+                lambda: _load(partial, formats, min_bytes)
+            )
             self._partial = self._source = None  # the file is published, and must not be aborted
+            # A restart now loads this snapshot, even if it is not installed. So its files must stay in any case.
+            inventory = self._store.inventory
+            for number, size in self._values.sizes.items():
+                inventory.add(number, size)
+            inventory.note_durable(info.index)
             unused_machine = machine
             if self._node.install(info.index, info.term, machine, members):
-                self._taker.note_installed(info.index, source.size)
+                usage.older_files = inventory.begin_snapshot(info.index).older_files
+                inventory.end_snapshot(usage)
+                self._taker.note_installed(info.index, source.size - usage.value_bytes)
                 self._ack(source, source.size)
                 _log.info("installed the snapshot of entry %d of %s", info.index, source.peer)
                 unused_machine = old_machine
@@ -307,15 +317,16 @@ class SnapshotReceiver:
             self._taker.resume()
 
 
-def _load(partial: ReceivedSnapshot, formats: Formats) -> tuple[Machine, tuple[Member, ...]]:
-    """Check the whole file, build the state from it, and publish it durably under its final name. Blocks."""
-    reader = partial.open()
+def _load(
+    partial: ReceivedSnapshot, formats: Formats, min_offered_bytes: int
+) -> tuple[Machine, tuple[Member, ...], Usage]:
+    """Complete the file, build the state from it, and publish it durably under its final name. Blocks."""
+    reader, usage = partial.open(), Usage(partial.info.index, ())
     try:
         with gc_paused():
             members, log_format = read_snapshot_meta(reader.config, formats)
-            decode_chunk = formats[log_format].decode_chunk
-            records = (_check_records(decode_chunk(chunk)) for chunk in reader.chunks())
-            machine = restore(records, log_format)
+            machine = restore(read_records(reader, formats[log_format], usage), log_format)
+            machine.offer_values_from(min_offered_bytes)
             freeze_large_state(len(machine.tasks))
         # The state may be older, because entries without operations do not advance ``machine.index``.
         if machine.index > partial.info.index:
@@ -323,10 +334,4 @@ def _load(partial: ReceivedSnapshot, formats: Formats) -> tuple[Machine, tuple[M
     finally:
         reader.close()
     partial.publish()
-    return machine, members
-
-
-def _check_records(records: list[Record]) -> list[Record]:
-    """Validate the leader's records, because a malformed one could make a later ``apply`` raise on this node only."""
-    check_snapshot(records)
-    return records
+    return machine, members, usage

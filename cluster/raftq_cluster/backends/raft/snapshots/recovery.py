@@ -4,6 +4,7 @@ An empty directory gets a first snapshot of log index 0, with an empty state and
 start works like any other. Data that cannot be read aborts the start with a one-line error message.
 """
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftq_cluster.backends.garbage_collection import freeze_large_state, gc_paused
@@ -17,15 +18,20 @@ from raftq_cluster.backends.raft.log_entries import (
     encode_snapshot_meta,
 )
 from raftq_cluster.backends.raft.proposals.applier import Applier
+from raftq_cluster.backends.raft.storage.errors import CorruptError
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotReader
 from raftq_cluster.backends.raft.storage.store import Store
+from raftq_cluster.backends.raft.storage.value_inventory import Usage, ValueInventory
+from raftq_cluster.backends.raft.values import references
 from raftq_cluster.codec.errors import CodecError
-from raftq_cluster.codec.formats import FORMATS, Formats
+from raftq_cluster.codec.formats import FORMATS, Format, Formats
 from raftq_cluster.codec.snapshots import encode_chunk
 from raftq_cluster.config import StartError
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.restore import SnapshotVersionError, restore
 from raftq_cluster.core.rules import FIRST
+from raftq_cluster.core.snapshots.loader import MALFORMED
+from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.state import MachineError
 
 
@@ -54,7 +60,9 @@ def recover(
         reader = store.snapshots.latest()
         assert reader is not None
     try:
-        applier = _load(reader, formats)
+        usage = Usage(reader.info.index, store.values.numbers())
+        applier = _load(reader, formats, usage)
+        _list_value_files(store, usage)
         _pin_config_entries(store)
         members = _current_members(store, applier)
         _check_formats(store, applier)
@@ -81,11 +89,36 @@ def _write_first_snapshot(store: Store, members: tuple[Member, ...]) -> None:
     writer.finish()
 
 
-def _load(reader: SnapshotReader, formats: Formats) -> Applier:
+def _list_value_files(store: Store, usage: Usage) -> None:
+    """Fill the inventory. Files that the snapshot does not name become garbage, because the log has their values."""
+    if missing := usage.bytes_by_file.keys() - usage.older_files:
+        reason = "the file is gone, although the snapshot names values in it"
+        raise CorruptError(store.values.path(min(missing)), 0, reason)
+    store.inventory = ValueInventory()
+    for number in usage.older_files:
+        store.inventory.add(number, store.values.size(number))
+    store.inventory.end_snapshot(usage)
+
+
+def read_records(reader: SnapshotReader, codec: Format, usage: Usage) -> Iterator[list[Record]]:
+    """Yield the records of a snapshot in this node's directory, chunk by chunk, and add their references to ``usage``.
+
+    Raises:
+        CodecError: a chunk is malformed.
+    """
+    for chunk in reader.chunks():
+        records = codec.decode_local_chunk(chunk)
+        try:
+            usage.add(references.in_records(records))
+        except MALFORMED as error:
+            raise CodecError("a record is malformed") from error
+        yield records
+
+
+def _load(reader: SnapshotReader, formats: Formats, usage: Usage) -> Applier:
     members, log_format = read_snapshot_meta(reader.config, formats)
-    decode_chunk = formats[log_format].decode_chunk
     with gc_paused():
-        machine = restore((decode_chunk(chunk) for chunk in reader.chunks()), log_format)
+        machine = restore(read_records(reader, formats[log_format], usage), log_format)
         freeze_large_state(len(machine.tasks))
     return Applier(machine, reader.info.index, members, formats)
 

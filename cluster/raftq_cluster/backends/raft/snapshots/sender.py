@@ -1,5 +1,7 @@
 """Send the newest snapshot file to followers, in chunks, with a limit on unacknowledged bytes.
 
+If the file names values on disk, ``outgoing`` adds them.
+
 Each transfer keeps its file open, so the file can be deleted meanwhile. The sender remembers only how far the follower
 is: each acknowledgement says from which offset to continue. A follower acknowledges the last byte only when it has
 installed the state or no longer needs it; while no acknowledgement arrives, the sender probes the follower with chunks
@@ -11,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftq_cluster.backends.raft.messages import Message, SnapshotAck, SnapshotChunk
+from raftq_cluster.backends.raft.snapshots.outgoing import OutgoingSnapshot, Sources
 from raftq_cluster.backends.raft.storage.errors import StorageFullError
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotReader, SnapshotStore
 
@@ -31,8 +34,11 @@ MIN_LOAD_BYTES_PER_S: Final = 1 << 20
 class _Stream:
     """The transfer to one follower. The bytes from ``acked_offset`` to ``sent_offset`` are in transit, or lost."""
 
-    def __init__(self, reader: SnapshotReader, now_s: float) -> None:
+    def __init__(
+        self, reader: SnapshotReader | OutgoingSnapshot, file_bytes: int, now_s: float
+    ) -> None:
         self.reader = reader
+        self.file_bytes = file_bytes  # without the values on disk
         self.acked_offset = 0
         self.sent_offset = 0
         self.probe_end = 0  # the offset after the last one-byte probe
@@ -42,7 +48,7 @@ class _Stream:
 
     def is_stalled(self, now_s: float) -> bool:
         is_sent = self.sent_offset >= self.reader.size
-        load_s = self.reader.size // MIN_LOAD_BYTES_PER_S if is_sent else 0
+        load_s = self.file_bytes // MIN_LOAD_BYTES_PER_S if is_sent else 0
         return now_s - self.last_progress_s >= STALLED_S + load_s
 
 
@@ -51,7 +57,7 @@ class SnapshotSender:
 
     ``base_index`` returns the index before the first entry of the log; an older snapshot is of no use, because the
     entries after it are gone. ``on_delivered`` is called with ``(peer, index)`` when a follower needs nothing up to
-    that index.
+    that index. ``sources`` provides the values on disk.
     """
 
     def __init__(
@@ -62,12 +68,14 @@ class SnapshotSender:
         *,
         base_index: Callable[[], int],
         on_delivered: Callable[[str, int], None],
+        sources: Callable[[], Sources],
     ) -> None:
         self._snapshots = snapshots
         self._send = send
         self._monotonic = monotonic
         self._base_index = base_index
         self._on_delivered = on_delivered
+        self._sources = sources
         self._streams: dict[str, _Stream] = {}
         self._not_before_s = float("-inf")  # earliest retry after a snapshot could not be opened
         self.sent = 0  # the number of completed transfers
@@ -100,25 +108,33 @@ class SnapshotSender:
             self.forget(peer)
             stream = None
         if stream is None:
-            stream = self._streams[peer] = _Stream(self._open_newest(), now_s)
+            stream = self._begin(peer, term, self._open_newest())
             self._fill_window(peer, stream, term)
         elif now_s - stream.last_activity_s >= RESEND_S:
             if stream.is_stalled(now_s):
-                stream = self._switch_to_newest(peer, stream)
+                stream = self._switch_to_newest(peer, stream, term)
             # Either the peer is not accepting chunks, or they are still in transit on a slow connection. Probe with a
             # single byte, because resending whole chunks would congest such a connection permanently.
             stream.probe_end = stream.acked_offset + 1
             self._send_bytes(peer, stream, term, stream.acked_offset, size=1)
 
-    def _switch_to_newest(self, peer: str, stream: _Stream) -> _Stream:
+    def _switch_to_newest(self, peer: str, stream: _Stream, term: int) -> _Stream:
         """Return a new stream if a newer snapshot exists, otherwise ``stream``."""
         newest = self._open_newest()
         if newest.info == stream.reader.info:
             newest.close()
             return stream
         self.forget(peer)
-        new_stream = self._streams[peer] = _Stream(newest, self._monotonic())
-        return new_stream
+        return self._begin(peer, term, newest)
+
+    def _begin(self, peer: str, term: int, file: SnapshotReader) -> _Stream:
+        reader: SnapshotReader | OutgoingSnapshot = file
+        if file.value_bytes:
+            reader = OutgoingSnapshot(
+                file, self._sources(), lambda: self._fill_window(peer, stream, term)
+            )
+        stream = self._streams[peer] = _Stream(reader, file.size, self._monotonic())
+        return stream
 
     def _open_newest(self) -> SnapshotReader:
         reader = self._snapshots.latest()
@@ -163,16 +179,17 @@ class SnapshotSender:
             and stream.sent_offset - stream.acked_offset < WINDOW_BYTES
         ):
             size = min(CHUNK_BYTES, reader.size - stream.sent_offset)
-            if not self._send_bytes(peer, stream, term, stream.sent_offset, size):
+            if not (sent_bytes := self._send_bytes(peer, stream, term, stream.sent_offset, size)):
                 return
-            stream.sent_offset += size
+            stream.sent_offset += sent_bytes
 
-    def _send_bytes(self, peer: str, stream: _Stream, term: int, offset: int, size: int) -> bool:
+    def _send_bytes(self, peer: str, stream: _Stream, term: int, offset: int, size: int) -> int:
+        """Send up to ``size`` bytes, and return how many. That is 0 if they are not read yet or cannot be sent."""
         reader, info = stream.reader, stream.reader.info
         stream.last_activity_s = self._monotonic()
         data = reader.read_at(offset, size)
         chunk = SnapshotChunk(term, info.index, info.term, reader.size, offset, data)
-        return self._send(peer, chunk)
+        return len(data) if data and self._send(peer, chunk) else 0
 
     def forget(self, peer: str) -> None:
         stream = self._streams.pop(peer, None)

@@ -36,6 +36,10 @@ class File(Protocol):
         """Read ``size`` bytes from ``offset``; fewer only at the end of the file."""
         ...
 
+    def read_cached(self, size: int, offset: int) -> bytes | None:
+        """Read ``size`` bytes if the page cache has them all, otherwise return None. Never blocks or raises."""
+        ...
+
     def size(self) -> int:
         """Return the length of the file in bytes."""
         ...
@@ -157,6 +161,16 @@ class DiskFile:
         except OSError as error:
             raise storage_error(error, self._path, "reading") from error
         return b"".join(pieces)
+
+    def read_cached(self, size: int, offset: int) -> bytes | None:
+        if not hasattr(os, "RWF_NOWAIT"):  # only Linux has it
+            return None
+        buffer = bytearray(size)
+        try:
+            count = os.preadv(self._fd, [buffer], offset, os.RWF_NOWAIT)
+        except OSError:  # the read would block, or the file system does not support the flag
+            return None
+        return bytes(buffer) if count == size else None
 
     def size(self) -> int:
         try:

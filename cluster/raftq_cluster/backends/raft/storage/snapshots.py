@@ -11,11 +11,12 @@ log format. ``DESIGN.md`` has the details.
 
 import hashlib
 import zlib
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from struct import Struct
-from typing import Final
+from typing import Final, Protocol
 
 from raftq_cluster.backends.raft.storage.errors import (
     CorruptError,
@@ -38,7 +39,8 @@ _TEMPORARY: Final = ".new"
 _HEADER: Final = Struct("<8sIIQQ")  # magic, version, config bytes, index, term
 _CRC: Final = Struct("<I")
 _FRAME: Final = Struct("<II")  # chunk bytes, CRC of the chunk
-_TRAILER: Final = Struct("<8sQQ16s")  # magic, chunks, offset of the frame of zeros, digest
+# Magic, chunks, offset of the frame of zeros, value bytes, digest.
+_TRAILER: Final = Struct("<8sQQQ16s")
 _MAGIC: Final = b"RAFTQSNP"
 _END_MAGIC: Final = b"RAFTQEND"
 
@@ -61,17 +63,36 @@ def _parse_file_name(name: str) -> SnapshotInfo | None:
     return info if info and _file_name(info) == name else None
 
 
-class SnapshotWriter:
-    """A snapshot that is being written. Call ``write`` on the event loop; the other methods may run in another thread.
+def _pack_trailer(chunk_count: int, frames_end: int, value_bytes: int, digest: bytes) -> bytes:
+    trailer = _TRAILER.pack(_END_MAGIC, chunk_count, frames_end, value_bytes, digest)
+    return trailer + _CRC.pack(zlib.crc32(trailer))
 
+
+def _check_header(header: bytes, crc: bytes, info: SnapshotInfo, path: Path) -> None:
+    """Check a header with its config. The CRC covers the magic."""
+    _, version, _, index, term = _HEADER.unpack_from(header)
+    if crc != _CRC.pack(zlib.crc32(header)) or SnapshotInfo(index, term) != info:
+        raise CorruptError(path, 0, "the header is damaged")
+    if version != VERSION:
+        raise UnsupportedFormatError(
+            path, f"has format {version}, this node reads format {VERSION}"
+        )
+
+
+class SnapshotWriter:
+    """A snapshot that is being written to the temporary file ``path``.
+
+    Call ``write`` on the event loop; the other methods may run in another thread.
     Every method can raise ``StorageFullError`` or ``StorageFailedError``. Call ``abort`` after such an error.
     """
 
-    def __init__(self, files: Files, directory: Path, info: SnapshotInfo, config: bytes) -> None:
+    def __init__(self, files: Files, path: Path, info: SnapshotInfo, config: bytes) -> None:
         self.info = info
+        self.value_bytes = 0
+        """The total size of the values in value files that the chunks name. Set it before ``finish``."""
         self._files = files
-        self._directory = directory
-        self._file = files.create(directory / (_file_name(info) + _TEMPORARY))
+        self._directory = path.parent
+        self._file = files.create(path)
         self._offset = 0
         self._chunk_count = 0
         self._digest = hashlib.blake2b(digest_size=16)
@@ -107,9 +128,18 @@ class SnapshotWriter:
 
     def finish(self) -> None:
         """Write the trailer, sync the file and rename it to its final name. Blocks. Write nothing afterwards."""
-        trailer = _TRAILER.pack(_END_MAGIC, self._chunk_count, self._offset, self._digest.digest())
-        end_frame = _FRAME.pack(0, 0)
-        self._file.write(end_frame + trailer + _CRC.pack(zlib.crc32(trailer)), self._offset)
+        self.seal()
+        self.publish()
+
+    def seal(self) -> None:
+        """Write the trailer, which is the first half of ``finish``."""
+        trailer = _pack_trailer(
+            self._chunk_count, self._offset, self.value_bytes, self._digest.digest()
+        )
+        self._file.write(_FRAME.pack(0, 0) + trailer, self._offset)
+
+    def publish(self) -> None:
+        """Sync the file and rename it, which is the second half of ``finish``."""
         publish(self._files, self._file, self._directory / _file_name(self.info))
 
     def abort(self) -> None:
@@ -133,33 +163,32 @@ class SnapshotReader:
         """The metadata that was passed to ``SnapshotStore.begin``."""
         self._header_digest = hashlib.blake2b(header, digest_size=16)
         self._first_frame = len(header) + _CRC.size  # an offset, like ``_frames_end``
-        self._chunk_count, self._frames_end, self._expected_digest = self._read_trailer()
+        self._chunk_count, self._frames_end, value_bytes, self._expected_digest = (
+            self._read_trailer()
+        )
+        self.value_bytes = value_bytes
+        """The total size of the values in value files that the chunks name."""
 
     def _read_header(self) -> bytes:
         """Check the header, and return it with the config and without the CRC."""
         header = self._file.read(_HEADER.size, 0)
         if len(header) < _HEADER.size:
             raise self._corrupt_error(0, "the header is cut off")
-        _, version, config_bytes, index, term = _HEADER.unpack(header)  # the CRC covers the magic
+        config_bytes = _HEADER.unpack(header)[2]
         header += self._file.read(min(config_bytes, MAX_CONFIG_BYTES), _HEADER.size)
-        crc = self._file.read(_CRC.size, len(header))
-        if crc != _CRC.pack(zlib.crc32(header)) or SnapshotInfo(index, term) != self.info:
-            raise self._corrupt_error(0, "the header is damaged")
-        if version != VERSION:
-            reason = f"has format {version}, this node reads format {VERSION}"
-            raise UnsupportedFormatError(self._file.path, reason)
+        _check_header(header, self._file.read(_CRC.size, len(header)), self.info, self._file.path)
         return header
 
-    def _read_trailer(self) -> tuple[int, int, bytes]:
-        """Check the trailer, and return the chunk count, the offset after the last chunk, and the digest."""
+    def _read_trailer(self) -> tuple[int, int, int, bytes]:
+        """Check the trailer, and return the chunk count, the offset after the last chunk, value bytes and digest."""
         data = self._file.read(_TRAILER.size + _CRC.size, max(self._trailer_offset, 0))
         trailer = data[: _TRAILER.size]
         if data[_TRAILER.size :] != _CRC.pack(zlib.crc32(trailer)):
             raise self._corrupt_error(self._trailer_offset, "the trailer is damaged")
-        _, chunk_count, frames_end, digest = _TRAILER.unpack(trailer)
+        _, chunk_count, frames_end, value_bytes, digest = _TRAILER.unpack(trailer)
         if frames_end + _FRAME.size != self._trailer_offset:
             raise self._corrupt_error(self._trailer_offset, "the trailer is not where it belongs")
-        return chunk_count, frames_end, digest
+        return chunk_count, frames_end, value_bytes, digest
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the chunks in order. Each chunk's CRC is checked at once, and the digest after the last chunk.
@@ -177,6 +206,13 @@ class SnapshotReader:
         end_frame = self._file.read(_FRAME.size, offset)
         if offset != self._frames_end or any(end_frame) or digest.digest() != self._expected_digest:
             raise self._corrupt_error(offset, "the chunks are not those that were written")
+
+    def sections(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield all bytes of the file in sections, each with the chunk at its end or b"". Raises as ``chunks`` does."""
+        yield self._file.read(self._first_frame, 0), b""
+        for chunk in self.chunks():
+            yield _FRAME.pack(len(chunk), zlib.crc32(chunk)) + chunk, chunk
+        yield self._file.read(self.size - self._frames_end, self._frames_end), b""
 
     def _read_chunk(self, frame: bytes, offset: int) -> bytes:
         """Return the chunk after the frame at ``offset``. A short frame or an impossible size counts as damage."""
@@ -204,48 +240,108 @@ class SnapshotReader:
         self._file.close()
 
 
-class ReceivedSnapshot:
-    """A snapshot that arrives from another node. Call ``write`` on the event loop.
+class Attachments(Protocol):
+    """Stores the values that follow the chunks of a received snapshot. All methods may block."""
 
-    The other methods block and may run in another thread: ``sync`` while more is written, then ``open`` and
-    ``publish``. ``number`` makes the file's temporary name unique.
+    def rewrite(self, config: bytes, chunk: bytes) -> Generator[int, bytes, bytes]:
+        """Yield the length of each value after a chunk to be sent its bytes, and return the chunk to store."""
+        ...
+
+    def flush(self) -> None:
+        """Make the values durable."""
+        ...
+
+    def discard(self) -> None:
+        """Delete the values."""
+        ...
+
+
+class ReceivedSnapshot:
+    """A snapshot that arrives from another node: its file, with the values of each chunk after that chunk.
+
+    ``write`` only buffers bytes, on the event loop. The other methods check and store them. They block, and may run in
+    another thread: ``sync`` while more is written, then ``open`` and ``publish``. They raise ``CorruptError`` if the
+    bytes are not the announced snapshot, ``UnsupportedFormatError``, ``StorageFullError``, ``StorageFailedError``, and
+    the errors of ``attachments``. Call ``abort`` then.
     """
 
     def __init__(
-        self, files: Files, directory: Path, info: SnapshotInfo, size: int, number: int
+        self, files: Files, path: Path, info: SnapshotInfo, size: int, attachments: Attachments
     ) -> None:
         self.info = info
         self.size = size
         self.received_bytes = 0
         """Number of bytes received so far."""
         self._files = files
-        self._directory = directory
-        self._path = directory / f"{_file_name(info)}.{number}{_TEMPORARY}"
-        self._file = files.create(self._path)
+        self._path = path
+        self._attachments = attachments
+        self._pending: deque[bytes] = deque()  # from ``write`` to the thread
+        self._buffer = bytearray()
+        self._writer: SnapshotWriter | None = None  # from the header on
+        self._is_complete = False
+        self._is_published = False  # the file has its final name, or may have it
+        self._parser = self._parse()
+        self._needed_bytes = next(self._parser)
 
     def write(self, data: bytes) -> None:
-        """Append the next received bytes, without syncing.
-
-        Raises:
-            StorageFullError: there is no space; call ``abort``.
-            StorageFailedError: the disk has failed.
-        """
+        """Buffer the next received bytes."""
         if self.received_bytes + len(data) > self.size:
             raise ValueError(f"received more than the snapshot's {self.size} bytes")
-        self._file.write(data, self.received_bytes)
+        self._pending.append(data)
         self.received_bytes += len(data)
 
     def sync(self) -> None:
-        """Sync the data written so far. Call this periodically, so that ``publish`` has little to sync."""
-        self._file.sync_data()
+        """Store and sync the buffered bytes. Call this periodically, so that the buffer stays small."""
+        self._parse_pending()
+        if self._writer is not None:
+            self._writer.sync()
+
+    def _parse_pending(self) -> None:
+        buffer = self._buffer
+        for _ in range(len(self._pending)):
+            buffer += self._pending.popleft()
+            while len(buffer) >= self._needed_bytes:
+                piece = bytes(buffer[: self._needed_bytes])
+                del buffer[: self._needed_bytes]
+                self._needed_bytes = self._parser.send(piece)
+
+    def _parse(self) -> Generator[int, bytes, None]:
+        """Yield how many bytes are needed next, and get them."""
+        header = yield _HEADER.size
+        header += yield min(_HEADER.unpack(header)[2], MAX_CONFIG_BYTES)
+        _check_header(header, (yield _CRC.size), self.info, self._path)
+        config, digest = header[_HEADER.size :], hashlib.blake2b(header, digest_size=16)
+        self._writer = writer = SnapshotWriter(self._files, self._path, self.info, config)
+        chunk_count, frames_end = 0, writer.size
+        while any(frame := (yield _FRAME.size)):
+            size, crc = _FRAME.unpack(frame)
+            chunk = (yield size) if size <= MAX_CHUNK_BYTES else b""
+            if not chunk or zlib.crc32(chunk) != crc:
+                raise CorruptError(self._path, frames_end, "a chunk is damaged")
+            writer.write((yield from self._attachments.rewrite(config, chunk)))
+            digest.update(frame)
+            chunk_count, frames_end = chunk_count + 1, frames_end + _FRAME.size + size
+        writer.value_bytes = self.size - (frames_end + _FRAME.size + _TRAILER.size + _CRC.size)
+        trailer = yield _TRAILER.size + _CRC.size
+        if writer.value_bytes < 0 or trailer != _pack_trailer(
+            chunk_count, frames_end, writer.value_bytes, digest.digest()
+        ):
+            raise CorruptError(self._path, frames_end, "the trailer is damaged")
+        self._attachments.flush()
+        writer.seal()
+        self._is_complete = True
+        yield 1
+        raise CorruptError(self._path, frames_end, "there are bytes after the trailer")
+
+    def _complete(self) -> SnapshotWriter:
+        self._parse_pending()
+        if self._writer is None or not self._is_complete:
+            raise CorruptError(self._path, self.received_bytes, "the snapshot is cut off")
+        return self._writer
 
     def open(self) -> SnapshotReader:
-        """Open the fully received file for reading. It is verified only after all its ``chunks`` have been read.
-
-        Raises:
-            CorruptError: the file is not a snapshot, or not the one that was announced.
-            UnsupportedFormatError: a newer version has written it.
-        """
+        """Store the rest of the fully received snapshot, and open its file for reading."""
+        self._complete()
         file = self._files.open(self._path)
         try:
             return SnapshotReader(file, self.info)
@@ -254,14 +350,21 @@ class ReceivedSnapshot:
             raise
 
     def publish(self) -> None:
-        """Sync the file and rename it to its final name. Verify all chunks first, and write nothing afterwards."""
-        publish(self._files, self._file, self._directory / _file_name(self.info))
+        """Sync the file and rename it to its final name. Write nothing afterwards."""
+        writer = self._complete()
+        self._is_published = True  # after a failure of the disk, nobody knows whether it is renamed
+        try:
+            writer.publish()
+        except StorageFullError:  # only the renaming raises this
+            self._is_published = False
+            raise
 
     def abort(self) -> None:
-        """Delete the unfinished file. Does nothing once the snapshot has its final name. Idempotent."""
-        self._file.close()
-        if self._path.name in self._files.names(self._directory):
-            self._files.unlink(self._path)
+        """Delete the unfinished file and its values. Does nothing once the snapshot has its final name. Idempotent."""
+        if self._writer is not None:
+            self._writer.abort()
+        if not self._is_published:
+            self._attachments.discard()
 
 
 class SnapshotStore:
@@ -285,10 +388,12 @@ class SnapshotStore:
         """
         if len(config) > MAX_CONFIG_BYTES:
             raise ValueError(f"a config of {len(config)} bytes exceeds {MAX_CONFIG_BYTES}")
-        return SnapshotWriter(self._files, self._directory, SnapshotInfo(index, term), config)
+        info = SnapshotInfo(index, term)
+        path = self._directory / (_file_name(info) + _TEMPORARY)
+        return SnapshotWriter(self._files, path, info, config)
 
-    def receive(self, info: SnapshotInfo, size: int) -> ReceivedSnapshot:
-        """Start receiving a snapshot of ``size`` bytes from another node.
+    def receive(self, info: SnapshotInfo, size: int, attachments: Attachments) -> ReceivedSnapshot:
+        """Start receiving a snapshot of ``size`` bytes, with its values, from another node.
 
         Raises:
             StorageFullError: there is not enough space for both the snapshot and the log; nothing has changed.
@@ -298,7 +403,8 @@ class SnapshotStore:
         if size > needed_bytes:
             raise StorageFullError(self._directory, f"there is no space for {size} bytes")
         self._received_count += 1
-        return ReceivedSnapshot(self._files, self._directory, info, size, self._received_count)
+        path = self._directory / f"{_file_name(info)}.{self._received_count}{_TEMPORARY}"
+        return ReceivedSnapshot(self._files, path, info, size, attachments)
 
     def latest(self) -> SnapshotReader | None:
         """Open the newest snapshot, or return None if there is none. The caller must close the reader.

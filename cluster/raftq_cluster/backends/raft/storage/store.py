@@ -29,9 +29,12 @@ from raftq_cluster.backends.raft.storage.journal import NO_PAGING, Journal, Pagi
 from raftq_cluster.backends.raft.storage.runners import Runner
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES, LogDirectory
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotStore
+from raftq_cluster.backends.raft.storage.value_files import ValueFiles
+from raftq_cluster.backends.raft.storage.value_inventory import ValueInventory
 
 JOURNAL_DIRECTORY: Final = "journal"
 SNAPSHOT_DIRECTORY: Final = "snapshots"
+VALUE_DIRECTORY: Final = "values"
 
 
 class SyncPlan(NamedTuple):
@@ -51,7 +54,7 @@ class SyncPlan(NamedTuple):
 
 
 class Store:
-    """A node's vote, log and snapshots. Made by ``open``. Use it from one thread only.
+    """A node's vote, log, snapshots and value files. Made by ``open``. Use it from one thread only.
 
     Every append, truncation, reset and vote gets the next *write number*. Before the node acts on a write (acknowledges
     an entry, sends a vote, counts itself), ``durable_number`` must reach the number of that write. A log index would
@@ -64,11 +67,15 @@ class Store:
         hard_state: HardStateFile,
         journal: Journal,
         snapshots: SnapshotStore,
+        values: ValueFiles,
     ) -> None:
         self._files = files
         self.hard_state = hard_state
         self.journal = journal
         self.snapshots = snapshots
+        self.values = values
+        self.inventory = ValueInventory()
+        """Which value files are in use. It is empty until the newest snapshot has been loaded."""
         self._syncs_hard_state = False  # whether the current sync includes the hard state
         self.durable_number = 0
         """All writes up to this number are on disk."""
@@ -91,7 +98,7 @@ class Store:
             StorageFullError: there is no space to create an empty store.
             StorageFailedError: the disk has failed.
         """
-        for name in (JOURNAL_DIRECTORY, SNAPSHOT_DIRECTORY):
+        for name in (JOURNAL_DIRECTORY, SNAPSHOT_DIRECTORY, VALUE_DIRECTORY):
             files.make_directory(directory / name)
         take_write_number = count(1).__next__
         hard_state = _open_hard_state(files, directory, identity, take_write_number)
@@ -103,7 +110,9 @@ class Store:
             paging=paging,
         )
         snapshots = SnapshotStore(files, directory / SNAPSHOT_DIRECTORY)
-        store = cls(files, hard_state, journal, snapshots)
+        store = cls(
+            files, hard_state, journal, snapshots, ValueFiles(files, directory / VALUE_DIRECTORY)
+        )
         store._reconcile(directory)
         return store
 
@@ -170,6 +179,7 @@ class Store:
             self._sync()
         self.hard_state.close()
         self.journal.close()
+        self.values.close()
 
     def _sync(self) -> None:
         if self.dirty:
@@ -259,7 +269,7 @@ def _open_hard_state(
     """Open the hard state. Create it only if the directory has no log and no snapshots."""
     if HARD_STATE_NAME in files.names(directory):
         return HardStateFile.open(files, directory, identity, take_write_number)
-    for name in (JOURNAL_DIRECTORY, SNAPSHOT_DIRECTORY):
+    for name in (JOURNAL_DIRECTORY, SNAPSHOT_DIRECTORY, VALUE_DIRECTORY):
         if files.names(directory / name):
             reason = f"the term and vote are gone, although the {name} directory is not empty"
             raise CorruptError(directory / HARD_STATE_NAME, 0, reason)

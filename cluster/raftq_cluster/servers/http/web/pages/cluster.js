@@ -12,8 +12,8 @@ import { problemList } from '../lib/problems.js'
 import { Page } from '../lib/page.js'
 
 const COLUMNS = [
-  ['Node'], ['Replication'], ['Last contact', 'n wide'], ['Clock skew', 'n wide'],
-  ['Version', 'n wide'], ['HTTP', 'wide'],
+  ['Node'], ['Replication'], ['Task memory', 'n wide'], ['Values on disk', 'n wide'],
+  ['Last contact', 'n wide'], ['Clock skew', 'n wide'], ['Version', 'n wide'], ['HTTP', 'wide'],
 ]
 const ALL = 'admin:*'
 const REVOKE_MS = 60_000 // time for the browser to save the file
@@ -27,6 +27,8 @@ const statusOf = (member) => {
 }
 
 const lastContact = ({ last_contact_ms: ms }) => (ms < 0 ? 'never' : `${formatDuration(ms)} ago`)
+
+const sizeOrDash = (bytes) => (typeof bytes === 'number' ? size(bytes) : '–')
 
 const iconOf = ({ role, lag, clock, is_full: isFull, disk_stalled: isStalled }) => {
   if (role === 'lost') return 'gone'
@@ -45,6 +47,8 @@ const row = (cluster) => (member) => {
       <td class="fill log">
         ${lagBar(member.role === 'lost' ? Infinity : member.lag)}<p class="note">${statusOf(member)}</p>
       </td>
+      <td class="n wide">${sizeOrDash(member.memory_bytes)}</td>
+      <td class="n wide">${sizeOrDash(member.value_file_bytes)}</td>
       <td class="n wide">${member.id === cluster.node ? '–' : lastContact(member)}</td>
       <td class="n wide">${offset === null || offset === undefined ? '–' : formatDuration(Math.abs(offset))}</td>
       <td class="n wide">${member.version}</td>

@@ -1,0 +1,79 @@
+"""Store the values that follow the chunks of a leader's snapshot (see ``outgoing``) in this node's own value files.
+
+The leader's references only say how long each value is and which CRC it has. All are replaced by new ones, so a peer
+can never make a task refer to a place on this node's disk.
+"""
+
+from collections.abc import Generator
+from typing import Final
+
+from raftq_cluster.backends.raft.snapshots.recovery import read_snapshot_meta
+from raftq_cluster.backends.raft.storage.records import MAX_ENTRY_BYTES
+from raftq_cluster.backends.raft.storage.value_files import ValueBatch, ValueFiles
+from raftq_cluster.backends.raft.values import references
+from raftq_cluster.codec.checks import check_snapshot
+from raftq_cluster.codec.errors import CodecError
+from raftq_cluster.codec.formats import Formats
+from raftq_cluster.core.snapshots.loader import MALFORMED
+from raftq_cluster.core.stored_value import Stored
+
+_MAX_VALUE_BYTES: Final = MAX_ENTRY_BYTES
+
+
+class IncomingValues:
+    """The values of one received snapshot. Implements ``storage.snapshots.Attachments``. All methods block."""
+
+    def __init__(self, files: ValueFiles, formats: Formats) -> None:
+        self._files = files
+        self._formats = formats
+        self._batch: ValueBatch | None = None
+        self.sizes: dict[int, int] = {}
+        """The files that have been written, by number."""
+
+    def rewrite(self, config: bytes, chunk: bytes) -> Generator[int, bytes, bytes]:
+        """Check a chunk, receive the values after it, and return the chunk with this node's references.
+
+        Raises:
+            CodecError: a record is malformed, or a value is damaged.
+        """
+        codec = self._formats[read_snapshot_meta(config, self._formats)[1]]
+        records = codec.decode_local_chunk(chunk)
+        try:
+            wanted = references.in_records(records)
+        except MALFORMED:
+            wanted = []  # the check says what is wrong
+        # A malformed record could make a later ``apply`` raise on this node only. A reference in any other place than
+        # a task's value is malformed too.
+        check_snapshot(
+            references.replace_in_records(records, references.omit) if wanted else records
+        )
+        own: dict[Stored, Stored] = {}
+        for id_, theirs in wanted:
+            if type(id_) is not str or len(theirs) > _MAX_VALUE_BYTES:
+                raise CodecError("a reference to a value is malformed")
+            own[theirs] = self._add(id_, (yield len(theirs)))
+            if own[theirs].location().crc != theirs.location().crc:
+                raise CodecError(f"the value of task {id_!a} is damaged")
+        if not wanted:
+            return chunk
+        return codec.encode_local_chunk(references.replace_in_records(records, own.__getitem__))
+
+    def _add(self, id_: str, value: bytes) -> Stored:
+        batch = self._batch = self._batch or self._files.begin()
+        stored = batch.add(id_, value)
+        if batch.is_full:
+            self.flush()
+        return stored
+
+    def flush(self) -> None:
+        """Make all values so far durable."""
+        batch, self._batch = self._batch, None
+        if batch is not None:
+            self._files.write(batch)
+            self.sizes[batch.number] = batch.size
+
+    def discard(self) -> None:
+        """Delete the files, because no snapshot will name them."""
+        if self.sizes:
+            self._files.delete(self.sizes)
+            self.sizes = {}

@@ -1,0 +1,159 @@
+"""The bytes that a follower gets for a snapshot that names values on disk.
+
+They are the snapshot file, in which each chunk is followed by the values that it names, in order. ``incoming`` is the
+other side. File and values are read in the background, a little ahead of the sender.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+from raftq_cluster.backends.raft.log_entries import decode_snapshot_meta
+from raftq_cluster.backends.raft.storage.runners import InThread
+from raftq_cluster.backends.raft.storage.snapshots import SnapshotReader
+from raftq_cluster.backends.raft.values import references
+from raftq_cluster.backends.raft.values.reader import ValueReader
+from raftq_cluster.backends.raft.values.references import Reference
+from raftq_cluster.codec.formats import Formats
+from raftq_cluster.core.stored_value import Stored
+
+_log: Final = logging.getLogger(__name__)
+
+# How much is read ahead of the last request, and kept before it. Going back further reads the file again from its
+# start, so this must exceed the sender's window.
+MARGIN_BYTES: Final = 2 << 20
+RETRY_S: Final = 2.0  # the delay after a value could not be read
+
+
+class Sources(NamedTuple):
+    """What an ``OutgoingSnapshot`` needs from its node."""
+
+    values: ValueReader
+    formats: Formats
+    in_thread: InThread
+    request_snapshot: Callable[[], None]
+    fail: Callable[[str], None]
+
+
+class OutgoingSnapshot:
+    """One transfer of the snapshot in ``file``. ``on_ready`` is called when ``read_at`` has more to return."""
+
+    def __init__(
+        self, file: SnapshotReader, sources: Sources, on_ready: Callable[[], None]
+    ) -> None:
+        self.info = file.info
+        self.size = file.size + file.value_bytes
+        self._file = file
+        self._sources = sources
+        self._on_ready = on_ready
+        self._hold: int | None = sources.values.inventory.take_hold()  # None once closed
+        self._task: asyncio.Task[None] | None = None
+        self._retry_at_s = float("-inf")
+        # The bytes that are available, and up to where more are wanted.
+        self._buffer = bytearray()
+        self._start = 0
+        self._wanted_end = 0
+        # What comes next: the rest of the current section from the offset ``_position`` on, then the other sections.
+        self._pieces: deque[bytes | Reference] = deque()
+        self._position = 0
+        self._sections = self._read_sections()
+
+    @property
+    def _end(self) -> int:
+        return self._start + len(self._buffer)
+
+    def read_at(self, offset: int, size: int) -> bytes:
+        """Return up to ``size`` bytes from ``offset``, or none if they have not been read yet."""
+        if not self._start <= offset <= self._end:
+            self._start = offset
+            self._buffer.clear()
+        elif (old_bytes := offset - MARGIN_BYTES - self._start) > 0:
+            del self._buffer[:old_bytes]
+            self._start += old_bytes
+        self._wanted_end = min(offset + size + MARGIN_BYTES, self.size)
+        may_read = asyncio.get_running_loop().time() >= self._retry_at_s
+        if self._task is None and self._end < self._wanted_end and may_read:
+            self._task = self._sources.values.spawn(self._fill())
+        return bytes(self._buffer[offset - self._start : offset - self._start + size])
+
+    def close(self) -> None:
+        """End the transfer. Idempotent."""
+        if self._hold is not None:
+            self._sources.values.inventory.release(self._hold)
+            self._hold = None
+        if self._task is None:  # otherwise a thread may be reading the file
+            self._file.close()
+
+    def _read_sections(self) -> Iterator[list[bytes | Reference]]:
+        """Yield the sections of the file, each with the references in it. Blocks."""
+        _, log_format = decode_snapshot_meta(self._file.config)
+        decode = self._sources.formats[log_format].decode_local_chunk
+        for raw, chunk in self._file.sections():
+            yield [raw, *(references.in_records(decode(chunk)) if chunk else ())]
+
+    async def _fill(self) -> None:
+        try:
+            while self._hold is not None and self._end < self._wanted_end and await self._step():
+                pass
+        except Exception as error:  # noqa: BLE001 - a restart could not load this snapshot either
+            self._retry_at_s = float("inf")
+            self._sources.fail(f"the snapshot cannot be sent: {error}")
+        finally:
+            self._task = None
+            if self._hold is None:
+                self._file.close()
+
+    async def _step(self) -> bool:
+        """Get closer to ``_wanted_end``. Return False if a value cannot be read."""
+        pieces = self._pieces
+        if self._position > self._end:  # the follower has started over
+            pieces.clear()
+            self._position, self._sections = 0, self._read_sections()
+        while pieces and self._position + _size_of(pieces[0]) <= self._end:
+            self._position += _size_of(pieces.popleft())  # the follower has it already
+        if not pieces:
+            pieces += await self._sources.in_thread(lambda: next(self._sections, None)) or ()
+            if not pieces:
+                raise ValueError("it is shorter than its trailer says")
+            return True
+        loaded = await self._sources.values.read(self._next_references())
+        # ``read_at`` may have moved the buffer meanwhile.
+        is_first = True
+        while pieces and self._position <= self._end:
+            piece = pieces[0]
+            data = piece if isinstance(piece, bytes) else loaded.get(piece[1])
+            if data is None:
+                if is_first and not isinstance(piece, bytes):
+                    self._give_up_for_now(*piece)
+                    return False
+                break
+            self._buffer += data[self._end - self._position :]
+            self._position += _size_of(pieces.popleft())
+            is_first = False
+        if self._hold is not None:
+            self._on_ready()
+        return True
+
+    def _next_references(self) -> list[Reference]:
+        """Return the next references of the current section, up to about half a margin of values."""
+        wanted: list[Reference] = []
+        size_bytes = 0
+        for piece in self._pieces:
+            if not isinstance(piece, bytes):
+                wanted.append(piece)
+                size_bytes += _size_of(piece)
+                if size_bytes >= MARGIN_BYTES // 2:
+                    break
+        return wanted
+
+    def _give_up_for_now(self, id_: str, stored: Stored) -> None:
+        _log.error("the snapshot cannot be sent, because the value of task %s is unreadable", id_)
+        self._retry_at_s = asyncio.get_running_loop().time() + RETRY_S
+        if not self._sources.values.is_current(id_, stored):
+            self._sources.request_snapshot()  # no node has the value any more, and none needs it
+
+
+def _size_of(piece: bytes | Reference) -> int:
+    return len(piece if isinstance(piece, bytes) else piece[1])

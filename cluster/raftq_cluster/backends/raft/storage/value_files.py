@@ -1,0 +1,219 @@
+"""Value files, which hold the large values of long-lived tasks. All methods but ``read_cached`` may block.
+
+A file is written once and synced, with its directory, before any task refers to it. It has no index and needs no
+recovery: each reference (``Stored``) has the place and the CRC of its value. The ids in a file only serve to move its
+last values elsewhere.
+
+    record   id length 2 | value length 4 | CRC of the id 4 | id | value          any number
+"""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+from struct import Struct
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from raftq_cluster.backends.raft.storage.errors import (
+    CorruptError,
+    StorageError,
+    StorageFailedError,
+)
+from raftq_cluster.backends.raft.storage.files import File, Files
+from raftq_cluster.core.stored_value import Stored
+
+# A file ends with the value that reaches this size. Small files are freed sooner, and take less memory to write.
+MAX_FILE_BYTES: Final = 4 << 20
+MAX_OPEN_FILES: Final = 32  # files that stay open for ``read_cached``
+_SUFFIX: Final = ".val"
+_DIGITS: Final = 10
+_HEAD: Final = Struct("<HII")
+
+
+class ValueBatch:
+    """The content of a value file that is not written yet."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.size = 0
+        self.parts: list[bytes] = []
+
+    @property
+    def is_full(self) -> bool:
+        return self.size >= MAX_FILE_BYTES
+
+    def add(self, id_: str, value: bytes) -> Stored:
+        """Add the value of a task. The returned reference is valid only after ``ValueFiles.write``."""
+        name = id_.encode()
+        head = _HEAD.pack(len(name), len(value), crc32(name)) + name
+        offset = self.size + len(head)
+        self.parts += (head, value)
+        self.size = offset + len(value)
+        return Stored.at(self.number, offset, crc32(value), len(value))
+
+
+class ValueRecord(NamedTuple):
+    """A value in a file, and the id of the task for which it was written."""
+
+    id: str
+    offset: int
+    value: bytes
+
+
+def is_value_of(stored: Stored, value: bytes) -> bool:
+    """Return whether bytes have the length and the CRC that a reference expects."""
+    _, _, crc, size = stored.location()
+    return len(value) == size and crc32(value) == crc
+
+
+class ValueFiles:
+    """The value files in one directory, which must exist. Blocking methods may run in several threads at once."""
+
+    def __init__(self, files: Files, directory: Path) -> None:
+        self._files = files
+        self._directory = directory
+        self._numbers = count(max(self.numbers(), default=0) + 1)
+        self._open: dict[int, File] = {}  # by number, oldest first; used by the event loop only
+        self._opened: deque[tuple[int, File]] = deque()  # on their way from ``read`` to ``_open``
+
+    def path(self, number: int) -> Path:
+        return self._directory / f"{number:0{_DIGITS}d}{_SUFFIX}"
+
+    def numbers(self) -> list[int]:
+        """Return the numbers of all files, ascending."""
+        names = self._files.names(self._directory)
+        stems = [name.removesuffix(_SUFFIX) for name in names if name.endswith(_SUFFIX)]
+        return [int(stem) for stem in stems if len(stem) == _DIGITS and stem.isdecimal()]
+
+    def size(self, number: int) -> int:
+        with closing(self._files.open(self.path(number))) as file:
+            return file.size()
+
+    # --- writing --------------------------------------------------------------------------------
+
+    def begin(self) -> ValueBatch:
+        """Return an empty batch, with a number that this process has not used."""
+        return ValueBatch(next(self._numbers))
+
+    def write(self, batch: ValueBatch) -> None:
+        """Write a batch as a new file, which is durable on return.
+
+        Raises:
+            StorageFullError: there is no space; no file is left behind.
+            StorageFailedError: the disk has failed.
+        """
+        with closing(self._files.create(self.path(batch.number))) as file:
+            try:
+                file.write(b"".join(batch.parts), 0)
+            except StorageError:
+                self._files.unlink(file.path)
+                raise
+            file.sync()
+        self._files.sync_directory(self._directory)
+
+    def copy_from(self, source: "ValueFiles", number: int) -> None:
+        """Copy a file of another directory under the same number, so that references to it stay valid."""
+        batch = ValueBatch(number)
+        batch.parts.append(source.content(number))
+        self.write(batch)
+
+    def restore(self, values: Iterable[tuple[Stored, bytes]]) -> None:
+        """Overwrite damaged values with their correct bytes, which makes all references to them valid again.
+
+        A power cut cannot harm their neighbours, because each sector keeps its old or gets its new content.
+        """
+        for stored, value in values:
+            number, offset, _, _ = stored.location()
+            path = self.path(number)
+            exists = path.name in self._files.names(self._directory)
+            with closing(self._files.open(path) if exists else self._files.create(path)) as file:
+                file.write(value, offset)
+                file.sync()
+            if not exists:
+                self._files.sync_directory(self._directory)
+
+    def delete(self, numbers: Iterable[int]) -> None:
+        """Delete files, if they exist. This needs no sync, because a start deletes unused files too."""
+        for number in sorted(set(numbers).intersection(self.numbers())):
+            self._files.unlink(self.path(number))
+
+    # --- reading --------------------------------------------------------------------------------
+
+    def read(self, references: Sequence[Stored]) -> list[bytes | StorageError]:
+        """Return each value, or the error that says why it is damaged.
+
+        Raises:
+            StorageFullError: there is no file descriptor left.
+        """
+        positions_by_file: dict[int, list[int]] = {}
+        for position, stored in enumerate(references):
+            positions_by_file.setdefault(stored.file, []).append(position)
+        results: dict[int, bytes | StorageError] = {}
+        for number, positions in positions_by_file.items():
+            try:
+                file = self._files.open(self.path(number))
+            except StorageFailedError as error:
+                results |= dict.fromkeys(positions, error)
+                continue
+            for position in positions:
+                results[position] = _read_value(file, references[position])
+            if len(self._opened) < MAX_OPEN_FILES // 4:
+                self._opened.append((number, file))
+            else:
+                file.close()
+        return [results[position] for position in range(len(references))]
+
+    def read_cached(self, stored: Stored) -> bytes | None:
+        """Return a value if its file is open and the page cache has it intact, otherwise None. For the event loop."""
+        if self._opened:
+            self._adopt_opened()
+        number, offset, crc, size = stored.location()
+        file = self._open.get(number)
+        value = None if file is None else file.read_cached(size, offset)
+        return value if value is not None and crc32(value) == crc else None
+
+    def _adopt_opened(self) -> None:
+        while self._opened:
+            number, file = self._opened.popleft()
+            if number in self._open:
+                self._open.pop(number).close()
+            elif len(self._open) >= MAX_OPEN_FILES:
+                self._open.pop(next(iter(self._open))).close()
+            self._open[number] = file
+
+    def close(self) -> None:
+        """Close the files that ``read`` has left open. Call this before ``delete``, so that it frees their space."""
+        self._adopt_opened()
+        while self._open:
+            self._open.popitem()[1].close()
+
+    def records(self, number: int) -> tuple[list[ValueRecord], bool]:
+        """Return the records of a file up to the first damaged id, and whether these are all. Values are unchecked."""
+        data, records, offset = self.content(number), list[ValueRecord](), 0
+        while offset + _HEAD.size <= len(data):
+            id_bytes, size, id_crc = _HEAD.unpack_from(data, offset)
+            start = offset + _HEAD.size + id_bytes
+            name = data[offset + _HEAD.size : start]
+            if not name or crc32(name) != id_crc:
+                break
+            offset = start + size
+            records.append(ValueRecord(name.decode(errors="replace"), start, data[start:offset]))
+        return records, offset == len(data)
+
+    def content(self, number: int) -> bytes:
+        """Return all bytes of a file, unchecked."""
+        with closing(self._files.open(self.path(number))) as file:
+            return file.read(file.size(), 0)
+
+
+def _read_value(file: File, stored: Stored) -> bytes | StorageError:
+    _, offset, _, size = stored.location()
+    try:
+        value = file.read(size, offset)
+    except StorageError as error:
+        return error
+    if is_value_of(stored, value):
+        return value
+    return CorruptError(file.path, offset, "a value is damaged")

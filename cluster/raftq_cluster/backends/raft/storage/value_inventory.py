@@ -1,0 +1,122 @@
+"""Decide which value files can be deleted, and which are worth emptying. No I/O.
+
+There are no reference counts. Each snapshot adds up the bytes that it names in each file. A file is *garbage* once a
+durable snapshot that began after the file was complete does not name it: no task can refer to it again, and no restart
+needs it. Readers that may still have older references take a *hold*, which postpones the deletion.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from raftq_cluster.core.stored_value import Stored
+
+# A file is sparse if less than one part in this many is in use. So emptying sparse files rewrites at most a third of
+# the bytes that it frees, and value files take at most about this multiple of their values' size.
+SPARSE_RATIO: Final = 4
+
+
+class Usage:
+    """What the snapshot of entry ``index`` names. ``older_files`` were complete when it began."""
+
+    def __init__(self, index: int, older_files: Iterable[int]) -> None:
+        self.index = index
+        self.older_files = list(older_files)
+        self.bytes_by_file: dict[int, int] = {}
+
+    def add(self, references: Iterable[tuple[str, Stored]]) -> None:
+        used = self.bytes_by_file
+        for _, stored in references:
+            number = stored.file
+            used[number] = used.get(number, 0) + len(stored)
+
+    @property
+    def value_bytes(self) -> int:
+        return sum(self.bytes_by_file.values())
+
+
+class ValueInventory:
+    """The complete value files of a node. Use it from one thread at a time."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[int, int] = {}  # by number; without garbage
+        self.total_bytes = 0
+        self.has_files = False
+        """False if no reference can exist, so that outcomes need not be searched for any."""
+        self._newest_index = 0  # of the newest durable snapshot, own or received
+        self._unused_bytes: dict[int, int] = {}  # by file: what the last snapshot could not free
+        self._total_unused_bytes = 0
+        self.sparse: deque[int] = deque()
+        """The files that the last snapshot found sparse, and that are not emptied yet."""
+        # Holds and garbage are ordered by a counter, so that a hold protects only against later garbage.
+        self._clock = 0
+        self._holds: dict[int, None] = {}  # oldest first
+        self._garbage: deque[tuple[int, list[int]]] = deque()
+
+    def add(self, number: int, size: int) -> None:
+        """Record a durable file. Tasks must get their references before the next snapshot can begin."""
+        self._sizes[number] = size
+        self.total_bytes += size
+        self.has_files = True
+
+    def begin_snapshot(self, index: int) -> Usage:
+        return Usage(index, self._sizes)
+
+    def note_durable(self, index: int) -> None:
+        """Record that a restart would load a snapshot of at least this entry, although it is not this node's state."""
+        self._newest_index = max(self._newest_index, index)
+
+    def end_snapshot(self, usage: Usage) -> None:
+        """Record that a snapshot of this node's state is durable, and find the garbage."""
+        used = usage.bytes_by_file
+        garbage = [number for number in usage.older_files if number not in used]
+        if garbage and usage.index >= self._newest_index:  # otherwise the newer one may name them
+            self._clock += 1
+            self._garbage.append((self._clock, garbage))
+            self.total_bytes -= sum(map(self._sizes.pop, garbage))
+        self.note_durable(usage.index)
+        kept = {number: self._sizes[number] for number in usage.older_files if number in used}
+        self._unused_bytes = {number: size - used[number] for number, size in kept.items()}
+        self._total_unused_bytes = sum(self._unused_bytes.values())
+        self.sparse = deque(n for n, size in kept.items() if used[n] * SPARSE_RATIO < size)
+
+    def note_emptied(self, number: int) -> None:
+        """Record that no task refers to a file any more, so that the next snapshot frees all of it."""
+        self._total_unused_bytes -= self._unused_bytes.pop(number, 0)
+
+    def reclaimable_bytes(self, index: int, stored_bytes: int) -> int:
+        """Return how much a snapshot of entry ``index`` might free, if tasks refer to ``stored_bytes`` of the files."""
+        if index < self._newest_index:
+            return 0
+        still_unused_bytes = self._total_unused_bytes if stored_bytes else 0
+        return self.total_bytes - stored_bytes - still_unused_bytes
+
+    def take_hold(self) -> int:
+        """Keep all files that are not garbage yet, and all future ones, until ``release`` gets the result."""
+        self._clock += 1
+        self._holds[self._clock] = None
+        return self._clock
+
+    def release(self, hold: int) -> None:
+        del self._holds[hold]
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        hold = self.take_hold()
+        try:
+            yield
+        finally:
+            self.release(hold)
+
+    def deletable(self) -> list[int]:
+        """Return the garbage that no hold protects. It is returned again until ``note_deleted`` is called."""
+        oldest_hold = next(iter(self._holds), self._clock + 1)
+        return [n for since, numbers in self._garbage if since < oldest_hold for n in numbers]
+
+    def note_deleted(self, numbers: list[int]) -> None:
+        """Record that the result of ``deletable`` has been deleted."""
+        deleted = set(numbers)
+        while self._garbage and self._garbage[0][1][0] in deleted:
+            self._garbage.popleft()
+        self.has_files = bool(self._sizes or self._garbage)

@@ -1,0 +1,54 @@
+"""Get damaged values from the other members, and give them theirs.
+
+A request names a task, and the length and CRC of the wanted value. A member responds only if its own task has such a
+value, so a request can never name a place on its disk, and a value that was changed meanwhile is never mixed up.
+"""
+
+from collections.abc import Callable, Sequence
+from struct import Struct
+from typing import Final
+from zlib import crc32
+
+from raftq_cluster.backends.raft.rpc import PeerRpc, RpcError
+from raftq_cluster.backends.raft.values.reader import Loaded, ValueReader
+from raftq_cluster.backends.raft.values.references import Reference
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.stored_value import Stored
+
+RPC_NAME: Final = "value"
+TIMEOUT_S: Final = 2.0
+_NOT_FOUND: Final = "not_found"
+_WANTED: Final = Struct("<II")  # CRC and length; the task's id follows
+
+
+async def fetch_values(rpc: PeerRpc, peers: Sequence[str], wanted: Sequence[Reference]) -> Loaded:
+    """Return those values that one of the peers has. A peer that fails to respond is not asked again."""
+    fetched: Loaded = {}
+    for peer in peers:
+        for id_, stored in wanted:
+            if stored in fetched:
+                continue
+            _, _, crc, size = stored.location()
+            body = _WANTED.pack(crc, size) + id_.encode()
+            try:
+                fetched[stored] = await rpc.ask(peer, RPC_NAME, body, timeout_s=TIMEOUT_S)
+            except RpcError as error:
+                if error.code != _NOT_FOUND:
+                    break
+    return fetched
+
+
+def serve_values(rpc: PeerRpc, reader: ValueReader, machine: Callable[[], Machine]) -> None:
+    """Respond to the requests of ``fetch_values``."""
+
+    async def respond(_peer: str, body: bytes) -> bytes:
+        task = machine().tasks.get(body[_WANTED.size :].decode(errors="replace"))
+        value = None if task is None else task.value
+        if task is not None and isinstance(value, Stored):
+            with reader.inventory.held():
+                value = (await reader.read([(task.id, value)], may_repair=False)).get(value)
+        if not isinstance(value, bytes) or _WANTED.unpack_from(body) != (crc32(value), len(value)):
+            raise RpcError(_NOT_FOUND, "this node does not have the value")
+        return value
+
+    rpc.serve(RPC_NAME, respond)

@@ -1,0 +1,181 @@
+"""Read values from disk without blocking the event loop, and repair damaged ones from a peer.
+
+Values in the page cache are read at once, and all others in a thread. A value that is missing or fails its CRC is
+requested from the other members by task id, length and CRC, and written back in place. If no member has it, it is
+listed in ``damaged`` and requested again every ``RETRY_TICKS``, until it is repaired or its task is gone.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from itertools import islice
+from typing import Any, Final, TypeAlias, TypeVar
+
+from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
+from raftq_cluster.backends.raft.storage.runners import InThread
+from raftq_cluster.backends.raft.storage.store import Store
+from raftq_cluster.backends.raft.storage.value_files import is_value_of
+from raftq_cluster.backends.raft.values.references import Reference
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.stored_value import Stored
+
+_log: Final = logging.getLogger(__name__)
+
+MAX_CACHED_BYTES: Final = 1 << 20  # read on the event loop in one call: about a millisecond
+# Without a free file descriptor, a read is tried this often, with this delay.
+DESCRIPTOR_TRIES: Final = 100
+DESCRIPTOR_RETRY_S: Final = 0.1
+MAX_DAMAGED: Final = 10_000  # ids that are remembered
+RETRY_TICKS: Final = 10
+MAX_RETRIED: Final = 32  # values per retry, which are all in memory at once
+
+Loaded: TypeAlias = dict[Stored, bytes]  # lacks the values that could not be read
+Fetch: TypeAlias = Callable[[Sequence[Reference]], Awaitable[Loaded]]
+Result = TypeVar("Result")
+
+
+async def _no_peers(_references: Sequence[Reference]) -> Loaded:
+    return {}
+
+
+class ValueReader:
+    """Reads the values of the state that ``machine`` returns. ``fetch`` gets values from other members."""
+
+    def __init__(
+        self,
+        store: Store,
+        machine: Callable[[], Machine],
+        in_thread: InThread,
+        fetch: Fetch = _no_peers,
+    ) -> None:
+        self.inventory = store.inventory
+        self._files = store.values
+        self._machine = machine
+        self._in_thread = in_thread
+        self._fetch = fetch
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._ticks = 0
+        self._is_retrying = False
+        self._is_closed = False
+        self.damaged: dict[str, Stored] = {}
+        """The values that are damaged and not repaired, by task id."""
+        self.repaired = 0  # values that were repaired since the start
+
+    def spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+        """Run ``work`` as a task that ``close`` waits for. No value file is deleted from now until it ends."""
+        hold, task = self.inventory.take_hold(), asyncio.create_task(work, name="raft value read")
+        self._tasks[task] = None
+
+        def on_done(_task: object) -> None:
+            del self._tasks[task]
+            self.inventory.release(hold)
+
+        task.add_done_callback(on_done)
+        return task
+
+    async def close(self) -> None:
+        """Wait for the running reads, which no longer ask peers, and close the files."""
+        self._is_closed = True
+        while self._tasks:
+            await asyncio.wait(list(self._tasks))
+        self._files.close()
+
+    def read_cached(self, references: Sequence[Reference]) -> Loaded:
+        """Return those values that are available without waiting."""
+        loaded: Loaded = {}
+        left_bytes = MAX_CACHED_BYTES
+        for _, stored in references:
+            left_bytes -= len(stored)
+            if left_bytes < 0:
+                break
+            if (value := self._files.read_cached(stored)) is not None:
+                loaded[stored] = value
+        return loaded
+
+    async def read(self, references: Sequence[Reference], *, may_repair: bool = True) -> Loaded:
+        """Return all values that can be read or repaired. The caller must have a hold that covers them."""
+        loaded = self.read_cached(references)
+        missing = [reference for reference in references if reference[1] not in loaded]
+        broken: list[Reference] = []
+        for (id_, stored), result in zip(missing, await self._read_files(missing), strict=False):
+            if isinstance(result, bytes):
+                loaded[stored] = result
+            else:
+                broken.append((id_, stored))
+                self._note_damaged(id_, stored, result)
+        for id_, stored in references if self.damaged else ():
+            if stored in loaded and self.is_current(id_, stored):  # the error was temporary
+                self.damaged.pop(id_, None)
+        if broken and may_repair and not self._is_closed:
+            loaded |= await self._repair(broken)
+        if self._is_closed:
+            self._files.close()
+        return loaded
+
+    async def _read_files(self, references: Sequence[Reference]) -> list[bytes | StorageError]:
+        """Read in a thread. The result is empty if the process has no file descriptor for a long time."""
+        wanted = [stored for _, stored in references]
+        for _ in range(DESCRIPTOR_TRIES if wanted else 0):
+            try:
+                results: list[bytes | StorageError] = await self._in_thread(
+                    lambda: self._files.read(wanted)
+                )
+            except StorageFullError as error:
+                _log.warning("reading values is delayed: %s", error)
+                self._files.close()
+                if self._is_closed:
+                    break
+                await asyncio.sleep(DESCRIPTOR_RETRY_S)
+            else:
+                return results
+        return []
+
+    def is_current(self, id_: str, stored: Stored) -> bool:
+        """Return whether a task still exists and has this reference."""
+        task = self._machine().tasks.get(id_)
+        value = None if task is None else task.value
+        return isinstance(value, Stored) and value.packed == stored.packed
+
+    def _note_damaged(self, id_: str, stored: Stored, error: StorageError) -> None:
+        is_new = id_ not in self.damaged and len(self.damaged) < MAX_DAMAGED
+        if is_new and self.is_current(id_, stored):
+            self.damaged[id_] = stored
+            _log.error("the value of task %s cannot be read: %s", id_, error)
+
+    async def _repair(self, broken: Sequence[Reference]) -> Loaded:
+        fetched = await self._fetch(broken)
+        intact = {stored: value for stored, value in fetched.items() if is_value_of(stored, value)}
+        if not intact:
+            return intact
+        try:
+            await self._in_thread(lambda: self._files.restore(intact.items()))
+        except StorageError as error:  # the values are still good for this reader
+            _log.error("repaired values cannot be written: %s", error)
+            return intact
+        for id_, stored in broken:
+            if stored in intact:
+                self.damaged.pop(id_, None)
+                self.repaired += 1
+                _log.warning("the value of task %s was repaired from another node", id_)
+        return intact
+
+    def tick(self) -> None:
+        """Forget damaged values that no task has any more, and retry some others. Called once a second."""
+        self._ticks += 1
+        self.damaged = {id_: one for id_, one in self.damaged.items() if self.is_current(id_, one)}
+        if self.damaged and self._ticks % RETRY_TICKS == 0 and not self._is_retrying:
+            self._is_retrying = True
+            self.spawn(self._retry())
+
+    async def _retry(self) -> None:
+        """Read damaged values again, for as long as that succeeds."""
+        try:
+            while references := list(islice(self.damaged.items(), MAX_RETRIED)):
+                await self.read(references)
+                failed = [id_ for id_, _ in references if id_ in self.damaged]
+                for id_ in failed:  # to the end, so that the others get their turn
+                    self.damaged[id_] = self.damaged.pop(id_)
+                if failed:
+                    return
+        finally:
+            self._is_retrying = False

@@ -1,0 +1,177 @@
+"""Write the values that have stayed in memory for long to value files, and empty sparse files.
+
+The state machine offers each new large value. A value is written only if its task still has it after ``young_bytes`` of
+later offers, so short-lived tasks cost no I/O. A task gets its reference only when the file is durable. Replacing bytes
+by a reference, or back, does not change the state, so snapshots in progress need no copy of the task.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
+from raftq_cluster.backends.raft.storage.runners import InThread
+from raftq_cluster.backends.raft.storage.store import Store
+from raftq_cluster.backends.raft.storage.value_files import ValueRecord, is_value_of
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.queue import Task
+
+_log: Final = logging.getLogger(__name__)
+
+SLICE_VALUES: Final = 200  # values that are handled before other callbacks get to run
+MAX_BATCHES_BEHIND: Final = 3  # applying pauses while more than this many batches wait for the disk
+
+
+class SpillLimits(NamedTuple):
+    """Which values go to disk, and when. Nodes of one cluster need not agree on this."""
+
+    min_value_bytes: int = 512  # a reference takes about 100 bytes of memory
+    young_bytes: int = 8 << 20  # the newest large values, which stay in memory
+    batch_bytes: int = 4 << 20  # writing begins when this much is older
+
+
+class Spiller:
+    """Moves values between the current state, which ``machine`` returns, and the value files.
+
+    ``pause`` is called with whether applying must wait for the disk. ``fail`` stops the node.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        machine: Callable[[], Machine],
+        limits: SpillLimits,
+        *,
+        in_thread: InThread,
+        pause: Callable[[bool], None],
+        fail: Callable[[str], None],
+    ) -> None:
+        self._files = store.values
+        self._inventory = store.inventory
+        self._machine = machine
+        self._limits = limits
+        self._in_thread = in_thread
+        self._pause = pause
+        self._fail = fail
+        self._due_bytes = limits.young_bytes + limits.batch_bytes
+        self._writing_bytes = 0  # of the values that are neither offered any more nor on disk yet
+        self._spare_bytes = 0  # disk space that emptying sparse files may still use
+        self._task: asyncio.Task[None] | None = None
+        self._is_closed = False
+        self._may_retry = False
+        self.is_disk_full = False
+        """Whether the last file could not be written. Values then stay in memory, and entries are still applied."""
+
+    def consider(self) -> None:
+        """Start writing if enough values wait, and pause applying if too many do. Call this after applying entries."""
+        if self._machine().offered.size_bytes > self._due_bytes:
+            self._start()
+            self._update_pause()
+
+    def tick(self, spare_bytes: int) -> None:
+        """Retry after a full disk, and empty sparse files with up to ``spare_bytes`` of values. Call it every second."""
+        self._spare_bytes = spare_bytes
+        self._may_retry = True
+        if self.is_disk_full or self._has_work():
+            self._start()
+
+    async def close(self) -> None:
+        """Wait for the file that is being written."""
+        self._is_closed = True
+        if self._task is not None:
+            await asyncio.wait([self._task])
+
+    def _has_work(self) -> bool:
+        is_due = self._machine().offered.size_bytes > self._due_bytes
+        return is_due or (bool(self._inventory.sparse) and self._spare_bytes > 0)
+
+    def _start(self) -> None:
+        is_allowed = not self._is_closed and (self._may_retry or not self.is_disk_full)
+        if self._task is None and is_allowed:
+            self._task = asyncio.create_task(self._work(), name="raft value files")
+
+    def _update_pause(self) -> None:
+        waiting_bytes = self._machine().offered.size_bytes + self._writing_bytes
+        max_bytes = self._limits.young_bytes + MAX_BATCHES_BEHIND * self._limits.batch_bytes
+        self._pause(waiting_bytes > max_bytes and self._task is not None and not self.is_disk_full)
+
+    async def _work(self) -> None:
+        try:
+            while self._has_work() and not self._is_closed:
+                if self._machine().offered.size_bytes > self._due_bytes:
+                    await self._write_oldest(self._machine())
+                else:
+                    await self._empty(self._inventory.sparse.popleft())
+                self.is_disk_full = False
+                self._update_pause()
+            self.is_disk_full = False
+        except StorageFullError as error:
+            if not self.is_disk_full:
+                _log.error("values stay in memory, and new tasks are refused: %s", error)
+            self.is_disk_full, self._may_retry = True, False
+        except StorageError as error:
+            self._fail(str(error))
+        except Exception as error:  # noqa: BLE001 - without this task, memory would have no limit
+            _log.exception("moving values to disk has failed")
+            self._fail(f"values cannot be moved to disk: {error!r}")
+        self._task = None
+        self._update_pause()
+
+    async def _write_oldest(self, machine: Machine) -> None:
+        """Write one file with the oldest offered values that tasks still have."""
+        offered, batch = machine.offered, self._files.begin()
+        taken: list[tuple[Task, bytes, Stored]] = []
+        try:
+            while offered.size_bytes > self._limits.young_bytes and not batch.is_full:
+                task, value = offered.take_oldest()
+                if machine.has_value(task, value):
+                    taken.append((task, value, batch.add(task.id, value)))
+                    self._writing_bytes = batch.size
+                    if len(taken) % SLICE_VALUES == 0:
+                        await asyncio.sleep(0)
+                        if machine is not self._machine():
+                            return  # a snapshot has replaced it, and another thread frees it
+            if not taken:
+                return
+            await self._in_thread(lambda: self._files.write(batch))
+        except StorageFullError:
+            offered.put_back([(task, value) for task, value, _ in taken])
+            raise
+        finally:
+            self._writing_bytes = 0
+        # No await from here on: a snapshot that began in between would take the file for garbage.
+        self._inventory.add(batch.number, batch.size)
+        current = self._machine()
+        for task, value, stored in taken:
+            current.swap_value(task, value, stored)
+
+    async def _empty(self, number: int) -> None:
+        """Bring the values in a sparse file back into memory, from where they are written again like new ones."""
+        try:
+            with self._inventory.held():
+                records, is_intact = await self._in_thread(lambda: self._files.records(number))
+        except StorageError as error:  # the next snapshot finds the file again
+            _log.warning("a sparse value file cannot be emptied: %s", error)
+            return
+        for count, record in enumerate(records, 1):
+            is_intact &= self._take_back(number, record)
+            if count % SLICE_VALUES == 0:
+                await asyncio.sleep(0)
+        if is_intact:
+            self._inventory.note_emptied(number)
+
+    def _take_back(self, number: int, record: ValueRecord) -> bool:
+        """Give a value back to its task, if that still refers to it. Return False if it is needed but damaged."""
+        machine = self._machine()
+        task = machine.tasks.get(record.id)
+        if task is None or not isinstance(stored := task.value, Stored):
+            return True
+        if stored.location()[:2] != (number, record.offset):
+            return True
+        if not is_value_of(stored, record.value):
+            return False
+        machine.swap_value(task, stored, record.value)
+        self._spare_bytes -= len(stored)
+        return True

@@ -1,0 +1,36 @@
+"""The large values that are in memory, which the backend may move to disk. In no snapshot; it differs between nodes."""
+
+from collections import deque
+from typing import Final
+
+from raftq_cluster.core.tables.queue import Task
+
+NEVER: Final = 2**40  # a size that no value has
+OFFER_BYTES: Final = (
+    64  # counted for each value in addition to its length, so that their number is limited too
+)
+
+
+class OfferedValues:
+    """Values with their tasks, oldest first. A task may have been deleted since, or have another value."""
+
+    __slots__ = ("_offers", "min_bytes", "size_bytes")
+
+    def __init__(self, min_bytes: int = NEVER) -> None:
+        self.min_bytes = min_bytes  # smaller values are not offered
+        self.size_bytes = 0
+        self._offers: deque[tuple[Task, bytes]] = deque()
+
+    def add(self, task: Task, value: bytes) -> None:
+        self._offers.append((task, value))
+        self.size_bytes += len(value) + OFFER_BYTES
+
+    def take_oldest(self) -> tuple[Task, bytes]:
+        offer = self._offers.popleft()
+        self.size_bytes -= len(offer[1]) + OFFER_BYTES
+        return offer
+
+    def put_back(self, offers: list[tuple[Task, bytes]]) -> None:
+        """Undo the calls of ``take_oldest`` that returned these offers."""
+        self._offers.extendleft(reversed(offers))
+        self.size_bytes += sum([len(value) + OFFER_BYTES for _, value in offers])

@@ -1,0 +1,371 @@
+"""Values on disk, on a single node with a virtual disk. The simulator covers clusters and random faults."""
+
+import asyncio
+import errno
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from pathlib import Path
+from random import Random
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import pytest_asyncio
+from tests.support.state_machine.task_table import configure
+from tests.support.virtual.disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.raft_node import DIRECTORY, SPILL_ALL, RaftNode
+from tests.support.virtual.raft_operations import drop, put, take
+
+from raftq_cluster.backends.api import NONE, SAME, BackendError
+from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
+from raftq_cluster.backends.raft.storage import value_files
+from raftq_cluster.backends.raft.storage.value_inventory import ValueInventory
+from raftq_cluster.backends.raft.values import loading, references
+from raftq_cluster.backends.raft.values.spiller import SpillLimits
+from raftq_cluster.config import StartError
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.queries import Tasks
+from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.service.ids import id_source
+from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.service import Service
+
+VALUE_BYTES = 1_000
+IDS = [f"t{number}" for number in range(20)]
+FIFO = configure("/q", order="fifo")
+
+
+@pytest.fixture(autouse=True)
+def small_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(value_files, "MAX_FILE_BYTES", 5 * VALUE_BYTES)
+
+
+def value_of(id_: str) -> bytes:
+    return Random(id_).randbytes(VALUE_BYTES)
+
+
+def running(node: RaftNode) -> Any:
+    return node.backend._node
+
+
+def files_of(node: RaftNode) -> list[Path]:
+    return sorted(path for path in node.disk.paths() if path.suffix == ".val")
+
+
+async def settle(node: RaftNode, ticks: int = 1) -> None:
+    """Run the work of each second until it has finished."""
+    workers = (running(node)._spiller, running(node)._compactor)
+    for _ in range(ticks):
+        running(node)._run_periodic_checks()
+        await node.until(lambda: all(worker._task is None for worker in workers))
+
+
+async def fill(node: RaftNode) -> None:
+    await node.do(FIFO, *[put(id_, value=value_of(id_)) for id_ in IDS])
+    await settle(node)
+
+
+async def snapshot(node: RaftNode) -> None:
+    await node.do(op.Tick())
+    running(node)._compactor.request_snapshot()
+    await settle(node, 2)
+
+
+async def values_of(node: RaftNode) -> dict[str, bytes]:
+    result = await node.backend.read(Tasks("/q", "", (), 100, omit_values=False))
+    return {row.id: row.data for row in result.value}
+
+
+async def delete(node: RaftNode, ids: list[str]) -> None:
+    await node.do(*[drop(id_, 0) for id_ in ids])
+
+
+def damage(node: RaftNode, id_: str) -> None:
+    number, offset, _, _ = running(node).applier.machine.tasks[id_].value.location()
+    node.disk.flip(running(node)._files.store.values.path(number), 8 * offset)
+
+
+@pytest_asyncio.fixture
+async def node() -> AsyncIterator[RaftNode]:
+    """A node with 20 tasks in four value files."""
+    node = await RaftNode(VirtualDisk(), spill=SPILL_ALL, min_snapshot_bytes=3_000).start()
+    await fill(node)
+    assert len(files_of(node)) == 4
+    yield node
+    await node.die()
+
+
+# --- writing and freeing ---------------------------------------------------------------------------
+
+
+@pytest.mark.asyncio
+async def test_spiller_writes_only_values_that_stay() -> None:
+    limits = SpillLimits(min_value_bytes=512, young_bytes=3_000, batch_bytes=1_000)
+    node = await RaftNode(VirtualDisk(), spill=limits).start()
+    await node.do(put("small", value=bytes(511)))
+    for id_ in IDS:
+        await node.do(put(id_, value=value_of(id_)))
+        await delete(node, [id_])
+    assert files_of(node) == []
+    await fill(node)
+    assert node.backend.load().stored_bytes == 18 * VALUE_BYTES
+    await node.backend.stop()
+
+
+@pytest.mark.asyncio
+async def test_spiller_writes_value_that_a_change_has_set(node: RaftNode) -> None:
+    change = op.Change("t0", 0, None, op.KEEP, 0, b"new", op.BYTES)
+    await node.do(op.Modify(op.MODIFY, "", b"", "", (), (change,), (), ()))
+    await settle(node)
+    assert node.backend.load().stored_bytes == 19 * VALUE_BYTES + 3
+    assert (await values_of(node))["t0"] == b"new"
+
+
+@pytest.mark.asyncio
+async def test_engine_applies_nothing_while_value_files_fall_behind(node: RaftNode) -> None:
+    disk_is_back = asyncio.Event()
+
+    async def stalled(job: Any) -> Any:
+        await disk_is_back.wait()
+        return job()
+
+    running(node)._spiller._in_thread = stalled
+    await node.do(put("first", value=b"1"))
+    second = node.submit(put("second", value=b"2"))
+    core = running(node).engine.core
+    await node.until(lambda: core.commit_index > core.last_applied)
+    await settle_turns()
+    assert second.calls == []
+    disk_is_back.set()
+    await node.until(lambda: bool(second.calls))
+
+
+async def settle_turns() -> None:
+    for _ in range(20):
+        await asyncio.sleep(0)
+
+
+@pytest.mark.asyncio
+async def test_full_disk_keeps_values_in_memory_and_applies_entries(node: RaftNode) -> None:
+    node.disk.faults.append(Fault("write", errno.ENOSPC, name=".val", times=100))
+    for id_ in ("a", "b", "c"):
+        await node.do(put(id_, value=value_of(id_)))
+    await settle(node)
+    assert (node.backend.load().disk_free_bytes, len(files_of(node))) == (0, 4)
+    node.disk.faults.clear()
+    await settle(node, 2)
+    load = node.backend.load()
+    assert (load.stored_bytes, load.disk_free_bytes > 0) == (23 * VALUE_BYTES, True)
+    assert (await values_of(node))["a"] == value_of("a")
+
+
+@pytest.mark.asyncio
+async def test_idle_node_frees_all_files_after_draining(node: RaftNode) -> None:
+    await delete(node, IDS)
+    await settle(node, 2)
+    assert (files_of(node), node.backend.load().value_file_bytes) == ([], 0)
+
+
+@pytest.mark.asyncio
+async def test_idle_node_empties_sparse_files(node: RaftNode) -> None:
+    survivors = IDS[::5]
+    await delete(node, [id_ for id_ in IDS if id_ not in survivors])
+    await settle(node, 5)
+    assert node.backend.load().value_file_bytes < 5 * VALUE_BYTES
+    assert sum(len(node.disk.content(path)) for path in files_of(node)) < 5 * VALUE_BYTES
+    node = await node.after_power_cut(Loss.EVERYTHING)
+    assert await values_of(node) == {id_: value_of(id_) for id_ in survivors}
+    await node.backend.stop()
+
+
+@pytest.mark.asyncio
+async def test_snapshot_does_not_rewrite_backlog(node: RaftNode) -> None:
+    before = files_of(node)
+    await snapshot(node)
+    (path,) = [path for path in node.disk.paths() if path.suffix == ".snap"]
+    assert files_of(node) == before
+    assert len(node.disk.content(path)) < 3 * VALUE_BYTES
+
+
+@pytest.mark.asyncio
+async def test_export_keeps_files_of_tasks_that_are_deleted_meanwhile(
+    node: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loading, "BATCH_BYTES", VALUE_BYTES)
+    async with aclosing(node.backend.export()) as export:  # type: ignore[type-var]
+        await anext(export)
+        await delete(node, IDS)
+        await settle(node, 2)
+        records = [record async for batch in export for record in batch]
+    assert references.in_records(records) == []
+    exported = [record[2][4] for record in records if record[0] in references.TASK_KINDS]
+    assert sorted(exported) == sorted(map(value_of, IDS))
+    await settle(node)
+    assert files_of(node) == []
+
+
+def test_inventory_keeps_files_while_a_newer_received_snapshot_may_name_them() -> None:
+    inventory = ValueInventory()
+    inventory.add(1, 100)
+    inventory.note_durable(50)
+    inventory.end_snapshot(inventory.begin_snapshot(49))
+    assert inventory.deletable() == []
+    inventory.end_snapshot(inventory.begin_snapshot(50))
+    assert inventory.deletable() == [1]
+
+
+# --- restarts --------------------------------------------------------------------------------------
+
+
+@pytest.mark.asyncio
+async def test_power_cut_at_each_file_operation_loses_no_value() -> None:
+    """Cut the power while files are written, emptied and deleted."""
+    survivors = IDS[::5]
+    for calls in range(1, 200):
+        disk = VirtualDisk(calls)
+        node = await RaftNode(disk, spill=SPILL_ALL, min_snapshot_bytes=3_000).start()
+        await node.do(*[put(id_, value=value_of(id_)) for id_ in IDS])
+        disk.cut_at = disk.calls + calls
+        node.submit(*[drop(id_, 0) for id_ in IDS if id_ not in survivors])
+        for _ in range(6):
+            if disk.calls < disk.cut_at:
+                running(node)._run_periodic_checks()
+                await settle_turns()
+                await settle_turns()
+        was_cut = disk.calls >= disk.cut_at
+        node = await node.after_power_cut(Loss.PAGES if calls % 2 else Loss.EVERYTHING)
+        values = await values_of(node)
+        assert values in [{id_: value_of(id_) for id_ in ids} for ids in (survivors, IDS)]
+        await node.backend.stop()
+        if not was_cut:
+            assert calls > 40
+            return
+    raise AssertionError("the work never ends")
+
+
+@pytest.mark.asyncio
+async def test_start_refuses_directory_without_a_named_file(node: RaftNode) -> None:
+    await snapshot(node)
+    await node.backend.stop()
+    node.disk.remove(files_of(node)[1])
+    with pytest.raises(StartError, match=r"0000000002\.val.* the file is gone"):
+        await node.next_incarnation().start()
+
+
+@pytest.mark.asyncio
+async def test_write_new_cluster_copies_value_files(node: RaftNode) -> None:
+    await snapshot(node)
+    await node.backend.stop()
+    other = VirtualDisk()
+    write_new_cluster(other, DIRECTORY, read_survivor(node.disk, DIRECTORY), Random(1))
+    other.cut_power(Loss.EVERYTHING)
+    new = await RaftNode(other).start()
+    assert new.backend.load().stored_bytes == 20 * VALUE_BYTES
+    assert await values_of(new) == {id_: value_of(id_) for id_ in IDS}
+    await new.backend.stop()
+
+
+# --- reading ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.asyncio
+async def test_read_loads_no_value_that_a_limit_excludes(
+    node: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loading, "MAX_LISTING_BYTES", 19 * VALUE_BYTES)
+    reads = node.disk.seen["read"]
+    with pytest.raises(BackendError, match="max_listing_bytes"):
+        await values_of(node)
+    query = Tasks("/q", "", (), 100, omit_values=False, max_value_bytes=VALUE_BYTES - 1)
+    rows = (await node.backend.read(query)).value
+    assert ({type(row.value) for row in rows}, node.disk.seen["read"]) == ({Stored}, reads)
+
+
+@pytest.mark.asyncio
+async def test_stop_calls_sink_that_waits_for_values(node: RaftNode) -> None:
+    claimed = node.submit(take(limit=3))
+    await node.until(lambda: bool(running(node).values._late_sinks))
+    await node.backend.stop()
+    ((_, (outcome,)),) = claimed.calls
+    assert [row.data for row in outcome.tasks] == list(map(value_of, IDS[:3]))
+    assert node.disk.opened == []
+
+
+@pytest.mark.asyncio
+async def test_waiter_that_leaves_during_the_read_releases_its_task() -> None:
+    node = RaftNode(VirtualDisk(), spill=SPILL_ALL)
+    service = Service(node.backend, Limits(), id_source("x"))
+    await service.start()
+    await fill(node)
+    waiting = asyncio.ensure_future(service.wait_claim(take(), 60_000))
+    await node.until(lambda: bool(running(node).values._late_sinks))
+    waiting.cancel()
+    task = running(node).applier.machine.tasks["t0"]
+    await node.until(lambda: task.version == 2)
+    assert task.state() == "ready"
+    await service.stop()
+
+
+@pytest.mark.asyncio
+async def test_load_values_reads_rows_of_deleted_tasks(node: RaftNode) -> None:
+    rows = [running(node).applier.machine.tasks[id_].row() for id_ in IDS[:2]]
+    damage(node, "t1")
+    loaded = node.backend.load_values(rows)
+    await delete(node, IDS)
+    assert await loaded == [rows[0]._replace(value=value_of("t0")), None]
+
+
+@pytest.mark.asyncio
+async def test_load_values_works_while_the_start_replays_the_log(node: RaftNode) -> None:
+    await snapshot(node)
+    row = running(node).applier.machine.tasks["t0"].row()
+    await delete(node, ["t0"])
+    await node.backend.stop()
+    node, loads = node.next_incarnation(), []
+    listener = Mock(applied=lambda *_: loads.append(node.backend.load_values([row])))
+    node.backend.on_events(listener)
+    await node.start()
+    assert await loads[0] == [row._replace(value=value_of("t0"))]
+    await node.backend.stop()
+
+
+# --- damage ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.asyncio
+async def test_claim_omits_damaged_value_and_node_reports_it(node: RaftNode) -> None:
+    damage(node, "t1")
+    ((_, (outcome,)),) = (await node.do(take(limit=3))).calls
+    assert [(row.id, row.data) for row in outcome.tasks] == [
+        (id_, value_of(id_)) for id_ in ("t0", "t2")
+    ]
+    assert (node.backend.status().damaged_tasks, node.fatal) == (("t1",), [])
+    with pytest.raises(BackendError, match="the value of task t1 cannot be read"):
+        await values_of(node)
+    with pytest.raises(BackendError, match="the value of task t1 cannot be read"):
+        await node.digest()
+    await node.do(drop("t1")._replace(claimant=take().claimant))
+    await settle(node)
+    assert node.backend.status().damaged_tasks == ()
+
+
+@pytest.mark.asyncio
+async def test_waiter_gets_next_task_after_a_damaged_one() -> None:
+    node = RaftNode(VirtualDisk(), spill=SPILL_ALL)
+    service = Service(node.backend, Limits(), id_source("x"))
+    await service.start()
+    await fill(node)
+    damage(node, "t0")
+    _, outcome = await service.wait_claim(take(), 60_000)
+    assert [row.id for row in outcome.tasks] == ["t1"]  # type: ignore[union-attr]
+    assert "the values of 1 task(s) are damaged: t0" in service.cluster().warnings[0]
+    await service.stop()
+
+
+@pytest.mark.asyncio
+async def test_verify_finds_all_damaged_values(node: RaftNode) -> None:
+    assert (await node.backend.verify(0)).members[0].state == SAME
+    for id_ in ("t3", "t17"):
+        damage(node, id_)
+    assert (await node.backend.verify(0)).members[0].state == NONE
+    assert sorted(node.backend.status().damaged_tasks) == ["t17", "t3"]
