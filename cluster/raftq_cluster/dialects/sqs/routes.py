@@ -27,9 +27,8 @@ from raftq_cluster.service.refusals import Refusal
 JSON: Final = "application/x-amz-json-1.0"
 XML: Final = "text/xml"
 DEFAULT_REGION: Final = "us-east-1"
-MAX_UNCOUNTED_BYTES: Final = (
-    64 * 2**10
-)  # a larger response needs room in the quota of unread responses
+# A larger response needs room in the quota of unread responses.
+MAX_UNCOUNTED_BYTES: Final = 64 * 2**10
 # Most SDKs post to "/", and some to the queue's URL.
 PATHS: Final = (
     "/",
@@ -100,9 +99,8 @@ async def _handle(
     content = (
         query_protocol.render(name, reply, request_id) if is_query else msgspec.json.encode(reply)
     )
-    if (
-        len(content) > MAX_UNCOUNTED_BYTES
-    ):  # a refused receive is safe to retry, like one whose response is lost
+    if len(content) > MAX_UNCOUNTED_BYTES:
+        # A refused receive is safe to retry, like one whose response is lost.
         client.response_memory.grow(len(content))
     return responses.raw(content, XML if is_query else JSON, headers={_REQUEST_ID: request_id})
 
