@@ -280,3 +280,35 @@ def test_cancellation_needs_change_and_reason():
     outcome = apply(Machine(), transact(cancels=[("a", "why")]))
     assert isinstance(outcome, Refused)
     assert "without a change" in outcome.detail
+
+
+def test_replacement_does_not_revive_dependent_that_same_request_cancels(client):
+    put(client, "old", key="k")
+    other = put(client, "other")
+    needing(client, "ship", "old", "other")
+    new = Insert("/q", id="new", key="k", if_key_exists="replace")
+    client.modify(inserts=[new], changes=[other.change(cancel="why")])
+    assert client.task("ship").cancelled == "its dependency other was cancelled"
+
+
+def test_new_use_of_key_waits_for_all_running_uses_however_they_end(client):
+    for id_ in ("first", "second"):
+        put(client, id_, key="k", if_key_exists="replace")
+        change(client, id_, lease="1m")  # an operator overrides the wait
+    put(client, "other", "/other")
+    fields = {"after": ["other"], "after_needs": "success"}
+    third = put(client, "third", key="k", if_key_exists="replace", **fields)
+    assert third.after == ("other", "first", "second")
+    client.retry(client.task("first"), err="boom")
+    client.delete(client.task("second"), *client.claim("/other"))
+    assert [task.id for task in client.claim("/q", limit=9)] == ["third"]
+
+
+def test_dependent_ignores_failure_of_later_task_with_same_id():
+    machine = Machine()
+    ship = op.Insert("/next", "ship", optional=OptionalFields(after_needs="success"))
+    apply(machine, transact(op.Insert("/q", "a"), ship, links=[(1, ("a",))]))
+    finish = transact(changes=[op.Change("a", 0, DONE)])
+    again = [transact(deletes=[op.Target("a", 1)]), transact(op.Insert("/q", "a"))]
+    machine.apply(2, 1, 0, [[finish, *again, transact(deletes=[op.Target("a", 2)])]])
+    assert [(task.id, task.state()) for task in machine.tasks.values()] == [("ship", "ready")]
