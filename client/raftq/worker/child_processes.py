@@ -47,9 +47,7 @@ class ChildProcesses:
 
     def __init__(self) -> None:
         self._spared = {pid for pid, parent in parents().items() if parent == os.getpid()}
-        self._found: set[int] = (
-            set()
-        )  # remembered, because a process loses its parent when that ends
+        self._found: set[int] = set()  # remembered, because their parents can end first
 
     async def end(self) -> None:
         """Send SIGTERM to all of them, and SIGKILL to those that are left after ``TERM_S``. Wait until they are gone."""

@@ -6,7 +6,7 @@ to change. This module builds those that only release the task; ``retry_policy``
 The task can change between the choice of a completion and its commit, so the worker adapts it just before sending:
 
     a renewal has bumped the task's version        ``Completion.for_version``
-    another client has asked for a replacement     ``Completion.replaced_by``
+    another client has cancelled the task          ``Replacement.completion``
 """
 
 from dataclasses import dataclass, fields, replace

@@ -444,9 +444,8 @@ class Worker:
                 run.lease.end("drain")
         try:
             if unfinished and self._children is not None:
-                await asyncio.sleep(
-                    0
-                )  # interrupt the handlers first, or they would fail with their processes
+                # Interrupt the handlers first, or they would fail with their processes.
+                await asyncio.sleep(0)
                 await self._children.end()
         finally:
             services.children_ended.set()

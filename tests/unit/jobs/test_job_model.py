@@ -162,9 +162,8 @@ class Episode:
         jobs = [job for job in self.model.jobs if job.state != GONE]
         if not jobs:
             return
-        state = self.random.choice(
-            sorted({job.state for job in jobs})
-        )  # so rare ones get their turn
+        # Choose the state first, so that rare ones get their turn.
+        state = self.random.choice(sorted({job.state for job in jobs}))
         job = self.random.choice([job for job in jobs if job.state == state])
         action, handle = self.random.choice(("cancel", "requeue", "delete")), self.handles[job]
         self.log.append(f"{action} {job}")
