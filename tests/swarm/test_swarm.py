@@ -107,7 +107,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "a claim ignores deadlines": (
         Queue.claimable_count,
-        "self.deadlines.is_due(now_ms)",
+        "self.has_overdue_task(now_ms)",
         "False",
         "an expired task is delivered",
         172,
