@@ -21,7 +21,6 @@ from typing import Any, Final
 from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.backends.api import Backend, Load
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.outcomes import Refused, store_full
 from raftq_cluster.core.tables.settings import MAX_PATTERNS
 from raftq_cluster.core.tables.usage import Amount, Growth
@@ -140,8 +139,8 @@ class StorageQuotas:
     def _resources(self, load: Load) -> tuple[tuple[str, int, int, int], ...]:
         """Return for memory and disk: the limit's name and value, the bytes in use, and those free for teams."""
         maximum, min_free = self._limits.max_stored_bytes, self._limits.min_disk_free_bytes
-        total = load.value_bytes + load.tasks * TASK_BYTES
-        in_memory = total - load.stored_bytes
+        in_memory = load.memory_bytes
+        total = in_memory + load.stored_bytes
         return (
             (
                 "max_stored_bytes",
