@@ -13,7 +13,7 @@ from tests.support.in_process.backend_subjects import NodeOverPostgres
 from tests.support.in_process.shard_pair import client_of
 from tests.support.postgres.server import fresh_schema, shared_server
 from tests.support.virtual.disk import VirtualDisk
-from tests.support.virtual.raft_node import RaftNode
+from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
 
 from raftq import AsyncClient, Insert, InvalidRequest
 from raftq.testing import ManualClock, MemoryQueue
@@ -61,7 +61,7 @@ async def served(backend: Backend, history: History, pass_ms: Any) -> AsyncItera
 
 @asynccontextmanager
 async def raft(folder: Path) -> AsyncIterator[Site]:
-    node = RaftNode(VirtualDisk())
+    node = RaftNode(VirtualDisk(), spill=SPILL_ALL)
     history = History(node.backend, SqliteDatabase(folder / "history.sqlite"))
     async with served(node.backend, history, node.clocks.pass_ms) as site:
         yield site
