@@ -1,0 +1,61 @@
+"""The marks that the state machine collects for the job history."""
+
+from raftq_cluster.core import events
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.queries import Docs
+from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.settings import SettingsRow
+
+MODIFY = op.Modify(op.MODIFY, "", b"", "w", (), (), (), ())
+TRANSACT = op.Transact(op.TRANSACT, "", b"", "w", (), (), (), (), (), (), op.DocParts())
+CLAIM = op.Claim(op.CLAIM, "", b"", "w", ("q",), 100, 9, False)
+
+
+def marks_of(machine: Machine, now_ms: int, *operations: op.Operation) -> list[Mark]:
+    return list(machine.apply(machine.index + 1, now_ms, 0, [operations]).marks)
+
+
+def running(*ids: str) -> Machine:
+    """Return a machine whose tasks were claimed at the time 10, in a queue with history."""
+    machine = Machine()
+    inserts = MODIFY._replace(inserts=[op.Insert("q", id_) for id_ in ids])
+    assert (
+        marks_of(machine, 10, SettingsRow("*", history_ms=9).operation("me"), inserts, CLAIM) == []
+    )
+    return machine
+
+
+def test_transact_attaches_each_result_to_its_task() -> None:
+    finish = TRANSACT._replace(
+        deletes=[op.Target("a", 1), op.Target("b", 1)], results=[("b", b"{}")]
+    )
+    marks = marks_of(running("a", "b"), 20, finish)
+    assert [(it.kind, it.before.id, it.started, it.result) for it in marks] == [
+        (events.DONE, "a", 10, b""),
+        (events.DONE, "b", 10, b"{}"),
+    ]
+
+
+def test_marks_keep_start_for_late_holder_and_skip_plain_changes() -> None:
+    machine = running("a")
+    assert marks_of(machine, 20, MODIFY._replace(changes=[op.Change("a", 1, value=b"1")])) == []
+    failure = op.Change("a", 2, "q/err", op.DELAY, err="no")
+    marks = marks_of(machine, 500, MODIFY._replace(changes=[failure], deletes=()))
+    assert [(it.kind, it.started) for it in marks] == [(events.EXPIRED, 10), (events.FAILED, 10)]
+    assert marks_of(machine, 600, MODIFY._replace(deletes=[op.Target("a", 3)])) == []
+
+
+def test_delete_forgets_claim_time_after_history_is_turned_off() -> None:
+    machine = running("a")
+    off, delete = SettingsRow("*").operation("me"), MODIFY._replace(deletes=[op.Target("a", 1)])
+    assert (marks_of(machine, 20, off, delete), machine.history.claimed_at) == ([], {})
+
+
+def test_keys_of_lists_sets_in_range() -> None:
+    machine = Machine()
+    docs = op.DocParts([op.DocInsert("n", key, "", key) for key in "abcd"])
+    marks_of(machine, 10, TRANSACT._replace(docs=docs))
+    query = Docs("n", (), None, "b", "d", limit=9, omit_values=True)
+    assert machine.docs.keys_of(query) == ["b", "c"]
+    assert machine.docs.keys_of(query._replace(namespace="other")) == []
