@@ -36,6 +36,7 @@ from raftq_cluster.backends.raft.snapshots import compaction, receiver, recovery
 from raftq_cluster.backends.raft.storage import errors
 from raftq_cluster.backends.raft.storage.journal import Journal
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
+from raftq_cluster.backends.raft.storage.value_inventory import ValueInventory
 from raftq_cluster.core.handlers import dead_lettering, idempotency, job_links
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
@@ -281,6 +282,16 @@ def publish_a_snapshot_unsynced(patch: Any) -> None:
     patch(SnapshotWriter, "finish", finish)
 
 
+def free_value_files_written_during_a_snapshot(patch: Any) -> None:
+    end_snapshot = ValueInventory.end_snapshot
+
+    def with_all_files(self: Any, usage: Any) -> None:
+        usage.older_files = list(self._sizes)
+        end_snapshot(self, usage)
+
+    patch(ValueInventory, "end_snapshot", with_all_files)
+
+
 def count_what_is_dropped_twice(patch: Any) -> None:
     drop_before = Journal.compact_before
 
@@ -440,6 +451,8 @@ _ROWS: Final[tuple[tuple[str, Callable[[Any], None], Options | Script], ...]] = 
     ("what is unknown is told as not done", call_unknown_not_done,
      scripts.what_may_be_done_is_unknown),
     ("a snapshot is published before it is on disk", publish_a_snapshot_unsynced,
+     _by(13, seconds=3.0)),
+    ("a snapshot frees the value files written meanwhile", free_value_files_written_during_a_snapshot,
      _by(13, seconds=3.0)),
     ("log that a snapshot made superfluous counts as on disk twice", count_what_is_dropped_twice,
      scripts.what_is_dropped_counts_once),
