@@ -13,7 +13,7 @@ from raftq.model import values
 from raftq.transport import failover, http
 from raftq.wire import export_file, formats
 from raftq_cluster.backends.raft import log_entries, messages
-from raftq_cluster.backends.raft.snapshots import receiver
+from raftq_cluster.backends.raft.snapshots import incoming
 from raftq_cluster.backends.raft.storage import data_dir, hard_state, journal_recovery, snapshots
 from raftq_cluster.backends.raft.storage.records import DamagedRange, Record
 from raftq_cluster.backends.raft.transport import handshake, inbound
@@ -79,7 +79,7 @@ MUTANTS: Final[dict[str, tuple[Any, str, Any]]] = {
     "votes": (hard_state, "_parse_block", _unchecked_state),
     "identity": (data_dir, "_render", _rendered),
     "snapshot_file": (snapshots.SnapshotReader, "_read_chunk", _unchecked_chunk),
-    "snapshot_install": (receiver, "check_snapshot", lambda records: None),
+    "snapshot_install": (incoming, "check_snapshot", lambda records: None),
     "operations": (operations, "check_segment", lambda segment: None),
     "log_commands": (
         log_entries,

@@ -196,7 +196,7 @@ async def test_time_and_cluster_describe_node(client, cluster):
     assert await client.time() == cluster.clock.time_ms()
     told = await client.cluster()
     # memory says memory, PostgreSQL how it commits
-    assert told.durability.split(" ")[0] == told.backend
+    assert told.durability.split(" ")[0] == ("majority" if told.backend == "raft" else told.backend)
     assert told.backend in {"memory", "postgres"}
     assert told.leader == told.node
 
