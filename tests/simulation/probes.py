@@ -201,25 +201,31 @@ class Probe:
             node.cluster.checker.report(f"{self._life} has lost a value: {what}")
 
     def digest(self) -> str:
-        """Return the state's digest, or "" if a value is damaged. Makes no call to the disk that a fault could hit."""
-        machine, files = self.running.applier.machine, self.running._files.store.values
+        """Return the state's digest, or "" if a value is damaged."""
+        machine = self.running.applier.machine
         steps = machine.start_digest()
         for _ in steps:
             pass
-        wanted = [stored for _, stored in references.in_records(steps.unloaded)]
-        if machine.stored_bytes != sum(map(len, wanted)):
+        wanted = references.in_records(steps.unloaded)
+        if machine.stored_bytes != sum(len(stored) for _, stored in wanted):
             self.node.cluster.checker.report(f"{self._life} miscounts the bytes on disk")
-        paths = set(self.node.disk.paths()) if wanted else set()
-        values = {}
-        for stored in wanted:
+        if (loaded := self.loaded(steps.unloaded)) is not None:
+            steps.add_loaded(loaded)
+        return steps.result
+
+    def loaded(self, records: list[Any]) -> list[Any] | None:
+        """Return records with their values, or None if one is damaged. Makes no call that a fault could hit."""
+        files, disk = self.running._files.store.values, self.node.disk
+        wanted = references.in_records(records)
+        paths, values = set(disk.paths() if wanted else ()), {}
+        for _, stored in wanted:
             number, offset, _, size = stored.location()
             path = files.path(number)
-            values[stored] = self.node.disk.content(path)[offset:][:size] if path in paths else b""
+            values[stored] = disk.content(path)[offset:][:size] if path in paths else b""
             if not value_files.is_value_of(stored, values[stored]):
                 self._note_unreadable(f"{path.name} at byte {offset}")
-                return ""
-        steps.add_loaded(references.replace_in_records(steps.unloaded, values.__getitem__))
-        return steps.result
+                return None
+        return references.replace_in_records(records, values.__getitem__)
 
     def data_at(self, index: int) -> bytes:
         """Return the data of an entry, without a call to the disk that a fault could hit."""

@@ -10,7 +10,7 @@ from tests.simulation.series import version
 from tests.support.processes.node import REPOSITORY, RUN_S, run_module
 from tests.support.samples import bounded
 
-EVERY = bounded(500, 70)
+EVERY = bounded(700, 100)
 
 
 def power_cuts(*options: str) -> "subprocess.CompletedProcess[str]":
@@ -42,6 +42,6 @@ def test_cut_command_includes_mutant() -> None:
 
 @pytest.mark.slow
 def test_powercuts_catches_snapshot_published_before_sync() -> None:
-    told = power_cuts("--mutant", "publish_a_snapshot_unsynced", "--every", "100", "--variant", "EVERYTHING")  # fmt: skip
+    told = power_cuts("--mutant", "publish_a_snapshot_unsynced", "--every", "1200", "--variant", "EVERYTHING")  # fmt: skip
     assert told.returncode == 1, told.stdout
     assert "--mutant publish_a_snapshot_unsynced" in told.stdout

@@ -12,7 +12,7 @@ from tests.simulation.options import Options
 from tests.simulation.simulation import Simulation, undisturbed
 from tests.support.samples import bounded
 from tests.support.state_machine.later_version import LATER
-from tests.support.state_machine.moves import Cut, cut
+from tests.support.state_machine.moves import Cut
 
 BACKUP_S, END_S = 3.0, 6.0
 
@@ -29,11 +29,17 @@ class Restoring(Simulation):
             return
         if leader is not None and leader.is_serving:
             if self.backup is None:
-                self.backup = cut(leader.running.applier.machine)
-                self.backup.replaces = True
+                self._back_up(leader)
             else:
                 leader.process.spawn(lambda: self._restore(leader))
         self.world.after_s(1.0, self.operate)
+
+    def _back_up(self, node: SimNode) -> None:
+        snapshot = node.running.applier.machine.snapshot()
+        records = node.probe.loaded([record for chunk in snapshot for record in chunk])
+        if records is not None:
+            self.backup = Cut([records])
+            self.backup.replaces = True
 
     async def _restore(self, node: SimNode) -> None:
         assert self.backup is not None
