@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from tests.support.state_machine.task_table import TaskTable
 
 from raftq import Client, DependencyError, Insert, InvalidRequest, Overloaded, Task, TooLarge
 from raftq.testing import ManualClock, MemoryQueue
@@ -312,3 +313,24 @@ def test_dependent_ignores_failure_of_later_task_with_same_id():
     again = [transact(deletes=[op.Target("a", 1)]), transact(op.Insert("/q", "a"))]
     machine.apply(2, 1, 0, [[finish, *again, transact(deletes=[op.Target("a", 2)])]])
     assert [(task.id, task.state()) for task in machine.tasks.values()] == [("ship", "ready")]
+
+
+def test_retry_of_duplicate_insert_does_not_report_the_error_that_it_sent() -> None:
+    table = TaskTable()
+    keyed = OptionalFields(key="k")
+    table.do(transact(op.Insert("/q", "old", optional=keyed)))
+    again = transact(op.Insert("/q", "new", err="boom", optional=keyed))
+    again = again._replace(key="request", fingerprint=bytes(8), key_rules=[(0, op.KEEP_OLD)])
+    for _ in range(2):
+        assert [(row.id, row.err) for row in table.do(again).inserted] == [("old", "")]
+
+
+def test_nack_of_cancelled_task_ends_it() -> None:
+    table = TaskTable()
+    serial = table.enq("/q").serial
+    held = table.deq("/q")
+    cancel = transact(changes=[op.Change(held.id, held.version)])
+    table.do(cancel._replace(claimant=held.claimant, cancels=[(held.id, "why")]))
+    assert table.task(held.id).queue == "/q"
+    table.settle("nack", "/q", serial)
+    assert table.task(held.id).queue == DONE

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import doc_claims, leases
 from raftq_cluster.core.outcomes import (
     STORE_FULL,
@@ -97,7 +98,9 @@ def _with_errors(
         task = state.tasks.get(row.id)
         if err is None and task is not None and task.version == row.version:
             err = task.traits.err
-        completed.append(row._replace(err=err) if err else row)
+        # The row of a duplicate stands for another task than the one that was sent.
+        is_duplicate = OptionalFields(*row.optional).duplicate
+        completed.append(row._replace(err=err) if err and not is_duplicate else row)
     return tuple(completed)
 
 

@@ -4,7 +4,7 @@ from typing import Final
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core.events import RELEASED
-from raftq_cluster.core.handlers import leases
+from raftq_cluster.core.handlers import cancellation, leases, modification
 from raftq_cluster.core.outcomes import Outcome, Refused, Settled, TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
@@ -46,4 +46,6 @@ def _release(state: State, task: Task, delay_ms: int) -> TaskRow:
     work.expired_leases = 0  # the worker has responded, so the task has not crashed it
     state.set_modified(task)
     state.place(task)
+    if cancellation.must_end(task):
+        modification.end_cancelled(state, task)
     return task.row()
