@@ -181,7 +181,7 @@ class RequestGenerator:
                 return self._string(name)
             case inspect.BytesType():
                 return base64.b64encode(chance.randbytes(3)).decode()
-            case inspect.RawType():
+            case inspect.RawType() | inspect.AnyType():
                 return chance.choice(("text", {"n": 1}, None))
         raise TypeError(f"no generator for the field {name} of type {declared}")
 
@@ -203,6 +203,7 @@ class RequestGenerator:
         ids = [f"{self._unique}-{number}" for number in range(4)]
         choices = {
             "pattern": (self.queue(), self.queue(), self.folder + "*"),
+            "workflow": [self.folder + queue for queue in PLAIN_QUEUES],
             "namespace": (self.folder + "docs",),
             "id": ids,
             "after": list(self._tasks) or ids,

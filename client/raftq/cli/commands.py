@@ -31,7 +31,7 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "fail": Entry("fail", "Move tasks to the dead-letter queue, or retry them later"),
         "move": Entry("move", "Move the tasks of a queue to another one"),
         "requeue": Entry("requeue", "Retry failed tasks"),
-        "send": Entry("send", "Send a signal to a job"),
+        "send": Entry("send", "Send a signal to a workflow"),
         "release": Entry("release", "Make claimed tasks ready again"),
         "modify": Entry("modify", "Apply several changes atomically"),
     },

@@ -40,14 +40,14 @@ from raftq.model.tasks import (
     with_err,
     with_value,
 )
-from raftq.model.values import MAX_VALUE_BYTES
+from raftq.model.values import MAX_VALUE_BYTES, encode_value
 from raftq.transport.api import Transport
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.credentials import Credentials
 from raftq.transport.event_loop import enter_loop
 from raftq.transport.factory import open_transport
 from raftq.transport.failover import MAX_BODY_BYTES
-from raftq.wire import documents, membership, verification
+from raftq.wire import documents, membership, verification, workflow_api
 from raftq.wire import history as history_wire
 from raftq.wire.diagnosis import (
     Failure,
@@ -98,6 +98,7 @@ from raftq.wire.queue_settings import (
     fields_of,
 )
 from raftq.wire.queues import Queue, QueueSort, QueuesReply, QueuesRequest
+from raftq.wire.workflows import MAX_PAYLOAD_BYTES
 
 R = TypeVar("R")
 
@@ -615,6 +616,84 @@ class AsyncClient:
         return (
             await self._calls.reply("delete_history", request, history_wire.DeleteReply)
         ).deleted
+
+    async def workflows(
+        self,
+        workflow: str = "",
+        *,
+        key: str = "",
+        id: str = "",  # noqa: A002 - the field's name
+        state: Literal["", workflow_api.WorkflowState] = "",
+        signal: str = "",
+        limit: int = 100,
+    ) -> list[workflow_api.WorkflowReport]:
+        """List the workflows of the function ``workflow``, such as ``/shop/order``, or of all functions.
+
+        ``signal`` selects those that wait for a signal of this name, or with ``*`` for any. With ``id``, or ``workflow``
+        and ``key``, the list has at most one workflow, which includes its steps and signals.
+        """
+        request = workflow_api.WorkflowsRequest(
+            workflow=workflow, key=key, id=id, state=state, signal=signal
+        )
+        found: list[workflow_api.WorkflowReport] = []
+        while len(found) < limit:
+            request.limit = min(limit - len(found), 100)
+            page = await self._calls.reply("workflows", request, workflow_api.WorkflowsReply)
+            found += page.workflows
+            if not page.next:
+                break
+            request.cursor = page.next
+        return found
+
+    async def signal_workflow(
+        self,
+        name: str,
+        value: object = None,
+        *,
+        workflow: str = "",
+        key: str = "",
+        id: str = "",  # noqa: A002 - the field's name
+        signal_id: str = "",
+    ) -> workflow_api.DeliveryReply:
+        """Send a signal to the workflow with ``id``, or with ``workflow`` and ``key``. Its value must be JSON.
+
+        Of signals with the same name and ``signal_id``, only the first counts.
+
+        Raises:
+            NotFound: there is no such workflow.
+        """
+        request = workflow_api.SignalWorkflowRequest(
+            workflow=workflow,
+            key=key,
+            id=id,
+            name=name,
+            value=encode_value(value, MAX_PAYLOAD_BYTES)[0] or None,
+            signal_id=signal_id,
+            claimant=self.claimant,
+            idempotency_key=self._calls.new_key(),
+        )
+        return await self._calls.reply("signal_workflow", request, workflow_api.DeliveryReply)
+
+    async def cancel_workflow(
+        self,
+        *,
+        workflow: str = "",
+        key: str = "",
+        id: str = "",  # noqa: A002 - the field's name
+    ) -> workflow_api.DeliveryReply:
+        """Cancel the workflow with ``id``, or with ``workflow`` and ``key``. It then runs its compensations.
+
+        Raises:
+            NotFound: there is no such workflow.
+        """
+        request = workflow_api.CancelWorkflowRequest(
+            workflow=workflow,
+            key=key,
+            id=id,
+            claimant=self.claimant,
+            idempotency_key=self._calls.new_key(),
+        )
+        return await self._calls.reply("cancel_workflow", request, workflow_api.DeliveryReply)
 
     async def run_again(self, record: HistoryRecord, *, idempotency_key: str = "") -> Task:
         """Enqueue a new job with the arguments of a record, and without its key. A workflow starts at its first step.

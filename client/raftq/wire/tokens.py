@@ -12,7 +12,7 @@ from typing import Final
 
 from raftq.wire.documents import Reply
 
-PERMISSIONS: Final = ("read", "insert", "claim", "change", "delete", "admin")
+PERMISSIONS: Final = ("read", "insert", "claim", "change", "delete", "admin", "signal")
 ALL_PERMISSIONS: Final = "all"  # shorthand for all of PERMISSIONS
 PREFIX: Final = "rq_"  # lets secret scanners recognize tokens in repositories and logs
 SECRET_BYTES: Final = 32

@@ -25,6 +25,9 @@ ENTRIES_PER_SET: Final = 1_000  # of the journal; one request reads one set
 CHORES_SUFFIX: Final = "/raftq-chores"
 SLOTS_SUFFIX: Final = "/raftq-slots"
 RESTARTS: Final = "restarts"  # the header field that counts the earlier journals of a task
+IS_WORKFLOW: Final = (
+    "workflow"  # the header field that marks a workflow before any worker has run it
+)
 _UID_BYTES: Final = 10
 
 Kind: TypeAlias = Literal["step", "timer", "job", "workflow", "enqueue", "slot"]
@@ -58,18 +61,23 @@ class Start(_Event):
 
 
 class Signal(_Event):
-    """A message for the body. Of several with the same ``id``, only the first counts."""
+    """A message for the body. Of several with the same ``name`` and ``id``, only the first counts."""
 
     name: str
     value: Raw
     id: str = ""
     sender: str = ""
 
+    def identity(self) -> str:
+        """Return what its duplicates share, or "". It has the name, so that no sender can suppress other signals."""
+        return self.id and f"{len(self.name)}:{self.name}{self.id}"
+
 
 class Cancel(_Event):
-    """A request to cancel the workflow."""
+    """A request to cancel the workflow. ``id`` lets the node recognize a retry."""
 
     sender: str = ""
+    id: str = ""
 
 
 class Rerun(_Event):
@@ -81,7 +89,7 @@ class Rerun(_Event):
 
 
 class Seen(_Event):
-    """The ids of signals that an earlier journal of the workflow has received."""
+    """The identities of signals that an earlier journal of the workflow has received."""
 
     ids: list[str]
 
@@ -159,7 +167,7 @@ class Entry(Struct, omit_defaults=True):
     """The claimant that has written this entry and the following ones; only in the first entry of a claim."""
 
 
-class Problem(Struct):
+class StuckReason(Struct):
     """Why a workflow cannot continue: no worker's code matches its journal, or its children are refused."""
 
     code: Literal["code_changed", "children_refused"]
@@ -175,7 +183,7 @@ class Waits(Struct, omit_defaults=True):
     children: list[str] = field(default_factory=list)
     until: int = 0
     """The time of the next timer or retry, or 0."""
-    problem: Problem | None = None
+    problem: StuckReason | None = None
 
 
 class Sweep(Struct, tag="sweep"):
@@ -304,7 +312,7 @@ class FailedAttempt(Struct):
     error: str
 
 
-class Step(Struct, kw_only=True):
+class TimelineStep(Struct, kw_only=True):
     """A command and what became of it. ``child`` is the id of its task, if it is a job or a workflow."""
 
     number: int
@@ -335,7 +343,7 @@ class ReceivedSignal(Struct, kw_only=True):
 class Timeline(Struct):
     """The steps and signals of a journal, each oldest first. A signal with a repeated id is left out."""
 
-    steps: list[Step] = field(default_factory=list)
+    steps: list[TimelineStep] = field(default_factory=list)
     signals: list[ReceivedSignal] = field(default_factory=list)
 
 
@@ -352,8 +360,8 @@ def timeline(entries: Iterable[Entry], waits: Waits | None = None) -> Timeline:
             if isinstance(event, CommandEvent):
                 _apply(result.steps[event.number - 1], event, entry.time)
                 result.steps[event.number - 1].worker = worker
-            elif isinstance(event, Signal) and (not event.id or event.id not in ids):
-                ids.add(event.id)
+            elif isinstance(event, Signal) and (not event.id or event.identity() not in ids):
+                ids.add(event.identity())
                 value = msgspec.json.decode(event.value)
                 result.signals.append(
                     ReceivedSignal(
@@ -365,7 +373,7 @@ def timeline(entries: Iterable[Entry], waits: Waits | None = None) -> Timeline:
                     )
                 )
         result.steps += [
-            Step(
+            TimelineStep(
                 number=number,
                 kind=row.kind,
                 name=row.name,
@@ -382,7 +390,7 @@ def timeline(entries: Iterable[Entry], waits: Waits | None = None) -> Timeline:
     return result
 
 
-def _apply(step: Step, event: CommandEvent, time: int) -> None:
+def _apply(step: TimelineStep, event: CommandEvent, time: int) -> None:
     if isinstance(event, Done):
         step.state, step.ended, step.result = "done", time, msgspec.json.decode(event.result)
     elif isinstance(event, Failed):

@@ -100,6 +100,8 @@ class Workflow(JobFunction[P, R_co]):
         if inline_runner(self.app) is not None:
             raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
         job, insert = super().prepare(args, kwargs)
+        header = job_state.header_of_value(insert.value) | {wire.IS_WORKFLOW: True}
+        insert = replace(insert, value=job_state.with_header(insert.value, header))
         to_raw(insert.value)  # refuses arguments that the journal could not store
         if job.is_rerun and insert.after:
             raise ValueError("a workflow with rerun= cannot wait for other jobs")

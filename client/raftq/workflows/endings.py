@@ -48,10 +48,10 @@ class Endings:
         )
         return Completion(kind="released", modification=self._journal.final_commit(change, waits))
 
-    def _problem(self, code: Any, text: str, now_ms: int) -> wire.Problem:
+    def _problem(self, code: Any, text: str, now_ms: int) -> wire.StuckReason:
         last = self._journal.last_problem()
         since = last.since if last is not None and last.code == code else now_ms
-        return wire.Problem(code, truncate(text), since)
+        return wire.StuckReason(code, truncate(text), since)
 
     def code_changed(self, error: CodeChanged, now_ms: int) -> Completion:
         """Leave the workflow to a worker with other code, as with an incompatible job. Dead-letter it after an hour."""

@@ -1,57 +1,38 @@
 """The class ``WorkflowHandle``: signal, cancel, read, requeue, fork and check a workflow."""
 
-from dataclasses import dataclass
+from collections.abc import Awaitable
 from typing import Any, Protocol, TypeVar, cast
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import MisuseError
-from raftq.jobs import job_state
+from raftq.errors import MisuseError, NotFound
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
-from raftq.jobs.job_state import State
 from raftq.jobs.serialization.arguments import encode
 from raftq.wire import workflows as wire
+from raftq.wire.workflow_api import MAX_NAME_CHARS, DeliveryReply, WorkflowReport
 from raftq.workflows import store
-from raftq.workflows.values import to_raw
 
 R_co = TypeVar("R_co", covariant=True)
-
-MAX_NAME_CHARS = 200  # of a signal's name, and of its id
 
 
 class _Replayable(Protocol):
     def check_journal(self, entries: list[wire.Entry], value: object) -> None: ...
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class WorkflowReport:
-    """A workflow's state and its timeline. Times are in ms since the epoch."""
-
-    state: State
-    result: Any
-    """As JSON types; None unless the workflow has finished."""
-    error: str
-    steps: list[wire.Step]
-    """Each step, timer and child since the last restart, oldest first."""
-    signals: list[wire.ReceivedSignal]
-    waits: wire.Waits | None
-    """The signals, children and time that it waits for; None while it runs, and before it has started."""
-
-
-def signal_event(name: str, value: object, id_: str, sender: str) -> wire.Signal:
-    """Return a signal for :func:`raftq.workflows.store.post`. Raises like ``WorkflowHandle.send``."""
-    if not (isinstance(name, str) and isinstance(id_, str)):
-        raise TypeError("the name and the id of a signal are strings")
-    if not 0 < len(name) <= MAX_NAME_CHARS or len(id_) > MAX_NAME_CHARS:
-        raise ValueError(f"the name and the id of a signal have 1 to {MAX_NAME_CHARS} characters")
-    return wire.Signal(name, to_raw(encode(value, "the signal")), id_, sender)
-
-
 class WorkflowHandle(Job[R_co]):
     """A workflow that was enqueued. ``result`` and ``status`` are those of a :class:`~raftq.Job`."""
 
-    async def _post(self, client: AsyncClient, event: wire.Event) -> bool:
-        await self.look_up(client)
-        return await store.post(client, self.function.queue, self.known_id, event)
+    def _selection(self) -> dict[str, Any]:
+        """Return the fields that name this workflow in a request."""
+        which = {"key": self.key} if self.is_by_key else {"id": self.known_id}
+        return {"workflow": self.function.queue, **which}
+
+    async def _deliver(self, delivery: Awaitable[DeliveryReply]) -> bool:
+        try:
+            reply = await delivery
+        except NotFound:
+            return False
+        self.known_id, self._has_id = reply.id, True
+        return reply.accepted
 
     async def _send(
         self,
@@ -63,14 +44,23 @@ class WorkflowHandle(Job[R_co]):
     ) -> bool:
         """Send a signal. Return False if the workflow has ended, or does not exist.
 
-        Signals are buffered until the body receives them, in the order in which they were sent. One with the ``id`` of
-        an earlier signal is ignored, so pass an id to make a retry safe.
+        Signals are buffered until the body receives them, in the order in which they were sent. One with the name and
+        the ``id`` of an earlier signal is ignored, so pass an id to make a retry safe.
 
         Raises:
             TypeError: the value is not JSON-serializable.
             ValueError: the value is larger than 256 KiB, or the name or the id has more than 200 characters.
         """
-        return await self._post(client, signal_event(name, value, id, client.claimant))
+        if not (isinstance(name, str) and isinstance(id, str)):
+            raise TypeError("the name and the id of a signal are strings")
+        if not 0 < len(name) <= MAX_NAME_CHARS or len(id) > MAX_NAME_CHARS:
+            raise ValueError(
+                f"the name and the id of a signal have 1 to {MAX_NAME_CHARS} characters"
+            )
+        encoded = encode(value, "the signal")
+        return await self._deliver(
+            client.signal_workflow(name, encoded, signal_id=id, **self._selection())
+        )
 
     async def _cancel(self, client: AsyncClient) -> bool:
         """Request the cancellation of the workflow. Return False if it had already ended.
@@ -78,7 +68,7 @@ class WorkflowHandle(Job[R_co]):
         Its children are cancelled, and its running steps finish. Then the body gets ``CancelledError``, and the undos
         run. Only then is its state ``cancelled``.
         """
-        return await self._post(client, wire.Cancel(client.claimant))
+        return await self._deliver(client.cancel_workflow(**self._selection()))
 
     async def _requeue(self, client: AsyncClient) -> None:
         """Resume a dead-lettered workflow. No step that has succeeded runs again.
@@ -104,21 +94,11 @@ class WorkflowHandle(Job[R_co]):
         Raises:
             JobNotFound: the workflow is no longer kept.
         """
-        task = await self._fetch_task(client)
-        state = job_state.state_of(task, self.function.queue, await client.time())
-        mailbox = [] if state == "running" else await store.read_mailbox(client, task, limit=1)
-        waits = wire.decode_waits(store.json_of(mailbox[0])) if mailbox and task.claims else None
-        timeline = wire.timeline(await store.read_journal(client, task), waits)
-        stored = job_state.header_of(task).get(job_state.ERROR) if task.cancelled else None
-        error = str(stored.get("text")) if isinstance(stored, dict) else ""  # of a failed child
-        return WorkflowReport(
-            state="failed" if error else state,
-            result=job_state.header_of(task).get(job_state.RESULT) if state == "finished" else None,
-            error=error or task.err,
-            steps=timeline.steps,
-            signals=timeline.signals,
-            waits=waits,
-        )
+        found = await client.workflows(**self._selection())
+        if not found:
+            raise self._missing_error()
+        self.known_id, self._has_id = found[0].id, True
+        return found[0]
 
     async def _fork(self, client: AsyncClient, step: int) -> "WorkflowHandle[R_co]":
         """Start a new workflow that reuses the results before ``step``, and runs that step and all later ones again.

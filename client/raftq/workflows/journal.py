@@ -67,7 +67,7 @@ class Journal:
             TimedEvent(doc.created, wire.decode_event(store.json_of(doc)), doc) for doc in docs[1:]
         ]
 
-    def last_problem(self) -> wire.Problem | None:
+    def last_problem(self) -> wire.StuckReason | None:
         """Return the problem that the last release has recorded. The mailbox must have been read."""
         return (
             None if self._waits is None else wire.decode_waits(store.json_of(self._waits)).problem

@@ -284,10 +284,10 @@ class Machine:
     # --- events ---------------------------------------------------------------------------------
 
     def _on_signal(self, signal: wire.Signal) -> None:
-        if signal.id in self._signal_ids:
+        if signal.identity() in self._signal_ids:
             return
         if signal.id:
-            self._signal_ids[signal.id] = None
+            self._signal_ids[signal.identity()] = None
         self.signals.append(signal)
         for receiver, names in self.receivers.items():
             if signal.name in names and not receiver.done():

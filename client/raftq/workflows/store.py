@@ -1,6 +1,6 @@
-"""Read a workflow's journal, post mail to it, and fork it. None of this needs the workflow's code.
+"""Read a workflow's journal, post a worker's mail to it, and fork it. None of this needs the workflow's code.
 
-:mod:`raftq.wire.workflows` describes what is stored where.
+:mod:`raftq.wire.workflows` describes what is stored where. Signals and cancellations are verbs of the node.
 """
 
 import asyncio

@@ -15,6 +15,7 @@ CLAIM: Final = 4
 CHANGE: Final = 8
 DELETE: Final = 16
 ADMIN: Final = 32
+SIGNAL: Final = 64  # only the verb that signals a workflow checks it; it allows no operation
 
 NAMES: Final[dict[int, str]] = {
     READ: "read",
@@ -23,6 +24,7 @@ NAMES: Final[dict[int, str]] = {
     CHANGE: "change",
     DELETE: "delete",
     ADMIN: "admin",
+    SIGNAL: "signal",
 }
 ALL: Final = sum(NAMES)
 EVERYWHERE: Final = "*"  # the pattern of all queues

@@ -82,7 +82,7 @@ def steps_and_signals(journal: Sequence[bytes]) -> tuple[list[Step], list[Signal
     )
 
 
-def _step(step: workflows.Step) -> Step:
+def _step(step: workflows.TimelineStep) -> Step:
     return Step(
         kind=step.kind,
         name=_cut(step.name),

@@ -25,6 +25,7 @@ from raftq.wire import (
     queue_settings,
     queues,
     verification,
+    workflow_api,
 )
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format
@@ -45,6 +46,7 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, Outcome, TaskRow
+from raftq_cluster.service import workflows
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain
 from raftq_cluster.service.diagnostics.problems import find_problems
@@ -122,6 +124,10 @@ async def _query(service: ServiceApi, verb: Verb, document: Any, fmt: Format) ->
         return await service.shards.ask(service, verb, document, fmt)
     run = verb.run if isinstance(verb, QueryVerb) else _dry_run
     return await run(service, document, fmt)
+
+
+async def _call_by_name(service: ServiceApi, name: str, document: wire.Document) -> Result:
+    return await call(service, VERBS[name], document, "json")
 
 
 async def _dry_run(service: ServiceApi, document: wire.ModifyRequest, fmt: Format) -> Result:
@@ -462,6 +468,31 @@ _ALL: Final[tuple[Verb, ...]] = (
         docs.ClaimDocsReply,
         requests.claim_docs_of,
         responses.render_claim_docs,
+    ),
+    OperationVerb(
+        "start_workflow",
+        workflow_api.StartWorkflowRequest,
+        workflow_api.StartWorkflowReply,
+        workflows.start_of,
+        workflows.render_start,
+    ),
+    QueryVerb(
+        "signal_workflow",
+        workflow_api.SignalWorkflowRequest,
+        workflow_api.DeliveryReply,
+        partial(workflows.signal, _call_by_name),
+    ),
+    QueryVerb(
+        "cancel_workflow",
+        workflow_api.CancelWorkflowRequest,
+        workflow_api.DeliveryReply,
+        partial(workflows.cancel, _call_by_name),
+    ),
+    QueryVerb(
+        "workflows",
+        workflow_api.WorkflowsRequest,
+        workflow_api.WorkflowsReply,
+        partial(workflows.read, _call_by_name),
     ),
     QueryVerb("docs", docs.DocsRequest, docs.DocsReply, _docs),
     QueryVerb("namespaces", docs.NamespacesRequest, docs.NamespacesReply, _namespaces),

@@ -207,11 +207,12 @@ def placed(request: Any, place: str) -> Any:
 async def fill(node: Any, place: str) -> None:
     """Put something of each kind into the queues of one place."""
     failed = {"id": f"f{place[1:]}", "version": 0}
+    workflow = {"queue": "Q", "id": "T", "value": {"#": {"workflow": True}}}
     documents = (
         ("configure", {"pattern": "Q", "history_ms": 10**9}),
         ("modify", {"inserts": [{"queue": "Q", "id": "H"}]}),
         ("claim", {"queues": ["Q"], "claimant": "me", "lease_ms": 60_000}),
-        ("modify", {"inserts": [{"queue": "Q", "id": "T"}, {"queue": "Q", "id": failed["id"]}]}),
+        ("modify", {"inserts": [workflow, {"queue": "Q", "id": failed["id"]}]}),
         ("modify", {"changes": [{**failed, "queue": "Q/err", "err": "E: x"}]}),
         ("modify", {"inserts": [{"queue": "Q", "after": ["T"]}]}),
         ("modify", {"doc_inserts": [{"namespace": "Q", "id": "D", "key": "k"}]}),

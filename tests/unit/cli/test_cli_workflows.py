@@ -50,7 +50,7 @@ def test_send_refuses_plain_job(shop):
     with jobs.queue.client() as client:
         job = client.put("/shop/mail", {})
         ran = invoke(Opened(jobs.queue), "send", job.id, "approved")
-        assert (ran.code, client.task(job.id)) == (2, job)
+        assert (ran.code, client.task(job.id)) == (4, job)
 
 
 def test_jobs_hides_internal_queues_of_workflows(shop):

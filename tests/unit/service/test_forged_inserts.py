@@ -33,7 +33,13 @@ from raftq_cluster.service.verbs import VERBS, call
 
 QUEUE: Final = "/shop/order"
 # The header fields that the enqueuer chooses, as it chooses the arguments.
-OF_ENQUEUER: Final = {job_state.KEEP_MS, job_state.JOBS, job_state.START_DEADLINE, ZONES}
+OF_ENQUEUER: Final = {
+    job_state.KEEP_MS,
+    job_state.JOBS,
+    job_state.START_DEADLINE,
+    ZONES,
+    workflows.IS_WORKFLOW,
+}
 DJANGO_RUNS: Final = "runs"  # raftq.django needs configured settings
 
 WORKER_QUEUES: Final = {

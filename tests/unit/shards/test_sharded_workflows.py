@@ -5,9 +5,6 @@ from tests.support.client.workers import serving, until
 from tests.support.in_process.shard_pair import client_of, ids_in, joined_shards
 
 import raftq
-from raftq.wire.workflows import Signal
-from raftq.workflows import store
-from raftq.workflows.values import to_raw
 
 pytestmark = pytest.mark.asyncio
 
@@ -27,8 +24,8 @@ async def test_workflow_runs_through_other_shard():
         await flow.step(deliver, await flow.child(render, await flow.receive("text")))
 
     async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
-        task = await client.put(letter.queue, {})
-        assert await store.post(client, letter.queue, task.id, Signal("text", to_raw("hi")))
+        task = await client.put(letter.queue, {"#": {"workflow": True}})
+        assert (await client.signal_workflow("text", "hi", id=task.id)).accepted
         async with serving(worker := app.worker(client=client, concurrency=4)):
             await until(lambda: worker.stats.done == 3)  # the child, its report and the workflow
         assert log == ["HI"]

@@ -6,10 +6,7 @@ from datetime import date
 import pytest
 
 import raftq
-from raftq.client.sync_client import run_on
 from raftq.workflows import flow as flow_module
-from raftq.workflows import store
-from raftq.workflows.handles import signal_event
 
 
 def test_signal_wakes_its_branch_while_another_sleeps(app, jobs, log):
@@ -90,8 +87,7 @@ def test_signal_from_other_client_keeps_delay_of_workflow(app, jobs):
 
     handle = order.options(delay="1h").enqueue()
     with jobs.queue.client() as other:
-        signal = signal_event("amount", 7, "", "other")
-        assert run_on(other, lambda client: store.post(client, order.queue, handle.id, signal))
+        assert other.signal_workflow("amount", 7, id=handle.id).accepted
     assert handle.status().state == "scheduled"
     jobs.advance("1h")
     assert handle.result() == 7

@@ -143,9 +143,6 @@ class _Canceller:
         from raftq import NotFound
         from raftq.client.sync_client import run_on
         from raftq.jobs.cancel_and_rerun import change_held
-        from raftq.jobs.listing import queue_of_function
-        from raftq.wire.workflows import Cancel
-        from raftq.workflows.store import post
 
         decide = partial(_cancellation, job_queues=self._job_queues)
 
@@ -153,13 +150,11 @@ class _Canceller:
             return await change_held(client, partial(client.task, id_), decide) is not None
 
         try:
-            task = self._client.task(id_)
-            if not self._is_workflow(task):
-                return run_on(self._client, cancel_task)
+            if self._is_workflow(self._client.task(id_)):
+                return self._client.cancel_workflow(id=id_).accepted
+            return run_on(self._client, cancel_task)
         except NotFound:
             return False
-        queue, request = queue_of_function(task.queue), Cancel(self._client.claimant)
-        return run_on(self._client, partial(post, queue=queue, id_=id_, event=request))
 
     def _is_workflow(self, task: "Task") -> bool:
         from raftq.jobs.listing import queue_of_function

@@ -235,6 +235,34 @@ EXAMPLES: Final[dict[str, Example]] = {
             "gaps": [],
         },
     ),
+    "start_workflow": Example(
+        {"workflow": "/shop/order", "key": "7", "arguments": {"number": 7}},
+        {"id": _ID, "duplicate": False},
+    ),
+    "signal_workflow": Example(
+        {"workflow": "/shop/order", "key": "7", "name": "approved", "value": True},
+        {"id": _ID, "accepted": True},
+    ),
+    "cancel_workflow": Example(
+        {"workflow": "/shop/order", "key": "7"}, {"id": _ID, "accepted": True}
+    ),
+    "workflows": Example(
+        {"workflow": "/shop/order", "signal": "approved"},
+        {
+            "workflows": [
+                {
+                    "id": _ID,
+                    "workflow": "/shop/order",
+                    "state": "scheduled",
+                    "created": _NOW_MS,
+                    "modified": _NOW_MS,
+                    "arguments": {"number": 7},
+                    "key": "7",
+                    "waits": {"id": _ID, "signals": ["approved"]},
+                }
+            ]
+        },
+    ),
     "history_stats": Example(
         {"queue": "/mail/out"},
         {

@@ -27,6 +27,13 @@ _REQUEST_ERRORS: Final = (
 _BODY_ERRORS: Final = (*_REQUEST_ERRORS, "unsupported_media_type", "request_timeout")
 _WRITE_ERRORS: Final = (*_BODY_ERRORS, "idempotency_key_reused", "unavailable", "outcome_unknown")
 
+_DELIVERY_ERRORS: Final = (
+    *_BODY_ERRORS,
+    "task_not_found",
+    "store_full",
+    "unavailable",
+    "outcome_unknown",
+)
 _MEMBER_ERRORS: Final = ("member_not_found", "change_refused", "unavailable", "outcome_unknown")
 
 _AUTHENTICATED_ERRORS: Final = (
@@ -164,6 +171,32 @@ VERB_ROUTES: Final = (
         verb="delete_history",
         errors=(*_BODY_ERRORS, "store_full", "unavailable", "outcome_unknown"),
         summary="Delete records of the job history on all nodes",
+    ),
+    VerbRoute(
+        path="/v1/workflows",
+        verb="workflows",
+        summary="List workflows, or get one with its timeline",
+    ),
+    VerbRoute(
+        method="POST",
+        path="/v1/workflows/start",
+        verb="start_workflow",
+        errors=(*_WRITE_ERRORS, "store_full"),
+        summary="Start a workflow",
+    ),
+    VerbRoute(
+        method="POST",
+        path="/v1/workflows/signal",
+        verb="signal_workflow",
+        errors=_DELIVERY_ERRORS,
+        summary="Send a signal to a workflow",
+    ),
+    VerbRoute(
+        method="POST",
+        path="/v1/workflows/cancel",
+        verb="cancel_workflow",
+        errors=_DELIVERY_ERRORS,
+        summary="Cancel a workflow, which runs its compensations",
     ),
     VerbRoute(path="/v1/docs", verb="docs", summary="List the docs of a namespace"),
     VerbRoute(

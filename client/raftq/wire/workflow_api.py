@@ -1,0 +1,135 @@
+"""Documents to start, signal, cancel and read workflows. They need neither a workflow's code nor its stored form.
+
+``workflow`` names a workflow function as ``/APP/NAME``. Times are log times, in milliseconds since the epoch.
+"""
+
+from typing import Annotated, Any, Final, Literal, TypeAlias
+
+from msgspec import UNSET, Meta, UnsetType, field
+
+from raftq.wire.documents import (
+    ANONYMOUS,
+    Claimant,
+    Document,
+    DurationMs,
+    IdempotencyKey,
+    Priority,
+    Reply,
+    TaskKey,
+    TopLevelReply,
+)
+from raftq.wire.workflows import ReceivedSignal, TimelineStep, Waits
+
+MAX_NAME_CHARS: Final = 200  # of a signal's name, and of its id
+MAX_WORKFLOW_BYTES: Final = 243  # leaves room for the suffixes of a function's other queues
+ANY_SIGNAL: Final = "*"
+
+WorkflowState: TypeAlias = Literal[
+    "waiting", "scheduled", "blocked", "running", "failed", "finished", "cancelled"
+]
+
+
+class StartWorkflowRequest(Document):
+    """Start a workflow with its ``arguments`` by name, at most 256 KiB as JSON.
+
+    While a workflow with ``key`` runs or is kept, nothing starts, and the response has that workflow's id.
+    """
+
+    workflow: Annotated[str, Meta(min_length=1, max_length=MAX_WORKFLOW_BYTES)]
+    key: TaskKey = ""
+    arguments: dict[str, Any] = field(default_factory=dict)
+    delay_ms: DurationMs = 0
+    priority: Priority = 0
+    group: Annotated[str, Meta(max_length=64)] = ""
+    idempotency_key: IdempotencyKey = ""
+
+
+class StartWorkflowReply(TopLevelReply, kw_only=True):
+    """The id of the workflow. ``duplicate`` is true if the key was in use, so that nothing was started."""
+
+    id: str
+    duplicate: bool
+
+
+class WorkflowSelection(Document):
+    """One workflow: by ``id``, or by ``workflow`` and ``key``."""
+
+    workflow: Annotated[str, Meta(max_length=MAX_WORKFLOW_BYTES)] = ""
+    key: TaskKey = ""
+    id: Annotated[str, Meta(max_length=64)] = ""
+
+
+class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
+    """Send a signal to the workflow with ``id``, or with ``workflow`` and ``key``. It is buffered until received.
+
+    ``value`` has at most 256 KiB as JSON. Of signals with the same ``name`` and ``signal_id``, only the first counts. The
+    default of ``signal_id`` is the idempotency key. The sender is the token's name, or ``claimant`` without tokens.
+    """
+
+    name: Annotated[str, Meta(min_length=1, max_length=MAX_NAME_CHARS)]
+    value: Any = None
+    signal_id: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
+    claimant: Claimant = ANONYMOUS
+    idempotency_key: IdempotencyKey = ""
+
+
+class CancelWorkflowRequest(WorkflowSelection):
+    """Cancel the workflow with ``id``, or with ``workflow`` and ``key``. Repeating the request does no harm.
+
+    Its children are cancelled, its running steps finish, and its compensations run. Only then is it ``cancelled``.
+    """
+
+    claimant: Claimant = ANONYMOUS
+    idempotency_key: IdempotencyKey = ""
+
+
+class DeliveryReply(TopLevelReply, kw_only=True):
+    """The id of the workflow. ``accepted`` is false if it has ended without the signal or the cancellation."""
+
+    id: str
+    accepted: bool
+
+
+class WorkflowsRequest(WorkflowSelection):
+    """Read one workflow with its timeline: by ``id``, or by ``workflow`` and ``key``. Otherwise, list workflows.
+
+    A list has those of the function ``workflow``, or of all that you may read. ``signal`` selects those that wait for a
+    signal of this name, or with ``*`` for any. Send ``next`` of a response as ``cursor``; a page can be empty.
+    """
+
+    state: Literal["", WorkflowState] = ""
+    signal: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
+    limit: Annotated[int, Meta(ge=1, le=100)] = 50
+    cursor: Annotated[str, Meta(pattern=r"^([0-9][0-9-]{0,60}:[^\x00-\x20]{1,256})?$")] = ""
+
+
+class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
+    """A workflow. Its state is ``scheduled`` while it waits for a timer, a signal or a child; ``waits`` says for which.
+
+    ``error`` says why it has failed, was cancelled, or cannot continue. ``parent`` is the id of the workflow that waits
+    for it. Lists omit the timeline: ``steps`` and ``signals`` since the last restart, oldest first, and ``repeats``, the
+    numbers of the steps that a requeue runs again. ``truncated`` says that the timeline is incomplete.
+    """
+
+    id: str
+    workflow: str
+    state: WorkflowState
+    created: int
+    modified: int
+    arguments: dict[str, Any]
+    key: str = ""
+    parent: str = ""
+    result: Any = None
+    error: str = ""
+    waits: Waits | None = None
+    steps: list[TimelineStep] = field(default_factory=list)
+    signals: list[ReceivedSignal] = field(default_factory=list)
+    repeats: list[int] = field(default_factory=list)
+    truncated: bool = False
+
+
+class WorkflowsReply(TopLevelReply, kw_only=True):
+    """The workflows that match. If there is another page, ``next`` is its cursor."""
+
+    workflows: list[WorkflowReport]
+    next: str | UnsetType = UNSET

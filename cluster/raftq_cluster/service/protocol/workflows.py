@@ -1,0 +1,138 @@
+"""Convert between the stored form of workflows and the documents of their verbs. Pure.
+
+Tasks and docs must have their values in JSON. Clients can store anything, so what cannot be decoded counts as missing.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from msgspec import UNSET, MsgspecError, Raw, json
+
+from raftq.wire import documents as wire
+from raftq.wire import workflows
+from raftq.wire.workflow_api import WorkflowReport, WorkflowState
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
+
+_HEADER: Final = "#"
+_decode_object: Final = json.Decoder(dict[str, Any]).decode
+
+
+def function_of(queue: str) -> str:
+    """Return a function's queue, given that queue, its dead-letter queue or its done queue."""
+    return queue.removesuffix(FINISHED_SUFFIX).removesuffix(DEAD_LETTER_SUFFIX)
+
+
+def has_ended(task: wire.Task) -> bool:
+    """Return whether a workflow has finished or was cancelled. One that has failed can still be requeued."""
+    return task.queue.endswith(FINISHED_SUFFIX) or bool(task.cancelled)
+
+
+def _split(task: wire.Task) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the arguments and the header."""
+    try:
+        arguments = _decode_object(task.value or b"")
+    except (MsgspecError, RecursionError):
+        return {}, {}
+    header = arguments.pop(_HEADER, None)
+    return arguments, header if isinstance(header, dict) else {}
+
+
+def header_of(task: wire.Task) -> dict[str, Any]:
+    """Return the header in a task's value."""
+    return _split(task)[1]
+
+
+def waits_of(doc: wire.Doc | None) -> workflows.Waits | None:
+    """Decode the first doc of a mailbox."""
+    try:
+        return None if doc is None else workflows.decode_waits(doc.value or b"")
+    except MsgspecError:
+        return None
+
+
+def mail_request(
+    task: wire.Task, mailbox: wire.Doc | None, event: workflows.Event
+) -> wire.ModifyRequest:
+    """Return the modification that delivers an event, and wakes the workflow. ``mailbox`` is its first doc, if any."""
+    queue, uid = function_of(task.queue), workflows.uid_of(task.id, task.created)
+    mail = wire.DocInsert(
+        namespace=workflows.mail_namespace(queue),
+        key=uid,
+        secondary_key=workflows.mail_position(None if mailbox is None else mailbox.version),
+        value=Raw(json.encode(event)),
+    )
+    request = wire.ModifyRequest(doc_inserts=[mail])
+    match workflows.wake_action(task, queue, event):
+        case "wake":
+            change = wire.Change(id=task.id, version=task.version, queue=queue, delay_ms=0)
+            request.changes = [change]
+        case "touch":
+            at = UNSET if task.after else task.at
+            request.changes = [wire.Change(id=task.id, version=task.version, at=at)]
+        case _:
+            request.depends = [wire.Target(id=task.id, version=task.version)]
+    if mailbox is None:
+        waits = Raw(json.encode(workflows.Waits(task.id)))
+        first = wire.DocInsert(namespace=mail.namespace, key=uid, id=uid, value=waits)
+        request.doc_inserts = [first, mail]
+        # The workflow may never start, and then no worker would arrange for the deletion of its mailbox.
+        sweep = Raw(json.encode(workflows.Sweep(task.id, uid)))
+        chores = queue + workflows.CHORES_SUFFIX
+        request.inserts = [wire.Insert(queue=chores, value=sweep, after=[task.id])]
+    return request
+
+
+def workflow_document(
+    task: wire.Task, waits: workflows.Waits | None, now_ms: int
+) -> WorkflowReport:
+    """Return the document of a workflow, without its timeline."""
+    arguments, header = _split(task)
+    state, error = _state_of(task, now_ms), task.cancelled or task.err
+    if task.cancelled and isinstance(stored := header.get("error"), dict):  # a failed child
+        state, error = "failed", str(stored.get("text"))
+    return WorkflowReport(
+        id=task.id,
+        workflow=function_of(task.queue),
+        key=task.key or "",
+        state=state,
+        created=task.created,
+        modified=task.modified,
+        arguments=arguments,
+        parent=str(header.get("parent", "")),
+        result=header.get("result") if state == "finished" else None,
+        error=error,
+        waits=waits if task.claims and state != "running" else None,  # otherwise it is outdated
+    )
+
+
+def _state_of(task: wire.Task, now_ms: int) -> WorkflowState:
+    if task.cancelled:
+        return "cancelled"
+    if task.queue.endswith(FINISHED_SUFFIX):
+        return "finished"
+    if task.queue.endswith(DEAD_LETTER_SUFFIX):
+        return "failed"
+    if task.after:
+        return "blocked"
+    if task.at <= now_ms:
+        return "waiting"
+    return "running" if task.claimant and task.version else "scheduled"
+
+
+def add_timeline(
+    workflow: WorkflowReport, entries: Sequence[workflows.Entry], is_whole: bool
+) -> None:
+    """Add what the journal says to a workflow's document."""
+    try:
+        timeline = workflows.timeline(entries, workflow.waits)
+    except (MsgspecError, IndexError, TypeError, RecursionError):  # no worker has written this
+        workflow.truncated = True
+        return
+    workflow.steps, workflow.signals = timeline.steps, timeline.signals
+    workflow.truncated = not is_whole
+    if workflow.state == "failed" and not workflow.parent and entries:
+        redone = [it for it in entries[-1].events if isinstance(it, workflows.Redo)]
+        unfinished = [
+            it.number for it in timeline.steps if it.state == "open" and it.kind == "step"
+        ]
+        workflow.repeats = sorted({*unfinished, *(n for it in redone for n in it.numbers)})

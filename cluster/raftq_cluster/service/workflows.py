@@ -1,0 +1,362 @@
+"""Start, signal, cancel and read workflows for clients that know nothing of how they are stored.
+
+``raftq.wire.workflows`` defines the stored form. Each verb checks the client's permission on the workflow function, and
+then works on its queues and docs with the node's own. So a client that may send a signal needs no access to a mailbox.
+The work consists of other verbs, which makes it the same on each backend and through shards.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, TypeAlias
+
+from msgspec import UNSET, MsgspecError, Raw, json
+
+from raftq.wire import documents as wire
+from raftq.wire import workflow_api as api
+from raftq.wire import workflows
+from raftq.wire.diagnosis import WorkersRequest
+from raftq.wire.docs import DocsRequest, NamespacesRequest
+from raftq.wire.formats import Format
+from raftq_cluster.core import permissions
+from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.operations import UNLIMITED, Operation
+from raftq_cluster.core.outcomes import Outcome
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.names import check_queue
+from raftq_cluster.service.protocol import requests, responses
+from raftq_cluster.service.protocol.workflows import (
+    add_timeline,
+    function_of,
+    has_ended,
+    header_of,
+    mail_request,
+    waits_of,
+    workflow_document,
+)
+from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of
+
+Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int, Any]]]
+"""Executes the verb with this name, with values in JSON."""
+
+MAX_TRIES: Final = 20  # of a delivery to a workflow that keeps changing
+MAX_PAGES: Final = 20  # of tasks that one list request examines
+MAX_FUNCTIONS: Final = 10_000  # namespaces in which a list looks for workflow functions
+_SCAN_TASKS: Final = 500  # in one page, when a filter drops most of them
+_SUFFIXES: Final = ("", DEAD_LETTER_SUFFIX, FINISHED_SUFFIX)  # the queues of a function
+_QUEUE_OF_STATE: Final = {"failed": (1, 2), "finished": (2,), "cancelled": (2,), "": (0, 1, 2)}
+
+
+class _Store:
+    """The tasks and docs of workflows, with the node's permissions and the client's quotas."""
+
+    def __init__(self, call: Call, client: ServiceApi) -> None:
+        self._call = call
+        self.client = client
+        self._service = client.with_permissions(
+            permissions.ALL & ~permissions.ADMIN, permissions.EVERYWHERE
+        )
+        self.index = client.status().index
+
+    async def ask(self, verb: str, document: wire.Document) -> Any:
+        self.index, reply = await self._call(self._service, verb, document)
+        return reply
+
+    async def require(self, permission: int, function: str, signal: str = "") -> None:
+        if not await self.allows(permission, function, signal):
+            name = f"{function}:{signal}" if signal else function
+            raise refusal_of(forbidden(permission, name))
+
+    async def allows(self, permission: int, function: str, signal: str = "") -> bool:
+        if not signal:
+            return await self.client.allows(permission, function)
+        if await self.client.allows(permissions.SIGNAL | permissions.CHANGE, function):
+            return True
+        return await self.client.allows(permissions.SIGNAL, f"{function}:{signal}")
+
+    async def find(
+        self, selection: api.WorkflowSelection, permission: int, signal: str = ""
+    ) -> wire.Task | None:
+        """Return the task of a workflow. Without the permission, an id alone finds nothing."""
+        function = selection.workflow
+        if bool(selection.id) == bool(selection.key) or (selection.key and not function):
+            raise Refusal("invalid", "give either id, or workflow and key", field="id")
+        if function:
+            _check_function(function)
+            await self.require(permission, function, signal)
+        if selection.key:
+            tasks = (
+                await self.ask("tasks", wire.TasksRequest(queue=function, key=selection.key))
+            ).tasks
+        else:
+            tasks = await self._task(selection.id)
+        for task in tasks:
+            own = function_of(task.queue)
+            is_selected = (
+                own == function if function else await self.allows(permission, own, signal)
+            )
+            if is_selected and await self._is_workflow(task):
+                found: wire.Task = task
+                return found
+        return None
+
+    async def _task(self, id_: str) -> list[wire.Task]:
+        try:  # unlike a listing by ids, this verb needs only the task's shard
+            return [await self.ask("task", wire.TaskRequest(id=id_))]
+        except Refusal as refusal:
+            if refusal.code != "task_not_found":
+                raise
+            return []
+
+    async def _is_workflow(self, task: wire.Task) -> bool:
+        """Tell a workflow from a job, which mail would wake too early. Plain inserts have no mark in their header."""
+        function = function_of(task.queue)
+        if len(function.encode()) > api.MAX_WORKFLOW_BYTES:
+            return False
+        return (
+            workflows.IS_WORKFLOW in header_of(task)
+            or await self.has_run(function)
+            or bool(await self.waits(function, [task]))
+        )
+
+    async def has_run(self, function: str) -> bool:
+        """Return whether a function has journals, or a worker that runs it as a workflow."""
+        journals = NamespacesRequest(exact=[workflows.journal_namespace(function)])
+        if (await self.ask("namespaces", journals)).namespaces:
+            return True
+        chores = function + workflows.CHORES_SUFFIX
+        workers = (await self.ask("workers", WorkersRequest())).workers
+        return any(chores in worker.queues and not worker.ended_at for worker in workers)
+
+    async def waits(self, function: str, tasks: Sequence[wire.Task]) -> dict[str, wire.Doc]:
+        """Return the first doc of each task's mailbox, if it has one, by the id of the task."""
+        ids = {workflows.uid_of(task.id, task.created): task.id for task in tasks}
+        request = DocsRequest(
+            namespace=workflows.mail_namespace(function), id=list(ids), limit=len(ids)
+        )
+        docs = (await self.ask("docs", request)).docs if ids else []
+        return {ids[doc.id]: doc for doc in docs}
+
+    async def journal(self, task: wire.Task) -> tuple[list[workflows.Entry], bool]:
+        """Return the entries of a workflow's journal, and whether these are all."""
+        namespace = workflows.journal_namespace(function_of(task.queue))
+        run = workflows.run_of(workflows.uid_of(task.id, task.created), header_of(task))
+        entries: list[workflows.Entry] = []
+        size_bytes = 0
+        while size_bytes <= self.client.limits.max_listing_bytes:
+            key, limit = workflows.journal_key(run, len(entries)), workflows.ENTRIES_PER_SET
+            page = await self.ask("docs", DocsRequest(namespace=namespace, key=key, limit=limit))
+            try:
+                entries += [workflows.decode_entry(doc.value or b"") for doc in page.docs]
+            except (MsgspecError, RecursionError):  # no worker has written this
+                break
+            if len(page.docs) < limit:
+                return entries, True
+            size_bytes += sum(len(doc.value) for doc in page.docs)
+            await self.client.wait_for_slot()
+        return entries, False
+
+
+def _check_function(name: str) -> None:
+    check_queue(name, "workflow")
+    if len(name.encode()) > api.MAX_WORKFLOW_BYTES or function_of(name) != name:
+        raise Refusal("invalid", f"{name} cannot be a workflow function", field="workflow")
+
+
+def _payload(value: object, field: str) -> Raw:
+    try:
+        text = json.encode(value)
+    except (TypeError, RecursionError):  # MessagePack has more types
+        raise Refusal("invalid", f"{field} cannot be stored as JSON", field=field) from None
+    if len(text) > workflows.MAX_PAYLOAD_BYTES:
+        what = f"{field} has {len(text)} bytes as JSON"
+        raise over_limit("too_large", what, "max_payload_bytes", workflows.MAX_PAYLOAD_BYTES, field)
+    return Raw(text)
+
+
+# --- start ----------------------------------------------------------------------------------------
+
+
+def start_of(service: ServiceApi, document: api.StartWorkflowRequest, _: Format) -> Operation:
+    """Build the insert that starts a workflow. Raises ``Refusal`` with ``invalid`` or ``too_large``."""
+    _check_function(document.workflow)
+    if "#" in document.arguments:
+        raise Refusal("invalid", "# is not the name of an argument", field="arguments")
+    insert = wire.Insert(
+        queue=document.workflow,
+        value=_payload({**document.arguments, "#": {workflows.IS_WORKFLOW: True}}, "arguments"),
+        key=document.key,
+        if_key_exists="keep",
+        delay_ms=document.delay_ms,
+        priority=document.priority,
+        group=document.group,
+    )
+    modify = wire.ModifyRequest(inserts=[insert], idempotency_key=document.idempotency_key)
+    try:
+        return requests.modify_of(service, modify, "json")
+    except Refusal as refusal:
+        refusal.field = refusal.field.removeprefix("inserts[0].")
+        raise
+
+
+def render_start(index: int, outcome: Outcome, fmt: Format) -> api.StartWorkflowReply:
+    """Return the reply to a start. Raises ``Refusal`` if the outcome is not a success."""
+    (task,) = responses.render_modify(index, outcome, fmt).inserted
+    return api.StartWorkflowReply(id=task.id, duplicate=task.duplicate is True)
+
+
+# --- signal and cancel ----------------------------------------------------------------------------
+
+
+async def signal(
+    call: Call, client: ServiceApi, document: api.SignalWorkflowRequest, _: Format
+) -> tuple[int, api.DeliveryReply]:
+    """Deliver a signal. A retry is a second signal with the same id, which the workflow ignores."""
+    event = workflows.Signal(
+        document.name,
+        _payload(document.value, "value"),
+        document.signal_id or document.idempotency_key,
+        _sender_of(client, document.claimant),
+    )
+    store = _Store(call, client)
+    task, is_accepted = await _deliver(store, document, permissions.SIGNAL, event)
+    if not is_accepted and event.id:  # the first copy of this signal may have ended the workflow
+        is_accepted = any(
+            isinstance(other, workflows.Signal) and other.identity() == event.identity()
+            for entry in (await store.journal(task))[0]
+            for other in entry.events
+        )
+    return store.index, api.DeliveryReply(id=task.id, accepted=is_accepted)
+
+
+async def cancel(
+    call: Call, client: ServiceApi, document: api.CancelWorkflowRequest, _: Format
+) -> tuple[int, api.DeliveryReply]:
+    """Deliver a request to cancel a workflow."""
+    event = workflows.Cancel(_sender_of(client, document.claimant), document.idempotency_key)
+    store = _Store(call, client)
+    task, is_accepted = await _deliver(store, document, permissions.CHANGE, event)
+    if not is_accepted and event.id:  # the first copy of this request may have ended the workflow
+        is_accepted = any(event in entry.events for entry in (await store.journal(task))[0])
+    return store.index, api.DeliveryReply(id=task.id, accepted=is_accepted)
+
+
+def _sender_of(client: ServiceApi, claimant: str) -> str:
+    return client.tenant.removeprefix(UNLIMITED) or claimant
+
+
+async def _deliver(
+    store: _Store, selection: api.WorkflowSelection, permission: int, event: workflows.Event
+) -> tuple[wire.Task, bool]:
+    """Put an event into a workflow's mailbox. Return its task, and False if it had ended."""
+    name = event.name if isinstance(event, workflows.Signal) else ""
+    for _ in range(MAX_TRIES):
+        task = await store.find(selection, permission, name)
+        if task is None:
+            which = selection.id or f"{selection.workflow} with the key {selection.key!r}"
+            raise Refusal("task_not_found", f"there is no workflow {which}")
+        if has_ended(task):
+            return task, False
+        mailbox = (await store.waits(function_of(task.queue), [task])).get(task.id)
+        try:
+            await store.ask("modify", mail_request(task, mailbox, event))
+        except Refusal as refusal:
+            if refusal.code != "dependency":
+                raise
+        else:
+            return task, True
+    raise Refusal("unavailable", f"the workflow has changed during each of {MAX_TRIES} tries")
+
+
+# --- read and list --------------------------------------------------------------------------------
+
+
+async def read(
+    call: Call, client: ServiceApi, document: api.WorkflowsRequest, _: Format
+) -> tuple[int, api.WorkflowsReply]:
+    """Return one workflow with its timeline, or a page of a list."""
+    store = _Store(call, client)
+    if not (document.id or document.key):
+        reply = await _list(store, document)
+        return store.index, reply
+    if document.state or document.signal or document.cursor:
+        raise Refusal("invalid", "id and key cannot be combined with state, signal or cursor")
+    task = await store.find(document, permissions.READ)
+    found = [] if task is None else await _documents(store, [task])
+    if task is not None:
+        add_timeline(found[0], *await store.journal(task))
+    return store.index, api.WorkflowsReply(workflows=found)
+
+
+async def _documents(store: _Store, tasks: Sequence[wire.Task]) -> list[api.WorkflowReport]:
+    """Return the documents of some tasks of one function, without timelines."""
+    if not tasks:
+        return []
+    now_ms = (await store.ask("time", wire.TimeRequest())).now
+    docs = await store.waits(function_of(tasks[0].queue), tasks)
+    return [workflow_document(task, waits_of(docs.get(task.id)), now_ms) for task in tasks]
+
+
+async def _functions(store: _Store, name: str) -> list[str]:
+    if name:
+        _check_function(name)
+        await store.require(permissions.READ, name)
+        return [name]
+    suffix = workflows.journal_namespace("")
+    listed = (await store.ask("namespaces", NamespacesRequest(limit=MAX_FUNCTIONS))).namespaces
+    names = [item.name.removesuffix(suffix) for item in listed if item.name.endswith(suffix)]
+    return [
+        name
+        for name in names
+        if 0 < len(name.encode()) <= api.MAX_WORKFLOW_BYTES
+        and await store.allows(permissions.READ, name)
+    ]
+
+
+async def _list(store: _Store, request: api.WorkflowsRequest) -> api.WorkflowsReply:
+    """List queue by queue, in the order of their names. A cursor is ``POSITION:QUEUE``."""
+    places = (0,) if request.signal else _QUEUE_OF_STATE.get(request.state, (0,))
+    position, _, first = (request.cursor or "0:").partition(":")
+    functions = await _functions(store, request.workflow)
+    names = sorted(function + _SUFFIXES[place] for function in functions for place in places)
+    queues = [name for name in names if name >= first]
+    position = position if queues[:1] == [first] else "0"
+    found: list[api.WorkflowReport] = []
+    for _page in range(MAX_PAGES):
+        if not queues or len(found) >= request.limit:
+            break
+        limit = request.limit - len(found)
+        tasks, position = await _page_of(store, queues[0], position, request.signal, limit)
+        if tasks and not any(workflows.IS_WORKFLOW in header_of(task) for task in tasks):
+            tasks = tasks if await store.has_run(function_of(queues[0])) else []
+        found += [it for it in await _documents(store, tasks) if request.state in ("", it.state)]
+        if not position:
+            queues, position = queues[1:], "0"
+    return api.WorkflowsReply(workflows=found, next=f"{position}:{queues[0]}" if queues else UNSET)
+
+
+async def _page_of(
+    store: _Store, queue: str, cursor: str, signal_name: str, limit: int
+) -> tuple[list[wire.Task], str]:
+    """Return up to ``limit`` tasks of a queue, and the next cursor or ""."""
+    request = wire.TasksRequest(queue=queue, cursor=cursor, limit=limit)
+    if not signal_name:
+        page = await store.ask("tasks", request)
+        return page.tasks, page.next or ""
+    # Few workflows may wait for the signal, so examine many without their values.
+    request.state, request.omit_values, request.limit = "delayed", True, _SCAN_TASKS
+    while True:
+        page = await store.ask("tasks", request)
+        docs = await store.waits(queue, page.tasks)
+        matches = {
+            task.id: count
+            for count, task in enumerate(page.tasks, 1)
+            if (waits := waits_of(docs.get(task.id))) is not None
+            and any(signal_name in (api.ANY_SIGNAL, name) for name in waits.signals)
+        }
+        if len(matches) <= limit:
+            break
+        request.limit = list(matches.values())[limit - 1]  # for a cursor after the last that fits
+    if not matches:
+        return [], page.next or ""
+    values = wire.TasksRequest(queue=queue, id=list(matches), limit=limit)
+    return (await store.ask("tasks", values)).tasks, page.next or ""
