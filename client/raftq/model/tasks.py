@@ -276,6 +276,11 @@ class Modification:
     results: Sequence[documents.TaskResult] = ()
 
 
+@dataclass(frozen=True, kw_only=True, slots=True)
+class IsolatedModification(Modification):
+    """A modification whose docs and depends concern only its own task, so merging it cannot change its outcome."""
+
+
 class IndexedReply(Struct, kw_only=True):
     """Base class of responses. ``index`` is the log index of the state that the response shows; 0 if unknown."""
 

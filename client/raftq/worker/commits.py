@@ -4,20 +4,20 @@ Tasks that end while a commit is in progress are committed together in the next 
 
 If the merged request is refused, each commit is sent separately, so that no task fails because of another one. A commit
 with docs, depends or keys is never merged, because that could change its outcome; except an
-:class:`IsolatedModification`.
+``IsolatedModification``.
 """
 
 import asyncio
 import logging
 import math
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import fields, replace
 from operator import attrgetter
 from typing import Any, Final
 
 from raftq.client.async_client import MAX_PARTS, AsyncClient
 from raftq.errors import OutcomeUnknown, Overloaded, RaftqError, TooLarge
-from raftq.model.tasks import Modification, Target, Task
+from raftq.model.tasks import IsolatedModification, Modification, Target, Task
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
@@ -37,11 +37,6 @@ _unmergeable_fields = attrgetter(
 )
 
 _log = logging.getLogger("raftq.worker")
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class IsolatedModification(Modification):
-    """A modification whose docs and depends concern only its own task, so merging it cannot change its outcome."""
 
 
 class _Commit:

@@ -32,9 +32,9 @@ from typing import Any, Final, Literal
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, Overloaded
-from raftq.model.tasks import Task
+from raftq.model.tasks import IsolatedModification, Task
 from raftq.transport.clock import Clock
-from raftq.worker.commits import Committer, IsolatedModification
+from raftq.worker.commits import Committer
 from raftq.worker.completions import Completion, Replacement, postpone, release
 from raftq.worker.contexts import TaskContexts
 from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker, only_error

@@ -18,9 +18,8 @@ from msgspec import Raw
 
 from raftq.errors import DependencyError
 from raftq.model.docs import Doc, DocTarget
-from raftq.model.tasks import Change, Insert, Modification, Task
+from raftq.model.tasks import Change, Insert, IsolatedModification, Modification, Task
 from raftq.wire import workflows as wire
-from raftq.worker.commits import IsolatedModification
 from raftq.worker.exceptions import Snooze
 from raftq.worker.execution import WorkerServices
 from raftq.workflows import store
