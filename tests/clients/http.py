@@ -30,6 +30,7 @@ _PATHS: Final = {
     "forget": "/v1/forget",
     "configure": "/v1/settings",
     "claim_docs": "/v1/docs/claim",
+    "start_workflow": "/v1/workflows/start",
 }
 _INDEX: Final = "X-Raftq-Index"
 _CONNECT_S: Final = 1.0
