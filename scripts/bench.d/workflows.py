@@ -85,7 +85,7 @@ def measure(seconds: float) -> Iterator[tuple[tuple[int, str], float]]:
 
 
 def install() -> None:
-    subprocess.run([HERE.parent / "conda-forge", TEMPORAL, "temporalio-cli=1.7"], check=True)
+    subprocess.run([HERE.parent / "lib" / "install-conda", TEMPORAL, "temporalio-cli=1.7"], check=True)
     if not (ENVIRONMENT / "bin" / "dbos").exists():
         subprocess.run([sys.executable, "-m", "venv", "--clear", ENVIRONMENT], check=True)
         pip = [str(ENVIRONMENT / "bin" / "python"), "-m", "pip", "install", "--quiet", *PACKAGES]
