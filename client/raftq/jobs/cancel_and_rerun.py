@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest
+from raftq.jobs.children import refuse_failed_child
 from raftq.jobs.job_state import (
     PROGRESS,
     RESULT,
@@ -51,8 +52,9 @@ def requeued(task: Task, queue: str, now_ms: int) -> Change | None:
     A job that has failed, waits for a retry, has finished or was cancelled runs again. Others are left alone.
 
     Raises:
-        InvalidRequest: the job was cancelled, and its function is still running.
+        InvalidRequest: the job was cancelled, and its function is still running; or it is a failed child.
     """
+    refuse_failed_child(task)
     was_done = is_done(task, queue)
     waits_for_retry = task.err and not task.claimant and task.at > now_ms and not task.after
     has_stopped = task.queue != queue or was_done or waits_for_retry

@@ -218,15 +218,17 @@ class Job(MigrationHints, Generic[R_co]):
             reason = "it was cancelled, and its function has not ended yet"
         elif state == "cancelled":
             reason = _cancelled_text(task)
+        elif job_state.is_failed_child(task):
+            reason = "its workflow handles the failure"
         elif state == "waiting" and self.function.config.is_external:
             reason = "a person or another program has to finish it"
         elif state not in {"running", "finished"}:
             with suppress(NotFound):  # the job has just ended
                 waiting = await client.reason(task.id)
                 reason = "" if waiting.code in {"running", "ended"} else waiting.text
-        progress = job_state.header_of(task).get(job_state.PROGRESS)
+        progress, err = job_state.header_of(task).get(job_state.PROGRESS), job_state.error_of(task)
         return Status(
-            state=state, reason=reason, attempt=task.attempt, error=task.err, progress=progress
+            state=state, reason=reason, attempt=task.attempt, error=err, progress=progress
         )
 
     async def _cancel(self, client: AsyncClient) -> bool:
@@ -278,8 +280,8 @@ class Job(MigrationHints, Generic[R_co]):
 
         Raises:
             JobNotFound: the job was deleted after it had finished.
-            InvalidRequest: a later job has its key, it was cancelled while it waited for other jobs, or it was
-                cancelled and its function is still running.
+            InvalidRequest: a later job has its key, it was cancelled while it waited for other jobs, it was
+                cancelled and its function is still running, or it is the failed child of a workflow.
         """
         now_ms, queue = await client.time(), self.function.queue
         await change_held(
@@ -334,6 +336,8 @@ class Job(MigrationHints, Generic[R_co]):
         return not is_done
 
     def _decode_result(self, task: Task) -> R_co:
+        if job_state.is_failed_child(task):
+            raise JobFailed(job_state.error_of(task))
         if task.cancelled:
             raise JobFailed(_cancelled_text(task))
         header = job_state.header_of(task)

@@ -54,6 +54,7 @@ TRACE_CONTEXT: Final = ("traceparent", "tracestate")
 PROGRESS: Final = "progress"
 RESULT: Final = "result"
 ERROR: Final = "error"  # the exception of a failed job with a PARENT, which is kept as cancelled
+CHILD_FAILED: Final = "it has failed, which its workflow handles: "  # begins its ``Task.cancelled``
 RESULT_ZONES: Final = "result_zones"  # zone names, because JSON stores only UTC offsets
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
@@ -74,7 +75,7 @@ def done_queue(queue: str) -> str:
 def state_of(task: Task, queue: str, now_ms: int) -> State:
     """Return the state of a job. ``queue`` is its function's queue, and ``now_ms`` the cluster's time."""
     if task.cancelled:  # its function may still run
-        return "cancelled"
+        return "failed" if is_failed_child(task) else "cancelled"
     if task.queue == done_queue(queue):
         return "finished"
     if task.queue == dead_letter_queue(queue):
@@ -85,6 +86,17 @@ def state_of(task: Task, queue: str, now_ms: int) -> State:
         return "waiting"
     # At version 0, the claimant is only the client that inserted the task, and holds no lease.
     return "running" if task.claimant and task.version else "scheduled"
+
+
+def is_failed_child(task: Task) -> bool:
+    """Return whether a job has failed and has handed its error to its workflow. The value may be omitted."""
+    return task.cancelled.startswith(CHILD_FAILED)
+
+
+def error_of(task: Task) -> str:
+    """Return the last error of a job, with its traceback."""
+    stored = header_of(task).get(ERROR) if is_failed_child(task) else None
+    return str(stored.get("text")) if isinstance(stored, dict) else task.err
 
 
 def is_done(task: Task, queue: str) -> bool:

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, get_args
 from msgspec import UNSET
 
 from raftq.client.async_client import FIRST, PAGE_TASKS, AsyncClient
-from raftq.jobs.job_state import DONE_SUFFIX, State, done_queue
+from raftq.jobs.job_state import DONE_SUFFIX, State, done_queue, is_failed_child
 from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, Task, dead_letter_queue
 from raftq.wire.documents import TaskState
 from raftq.wire.queues import Queue
@@ -70,7 +70,7 @@ def _is_in_state(task: Task, state: State | None) -> bool:
     if state in {"blocked", "scheduled"}:
         return bool(task.after) == (state == "blocked")
     if state in {"finished", "cancelled"}:
-        return bool(task.cancelled) == (state == "cancelled")
+        return bool(task.cancelled) == (state == "cancelled") and not is_failed_child(task)
     return True
 
 

@@ -99,6 +99,13 @@ class Redo(_Event):
 
     numbers: list[int]
     reason: str
+    is_fork: bool = False
+
+
+class Forked(_Event):
+    """A fork has its first worker. It waits for a slot of its own if it needs one, and then its timers continue."""
+
+    needs_slot: bool
 
 
 class CommandEvent(_Event):
@@ -136,7 +143,18 @@ class Crashed(CommandEvent):
 
 
 Event: TypeAlias = (
-    Start | Signal | Cancel | Rerun | Seen | Redo | Done | Failed | Stopped | Retry | Crashed
+    Start
+    | Signal
+    | Cancel
+    | Rerun
+    | Seen
+    | Redo
+    | Forked
+    | Done
+    | Failed
+    | Stopped
+    | Retry
+    | Crashed
 )
 
 
@@ -154,6 +172,8 @@ class Row(Struct, array_like=True, omit_defaults=True):
     """Of the whole call. It tells apart commands of one entry whose other fields are equal."""
     child: str = ""
     """The id of the task that the command has inserted; empty if it has none, or if its key was in use."""
+    undoes: int = 0
+    """For a compensation, the number of the command that it undoes."""
 
 
 class Entry(Struct, omit_defaults=True):

@@ -38,6 +38,25 @@ class StepCall(NamedTuple):
     is_async: bool
     codec: Result
     config: JobConfig
+    retry_if: Callable[[Exception], bool] | None
+
+    def is_final(self, error: BaseException | None, failures: int) -> bool:
+        """Return whether the step is not retried after this error, given the number of earlier failures."""
+        if isinstance(error, Snooze):
+            return False
+        if isinstance(error, MisuseError) or self.config.is_final(error, failures):
+            return True
+        if (
+            self.retry_if is None
+            or isinstance(error, RetryError)
+            or not isinstance(error, Exception)
+        ):
+            return False
+        try:
+            return not self.retry_if(error)
+        except Exception as broken:  # noqa: BLE001 - the attempt needs an outcome
+            error.add_note(f"it is not retried, because retry_if has raised {broken!r}")
+            return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +97,6 @@ class StepEnvironment(NamedTuple):
     run: str
 
 
-def _is_final(config: JobConfig, error: BaseException | None, failures: int) -> bool:
-    if isinstance(error, Snooze):
-        return False
-    return isinstance(error, MisuseError) or config.is_final(error, failures)
-
-
 class _StepState(RunState):
     """What a middleware sees around a step: the workflow's job, with the step's failures. It is read-only."""
 
@@ -91,10 +104,10 @@ class _StepState(RunState):
         task = environment.context.task
         super().__init__(environment.function, task, environment.context, header_of(task))
         self.attempt = command.failures
-        self._config: JobConfig = command.action.config
+        self._step: StepCall = command.action
 
     def is_final(self, error: BaseException) -> bool:
-        return _is_final(self._config, only_error(error), self.attempt)
+        return self._step.is_final(only_error(error), self.attempt)
 
     def _refuse(self, *_args: object, **_kwargs: object) -> NoReturn:
         raise MisuseError("neither a step nor a middleware can change or enqueue its own workflow")
@@ -224,7 +237,7 @@ class Attempt:
                 if isinstance(error, Exception)
                 else RuntimeError(f"the step raised {error!r}")
             )
-            is_final = _is_final(config, error, failures)
+            is_final = self._step.is_final(error, failures)
         if is_final:
             return wire.Failed(number, store_error(error))
         if isinstance(error, Snooze):

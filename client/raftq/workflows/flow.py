@@ -51,6 +51,7 @@ class BaseFlow:
         self._workflow = workflow
         self._overrides: dict[str, Any] = {}  # fields of ``JobConfig``
         self._name = ""
+        self._retry_if: Callable[[Exception], bool] | None = None
         self._undo: Callable[[Any], object] | None = None
 
     def options(
@@ -60,6 +61,7 @@ class BaseFlow:
         backoff: Duration | None = None,
         timeout: Duration | None = None,
         retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+        retry_if: Callable[[Exception], bool] | None = None,
         undo: Callable[[Any], object] | None = None,
         name: str = "",
     ) -> Self:
@@ -70,6 +72,7 @@ class BaseFlow:
             backoff: the maximum delay before the first retry. It doubles with each failure, up to an hour.
             timeout: how long one attempt may take. After the last one, the body gets ``TimeoutError``.
             retry_on: the exceptions on which a step is retried.
+            retry_if: is called with such an exception, and returns False if the step must not be retried.
             undo: the compensation. ``undo(result)`` runs as a step if the step or child has succeeded, and the workflow
                 fails, is cancelled, or has stopped waiting for it. A step with ``undo`` is never cancelled.
             name: the step's name in the journal. After you rename or move its function, pass the old ``module.name``.
@@ -83,6 +86,7 @@ class BaseFlow:
         other = copy(self)
         other._overrides = self._overrides | {k: v for k, v in given.items() if v is not None}  # noqa: SLF001 - a copy
         other._name, other._undo = name or self._name, undo or self._undo  # noqa: SLF001 - a copy
+        other._retry_if = retry_if or self._retry_if  # noqa: SLF001 - a copy
         return other
 
     @property
@@ -170,7 +174,7 @@ class AsyncFlow(BaseFlow):
         config = replace(config, **self._overrides) if self._overrides else config
         name = self._name or name_of(function)
         row = Row("step", name, values.outline(shown), values.digest_of(shown, objects))
-        action = StepCall(call, is_async_function(function), codec, config)
+        action = StepCall(call, is_async_function(function), codec, config, self._retry_if)
         return self._ask(row, action, codec.decode_result)
 
     def child(
@@ -213,7 +217,7 @@ class AsyncFlow(BaseFlow):
         command = Command(self._machine, row, action, read)
         if self._undo is not None and row.kind != "timer":
             plain = AsyncFlow(self._machine, self._workflow)
-            plain._overrides = self._overrides
+            plain._overrides, plain._retry_if = self._overrides, self._retry_if
             command.undo = partial(plain.step, self._undo)  # type: ignore[assignment] # it returns a Command
         return command
 
@@ -284,7 +288,9 @@ class AsyncFlow(BaseFlow):
 
     def sleep_until(self, at: datetime) -> asyncio.Future[None]:
         """Wait until the cluster's clock shows ``at``. A datetime without a time zone is the worker's local time."""
-        return self._ask(Row("timer", "", round(at.timestamp() * 1_000)))
+        timer = self._ask(Row("timer", "", round(at.timestamp() * 1_000)))
+        timer.is_fixed = True
+        return timer
 
     @overload
     async def receive(self, name: str, *, timeout: Duration | None = None) -> Any: ...  # noqa: ASYNC109

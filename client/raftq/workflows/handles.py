@@ -5,6 +5,7 @@ from typing import Any, Protocol, TypeVar, cast
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import MisuseError, NotFound
+from raftq.jobs.children import refuse_failed_child
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
 from raftq.jobs.serialization.arguments import encode
 from raftq.wire import workflows as wire
@@ -77,9 +78,11 @@ class WorkflowHandle(Job[R_co]):
         workflow fails again: use :meth:`fork`. A workflow that has not failed is not changed.
 
         Raises:
+            InvalidRequest: it is the failed child of another workflow.
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)
+        refuse_failed_child(task)
         if task.queue == self.function.dead_letter_queue:
             await client.requeue(id=task.id)
 
@@ -103,10 +106,12 @@ class WorkflowHandle(Job[R_co]):
     async def _fork(self, client: AsyncClient, step: int) -> "WorkflowHandle[R_co]":
         """Start a new workflow that reuses the results before ``step``, and runs that step and all later ones again.
 
-        ``read().steps`` has the numbers. The new workflow has no key, and its steps have new idempotency keys.
+        ``read().steps`` has the numbers. The new workflow has no key, and its steps have new idempotency keys. Its
+        timeout begins again, and other timers keep the time that they had left at that step.
+        Under ``max_running`` it waits for a slot; cancel a failed original to free its slot.
 
         Raises:
-            ValueError: the workflow has neither ended nor failed, or has no such step.
+            ValueError: the workflow has neither ended nor failed, has no such step, or has undone an earlier step.
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)

@@ -61,6 +61,7 @@ class Command(OrderedFuture):
     failures = 0
     crashes = 0
     must_stop = False
+    is_fixed = False  # whether a timer is for a date, which a fork does not move
     cancelled_at = 0  # as ``asked_at``
     undo: Callable[[Any], "Command"] | None = None
 
@@ -102,6 +103,9 @@ class Machine:
         self._body = body
         self._seed = ""
         self._random: Random | None = None
+        self._timeout_ms = self._redone_ms = 0
+        self._slot: Command | None = None
+        self._deadline: Command | None = None
         self._main: asyncio.Task[None] | None = None
         self._replayed: Entry | None = None
         self._patches: dict[str, bool] = {}
@@ -143,6 +147,8 @@ class Machine:
         """Return the pending commands that may begin. While cancelled work is still ending, only timers may."""
         if not self.pending:
             return []
+        if self._slot is not None and not self._slot.done():  # a fork has asked for more already
+            return [self._slot] if self._slot in self.pending else []
         is_held = self._is_cancel_held() or any(
             command.must_stop and command.kind in ("step", "job") for command in self.open.values()
         )
@@ -235,17 +241,15 @@ class Machine:
     # --- the main task --------------------------------------------------------------------------
 
     def _on_start(self, start: wire.Start) -> None:
-        self._seed = start.seed
+        self._seed, self._timeout_ms = start.seed, start.timeout_ms
         begin = self._body(self, start)
         self._main = self.loop.create_task(self._run(start, begin))
 
     async def _run(self, start: wire.Start, begin: Callable[[], Awaitable[Any]]) -> None:
         try:
             if start.needs_slot:
-                await Command(self, Row("slot", "", None))
-            if start.timeout_ms:
-                deadline = self.timer(self.loop.now_ms + start.timeout_ms, "timeout")
-                deadline.add_done_callback(self._on_deadline)
+                await self._ask_for_slot()
+            self._start_deadline()
             self.outcome = Outcome("finished", await begin())
         except BaseException as error:
             if self.loop.is_closed():
@@ -257,9 +261,20 @@ class Machine:
             for command, result in reversed(self._undos):
                 assert command.undo is not None
                 if not has_succeeded or command.cancelled():  # then the body never saw the result
-                    await command.undo(result)
+                    undo = command.undo(result)
+                    undo.row.undoes = command.number
+                    await undo
         except Exception as error:  # noqa: BLE001 - it becomes the workflow's error
             self.outcome = Outcome("failed", error)
+
+    def _ask_for_slot(self) -> Command:
+        self._slot = Command(self, Row("slot", "", None))
+        return self._slot
+
+    def _start_deadline(self) -> None:
+        if self._timeout_ms and self.outcome is None:
+            self._deadline = self.timer(self.loop.now_ms + self._timeout_ms, "timeout")
+            self._deadline.add_done_callback(self._on_deadline)
 
     def _outcome_of(self, error: BaseException | None) -> Outcome:
         if isinstance(error, Restart):
@@ -346,11 +361,35 @@ class Machine:
         return command
 
     def _on_redo(self, _redo: wire.Redo) -> None:
+        self._redone_ms = self.loop.now_ms
         for command in [command for command in self.open.values() if command.kind != "timer"]:
             del self.open[command.number]
             command.number = command.failures = command.crashes = command.at = 0
             if not command.done():
                 self.pending[command], command.must_stop = None, False
+
+    def _on_forked(self, forked: wire.Forked) -> None:
+        """Timers keep the time that they had left at the forked step, or they would all fire at once."""
+        if self._slot is not None and not self._slot.done():  # it was forked at its slot
+            return
+        if self._deadline is not None:
+            self._deadline.cancel()
+        for number in list(self.open):  # only timers are, after the redo
+            timer = self.open.pop(number)
+            timer.number, self.pending[timer] = 0, None
+        timers = [each for each in self.pending if each.kind == "timer" and not each.is_fixed]
+        stopped_ms = self._redone_ms
+
+        def resume(_slot: object = None) -> None:
+            for timer in timers:
+                at_ms = timer.row.arguments + self.loop.now_ms - stopped_ms
+                timer.row = Row("timer", "", at_ms)
+            self._start_deadline()
+
+        if forked.needs_slot:
+            self._ask_for_slot().add_done_callback(resume)
+        else:
+            resume()
 
     # --- cancellation ---------------------------------------------------------------------------
 

@@ -132,6 +132,8 @@ class Runner:
         machine.replay(entries)
         if not machine.has_started():
             self._events.append(TimedEvent(0, await self._start_event()))
+        elif any(isinstance(event, wire.Redo) and event.is_fork for event in entries[-1].events):
+            self._events.append(TimedEvent(0, wire.Forked(self._program.needs_slot)))
         for number, command in machine.open.items() if self._task.expired_leases else ():
             if command.kind != "step" or command.at > self._now_ms():
                 continue

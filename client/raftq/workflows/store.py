@@ -156,11 +156,12 @@ async def fork(client: AsyncClient, old: Task, step: int) -> Task:
     """Start a new workflow whose journal is that of ``old`` before the command ``step``, and return its task.
 
     Raises:
-        ValueError: the journal has no such step.
+        ValueError: the journal has no such step, or an earlier step was undone.
     """
     queue = queue_of_function(old.queue)
     entries = _before_step(await read_journal(client, old), step)
-    entries.append(Entry(entries[-1].time, [wire.Redo([], f"forked from {old.id} at step {step}")]))
+    redo = wire.Redo([], f"forked from {old.id} at step {step}", is_fork=True)
+    entries.append(Entry(entries[-1].time, [redo]))
     header = job_state.header_of(old)
     kept: dict[str, object] = {
         name: header[name] for name in (job_state.KEEP_MS, ZONES) if name in header
@@ -179,6 +180,11 @@ async def fork(client: AsyncClient, old: Task, step: int) -> Task:
 
 
 def _before_step(entries: Sequence[Entry], step: int) -> list[Entry]:
+    undone = min(
+        [row.undoes for entry in entries for row in entry.commands if row.undoes] or [step]
+    )
+    if undone < step:  # the fork would go on with a payment that was refunded
+        raise ValueError(f"step {undone} was undone: fork at step {undone} or earlier")
     count = 0
     for index, entry in enumerate(entries):
         if count < step <= count + len(entry.commands):

@@ -318,3 +318,52 @@ def test_workflow_is_refused_inline_and_without_flow(app):
     order = app.workflow(name="order")(lambda _flow: None)
     with app.inline(), pytest.raises(raftq.MisuseError, match="InMemoryApp"):
         order.enqueue()
+
+
+def test_failed_child_is_reported_as_failed(app, jobs):
+    job = app.job(attempts=1, keep="1d")(pack)
+
+    @app.workflow(keep="1d")
+    def shipment(flow) -> None:
+        flow.child(job, -1)
+
+    @app.workflow
+    def order(flow) -> None:
+        flow.child(shipment)
+
+    handle = order.enqueue()
+    jobs.advance()
+    middle = shipment.job(id=handle.read().steps[0].child)
+    assert middle.read().state == "failed"
+    for child in (middle, job.job(id=middle.read().steps[0].child)):
+        status = child.status()
+        assert (status.state, status.error.partition("\n")[0]) == ("failed", "LookupError: -1")
+        with pytest.raises(raftq.JobFailed, match="LookupError"):
+            child.result()
+        with pytest.raises(raftq.InvalidRequest, match="requeue its workflow"):
+            child.requeue()
+    assert list(app.jobs(state="cancelled")) == []
+
+
+@pytest.mark.parametrize(("step", "repeated"), [(1, "ab"), (2, "ab"), (3, "b")])
+def test_fork_waits_for_slot_and_then_holds_it(app, jobs, log, step, repeated):
+    @app.workflow(max_running=1)
+    def deploy(flow, name: str) -> None:
+        flow.step(log.append, f"{name} a")
+        flow.step(log.append, f"{name} b")
+        flow.sleep("1h")
+
+    first = deploy.enqueue("first")
+    jobs.advance("61m")
+    deploy.enqueue("second")
+    jobs.advance("1s")
+    log.clear()
+    fork = first.fork(step=step)
+    jobs.advance("1s")
+    deploy.enqueue("third")
+    jobs.advance("59m")
+    assert log == []
+    jobs.advance("59m")
+    assert log == [f"first {letter}" for letter in repeated]
+    jobs.advance("5m")
+    assert (fork.status().state, log[-1]) == ("finished", "third b")

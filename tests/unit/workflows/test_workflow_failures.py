@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass
+from datetime import timedelta
 
 import pydantic
 import pytest
@@ -356,3 +357,84 @@ def test_fork_repeats_steps_from_number_with_new_keys(app, jobs, log):
     assert "".join(name for name, _ in log) == "abcbc"
     assert len(set(log)) == 5
     assert (fork.status().state, len(handle.read().steps)) == ("finished", 3)
+
+
+@pytest.mark.parametrize("max_running", [None, 1])
+def test_fork_gets_new_timeout(app, jobs, log, max_running):
+    @app.workflow(timeout="1h", max_running=max_running)
+    def order(flow) -> None:
+        flow.step(log.append, "a")
+        flow.receive("go")
+
+    handle = order.enqueue()
+    handle.send("go")
+    jobs.advance("2h")
+    fork = handle.fork(step=len(handle.read().steps))
+    jobs.advance("1s")
+    assert (fork.status().state, log) == ("finished", ["a", "a"])
+
+
+def test_fork_times_out_from_its_own_start(app, jobs):
+    @app.workflow(timeout="1h")
+    def order(flow) -> None:
+        flow.sleep("2h")
+
+    handle = order.enqueue()
+    jobs.advance("3h")
+    fork = handle.fork(step=2)
+    jobs.advance("59m")
+    assert fork.status().state == "scheduled"
+    jobs.advance("2m")
+    assert fork.status().state == "cancelled"
+
+
+def test_fork_gives_timers_the_time_that_they_had_left(app, jobs):
+    @app.workflow
+    async def order(flow) -> None:
+        date = flow.now() + timedelta(minutes=90)
+        async with asyncio.timeout(2 * 3_600):
+            await flow.sleep("30m")
+            await asyncio.gather(flow.sleep("1h"), flow.sleep_until(date))
+
+    handle = order.enqueue()
+    jobs.advance("1d")
+    fork = handle.fork(step=3)
+    jobs.advance("59m")
+    assert fork.status().state == "scheduled"
+    jobs.advance("2m")
+    assert fork.status().state == "finished"
+
+
+def test_fork_refuses_to_reuse_step_that_was_undone(app, jobs, log):
+    @app.workflow(attempts=1)
+    def order(flow) -> None:
+        flow.step(abs, 1)
+        flow.options(undo=log.append).step(str, "receipt")
+        flow.step(int, "no address")
+
+    handle = order.enqueue()
+    jobs.advance()
+    for step in (3, 4):
+        with pytest.raises(ValueError, match="step 2 was undone: fork at step 2 or earlier"):
+            handle.fork(step=step)
+    handle.fork(step=2)
+    jobs.advance()
+    assert log == ["receipt", "receipt"]
+
+
+def test_retry_if_decides_by_exception(app, jobs, log):
+    def call() -> None:
+        log.append(503 if len(log) < 2 else 404)
+        raise OSError(log[-1])
+
+    @app.workflow(attempts=9)
+    def order(flow) -> int:
+        try:
+            flow.options(retry_if=lambda error: error.args[0] >= 500).step(call)
+        except OSError as error:
+            return error.args[0]
+        return 0
+
+    handle = order.enqueue()
+    jobs.advance("1h")
+    assert (handle.result(), log) == (404, [503, 503, 404])
