@@ -29,6 +29,7 @@ def main() -> None:
     for seed in seeds:
         try:
             counts += properties.check_uninterrupted(seed) + properties.check_requeue(seed)
+            counts += properties.check_fork(seed)
             counts += Counter() if options.no_faults else properties.check_faults(seed)
         except AssertionError as error:
             counts["failed"] += 1

@@ -67,6 +67,12 @@ def generate(seed: int) -> Program:
     )
 
 
+def with_undos(node: Node) -> Node:
+    """Return a node with undoable steps in the place of its plain steps and sleeps."""
+    kind = "undoable" if node.kind in ("step", "sleep") else node.kind
+    return node._replace(kind=kind, parts=[with_undos(part) for part in node.parts])
+
+
 class DeclinedError(Exception):
     pass
 

@@ -4,19 +4,34 @@ import json
 import sys
 from collections import Counter
 from collections.abc import Iterable
+from functools import lru_cache
 from pathlib import Path
+from random import Random
 
 import msgspec
 
 from raftq.wire.workflows import Failed, decode_entry
 from raftq.workflows.machine import Machine
-from tests.workflows.programs import World, app_of, generate
+from tests.workflows.programs import Program, World, app_of, generate, with_undos
 from tests.workflows.simulation import FAULTS, Fault, Run, run_plain
+
+
+@lru_cache(1)
+def program_of(seed: int) -> Program:
+    """Return the program of a seed. Every third one is a saga that is cancelled while it runs, which is otherwise rare."""
+    program = generate(seed)
+    if seed % 3 != 1:
+        return program
+    signals = [mail for mail in program.mail if mail[1] != "cancel"]
+    program = Program(with_undos(program.root), signals, program.hides_labels)
+    journal = Run(program).journal
+    at_ms = Random(seed).randrange(1, max(2, journal[-1].time - journal[0].time))
+    return program._replace(mail=sorted([*signals, (at_ms / 1_000, "cancel")]))
 
 
 def check_uninterrupted(seed: int) -> Counter[str]:
     """A workflow does what plain asyncio does, starts no attempt twice, and undoes its steps if it is cancelled."""
-    program = generate(seed)
+    program = program_of(seed)
     run = Run(program)
     state, result = run.outcome
     assert state in ("finished", "cancelled"), run.reports
@@ -38,7 +53,7 @@ def check_uninterrupted(seed: int) -> Counter[str]:
 
 def check_faults(seed: int, faults: Iterable[Fault] = FAULTS) -> Counter[str]:
     """A fault at any write changes neither the outcome, nor its times, nor which work is done."""
-    program, counts = generate(seed), Counter[str]()
+    program, counts = program_of(seed), Counter[str]()
     expected = Run(program)
     for fault in faults:
         for position in range(1, expected.writes + 1):
@@ -63,6 +78,19 @@ def check_requeue(seed: int) -> Counter[str]:
     if any(step.name.endswith(".undo") for step in old):
         assert new == old, "it has continued after an undo"
     return Counter([f"{before.state}, then {after.state}"])
+
+
+def check_fork(seed: int) -> Counter[str]:
+    """A fork at any step keeps the results that were known before it, and runs to its end."""
+    fork_at = Random(seed).random()
+    original, *forks = Run(generate(seed)._replace(mail=[]), fork_at=fork_at).reports
+    for fork in forks:
+        assert fork.state == "finished", fork
+        kept = int(fork_at * len(original.steps))
+        for old, new in zip(original.steps[:kept], fork.steps, strict=False):
+            assert (new.name, new.started) == (old.name, old.started)
+            assert old == new or not 0 < old.ended < original.steps[kept].started, (old, new)
+    return Counter(forks=len(forks))
 
 
 def write_journals(path: Path, seeds: Iterable[int]) -> None:

@@ -122,7 +122,10 @@ class _Connection(_MemoryTransport):
 
 
 class Run:
-    """Runs a program. With ``requeues``, the workflow may fail, and is then requeued in a repaired world."""
+    """Runs a program. With ``requeues``, the workflow may fail, and is then requeued in a repaired world.
+
+    With ``fork_at``, from 0 to 1, it is forked after its end, so far through its steps.
+    """
 
     def __init__(
         self,
@@ -131,14 +134,17 @@ class Run:
         position: int = 0,
         *,
         requeues: bool = False,
+        fork_at: float | None = None,
     ) -> None:
         self.world = World(program)
         self.app = app_of(program, self.world, may_fail=requeues)
         self.writes = 0
-        self.reports: list[WorkflowReport] = []  # at its end, and again after the requeue
+        self.reports: list[
+            WorkflowReport
+        ] = []  # at its end, and again after the requeue or the fork
         self.journal: list[wire.Entry] = []
         self._program, self._fault, self._position = program, fault, position
-        self._requeues = requeues
+        self._requeues, self._fork_at = requeues, fork_at
         self._connections: list[_Connection] = []
         self._runners: list[runner.Runner] = []
         self._takeovers: list[asyncio.Task[None]] = []
@@ -212,6 +218,11 @@ class Run:
             self.world.is_repaired = True
             await self._until_end()
         self.journal = await store.read_journal(client, await client.task("order"))
+        if self._fork_at is not None and (steps := self.reports[0].steps):
+            step = 1 + int(self._fork_at * len(steps))
+            with suppress(ValueError):  # an earlier step was undone
+                fork = await store.fork(client, await client.task("order"), step)
+                await self._until_end(fork.id)
         self._position, writes = 0, self.writes
         await asyncio.gather(*self._takeovers)
         for connection in self._connections:
@@ -219,9 +230,9 @@ class Run:
         await asyncio.wait([connection.serving for connection in self._connections])
         self.writes = writes
 
-    async def _until_end(self) -> None:
+    async def _until_end(self, id_: str = "order") -> None:
         for _ in range(MAX_S // 30):
             await self.clock.sleep(30)
-            if (await self._client.task("order")).queue != "/shop/order":
+            if (await self._client.task(id_)).queue != "/shop/order":
                 break
-        self.reports.append(await self.world.workflow.job(id="order")._read(self._client))
+        self.reports.append(await self.world.workflow.job(id=id_)._read(self._client))

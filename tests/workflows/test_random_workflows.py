@@ -32,6 +32,11 @@ def test_requeue_of_random_workflow_repeats_no_success(seed):
     properties.check_requeue(seed)
 
 
+@pytest.mark.parametrize("seed", range(10))
+def test_fork_of_random_workflow_keeps_earlier_results(seed):
+    properties.check_fork(seed)
+
+
 @pytest.mark.parametrize(
     ("seed", "fault"), [(17, FAULTS[0]), (38, FAULTS[1]), (39, FAULTS[2]), (1, FAULTS[3])]
 )
