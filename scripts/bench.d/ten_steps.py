@@ -1,4 +1,5 @@
-"""A workflow of ten steps that add two numbers, in one library. Prints its steps/s for each number of callers.
+"""A workflow of ten steps that add two numbers, in one library. For each number of callers, prints its steps/s
+and the microseconds of CPU time that a step takes in this process.
 
 usage: ten_steps.py LIBRARY KIND URL SECONDS CALLERS...
 
@@ -119,8 +120,8 @@ async def in_temporal() -> AsyncIterator[Run]:
         )
 
 
-async def steps_a_second(run: Run, callers: int, seconds: float) -> float:
-    began_s = time.perf_counter()
+async def measure(run: Run, callers: int, seconds: float) -> tuple[float, float]:
+    began_s, cpu_s = time.perf_counter(), time.process_time()
     done = 0
 
     async def call() -> None:
@@ -132,13 +133,14 @@ async def steps_a_second(run: Run, callers: int, seconds: float) -> float:
             done += 1
 
     await asyncio.gather(*[call() for _ in range(callers)])
-    return done * STEPS / (time.perf_counter() - began_s)
+    steps = done * STEPS
+    return steps / (time.perf_counter() - began_s), (time.process_time() - cpu_s) / steps * 1e6
 
 
 async def main() -> None:
     async with {"raftq": in_raftq, "DBOS": in_dbos, "Temporal": in_temporal}[LIBRARY]() as run:
-        await steps_a_second(run, min(MOST, 8), 0.5)  # opens the connections
-        rates = [await steps_a_second(run, int(callers), float(SECONDS)) for callers in CALLERS]
+        await measure(run, min(MOST, 8), 0.5)  # opens the connections
+        rates = [await measure(run, int(callers), float(SECONDS)) for callers in CALLERS]
     print(json.dumps(rates))
 
 
