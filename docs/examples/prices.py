@@ -1,4 +1,4 @@
-"""Import many rows every night, on all workers. Finished batches survive a worker crash."""
+"""Import any number of rows every night, on all workers. Finished chunks survive a worker crash."""
 
 import sqlite3
 from contextlib import closing
@@ -7,10 +7,15 @@ import raftq
 from raftq.testing import InMemoryApp
 
 app = raftq.App("/prices")
+ROWS, CHUNK, CHUNKS_PER_JOURNAL = 10_000, 500, 8  # for millions of rows, take 200 chunks
 
 
-def fetch(first: int) -> list[tuple[int, int]]:  # replace this with a request for 500 rows
-    return [(item, item % 100) for item in range(first, first + 500)]
+def count_rows() -> int:  # replace this and ``fetch`` with requests
+    return ROWS
+
+
+def fetch(first: int) -> list[tuple[int, int]]:
+    return [(item, item % 100) for item in range(first, min(first + CHUNK, ROWS))]
 
 
 @app.job(attempts=5)
@@ -23,12 +28,16 @@ def load(first: int) -> int:
 
 
 @app.workflow(schedule="0 3 * * *", keep="7d")
-def load_all(flow: raftq.Flow) -> int:
-    return sum(flow.map(load, range(0, 10_000, 500), concurrency=4))
+def load_all(flow: raftq.Flow, first: int = 0, loaded: int = 0) -> int:
+    chunks = range(first, flow.step(count_rows), CHUNK)
+    loaded += sum(flow.map(load, chunks[:CHUNKS_PER_JOURNAL], concurrency=4))
+    if len(chunks) > CHUNKS_PER_JOURNAL:  # each wake-up replays the journal, so keep that short
+        flow.restart(chunks[CHUNKS_PER_JOURNAL], loaded)
+    return loaded
 
 
 def test_load_all_loads_every_row():
     with InMemoryApp(app) as jobs:
         handle = load_all.enqueue()
         jobs.advance()
-        assert handle.result() == 10_000
+        assert handle.result() == ROWS
