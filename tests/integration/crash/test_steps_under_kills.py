@@ -1,57 +1,128 @@
-"""Workflows while workers and the leader are killed: the manual's examples finish, and each step has one result."""
+"""Workflows while workers and the leader are killed: the manual's examples finish, and each step has one result.
+
+``scripts/e2e workflow-kills`` runs all deployments, with more kills.
+"""
 
 import asyncio
-import re
+import json
+import runpy
+import shutil
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import pytest
 from tests.support.apps import stepping_jobs
 from tests.support.apps.stepping_jobs import LOG_VARIABLE, step_violations, stepping
+from tests.support.in_process.shard_pair import SECRET
 from tests.support.processes.cluster import WAIT_S, ClusterProcess, until
 from tests.support.processes.deployments import OF_THREE
-from tests.support.processes.node import REPOSITORY, child_environment
+from tests.support.processes.node import REPOSITORY, NodeProcess, child_environment, run_raftq
+from tests.support.samples import bounded
 
 import raftq
+from free_ports import free_ports
 
 pytestmark = [pytest.mark.slow]
 
-DOCS: Final = REPOSITORY / "docs"
-PROGRAMS: Final = ("orders", "agent", "prices")
-JOBS: Final = 8
+EXAMPLES: Final = REPOSITORY / "docs" / "examples"
+PROGRAMS: Final = bounded(("saga", "prices"), ("saga", "prices", "agent"))
+PREFIXES: Final = ("stepping", "saga", "prices", "agents")
+JOBS: Final = bounded(4, 12)
 ROWS: Final = 10_000
-KILL_AT: Final = (1, 5_000)  # imported rows
+KILL_AT: Final = bounded((1, 5_000), (1, 3_500, 4_500, 8_000))  # imported rows
 
 
-def programs(folder: Path) -> dict[str, dict[str, Any]]:
-    """Write the programs of the manual into a directory, and return what they define."""
-    page = re.search(
-        r"^```python\n(.*?)^```",
-        (DOCS / "workflows.md").read_text("utf-8"),
-        re.MULTILINE | re.DOTALL,
-    )
-    assert page is not None
-    found = {}
-    for name in PROGRAMS:
-        example = DOCS / "examples" / f"{name}.py"
-        code = page[1] if name == "orders" else example.read_text("utf-8")
-        (folder / f"{name}.py").write_text(code, "utf-8")
-        found[name] = {"__name__": name}
-        exec(code, found[name])
-    return found
+class Deployment(NamedTuple):
+    """Running nodes. ``kill`` kills and restarts those that matter, and gets the number of earlier calls."""
+
+    url: str
+    kill: Callable[[int], None]
+    worker_token: str = ""
+    client_token: str = ""
+
+
+def restart_leader(cluster: ClusterProcess) -> None:
+    leader = cluster.leader()
+    cluster.kill(leader)
+    cluster.start(leader)
 
 
 @contextmanager
-def working(folder: Path, url: str) -> Iterator[None]:
+def plain(nodes: str, folder: Path) -> Iterator[Deployment]:
+    with OF_THREE[nodes](folder) as cluster:
+        yield Deployment(cluster.text_url(), lambda _: restart_leader(cluster))
+
+
+@contextmanager
+def with_tokens(folder: Path) -> Iterator[Deployment]:
+    """Three nodes, whose tokens have only the permissions that the manual asks for."""
+    file = folder / "tokens.toml"
+
+    def token(name: str, permissions: str) -> str:
+        grants = [f"--grant={permissions}:/{prefix}/*" for prefix in PREFIXES]
+        made = run_raftq("token", "new", name, *grants, "--file", str(file), cwd=folder)
+        made.check_returncode()
+        return made.stdout.strip()
+
+    tokens = token("worker", "read,insert,claim,change,delete"), token("web", "read,insert,change")
+    with ClusterProcess(folder, 3, "--tokens", str(file)) as cluster:
+        cluster.token = tokens[1]
+        yield Deployment(cluster.text_url(), lambda _: restart_leader(cluster), *tokens)
+
+
+@contextmanager
+def through_shard(folder: Path) -> Iterator[Deployment]:
+    """Clients ask a node that forwards to three others. After the second kill, the prefixes move to that node."""
+    file, peer = folder / "shards.toml", f"127.0.0.1:{free_ports(1)[0]}"
+    main = ClusterProcess(folder, 3, "--shards", str(file), "--shard", "main")
+    peers = json.dumps(["{}:{}".format(*main.peer(id_)) for id_ in main.nodes])
+    file.touch(0o600)
+    file.write_text(
+        f'secret = "{SECRET}"\n[main]\nnodes = {peers}\n[front]\nnodes = ["{peer}"]\nprefixes = []\n'
+    )
+    text = f"127.0.0.1:{free_ports(1)[0]}"
+    flags = ("--shards", str(file), "--shard", "front", "--peer", peer, "--text", text)
+    with main, NodeProcess(folder / "front", "--node-id", "front", *flags) as front:
+
+        def kill(earlier: int) -> None:
+            restart_leader(main)
+            front.kill()
+            front.start()
+            for prefix in PREFIXES if earlier == 1 else ():
+                words = ("cluster", "move", prefix, "front", "--url", f"raftq://{text}")
+                moved = run_raftq(*words, cwd=folder)
+                assert moved.returncode == 0, moved.stderr
+
+        yield Deployment(f"raftq://{text}", kill)
+
+
+DEPLOYMENTS: Final = {
+    "tokens": with_tokens,
+    "postgres": partial(plain, "postgres"),
+    "shards": through_shard,
+}
+
+
+def load_examples(folder: Path) -> dict[str, dict[str, Any]]:
+    """Copy the examples into a directory, and return what they define."""
+    return {
+        name: runpy.run_path(shutil.copy(EXAMPLES / f"{name}.py", folder), run_name=name)
+        for name in PROGRAMS
+    }
+
+
+@contextmanager
+def working(folder: Path, nodes: Deployment) -> Iterator[None]:
     """Run a worker, and kill it at the end."""
-    command = [sys.executable, "-m", "raftq.cli", "work", "tests.support.apps.stepping_jobs", *PROGRAMS, "--url", url,
-               "--concurrency", "4", "--lease", "1s"]  # fmt: skip
-    env = child_environment({LOG_VARIABLE: str(folder / "seen")})
+    command = [sys.executable, "-m", "raftq.cli", "work", "tests.support.apps.stepping_jobs", *PROGRAMS,
+               "--url", nodes.url, "--concurrency", "4", "--lease", "1s"]  # fmt: skip
+    env = child_environment({LOG_VARIABLE: str(folder / "seen"), "RAFTQ_TOKEN": nodes.worker_token})
     with (folder / "worker.log").open("ab") as log:
         worker = subprocess.Popen(command, cwd=folder, env=env, stderr=log)
     try:
@@ -71,36 +142,55 @@ def imported(folder: Path) -> int:
     return count
 
 
-@pytest.mark.parametrize("nodes", OF_THREE)
-def test_step_has_one_result_despite_worker_and_leader_kills(tmp_path: Path, nodes: str) -> None:
+def steps_of(handle: raftq.WorkflowHandle[Any]) -> list[str]:
+    """Wait for the end of a workflow, and return the results of its steps."""
+    with suppress(raftq.JobFailed):
+        handle.result(timeout=WAIT_S)
+    return [step.result or step.name for step in handle.read().steps if step.kind == "step"]
+
+
+@pytest.mark.parametrize("deployment", bounded(["tokens"], list(DEPLOYMENTS)))
+def test_step_has_one_result_despite_worker_and_leader_kills(
+    tmp_path: Path, deployment: str
+) -> None:
     (tmp_path / "seen").touch()
-    page = programs(tmp_path)
+    examples = load_examples(tmp_path)
     with (
-        OF_THREE[nodes](tmp_path) as cluster,
-        raftq.Client(cluster.text_url(), timeout=60) as client,
+        DEPLOYMENTS[deployment](tmp_path) as nodes,
+        raftq.Client(
+            nodes.url, timeout=WAIT_S, credentials=raftq.Credentials(token=nodes.client_token)
+        ) as client,
     ):
-        for app in (stepping_jobs.app, *(program["app"] for program in page.values())):
+        for app in (stepping_jobs.app, *(program["app"] for program in examples.values())):
             app.client = client
-        total = page["prices"]["load_all"].enqueue()
-        order = page["orders"]["order"].enqueue(7)
-        answer = page["agent"]["answer"].enqueue("Where is my parcel?")
+        saga = examples["saga"]
+        shipped, refused, cancelled = (
+            saga["place"](saga["Order"](number, 250_000, "Ada")) for number in range(3)
+        )
+        answers = [examples["agent"]["answer"].enqueue("Where?")] if "agent" in examples else []
+        total = examples["prices"]["load_all"].enqueue()
         flows = [stepping.enqueue(number) for number in range(JOBS)]
-        for rows in KILL_AT:
-            with working(tmp_path, cluster.text_url()):
+        for earlier, rows in enumerate(KILL_AT):
+            with working(tmp_path, nodes):
                 until(lambda rows=rows: imported(tmp_path) >= rows, f"{rows} rows are imported")
-            leader = cluster.leader()
-            cluster.kill(leader)
-            cluster.start(leader)
-        with working(tmp_path, cluster.text_url()):
-            for job, name in [
-                (order, "approved"),
-                (answer, "approval"),
-                *((job, "last") for job in flows),
-            ]:
-                assert job.send(name, "yes", id="click")
-                job.send(name, "again", id="click")
-            assert order.result(timeout=WAIT_S) == "receipt 7"
-            assert answer.result(timeout=WAIT_S) == "The parcel comes on Monday."
+                if earlier % 2:  # under a worker that runs
+                    nodes.kill(earlier)
+            if not earlier % 2:
+                nodes.kill(earlier)
+        with working(tmp_path, nodes):
+            signals = [
+                (each, "approval", each is not refused) for each in (shipped, refused, *answers)
+            ]
+            for handle, name, value in [*signals, *((each, "last", "yes") for each in flows)]:
+                assert handle.send(name, value, id="click")
+                handle.send(name, "again", id="click")
+            until(lambda: len(cancelled.read().steps) == 3, "the order waits for approval")
+            assert cancelled.cancel()
+            undone = ["charge 250000", "saga.refund", "saga.release"]
+            assert steps_of(shipped) == ["reserve 0", "charge 250000", "ship to Ada"]
+            assert steps_of(refused) == ["reserve 1", *undone]
+            assert steps_of(cancelled) == ["reserve 2", *undone]
+            assert all(each.result(timeout=WAIT_S) == "It comes on Monday." for each in answers)
             assert (total.result(timeout=WAIT_S), imported(tmp_path)) == (ROWS, ROWS)
             results = {number: job.result(timeout=WAIT_S) for number, job in enumerate(flows)}
     assert {result[-1] for result in results.values()} == {"yes"}
@@ -133,13 +223,11 @@ class Killing:
                 await asyncio.to_thread(self._kill)
 
     def _kill(self) -> None:
-        leader = self._cluster.leader()
-        self._cluster.kill(leader)
-        self._cluster.start(leader)
+        restart_leader(self._cluster)
         self.kills += 1
 
 
-@pytest.mark.parametrize("nodes", OF_THREE)
+@pytest.mark.parametrize("nodes", bounded(["cluster"], list(OF_THREE)))
 def test_step_has_one_result_with_leader_killed_at_each_append(
     tmp_path: Path, nodes: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

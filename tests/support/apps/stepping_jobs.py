@@ -9,40 +9,40 @@ from typing import Final
 
 import raftq
 
-LOG_VARIABLE: Final = "STEPS_LOG"  # names the file in which the function writes what it got
+LOG_VARIABLE: Final = "STEPS_LOG"  # names the file in which each step writes what it got
 RESULTS: Final = 8  # of steps and child jobs, besides the signal
 
 app = raftq.App("/stepping")
 
 
-def token(_step: int) -> str:
-    """Return a value that is unique to this run."""
+def token(number: int, earlier: list[str]) -> str:
+    """Log the results that have led to this step, and return a value that is unique to this run.
+
+    The body must not log them: it sees a result before that is stored, whereas a step begins only afterwards.
+    """
+    lines = [f"{number} {place} {result}\n" for place, result in enumerate(earlier)]
+    with Path(os.environ[LOG_VARIABLE]).open("ab", buffering=0) as file:
+        file.write("".join(lines).encode())
     return secrets.token_hex(8)
 
 
 @app.job
-def part(step: int) -> str:
-    """Return it from a job of its own."""
-    return token(step)
+def part(_item: int) -> str:
+    """Return such a value from a job of its own."""
+    return secrets.token_hex(8)
 
 
 @app.workflow(attempts=0)
 def stepping(flow: raftq.Flow, number: int) -> list[str]:
     """Run some steps and child jobs, sleep, and wait for a signal."""
     results: list[str] = []
-
-    def take(*given: str) -> None:
-        with Path(os.environ[LOG_VARIABLE]).open("a", encoding="ascii") as file:
-            for result in given:
-                file.write(f"{number} {len(results)} {result}\n")
-                results.append(result)
-
-    for step in range(3):
-        take(flow.step(token, step))
+    for _ in range(3):
+        results += [flow.step(token, number, results)]
     flow.sleep("100ms")
-    take(*flow.map(part, range(2)))
-    for step in range(3):
-        take(flow.step(token, step))
+    results += flow.map(part, range(2))
+    for _ in range(3):
+        results += [flow.step(token, number, results)]
+    flow.step(token, number, results)
     return [*results, flow.receive("last")]
 
 

@@ -44,6 +44,7 @@ class ClusterProcess:
     """Nodes n1, n2, … by name; one of them is a standalone node. ``flags`` go to each of them."""
 
     form_a_cluster = True
+    token = ""  # for ``page``, if the nodes have tokens
 
     def __init__(
         self,
@@ -143,7 +144,9 @@ class ClusterProcess:
             OSError: it does not respond in time, or with an error.
         """
         host, port = self.nodes[id_].http
-        with urllib.request.urlopen(f"http://{host}:{port}{path}", timeout=_ASK_S) as answer:
+        headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        request = urllib.request.Request(f"http://{host}:{port}{path}", headers=headers)
+        with urllib.request.urlopen(request, timeout=_ASK_S) as answer:
             text: str = answer.read().decode()
             return text
 
