@@ -14,7 +14,6 @@ from typing import Any, Final, Literal, TypeAlias
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest
-from raftq.jobs.children import refuse_failed_child
 from raftq.jobs.job_state import (
     PROGRESS,
     RESULT,
@@ -24,6 +23,7 @@ from raftq.jobs.job_state import (
     cancellation,
     header_of,
     is_done,
+    is_failed_child,
     is_held,
     with_header,
     without_fields,
@@ -44,6 +44,14 @@ def replacement(task: Task, queue: str, keep_ms: int | None) -> Replacement | No
     if not task.cancelled:
         return None
     return Replacement(change=cancellation(task, queue, keep_ms, task.cancelled))
+
+
+def refuse_failed_child(task: Task) -> None:
+    """Raise InvalidRequest for a failed child, whose workflow may already have compensated for it."""
+    if is_failed_child(task):
+        raise InvalidRequest(
+            f"{task.id} is a child that has failed: requeue its workflow, or fork that"
+        )
 
 
 def requeued(task: Task, queue: str, now_ms: int) -> Change | None:

@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import msgspec
 
-from raftq.errors import InvalidRequest
 from raftq.jobs import job_state
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Task
@@ -22,11 +21,3 @@ def end_of_failed_child(task: Task, err: str, error: BaseException | None) -> Ch
     change = job_state.move_to_done(task, task.queue, job_state.CHILD_KEEP_MS, **fields)
     first_line = " ".join(err.partition("\n")[0].split())
     return replace(change, cancel=(job_state.CHILD_FAILED + first_line)[:200])
-
-
-def refuse_failed_child(task: Task) -> None:
-    """Raise InvalidRequest for a failed child, whose workflow may already have compensated for it."""
-    if job_state.is_failed_child(task):
-        raise InvalidRequest(
-            f"{task.id} is a child that has failed: requeue its workflow, or fork that"
-        )

@@ -5,7 +5,7 @@ from typing import Any, Protocol, TypeVar, cast
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import MisuseError, NotFound
-from raftq.jobs.children import refuse_failed_child
+from raftq.jobs.cancel_and_rerun import refuse_failed_child
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
 from raftq.jobs.serialization.arguments import encode
 from raftq.wire import workflows as wire
