@@ -21,7 +21,7 @@ class Span(NamedTuple):
 class Coverage(Struct, frozen=True):
     """A store has seen all positions up to ``through``, at the log time ``until``, except for ``gaps``.
 
-    ``evicted`` is the start of the log, if the store has deleted its rows early.
+    ``evicted`` is the start of the log, if the store has deleted some of its rows early.
     """
 
     through: int = 0

@@ -17,11 +17,11 @@ from raftq_cluster.core.queries import AllSettings, Time
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
-from raftq_cluster.history import store
+from raftq_cluster.history import eviction, store
 from raftq_cluster.history.coverage import Span
 from raftq_cluster.history.database import Database, Program, T
 from raftq_cluster.history.deletions import Deletions
-from raftq_cluster.history.recorder import BATCH_BYTES, Entry, Recorder
+from raftq_cluster.history.recorder import BATCH_BYTES, OMITTED, Entry, Recorder
 from raftq_cluster.history.sqlite import SqliteDatabase
 from raftq_cluster.history.workflows import with_journals
 
@@ -29,7 +29,6 @@ WRITE_INTERVAL_S: Final = 0.5  # a full batch is written at once
 REPAIR_INTERVAL_S: Final = 2.0  # between checks for new deletions and for gaps
 EXPIRY_INTERVAL_S: Final = 60.0
 MAX_MEMORY_BYTES: Final = 64 * 2**20  # the size limit of a history without a disk
-_EVICTED_ROWS: Final = 200  # in one transaction
 _MIN_GAP_AGE_MS: Final = 7 * DAY_MS  # a gap is shown for this long, or for the longest retention
 _CALL: Final = "history"
 _log: Final = logging.getLogger(__name__)
@@ -55,7 +54,7 @@ class History:
     Args:
         backend: applies the log. Pass what it reports to :meth:`restart` and :meth:`marked`.
         database: has the tables. Default: SQLite in memory.
-        max_bytes: above this size, the oldest rows are deleted.
+        max_bytes: above this size, the oldest rows of the largest prefix are deleted.
         disk_reserve_bytes: the oldest rows are also deleted while the backend has less free disk space than this.
     """
 
@@ -90,9 +89,8 @@ class History:
             self._recorder.restart(index, now_ms)  # which leaves a gap
 
     def _add(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
-        on_disk = [
-            row for mark in marks if type((row := mark.after or mark.before).value) is Stored
-        ]
+        marks = self._recorder.within_quotas(marks)
+        on_disk = [row for mark in marks if _is_on_disk(row := mark.after or mark.before)]
         loading = None
         if on_disk:  # ask now, because the file of a deleted task does not stay
             loaded = asyncio.ensure_future(self._backend.load_values(on_disk))
@@ -201,7 +199,7 @@ class History:
         max_bytes = max(0, min(self._max_bytes, database.used_bytes - missing_bytes))
         has_evicted = False
         while database.used_bytes > max_bytes:
-            if not await database.write(store.evict_oldest(_EVICTED_ROWS)):
+            if not await database.write(eviction.evict()):
                 break
             has_evicted = True
         if has_evicted and missing_bytes:
@@ -248,6 +246,10 @@ class History:
         return msgpack.encode(await self._database.read(store.batch_for_peer(wanted)))
 
 
+def _is_on_disk(row: TaskRow) -> bool:
+    return type(row.value) is Stored and row.value is not OMITTED
+
+
 async def _with_values(
     marks: Sequence[Mark], loaded: Awaitable[Sequence[TaskRow | None]]
 ) -> list[Mark]:
@@ -255,7 +257,7 @@ async def _with_values(
     rows = iter(await loaded)
     result = []
     for mark in marks:
-        row = next(rows) if type((mark.after or mark.before).value) is Stored else None
+        row = next(rows) if _is_on_disk(mark.after or mark.before) else None
         if row is None:
             result.append(mark)
         else:

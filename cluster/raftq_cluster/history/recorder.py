@@ -2,18 +2,31 @@
 
 Applying an entry never waits for the history. If the buffer is full, its oldest entries are dropped. Each entry knows
 the span of the log that it stands for, so the store sees a gap wherever spans do not meet.
+
+Large values must neither fill the buffer nor be loaded from disk without a limit. So while the buffer is half full, each
+prefix can add only a few of them between two writes. Its other marks lose their contents.
 """
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Sequence
 from typing import Final, NamedTuple
 
+from raftq_cluster.core.events import first_line
+from raftq_cluster.core.field_types import optional_bytes, with_fields
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.history.coverage import Span
 from raftq_cluster.history.rows import last_position
 
 MAX_BUFFER_BYTES: Final = 32 * 2**20
 BATCH_BYTES: Final = 2 * 2**20  # of the entries in one transaction
+MAX_BURST_BYTES: Final = (
+    BATCH_BYTES  # that a prefix can add to a half-full buffer; no more than a write takes
+)
+OMITTED: Final = Stored(0)  # stands for a value that the buffer had no capacity for
+_OMITTED_RESULT: Final = b'{"omitted":"the node could not write the history fast enough"}'
 _MARK_BYTES: Final = 700  # the memory of a mark without its values
 
 
@@ -36,6 +49,7 @@ class Recorder:
     def __init__(self) -> None:
         self.size_bytes = 0
         self._entries: deque[Entry] = deque()
+        self._bursts: Counter[str] = Counter()  # bytes by prefix, since the last ``take``
         self._index = 0  # the last entry that was added or skipped
         self._now_ms = 0
 
@@ -55,6 +69,19 @@ class Recorder:
         # An empty span shows the store its gap, even if no further entry comes.
         position = last_position(index)
         self._entries.append(Entry(Span(position, position, now_ms, now_ms), index, (), 0, None))
+
+    def within_quotas(self, marks: Sequence[Mark]) -> list[Mark]:
+        """Return the marks to :meth:`add`, without the contents that exceed the quota of their prefix."""
+        size_bytes, result = self.size_bytes, []
+        for mark in marks:
+            mark_bytes, fits = _size_of(mark), True
+            if size_bytes + mark_bytes > MAX_BUFFER_BYTES // 2:
+                prefix = prefix_of(mark.before.queue)
+                self._bursts[prefix] += mark_bytes
+                fits = self._bursts[prefix] <= MAX_BURST_BYTES and size_bytes < MAX_BUFFER_BYTES
+            result.append(mark if fits else _without_contents(mark))
+            size_bytes += mark_bytes if fits else _MARK_BYTES
+        return result
 
     def add(
         self,
@@ -76,6 +103,7 @@ class Recorder:
 
     def take(self) -> list[Entry]:
         """Remove and return the oldest entries, as far as their spans meet. There must be at least one."""
+        self._bursts.clear()
         entries = self._entries
         taken = [entries.popleft()]
         size_bytes = taken[0].size_bytes
@@ -93,9 +121,20 @@ class Recorder:
         self.size_bytes += sum(entry.size_bytes for entry in taken)
 
 
+def _without_contents(mark: Mark) -> Mark:
+    def bare(row: TaskRow) -> TaskRow:
+        optional = with_fields(row.optional, headers=b"")
+        return row._replace(value=OMITTED, err=first_line(row.err), optional=optional)
+
+    after = None if mark.after is None else bare(mark.after)
+    return mark._replace(before=bare(mark.before), after=after, result=_OMITTED_RESULT, journal=())
+
+
 def _size_of(mark: Mark) -> int:
     _, _, _, _, before, after, result, journal = mark
     size_bytes = _MARK_BYTES + len(before.value) + len(result)
+    if before.optional:
+        size_bytes += optional_bytes(before.optional)
     if journal:
         size_bytes += sum(map(len, journal))
     return size_bytes if after is None else size_bytes + len(after.value) + len(after.err)

@@ -159,7 +159,7 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[str, 
 def _value_and_header(task: TaskRow, details: Details) -> tuple[bytes, _Header]:
     """Return a task's value as JSON without the header of a job, and that header."""
     value = task.value
-    if isinstance(value, Stored):  # its file is damaged
+    if isinstance(value, Stored):  # its file is damaged, or the recorder has omitted it
         details.truncated.append("value")
         return b"", _NO_HEADER
     if task.kind == BYTES:

@@ -16,10 +16,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftq_cluster.backends.api import UNAVAILABLE, BackendError
+from raftq_cluster.history import eviction
 from raftq_cluster.history.database import Program, T
 
 # The same tables as in backends/postgres/sql. Every index of SQLite ends with the row's ``position`` implicitly.
-_SCHEMA: Final = """
+_SCHEMA: Final = f"""
 PRAGMA auto_vacuum = INCREMENTAL;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
@@ -46,9 +47,10 @@ CREATE TABLE IF NOT EXISTS history_deletions (
     id TEXT PRIMARY KEY, until INTEGER, expires INTEGER, selection TEXT, deleted INTEGER, is_done INTEGER
 );
 CREATE TABLE IF NOT EXISTS history_coverage (coverage TEXT);
-INSERT INTO history_coverage SELECT '{}' WHERE NOT EXISTS (SELECT * FROM history_coverage);
+INSERT INTO history_coverage SELECT '{{}}' WHERE NOT EXISTS (SELECT * FROM history_coverage);
+{eviction.SCHEMA}
 COMMIT;
-"""
+"""  # noqa: S608 - constants
 _USED_BYTES: Final = (
     "SELECT (page_count - freelist_count) * page_size"
     " FROM pragma_page_count, pragma_freelist_count, pragma_page_size"

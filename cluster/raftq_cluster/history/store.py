@@ -215,12 +215,8 @@ def delete_expired_rest(now_ms: int, retention_ms: int) -> Program[None]:
         yield from _set_coverage(after)
 
 
-def evict_oldest(count: int) -> Program[bool]:
-    """Delete the oldest rows before their retention has ended. Return False if there was none."""
-    oldest = yield "SELECT position, ended FROM raftq.history ORDER BY position LIMIT ?", [count]
-    if not oldest:
-        return False
-    position, ended = oldest[-1]
-    yield "DELETE FROM raftq.history WHERE position <= ?", [position]
-    yield from _set_coverage((yield from coverage()).with_eviction(position, ended))
-    return True
+def record_eviction(position: int, ended: int) -> Program[None]:
+    """Record that rows up to a position have been deleted before their retention has ended."""
+    before = yield from coverage()
+    through, until = max(position, before.evicted.through), max(ended, before.evicted.until)
+    yield from _set_coverage(before.with_eviction(through, until))

@@ -54,11 +54,11 @@ class Log(MemoryBackend):
         for history in self.followers:
             history.marked(index, now_ms, marks, docs)
 
-    async def end(self, *values: str) -> None:
+    async def end(self, *values: str, queue: str = "q") -> None:
         """End one task for each value, all in one entry."""
         self.time_ms += 1
         inserts = [
-            op.Insert("q", f"{self.time_ms}.{number}", value=json.encode(value), is_new_id=True)
+            op.Insert(queue, f"{self.time_ms}.{number}", value=json.encode(value), is_new_id=True)
             for number, value in enumerate(values)
         ]
         deletes = [op.Target(insert.id, 0) for insert in inserts]
@@ -102,8 +102,9 @@ class Replica:
     async def page(self) -> SearchReply:
         return await self.view.search(SearchRequest(limit=100), "json")
 
-    async def values(self) -> list[str]:
-        return [json.decode(it.value or b"") for it in reversed((await self.page()).records)]
+    async def values(self, queue: str = "") -> list[str]:
+        page = await self.view.search(SearchRequest(queue=queue, limit=100), "json")
+        return [json.decode(it.value or b"") for it in reversed(page.records)]
 
 
 async def test_repair_fills_gap_after_snapshot_from_peer() -> None:
@@ -135,6 +136,63 @@ async def test_marked_drops_oldest_entries_when_buffer_is_full(
         await log.end(letter * 10_000)
     assert [value[0] for value in await node.values()] == ["c", "d"]
     assert [gap.until for gap in (await node.page()).gaps] == [log.time_ms - 2]
+
+
+async def test_marked_omits_values_of_prefix_that_floods_buffer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(recorder, "MAX_BUFFER_BYTES", 200_000)
+    monkeypatch.setattr(recorder, "MAX_BURST_BYTES", 20_000)
+    log = Log()
+    node = Replica(log)
+    await log.end("before", queue="/shop/a")
+    for _ in range(3):
+        await log.end(*["x" * 15_000] * 10, queue="/blog/a")
+    await log.end("after", queue="/shop/a")
+    assert await node.values("/shop/a") == ["before", "after"]
+    page = await node.page()
+    assert (len(page.records), page.gaps, page.records[1].truncated) == (32, [], ["value"])
+
+
+async def test_marked_loads_no_more_values_from_disk_than_buffer_holds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    log = Log()
+    await log.end("x")
+    ((index, now_ms, (mark,), docs),) = log.entries
+    large = mark._replace(before=mark.before._replace(value=Stored.at(1, 0, 0, 2**20)))
+    loaded: list[Any] = []
+
+    async def load_values(rows: Sequence[Any]) -> list[None]:
+        loaded.extend(rows)
+        return [None] * len(rows)
+
+    monkeypatch.setattr(log, "load_values", load_values)
+    node = Replica(log)
+    node.history.marked(index, now_ms, [large] * 100, docs)
+    assert len((await node.page()).records) == 100
+    assert 0 < len(loaded) * 2**20 <= recorder.MAX_BUFFER_BYTES
+
+
+async def test_write_evicts_records_of_largest_prefix() -> None:
+    log = Log()
+    node = Replica(log, max_bytes=500_000)
+    await log.end("kept", queue="/shop/a")
+    for number in range(15):
+        await log.end(*[f"{number} {'x' * 500}"] * 100, queue="/blog/a")
+    assert await node.values("/shop/a") == ["kept"]
+    assert (await node.values("/blog/a"))[-1].startswith("14 ")
+    assert node.database.used_bytes <= 500_000
+
+
+async def test_write_evicts_statistics_of_prefix_with_many_queues() -> None:
+    log = Log()
+    node = Replica(log, max_bytes=200_000)
+    await log.end("kept", queue="/shop/a")
+    for number in range(800):
+        await log.end("", queue=f"/blog/{number:0240}")
+    assert await node.values("/shop/a") == ["kept"]
+    assert node.database.used_bytes <= 200_000
 
 
 async def test_write_evicts_oldest_records_above_size_limit(tmp_path: Path) -> None:
