@@ -231,6 +231,19 @@ async def test_token_cannot_reach_other_queue_through_dialect(tmp_path):
         ).status == 403
 
 
+async def test_change_visibility_cannot_release_task_that_is_not_in_flight(tmp_path):
+    tokens = Tokens(tmp_path, admin=["all:*"], consumer=["claim:/sqs/jobs"])
+    admin, consumer = credential(secret_of("admin")), credential(secret_of("consumer"))
+    async with serving(tokens=tokens.store) as node, node.peer() as peer:
+        await ask(peer, "CreateQueue", {"QueueName": "jobs"}, admin)
+        sent = await ask(peer, "SendMessage", SEND | {"DelaySeconds": 900}, admin)
+        receipt = (sent.document()["MessageId"], 0, 0, "me", "/sqs/jobs", "0" * 32)
+        handle = urlsafe_b64encode(msgspec.msgpack.encode(receipt)).decode()
+        request = QUEUE | {"ReceiptHandle": handle, "VisibilityTimeout": 0}
+        await ask(peer, "ChangeMessageVisibility", request, consumer)
+        assert (await ask(peer, "ReceiveMessage", QUEUE, consumer)).document() == {}
+
+
 def fail_submissions(service, monkeypatch, *outcomes):
     """Let the next submissions end with these outcomes. One whose outcome is unknown is applied."""
     submit, pending = service.submit, list(outcomes)

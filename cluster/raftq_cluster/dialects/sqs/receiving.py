@@ -232,8 +232,16 @@ async def _renew(call: Call, receipt: _Receipt, lease_ms: int) -> bool:
 
 
 async def _release(call: Call, receipt: _Receipt) -> bool:
+    # A consumer needs only the permission ``claim``, as for a renewal. Any client can make up a handle, so check that
+    # this version has a holder: the change would also end the delay or the dependencies of a task that has none.
+    row = await _current(call, receipt)
+    if (
+        row is None
+        or not row.claims
+        or (row.version, row.claimant) != (receipt.version, receipt.claimant)
+    ):
+        return False
     release = op.Change(receipt.id, receipt.version, arrival=op.DELAY, ms=0)
-    # A consumer needs only the permission ``claim``, as for a renewal.
     releaser = call.service.with_permissions(CHANGE, receipt.queue)
     index, (outcome,) = await call.run([_modify(receipt.claimant, changes=[release])], releaser)
     if catalog.is_conflict(outcome):
