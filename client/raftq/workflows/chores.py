@@ -6,6 +6,7 @@ The cluster unblocks a chore however that task ends, even if an operator deletes
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from secrets import token_hex
 from typing import Final
 
 import msgspec
@@ -33,7 +34,8 @@ def child_inserts(
     queue: str, parent: Task, run: str, number: int, command: Command
 ) -> list[Insert]:
     """Return the task of a command, followed by the chore that waits for it, if it needs one."""
-    id_ = f"{run}.{number}"
+    # The journal records the id. It is random, because another client could take one that it can predict.
+    id_ = f"{run}.{number}.{token_hex(8)}"
     chores = queue + wire.CHORES_SUFFIX
     if command.kind == "slot":
         slot = wire.Slot(parent.id, run, number)

@@ -142,6 +142,24 @@ def test_child_workflow_failure_reaches_parent_and_is_not_requeued(app, jobs, lo
     assert (log, child.state) == (["label"], "failed")
 
 
+def test_child_id_cannot_be_predicted_by_reader_of_workflow(app, jobs):
+    job = app.job(pack)
+
+    @app.workflow
+    def order(flow) -> list[str]:
+        first = flow.child(job, 1)
+        flow.sleep("1h")
+        return [first, flow.child(job, 2)]
+
+    handle = order.enqueue()
+    jobs.advance()
+    run, _, rest = handle.read().steps[0].child.partition(".0.1")
+    with jobs.queue.client() as client:
+        client.modify(inserts=[raftq.Insert("/other", id=f"{run}.0.3{rest}")])
+    jobs.advance("1h")
+    assert handle.result() == ["parcel 1", "parcel 2"]
+
+
 def test_child_with_key_in_use_raises_and_enqueue_skips(app, jobs):
     job = app.job(external=True)(pack)
 
