@@ -1,5 +1,6 @@
 """Celery's results over raftq, in memory: what is kept, for how long, and when a chord is complete."""
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -64,6 +65,19 @@ def test_store_result_never_overwrites_success(backend):
     backend().store_result("t", 1, states.SUCCESS)
     backend().store_result("t", LookupError("a second run"), states.FAILURE)
     assert backend().get_result("t") == 1
+
+
+def test_get_result_never_imports_module_of_exception(backend, tmp_path, monkeypatch):
+    (tmp_path / "unregistered.py").write_text("class Error(Exception): ...")
+    monkeypatch.syspath_prepend(tmp_path)
+    one = backend()
+    error = {"exc_module": "unregistered", "exc_type": "Error", "exc_message": ["x"]}
+    meta = {"status": states.FAILURE, "result": error, "task_id": "t"}
+    one.set(one.get_key_for_task("t"), one.encode(meta))
+    assert one.get_result("t").args == ("x",)
+    with pytest.raises(ChordError, match="Dependency t raised"):
+        one._result_of_part("t", states.FAILURE, error)
+    assert "unregistered" not in sys.modules
 
 
 def test_store_result_drops_oversized_arguments(backend):

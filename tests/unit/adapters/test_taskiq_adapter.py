@@ -1,6 +1,7 @@
 """Taskiq's own receiver over raftq, in memory: nothing is lost where Taskiq would lose it."""
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from datetime import UTC, datetime, timedelta
@@ -181,6 +182,17 @@ async def test_result_backend_round_trips_errors(client):
         result = await (await fail.kiq()).wait_result(check_interval=0.01)
         with pytest.raises(LookupError, match="there is none"):
             result.raise_for_error()
+
+
+async def test_result_backend_never_imports_module_of_exception(client, tmp_path, monkeypatch):
+    (tmp_path / "unregistered.py").write_text("class Error(Exception): ...")
+    monkeypatch.syspath_prepend(tmp_path)
+    error = {"exc_module": "unregistered", "exc_type": "Error", "exc_message": ["x"]}
+    value = {"is_err": True, "return_value": None, "execution_time": 0, "error": error}
+    async with working(make_broker()) as one:
+        await one.result_backend._docs.write(client, "t", lambda _old: value)
+        assert (await one.result_backend.get_result("t")).error.args == ("x",)
+    assert "unregistered" not in sys.modules
 
 
 async def test_schedule_source_sends_one_task_per_tick(cluster, client, monkeypatch):
