@@ -78,6 +78,7 @@ FAIL: Final = "fail"
 KEEP_OLD: Final = "keep"
 REPLACE_FAILED: Final = "replace_failed"
 REPLACE: Final = "replace"
+REPLACING_RULES: Final = (REPLACE_FAILED, REPLACE)
 KeyRule: TypeAlias = Annotated[str, (FAIL, KEEP_OLD, REPLACE_FAILED, REPLACE)]
 
 

@@ -40,6 +40,11 @@ def is_worker_queue(queue: str) -> bool:
     return queue.endswith(_WORKER_SUFFIXES)
 
 
+def may_have_header(value: bytes) -> bool:
+    """Return False if a JSON value certainly lacks a job's header. JSON has only two spellings of its key, "#"."""
+    return b'"#"' in value or b'"\\u0023"' in value
+
+
 def allows(grants: Grants, permission: int, queue: str) -> bool:
     """Return whether any grant gives the permission on a queue."""
     # A plain loop, because this runs for every operation with a token (scripts/bench.d/text_client.py, RAFTQ_TOKEN).

@@ -222,6 +222,10 @@ async def test_insert_follows_the_value_limit_of_the_nodes(database, person):
     [
         ("/mail/out", "1", True),
         ("/bank/pay", "1", False),
+        ("/mail/out/done/gc=0", "1", False),
+        ("/mail/out", '{"#": {"progress": 1}}', False),
+        ("/mail/out", '{"#": {"keep_ms": 1}, "a": {"#": {"progress": 1}}}', True),
+        ("/shop/order", '{"#": {"progress": 1}}', True),
     ],
 )
 async def test_insert_checks_the_permissions_of_the_role(database, app, queue, value, is_allowed):

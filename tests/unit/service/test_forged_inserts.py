@@ -5,12 +5,14 @@ The names come from the client's code, so that the node's lists cannot drift fro
 
 import json
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any, Final
 
 import pytest
 import pytest_asyncio
 from tests.support.in_process.node import ManualClock, running
 
+import raftq_cluster
 from raftq.jobs import job_state
 from raftq.jobs.scheduling.scheduler import schedules_queue
 from raftq.jobs.serialization.arguments import ZONES
@@ -126,6 +128,15 @@ def test_sql_insert_cannot_forge_what_workers_write(task: dict[str, Any]) -> Non
     assert not isinstance(admit(row._replace(may_change=True)), str)
 
 
+def test_sql_function_names_all_that_workers_write() -> None:
+    """It only raises the error early, so that the application's transaction fails. The node decides."""
+    sql = (Path(raftq_cluster.__file__).parent / "backends/postgres/sql/0001_log.sql").read_text()
+    function = sql.partition("FUNCTION raftq.authorize")[2].partition("END $$")[0]
+    suffixes = [queue.removeprefix(QUEUE).removeprefix("/shop") for queue in WORKER_QUEUES.values()]
+    expected = [*[f"'%{suffix}'" for suffix in suffixes], *[f"'{name}'" for name in WORKER_FIELDS]]
+    assert [literal for literal in expected if literal not in function] == []
+
+
 @pytest.mark.parametrize("queue", WORKER_QUEUES.values())
 @pytest.mark.asyncio
 async def test_move_into_worker_queue_needs_change(service: Service, queue: str) -> None:
@@ -182,3 +193,32 @@ async def test_expired_job_with_keep_is_cancelled_not_finished() -> None:
         await node.service.run([Tick()])
         task = await ask(enqueuer, {"id": "t"}, "task")
     assert (task.queue, bool(task.cancelled)) == (job_state.done_queue(QUEUE), True)
+
+
+@pytest.mark.parametrize("rule", ["replace", "replace_failed"])
+@pytest.mark.asyncio
+async def test_insert_alone_cannot_replace_task_by_its_key(service: Service, rule: str) -> None:
+    await ask(service, {"inserts": [{"queue": QUEUE, "id": "t", "key": "k"}]})
+    failure = {"id": "t", "version": 0, "queue": f"{QUEUE}/err", "err": "declined"}
+    await ask(service, {"changes": [failure]})
+    request = {"inserts": [{"queue": QUEUE, "key": "k", "if_key_exists": rule}]}
+    waits, agent = AuthorizedWaits(service), AllButChange("")
+    by_policy = PolicyService(service, Principal("caller", ()), agent, digest="", waits=waits)
+    for enqueuer in (with_grants(service, "insert,read:*"), by_policy):
+        with pytest.raises(Refusal, match="needs the permission change"):
+            await ask(enqueuer, request)
+    (new,) = (await ask(with_grants(service, f"insert,change:{QUEUE}"), request)).inserted
+    assert new.id != "t"
+
+
+@pytest.mark.parametrize("fields", [{}, {"value": {"#": {"progress": 2}}}], ids=["kept", "new"])
+@pytest.mark.asyncio
+async def test_move_from_other_prefix_cannot_bring_job_header(
+    service: Service, fields: dict[str, Any]
+) -> None:
+    team = with_grants(service, "all:/blog/*", "insert:/shop/*")
+    await ask(team, {"inserts": [{"queue": "/blog/a", "id": "t", "value": {"#": {"progress": 1}}}]})
+    move = {"id": "t", "version": 0, "queue": QUEUE}
+    with pytest.raises(Refusal, match="needs the permission change"):
+        await ask(team, {"changes": [move | fields]})
+    await ask(team, {"changes": [move | {"value": {"order": 7}}]})

@@ -24,6 +24,7 @@ from raftq_cluster.core.handlers import task_keys
 from raftq_cluster.core.handlers.cancellation import working_queue
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.permissions import CHANGE as MAY_CHANGE
 from raftq_cluster.core.permissions import CLAIM as MAY_CLAIM
 from raftq_cluster.core.permissions import DELETE as MAY_DELETE
@@ -34,6 +35,7 @@ from raftq_cluster.core.permissions import (
     Grants,
     allows,
     is_worker_queue,
+    may_have_header,
 )
 from raftq_cluster.core.state import State
 
@@ -133,6 +135,15 @@ def _refuse_guessable_ids(grants: Grants, awaited: Sequence[str]) -> Refused | N
     return None
 
 
+def _can_bring_header(queue: str, destination: str, value: bytes | None) -> bool:
+    """Return whether a move can bring a job's header from one prefix into a queue ``APP/NAME`` of another.
+
+    The state machine cannot read a task's value, which may be on disk. So a move without a new value counts too.
+    """
+    is_foreign = "/" in destination.lstrip("/") and prefix_of(destination) != prefix_of(queue)
+    return is_foreign and (value is None or may_have_header(value))
+
+
 def required_permissions(
     modify: op.Modify | op.Transact,
     queue_of: Callable[[str], str],
@@ -157,7 +168,8 @@ def required_permissions(
         else:  # a move needs the permissions of a delete and of an insert
             yield RequiredPermission(id_, MAY_DELETE, queue, is_source=True)
             yield RequiredPermission(id_, MAY_INSERT, destination, is_source=False)
-            if is_worker_queue(destination):  # the service checks this for inserts
+            # The service checks the same for inserts. Position 5 is Change.value.
+            if is_worker_queue(destination) or _can_bring_header(queue, destination, change[5]):
                 yield RequiredPermission(id_, MAY_CHANGE, destination, is_source=False)
     # Deletes, depends and links each need one permission on the queue in which their task is.
     others = [(deleted, MAY_DELETE) for deleted, _ in deletes]

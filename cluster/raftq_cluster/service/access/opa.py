@@ -315,7 +315,7 @@ def _modification_requirements(request: Any, queues: Mapping[str, str]) -> Itera
         yield Requirement(CHANGE, insert.queue)
     # Only the state machine knows whether an insert replaces a task, and refuses it without this permission.
     for position, rule in getattr(request, "key_rules", ()):
-        if rule in {op.REPLACE, op.REPLACE_FAILED}:
+        if rule in op.REPLACING_RULES:
             yield Requirement(CHANGE, request.inserts[position].queue)
     for permission, namespace in permissions_for_docs(getattr(request, "docs", op.DocParts())):
         yield Requirement(permission, namespace, is_namespace=True)

@@ -92,7 +92,7 @@ def _authorize_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
 
 
 def _authorize_transact(caller: Caller, transact: op.Transact) -> Operation | Refused:
-    """Check the inserts and the docs. Leave the parts that name existing tasks to the state machine.
+    """Check the inserts and the docs. Leave the parts that name or can replace existing tasks to the state machine.
 
     Unlike a ``Modify``, a transaction with such parts is wrapped even if the token has their permissions everywhere.
     That shortcut only saves work, and most modifications are not transactions.
@@ -103,7 +103,8 @@ def _authorize_transact(caller: Caller, transact: op.Transact) -> Operation | Re
     for permission, namespace in permissions_for_docs(transact.docs):
         if not allows(caller.grants, permission, namespace):
             return forbidden(permission, namespace)
-    if transact.changes or transact.deletes or transact.depends or transact.links:
+    may_replace = any(rule in op.REPLACING_RULES for _, rule in transact.key_rules)
+    if transact.changes or transact.deletes or transact.depends or transact.links or may_replace:
         return _restricted(caller, transact)
     return _with_token_key(caller, transact)
 

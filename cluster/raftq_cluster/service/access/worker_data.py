@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Raw
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.permissions import is_worker_queue
+from raftq_cluster.core.permissions import is_worker_queue, may_have_header
 
 WORKER_FIELDS: Final = frozenset(
     (
@@ -46,8 +46,7 @@ def is_worker_namespace(namespace: str) -> bool:
 
 
 def _has_fields(value: bytes) -> bool:
-    # JSON has only these two spellings of the key, so few values are parsed.
-    if b'"#"' not in value and b'"\\u0023"' not in value:
+    if not may_have_header(value):  # so few values are parsed
         return False
     try:
         header = _decode_object(value).get("#")

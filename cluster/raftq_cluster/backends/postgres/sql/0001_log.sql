@@ -419,6 +419,14 @@ BEGIN
     END IF;
 END $$;
 
+-- Returns whether a value has a job's header with one of these fields.
+CREATE FUNCTION raftq.has_header_field(json_text text, fields text[]) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$
+BEGIN
+    RETURN jsonb_typeof(json_text::jsonb->'#') = 'object' AND json_text::jsonb->'#' ?| fields;
+EXCEPTION WHEN data_exception THEN
+    RETURN false;
+END $$;
+
 -- Returns whether a role has the permission "change" on a queue. Raises an error if it may not insert the value there.
 CREATE FUNCTION raftq.authorize(caller name, queue text, json_text text) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 DECLARE
@@ -433,6 +441,17 @@ BEGIN
     IF v_may_change IS NULL THEN
         RAISE EXCEPTION 'raftq: role % may not insert into queue %', caller, queue USING ERRCODE = 'insufficient_privilege',
             HINT = format('To allow it, run: INSERT INTO raftq.permission VALUES (%L, %L)', caller, queue);
+    END IF;
+    -- What workers trust needs "change". The node checks that again, but by then the caller has committed. A value that
+    -- jsonb cannot hold is left to the node.
+    IF NOT v_may_change AND (
+        queue LIKE ANY (ARRAY['%/done/gc=0', '%/schedules', '%/raftq-chores', '%/raftq-slots'])
+        OR CASE WHEN strpos(json_text, '"#"') > 0 THEN raftq.has_header_field(json_text, ARRAY[
+            'crashes', 'error', 'incompatible_since', 'parent', 'progress', 'restarts', 'result', 'result_zones', 'runs'])
+        END
+    ) THEN
+        RAISE EXCEPTION 'raftq: role % needs may_change to insert this task into queue %', caller, queue
+            USING ERRCODE = 'insufficient_privilege';
     END IF;
     RETURN v_may_change;
 END $$;
