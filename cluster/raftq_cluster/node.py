@@ -125,7 +125,7 @@ class Node:
                 service.temporary_folder = Path(self._settings.data_dir)
             if self._inbox is not None and self._tokens is not None:
                 # The backend takes SQL inserts as soon as it starts, before the ports are open.
-                service.storage.enable(self._tokens.caps)
+                service.enable_quotas(self._tokens.caps)
                 self._inbox.storage = service.storage
             stack.push_async_callback(self._stop_service, service)
             if await self._start(service):

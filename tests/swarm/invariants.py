@@ -202,7 +202,7 @@ def _check_idempotency_keys(machine: Machine) -> None:
         token = record.fingerprint_and_token[FINGERPRINT_BYTES:]
         if token and not token.startswith(b"*"):
             by_token[token] += record.size_bytes
-    _equal("quotas of keys", keys._bytes_by_token, by_token)
+    _equal("quotas of keys", keys.bytes_by_token, by_token)
 
 
 def _check_docs(machine: Machine) -> None:

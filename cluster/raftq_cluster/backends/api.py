@@ -12,6 +12,7 @@ task for it, which saves a second entry: a direct handoff.
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raftq_cluster.core.events import Raw
@@ -88,6 +89,7 @@ class Load(NamedTuple):
     disk_free_bytes: int = sys.maxsize
     stored_bytes: int = 0  # the part of ``value_bytes`` that is on disk and not in memory
     value_file_bytes: int = 0  # the files that hold that part, including their unused space
+    key_bytes_by_token: Mapping[bytes, int] = MappingProxyType({})  # without the operators' tokens
 
     @property
     def memory_bytes(self) -> int:

@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 
 from raftq.wire.export_file import AbandonReply, ImportReply
 from raftq.wire.membership import MovePrefixReply, MovePrefixRequest
+from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.backends.api import (
     Backend,
     BackendError,
@@ -55,7 +56,6 @@ from raftq_cluster.service.waiters import Waiters
 
 FULL_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines that new tasks are refused
 MAX_QUICK_READ_IDS: Final = 16  # a query for more tasks counts as slow
-MIN_KEY_BYTES: Final = 256 * 2**20  # memory that idempotency keys may take on any node
 STOPPING: Final = NotDone("unavailable", "the node is stopping")
 
 # Timeout of the test write in ``can_commit``. A slow disk needs a tenth of this, and `raftq check` waits for 2 s.
@@ -111,6 +111,11 @@ class Service:
         self._http = http
         self._text = text
         self._backend.advertise(http, text, self._waiters.workers.statuses, self._own_warnings)
+
+    def enable_quotas(self, caps: Mapping[str, Cap]) -> None:
+        """Give each prefix a quota of the storage and of the events, because this node has tokens."""
+        self.storage.enable(caps)
+        self._feed.window.has_quotas = True
 
     async def start(self) -> None:
         """Start the backend and the collector of expired queues. Errors of the backend propagate."""
@@ -540,7 +545,7 @@ class Service:
         if load.memory_bytes >= limits.max_stored_bytes:
             return store_full("max_stored_bytes", limits.max_stored_bytes)
         # The state machine's limit for keys is the same on all nodes, and too high for one with little memory.
-        if load.key_bytes > MIN_KEY_BYTES and load.key_bytes >= limits.max_stored_bytes:
+        if load.key_bytes >= self.storage.max_key_bytes:
             return store_full(
                 "max_stored_bytes",
                 limits.max_stored_bytes,

@@ -10,6 +10,8 @@ to its prefix, the first segment of its queue or namespace. Three rules apply on
 A prefix over its quota behaves like a full store: it takes no new work, but its tasks can be finished or dead-lettered.
 That lets error texts and values grow a little. So there is also a *hard limit*, above which nothing may grow.
 
+Idempotency keys take memory too. They belong to tokens, so each token has a share of them, and operators a reserve.
+
 The node that submits an operation decides, from its own state plus the operations that it has submitted and that are
 not applied yet. It does not know those of other nodes. So a quota can be exceeded by what the other nodes have in
 flight, which ``max_receiving_bytes`` bounds.
@@ -31,6 +33,10 @@ RESERVE_DIVISOR: Final = 16  # operators have 1/16 of ``max_stored_bytes`` and o
 SHARE_RATIO: Final = 7
 HARD_SHARE_RATIO: Final = 15
 HARD_CAP_FACTOR: Final = 2
+MIN_KEY_BYTES: Final = 256 * 2**20  # memory that idempotency keys may take on any node
+# A token's keys can take as much as is still free, so half. Its workers get three quarters, and always 1/256.
+HARD_KEY_RATIO: Final = 3
+MIN_KEY_SHARE_DIVISOR: Final = 256
 SETTINGS_KINDS: Final = frozenset({op.CONFIGURE, op.CHANGE_SETTINGS})
 _NOTHING: Final = Amount()
 _NO_CAP: Final = Cap()
@@ -42,6 +48,9 @@ class StorageQuotas:
     def __init__(self, backend: Backend, limits: Limits) -> None:
         self._backend = backend
         self._limits = limits
+        self.max_key_bytes: Final = max(MIN_KEY_BYTES, limits.max_stored_bytes)
+        """With this much memory in idempotency keys, the node is full."""
+        self._team_key_bytes = self.max_key_bytes - self.max_key_bytes // RESERVE_DIVISOR
         self._is_enabled = False
         self._caps: Mapping[str, Cap] = {}
         # What the operations in flight will add: by prefix, and in total.
@@ -55,7 +64,10 @@ class StorageQuotas:
     def applies_to(self, operations: Sequence[op.Operation]) -> bool:
         """Return whether any of the operations may meet a quota. If not, they need no :meth:`charge`."""
         return self._is_enabled and bool(
-            self._caps or self.is_tight() or any(item[0] in SETTINGS_KINDS for item in operations)
+            self._caps
+            or self.is_tight()
+            or 2 * self._backend.load().key_bytes >= self._team_key_bytes
+            or any(item[0] in SETTINGS_KINDS for item in operations)
         )
 
     def is_tight(self) -> bool:
@@ -72,6 +84,8 @@ class StorageQuotas:
         Returns:
             The operation, a refusal, or the operation in a ``WhenFull``, so that it runs only without growth.
         """
+        if (over_key_share := self._over_key_share(operation)) is not None:
+            return over_key_share
         growths = self._backend.growth(operation)
         is_operator = bool(growths) and op.is_unlimited(operation[1])
         refused = self._refusal(growths, is_operator, is_hard=False)
@@ -109,6 +123,21 @@ class StorageQuotas:
             if refused is not None:
                 return refused
         return None
+
+    def _over_key_share(self, operation: op.Operation) -> Refused | None:
+        """Check a token's share of the keys. The state machine's quota is too high for a node with little memory."""
+        key, _, token = getattr(operation, "key", "").partition(" ")
+        if not key:
+            return None
+        load = self._backend.load()
+        held = load.key_bytes_by_token.get(token.encode(), 0)
+        quota = self._team_key_bytes - load.key_bytes
+        if not op.is_new_work(operation):
+            quota = max(HARD_KEY_RATIO * quota, self.max_key_bytes // MIN_KEY_SHARE_DIVISOR)
+        if held <= quota or op.is_unlimited(f"{key} {token}"):
+            return None
+        advice = f", and the token {token} has used its quota of it for idempotency keys"
+        return store_full("max_stored_bytes", self._limits.max_stored_bytes, advice)
 
     def _over_cap(self, growth: Growth, added: Amount, factor: int) -> Refused | None:
         cap, total = self._caps.get(growth.prefix, _NO_CAP), growth.stored.plus(added)

@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+from contextlib import suppress
 from random import Random
 from typing import Any
 
@@ -84,6 +85,53 @@ async def test_event_window_drops_oldest_and_reports_expired_cursor(
     assert (await node.view.read(EventsRequest(after=f"{dropped}-1"))).events == kept
     with pytest.raises(Refusal, match="are not kept any more"):
         await node.view.read(EventsRequest(after=f"{dropped}-0"))
+
+
+async def test_event_window_keeps_events_of_quiet_prefix_beside_busy_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(window, "WINDOW_BYTES", 20_000)
+    node = Node()
+    node.feed.window.has_quotas = True
+    shop, blog = (node.view.restricted([(name, READ)]) for name in ("/shop/*", "/blog*"))
+    node.entry("first", queue="/shop/a")
+    for number in range(10):  # entries have the operations of many clients
+        flood = [(ev.INSERTED, "/blog/a", f"{place:060}", 0, "") for place in range(150)]
+        node.index += 1
+        own = (ev.INSERTED, "/shop/a", f"t{number}", 0, "")
+        node.feed.applied(node.index, node.now_ms, [*flood, own, *flood])
+    events = (await shop.read(EventsRequest(after="2-1"))).events
+    assert [(it.id, it.cursor) for it in events] == [(f"t{n}", f"{n + 3}-151") for n in range(10)]
+    assert (await shop.read(EventsRequest(after=events[-1].cursor))).events == []
+    assert len((await shop.history("first")).events) == 1
+    for reader in (blog, node.view):
+        with pytest.raises(Refusal, match="are not kept any more"):
+            await reader.read(EventsRequest(after="2-1"))
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_event_read_refuses_cursor_unless_it_has_all_visible_events(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(window, "MAX_TRACKED_PREFIXES", 3 + seed)
+    random, whole = Random(seed), Node()
+    monkeypatch.setattr(window, "WINDOW_BYTES", 12_000)
+    node = Node()
+    node.feed.window.has_quotas = True
+    names = ["/a/x"] * 30 + ["/b/x"] * 5 + ["/c/x", "/d", "e", "/f/x"]
+    for index in range(1, 100):
+        move = (ev.MOVED, random.choice(names), "t", 1, "", 0, random.choice(names))
+        others = [(ev.INSERTED, random.choice(names), "t", 0, "") for _ in range(8)]
+        events = random.sample([move, (ev.PAUSED, "*", "", 0, ""), *others], 2)
+        for each in (node, whole):
+            each.index = index
+            each.feed.applied(index, each.now_ms, events)
+    for pattern in ("/a/*", "/b*", "/c/x", "/d", "e", "/*"):
+        reader, model = (it.view.restricted([(pattern, READ)]) for it in (node, whole))
+        for index in range(1, 100, 7):
+            request = EventsRequest(after=f"{index}-1", limit=1_000)
+            with suppress(Refusal):
+                assert (await reader.read(request)).events == (await model.read(request)).events
 
 
 @pytest.mark.parametrize("after", ["", "0"])

@@ -74,7 +74,7 @@ class NearlyFullDisk(HeldBackend):
 
 
 async def test_keys_above_memory_limit_reject_inserts(monkeypatch):
-    monkeypatch.setattr("raftq_cluster.service.service.MIN_KEY_BYTES", 0)
+    monkeypatch.setattr("raftq_cluster.service.storage_quotas.MIN_KEY_BYTES", 0)
     service = Service(HeldBackend(), Limits(max_stored_bytes=TASK_BYTES + 100))
     await service.run([insert("a")._replace(key="k")])
     _, (outcome,) = await service.run([insert("b")])

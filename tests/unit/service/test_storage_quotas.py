@@ -16,6 +16,7 @@ from raftq_cluster.auth.store import TokensError, TokenStore
 from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.core import queries
 from raftq_cluster.core.tables.settings import MAX_PATTERNS
+from raftq_cluster.service import storage_quotas
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas import Quota
 from raftq_cluster.service.refusals import Refusal
@@ -92,6 +93,21 @@ async def test_share_counts_operations_in_flight(tmp_path: Path) -> None:
             answers = await asyncio.gather(*(insert(team.blog, "/blog/a") for _ in range(200)))
             assert answers.count("ok") == 82
             assert await insert(team.shop, "/shop/orders") == "ok"
+
+
+@pytest.mark.asyncio
+async def test_share_applies_to_idempotency_keys(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(storage_quotas, "MIN_KEY_BYTES", 0)
+    async with teams(tmp_path, limits=Limits(max_stored_bytes=50_000)) as team:
+        deletes = [{"id": "missing", "version": 1}]  # a refusal is stored under its key too
+        for number in range(200):
+            answer = await ask(team.blog, "modify", idempotency_key=f"k{number}", deletes=deletes)
+        assert "the token blog has used its quota" in answer
+        for service in (team.shop, team.ops):
+            inserts = [{"queue": "/shop/orders"}]
+            assert await ask(service, "modify", idempotency_key="k", inserts=inserts) == "ok"
 
 
 @pytest.mark.asyncio

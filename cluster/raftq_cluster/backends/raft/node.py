@@ -473,7 +473,8 @@ class RaftNode:
     def load(self) -> Load:
         """Return how much memory and disk the state takes, and how much disk is left."""
         machine, file_bytes = self.applier.machine, self._files.store.inventory.total_bytes
-        return Load(*machine.usage(), self.disk_left_bytes, machine.stored_bytes, file_bytes)
+        disk = self.disk_left_bytes, machine.stored_bytes, file_bytes
+        return Load(*machine.usage(), *disk, machine.keys.bytes_by_token)
 
     def _mark_idle_log(self) -> None:
         """Let the log record how far it is synced, if nothing was written since the last ``_tick``."""

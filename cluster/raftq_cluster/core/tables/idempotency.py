@@ -90,9 +90,9 @@ class IdempotencyTable:
     __slots__ = (
         "_block_of",
         "_blocks",
-        "_bytes_by_token",
         "_last",
         "_shared",
+        "bytes_by_token",
         "copies",
         "size_bytes",
     )
@@ -106,7 +106,7 @@ class IdempotencyTable:
         # The distinct ``DEDUPLICATE`` records of the last block.
         self._shared: dict[IdempotencyRecord, IdempotencyRecord] = {}
         self.size_bytes = 0
-        self._bytes_by_token: dict[bytes, int] = {}  # of the tokens that have a quota
+        self.bytes_by_token: dict[bytes, int] = {}  # of the tokens that have a quota
 
     def __len__(self) -> int:
         return len(self._block_of)
@@ -127,7 +127,7 @@ class IdempotencyTable:
             return store_full("max_stored_key_bytes", max_bytes)
         full_key: str = operation[1]  # type: ignore[assignment,misc] # only operations with a key get here
         _, _, token_name = full_key.partition(" ")
-        if self._bytes_by_token.get(token_name.encode(), 0) >= quota:
+        if self.bytes_by_token.get(token_name.encode(), 0) >= quota:
             advice = f", and the per-token quota is {quota}"
             return store_full("max_stored_key_bytes", MAX_KEY_BYTES, advice)
         return None
@@ -158,7 +158,7 @@ class IdempotencyTable:
         token_has_quota = len(stored) > FINGERPRINT_BYTES and stored[FINGERPRINT_BYTES] != _STAR
         if token_has_quota:
             token = stored[FINGERPRINT_BYTES:]
-            self._bytes_by_token[token] = self._bytes_by_token.get(token, 0) + record.size_bytes
+            self.bytes_by_token[token] = self.bytes_by_token.get(token, 0) + record.size_bytes
 
     def mark_replayed(self, key: str) -> None:
         """Record that a claim's client has come back for its tasks, so that ``leases.withdraw`` leaves them held."""
@@ -178,9 +178,9 @@ class IdempotencyTable:
         token_has_quota = len(stored) > FINGERPRINT_BYTES and stored[FINGERPRINT_BYTES] != _STAR
         if token_has_quota:
             token = stored[FINGERPRINT_BYTES:]
-            self._bytes_by_token[token] -= record.size_bytes
-            if not self._bytes_by_token[token]:
-                del self._bytes_by_token[token]
+            self.bytes_by_token[token] -= record.size_bytes
+            if not self.bytes_by_token[token]:
+                del self.bytes_by_token[token]
         if not block.records and block is not self._last:
             del self._blocks[block]
 

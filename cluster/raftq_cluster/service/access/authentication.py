@@ -74,7 +74,7 @@ class Authenticator:
         self._admissions: dict[str, Admission] = {}  # a cache, by the hash of the token
         if tokens is not None:
             tokens.signed.requires_grant = restricted is AuthorizedService
-            service.storage.enable(tokens.caps)
+            service.enable_quotas(tokens.caps)
             tokens.on_change(self._recheck)
 
     @property
@@ -144,7 +144,7 @@ class Authenticator:
     def _recheck(self) -> None:
         """After a change of the tokens, end the waits of those that have lost a permission."""
         assert self._tokens is not None
-        self.service.storage.enable(self._tokens.caps)
+        self.service.enable_quotas(self._tokens.caps)
         self._admissions.clear()
         self._waits.recheck(self._refusal_for_claim)
 

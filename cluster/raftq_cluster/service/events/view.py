@@ -113,7 +113,12 @@ class EventView:
     @property
     def since_ms(self) -> int:
         """The time before which no events are known."""
-        return self._feed.window.since_ms
+        return self._feed.window.start_for(self._grants)[1]
+
+    @property
+    def _since(self) -> Cursor:
+        """The cursor after which this client can get all its events."""
+        return self._feed.window.start_for(self._grants)[0]
 
     def restricted(self, grants: Grants, tenant: str = NO_TOKEN) -> "EventView":
         """Return the view for a client with these permissions."""
@@ -128,7 +133,7 @@ class EventView:
         window = self._feed.window
         if not after:
             return window.end
-        return parse_cursor(after) if _is_position(after) else window.since
+        return parse_cursor(after) if _is_position(after) else self._since
 
     async def read(self, request: EventsRequest) -> EventsReply:
         """Return the matching events as soon as there are any, or none after ``wait_ms``.
@@ -153,7 +158,7 @@ class EventView:
                     if self._feed.is_closed:
                         return EventsReply(events=[], cursor=cursor_text(cursor))
                     if not must_miss_nothing:  # skip what the window has dropped meanwhile
-                        cursor = max(cursor, self._feed.window.since)
+                        cursor = max(cursor, self._since)
                     found, cursor, is_end = self._scan(cursor, event_filter, request.limit)
                 now = loop.time()
                 if found or (is_end and now >= deadline):
@@ -174,16 +179,15 @@ class EventView:
     async def history(self, id_: str) -> HistoryReply:
         """Return the events of one task that this node still has."""
         event_filter = filter_of(EventsRequest(id=[id_]))
-        window = self._feed.window
         events: list[Event] = []
-        cursor, is_end = window.since, False
+        cursor, is_end = self._since, False
         while not is_end:
             # The request is interactive, so it does not queue with the readers that are far behind.
             async with self._feed.scheduler.wait_for_slot(self._tenant, is_behind=False):
-                begin = max(cursor, window.since)
+                begin = max(cursor, self._since)
                 found, cursor, is_end = self._scan(begin, event_filter, MAX_SCAN_EVENTS)
             events += [event for _, event in found]
-        return HistoryReply(events=events, since=window.since_ms)
+        return HistoryReply(events=events, since=self.since_ms)
 
     async def of_queue(
         self, queue: str, kind: Kind, begin_ms: int, limit: int, ids: Iterable[str] = ()
@@ -217,7 +221,7 @@ class EventView:
                 break
             # The request is interactive, so it does not queue with the readers that are far behind.
             async with self._feed.scheduler.wait_for_slot(self._tenant, is_behind=False):
-                begin = max(cursor, window.since)
+                begin = max(cursor, self._since)
                 remaining = limit - len(found)
                 events, cursor, _ = self._scan(begin, event_filter, remaining)
             found += [event for position, event in events if position <= end]
@@ -229,9 +233,8 @@ class EventView:
 
     def _scan(self, begin: Cursor, event_filter: EventFilter, limit: int) -> _Scan:
         """Search the window for one time slice, and add the ``counts`` events if they are wanted."""
-        window = self._feed.window
-        if begin < window.since:
-            known_from = cursor_text(window.since)
+        if begin < (since := self._since):
+            known_from = cursor_text(since)
             why = f"events up to {known_from} are not kept any more: read the current tasks, and continue from there"
             raise Refusal(EVENTS_GONE, why, index=self.index)
         scan = self._scan_window(begin, event_filter, limit)

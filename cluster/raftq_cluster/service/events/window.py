@@ -2,17 +2,24 @@
 
 A cursor is a position between two events: ``(log index, number of that entry's events before the position)``. All
 nodes number events in the same way, so a reader can continue at another node.
+
+On a node with tokens, a busy team must not evict the events of the others. So a log entry is split into runs of events
+of one prefix, and a full window spares the prefixes that have little. Each reader then has a start of its own, which
+depends on the prefixes that it may read.
 """
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from functools import reduce
+from itertools import groupby
 from operator import itemgetter, or_
 from typing import Final, NamedTuple, TypeAlias
 
 from msgspec import msgpack
 
 from raftq_cluster.core.events import Event, Raw
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.permissions import READ, Grants, overlaps
 
 WINDOW_BYTES: Final = 16 * 2**20
 # Estimated memory overhead of each entry, in addition to its encoded events.
@@ -24,10 +31,17 @@ MAX_BATCH: Final = 1_000
 BATCHES: Final = 32
 # A full window drops 1/DROPPED_PART of its bytes at once, because each deletion has to move all remaining entries.
 DROPPED_PART: Final = 16
+RESERVED_PART: Final = 4  # the prefixes share 1/RESERVED_PART of the window equally
+MAX_TRACKED_PREFIXES: Final = 256  # of which the last dropped event is known
 _AFTER_ALL_EVENTS: Final = 999_999_999  # a cursor's number that no event of an entry reaches
 
 Cursor: TypeAlias = tuple[int, int]
+# The prefix of an event's queue, which is charged for it, and that of the queue to which the task has moved.
+_Prefixes: TypeAlias = tuple[str, str]
+_NO_PREFIXES: Final = ("", "")  # without quotas
 _kind_of = itemgetter(0)  # of an event
+_queue_of = itemgetter(1)  # of an event
+_TO: Final = Event._fields.index("to")
 _cursor_of = itemgetter(0, 1)  # of an entry: the cursor after its last event
 _time_of = itemgetter(2)  # of an entry
 _encode = msgpack.Encoder().encode
@@ -35,17 +49,19 @@ _decode = msgpack.Decoder(list[Event]).decode
 
 
 class Entry(NamedTuple):
-    """The events of a log entry."""
+    """The events of a log entry, or a run of them."""
 
     log_index: int
-    event_count: int
+    event_count: int  # of the log entry, up to the end of this run
     at: int  # log time
     kinds: int  # bit mask of the kinds of its events
     data: bytes
+    prefixes: _Prefixes
 
     def events(self) -> list[tuple[int, Event]]:
         """Return each event with its number, from 1. ``(log_index, number)`` is the cursor after it."""
-        return list(enumerate(_decode(self.data), 1))
+        events = _decode(self.data)
+        return list(enumerate(events, self.event_count - len(events) + 1))
 
 
 def mask_of(kinds: set[int] | frozenset[int]) -> int:
@@ -56,21 +72,35 @@ def mask_of(kinds: set[int] | frozenset[int]) -> int:
 class EventWindow:
     """The most recent events, oldest first.
 
-    ``since`` is the cursor at the start of the window, and ``since_ms`` its log time. Earlier events are not available.
+    The window has all events after the cursor ``since``, whose log time is ``since_ms``. See also :meth:`start_for`.
     """
 
     def __init__(self) -> None:
         self._max_bytes = WINDOW_BYTES
         self._bytes = 0
         # Plain tuples instead of ``Entry``, because the garbage collector stops tracking plain tuples of simple values.
-        self._entries: list[tuple[int, int, int, int, bytes]] = []
+        self._entries: list[tuple[int, int, int, int, bytes, _Prefixes]] = []
+        self._bytes_by_prefix: dict[str, int] = {}
+        # The cursor and the time of the last dropped event: of some prefixes, and at the latest of all others.
+        self._last_dropped: dict[str, tuple[Cursor, int]] = {}
+        self._floor: tuple[Cursor, int] = ((0, 0), 0)
+        self.has_quotas = False
         self.since: Cursor = (0, 0)
         self.since_ms = 0
 
     @property
     def end(self) -> Cursor:
         """The cursor after the newest event, which is ``(log_index, event_count)`` of the newest entry."""
-        return self._entries[-1][:2] if self._entries else self.since
+        return max(self._entries[-1][:2], self.since) if self._entries else self.since
+
+    def start_for(self, grants: Grants | None) -> tuple[Cursor, int]:
+        """Return the cursor after which the window has all events that these grants can read, and its log time."""
+        if grants is None or not self.has_quotas:
+            return self.since, self.since_ms
+        # A prefix is a pattern if it is that of a setting such as "/sh*".
+        readable = [(prefix_of(pattern), bits) for pattern, bits in grants]
+        dropped = self._last_dropped
+        return max([self._floor, *[dropped[it] for it in dropped if overlaps(readable, READ, it)]])
 
     def restart(self, index: int, now_ms: int) -> None:
         """Discard all events, and begin again after the log entry ``index``.
@@ -78,15 +108,19 @@ class EventWindow:
         The number of that entry's events is unknown, so a reader with a cursor in the entry may have missed some.
         ``since`` sorts after all these cursors, which makes ``view`` refuse them. The index 0 is that of an empty log.
         """
-        self._entries, self._bytes = [], 0
-        self.since, self.since_ms = (index, _AFTER_ALL_EVENTS if index else 0), now_ms
+        self._entries, self._bytes, self._bytes_by_prefix, self._last_dropped = [], 0, {}, {}
+        self._floor = (index, _AFTER_ALL_EVENTS if index else 0), now_ms
+        self.since, self.since_ms = self._floor
 
     def add(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
         """Append an entry's events, given as plain tuples. The searches rely on ascending indexes and times."""
-        data = _encode(events)
-        kinds = mask_of(set(map(_kind_of, events)))
-        self._entries.append((index, len(events), now_ms, kinds, data))
-        self._bytes += len(data) + ENTRY_BYTES
+        count, by_prefix = 0, self._bytes_by_prefix
+        for prefixes, run in _runs_of(events) if self.has_quotas else [(_NO_PREFIXES, events)]:
+            data, kinds = _encode(run), mask_of(set(map(_kind_of, run)))
+            count += len(run)
+            self._entries.append((index, count, now_ms, kinds, data, prefixes))
+            self._bytes += len(data) + ENTRY_BYTES
+            by_prefix[prefixes[0]] = by_prefix.get(prefixes[0], 0) + len(data) + ENTRY_BYTES
         if self._bytes > self._max_bytes:
             self._drop_oldest()
 
@@ -102,13 +136,14 @@ class EventWindow:
         batch = self._entries[begin : begin + count]
         # entry[3] is ``Entry.kinds``, and entry[4] is ``Entry.data``.
         matching = [entry for entry in batch if entry[3] & kinds and text in entry[4]]
-        scanned_to = _cursor_of(batch[-1]) if batch else cursor
+        is_last = begin + count >= len(self._entries)
+        scanned_to = max(cursor, self.end) if is_last else _cursor_of(batch[-1])
         return map(Entry._make, matching), scanned_to
 
     def begin_at(self, at: int) -> Cursor:
         """Return the cursor before the first event at log time ``at`` or later."""
         position = bisect_left(self._entries, at, key=_time_of)
-        return _cursor_of(self._entries[position - 1]) if position else self.since
+        return _cursor_of(self._entries[position - 1]) if position else self._floor[0]
 
     def count_after(self, cursor: Cursor) -> int:
         """Return the number of entries that have events after a cursor."""
@@ -119,11 +154,50 @@ class EventWindow:
         return bisect_right(self._entries, cursor, key=_cursor_of)
 
     def _drop_oldest(self) -> None:
-        count, target_bytes = 0, self._max_bytes - self._max_bytes // DROPPED_PART
+        """Drop the oldest entries of the prefixes that have more than their equal share of the reserved part."""
+        target_bytes = self._max_bytes - self._max_bytes // DROPPED_PART
+        by_prefix, dropped = self._bytes_by_prefix, self._last_dropped
+        share = _equal_share(sorted(by_prefix.values()), self._max_bytes // RESERVED_PART)
+        spared, count = [], 0
         while self._bytes > target_bytes:
-            _index, _event_count, _at, _kinds, data = self._entries[count]
-            self._bytes -= len(data) + ENTRY_BYTES
+            entry = self._entries[count]
             count += 1
-        last = Entry._make(self._entries[count - 1])
-        self.since, self.since_ms = (last.log_index, last.event_count), last.at
-        del self._entries[:count]
+            index, event_count, at, _kinds, data, prefixes = entry
+            owner, cursor = prefixes[0], (index, event_count)
+            if by_prefix[owner] <= share and cursor > self._floor[0]:
+                spared.append(entry)
+                continue
+            self._bytes -= len(data) + ENTRY_BYTES
+            by_prefix[owner] -= len(data) + ENTRY_BYTES
+            if not by_prefix[owner]:
+                del by_prefix[owner]
+            for prefix in prefixes:
+                dropped[prefix] = max(dropped.get(prefix, self._floor), (cursor, at))
+        self._entries[:count] = spared
+        self.since, self.since_ms = max(self._floor, *dropped.values())
+        for prefix in sorted(dropped, key=dropped.__getitem__)[:-MAX_TRACKED_PREFIXES]:
+            self._floor = max(self._floor, dropped.pop(prefix))
+
+
+def _runs_of(events: Sequence[Raw]) -> list[tuple[_Prefixes, Sequence[Raw]]]:
+    """Split events into runs with the same prefixes."""
+    names = {*map(_queue_of, events), *[event[_TO] for event in events if len(event) > _TO]}
+    prefixes = {name: prefix_of(name) for name in names if name}
+    first, *others = set(prefixes.values()) or {""}
+    if not others:  # the usual case needs no call for each event
+        return [((first, first), events)]
+
+    def prefixes_of(event: Raw) -> _Prefixes:
+        queue = event[1]
+        return prefixes.get(queue, ""), prefixes.get((len(event) > _TO and event[_TO]) or queue, "")
+
+    return [(key, list(run)) for key, run in groupby(events, prefixes_of)]
+
+
+def _equal_share(ascending: Sequence[int], total: int) -> int:
+    """Return how much each can keep of its size, if they share a total and the small ones leave the rest to the others."""
+    for position, size in enumerate(ascending):
+        if size > (share := total // (len(ascending) - position)):
+            return share
+        total -= size
+    return ascending[-1]
