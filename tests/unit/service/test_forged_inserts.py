@@ -22,7 +22,8 @@ from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends.api import InboxTask
 from raftq_cluster.backends.memory import MemoryBackend
-from raftq_cluster.core.operations import Tick
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import Claimed, Refused
 from raftq_cluster.core.permissions import CHANGE
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.opa import PolicyService
@@ -190,9 +191,26 @@ async def test_expired_job_with_keep_is_cancelled_not_finished() -> None:
         insert = {"queue": QUEUE, "id": "t", "expires_ms": 1, "keep_ms": 60_000}
         await ask(enqueuer, {"inserts": [insert]})
         clock.now_ms += 1_000
-        await node.service.run([Tick()])
+        await node.service.run([op.Tick()])
         task = await ask(enqueuer, {"id": "t"}, "task")
     assert (task.queue, bool(task.cancelled)) == (job_state.done_queue(QUEUE), True)
+
+
+class OnlyOwnClaimant(PolicyAgent):
+    async def allows(self, principal: Principal, claimant: str, requirements: Any) -> bool:
+        return claimant == principal.name
+
+
+@pytest.mark.asyncio
+async def test_policy_agent_is_told_claimant_of_each_operation(service: Service) -> None:
+    waits, agent = AuthorizedWaits(service), OnlyOwnClaimant("")
+    by_policy = PolicyService(service, Principal("me", ()), agent, digest="", waits=waits)
+    insert = op.Modify(op.MODIFY, "", b"", "other", [op.Insert(QUEUE, "t")], (), (), ())
+    _, (modified, claimed) = await by_policy.run(
+        [insert, op.Claim(op.CLAIM, "", b"", "me", (QUEUE,), 1_000, 1, False)]
+    )
+    assert isinstance(modified, Refused)
+    assert claimed == Claimed(())
 
 
 @pytest.mark.parametrize("rule", ["replace", "replace_failed"])

@@ -26,6 +26,7 @@ from typing import Any, Final, TypeAlias
 from raftq_cluster.auth.policy_agent import PolicyAgent, Requirement
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import ReadRequest, ReadResult, Sink, TaskPage, WorkerStatus
+from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
@@ -104,6 +105,8 @@ class PolicyService(AuthorizedService):
         return cancel
 
     async def run(self, operations: Sequence[Operation]) -> tuple[int, Sequence[Outcome]]:
+        if set(map(_caller_of, operations)) - {"", _caller_of(operations[-1])}:
+            return await submitted(self.submit, operations)  # asks about each with its own claimant
         service = await self._service_for(*operations)
         return await service.run(operations)
 
