@@ -104,6 +104,10 @@ def _check_queue(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
             max(task.work.claims for task in tasks),
         ),
     )
+    delayed = [task for task in tasks if task.pos < 0 and not task.is_held()]
+    blocked = {task.id for task in delayed if task.traits.after}
+    _equal("blocked tasks", queue.blocked, blocked)
+    _equal("retrying tasks", queue.retrying, {it.id for it in delayed if it.traits.err} - blocked)
     _equal("ready tasks", Counter(queue.ready), Counter(ready))
     _equal("waiting tasks", Counter(queue.waiting), Counter(set(tasks) - set(ready)))
     _equal("ages", queue.ages, Counter(task.at >> BUCKET_SHIFT for task in ready))

@@ -291,7 +291,8 @@ def _job_state(task: "Task", now_ms: int) -> str:
     from raftq.jobs.job_state import state_of
     from raftq.jobs.listing import queue_of_function
 
-    return state_of(task, queue_of_function(task.queue), now_ms)
+    state = state_of(task, queue_of_function(task.queue), now_ms)
+    return "retrying" if state == "scheduled" and task.err else state
 
 
 def _running_for(task: "Task", now_ms: int) -> str:

@@ -46,15 +46,8 @@ def _fields(explanation: "FailureReply", now_ms: int) -> Iterator[tuple[str, lis
             yield name, [f"{local_clock(at)}, {format_duration(now_ms - at)} ago"]
     changes = [_describe_change(change, failure.first) for change in explanation.before]
     yield "before", changes or ["nothing is known to have changed"]
-    # A common value or group means nothing unless there are other tasks, which did not fail, to compare with.
-    # ``others_of`` is the number of such tasks.
-    traits = [
-        trait
-        for trait in explanation.shared
-        if trait.others_of or trait.kind not in {"value", "group"}
-    ]
     compared = f"the values of {explanation.sampled} of them were compared with {explanation.others} that did not fail"
-    yield "shared", [*map(_describe_trait, traits), compared]
+    yield "shared", [*map(_describe_trait, explanation.shared), compared]
     selector = f"--error {quote(failure.error)}" if failure.error else "--all"
     yield "again", [command_line("raftq requeue", failure.queue, options=selector)]
 

@@ -18,7 +18,7 @@ _TASK_STATES: Final[dict[State | None, TaskState]] = {
     "waiting": "ready",
     "running": "claimed",
     "scheduled": "delayed",
-    "blocked": "delayed",
+    "blocked": "blocked",
 }
 
 
@@ -67,8 +67,8 @@ async def page_of_jobs(
 
 def _is_in_state(task: Task, state: State | None) -> bool:
     """Return whether a task is in ``state``, for the states that the node's filter cannot distinguish."""
-    if state in {"blocked", "scheduled"}:
-        return bool(task.after) == (state == "blocked")
+    if state == "scheduled":  # for a job, this includes retrying
+        return not task.after
     if state in {"finished", "cancelled"}:
         return bool(task.cancelled) == (state == "cancelled") and not is_failed_child(task)
     return True
@@ -82,9 +82,9 @@ class JobCounts:
     """The name of the queue."""
     waiting: int = 0
     scheduled: int = 0
-    """Jobs that are due later. ``count_jobs`` also counts retrying and blocked jobs here, and leaves those fields 0."""
+    """Jobs that are due later, and are neither retrying nor blocked."""
     retrying: int = 0
-    """Jobs that have failed and will be retried. ``raftq jobs`` splits these and ``blocked`` off ``scheduled``."""
+    """Jobs that have failed and will be retried."""
     blocked: int = 0
     """Jobs that wait for other tasks."""
     running: int = 0
@@ -130,7 +130,8 @@ def count_jobs(queues: Iterable[Queue], known: Iterable[str] = ()) -> list[JobCo
             entry.failed += queue.tasks
         else:
             entry.waiting = queue.ready
-            entry.scheduled = queue.delayed
+            entry.retrying, entry.blocked = queue.retrying, queue.blocked
+            entry.scheduled = queue.delayed - queue.retrying - queue.blocked
             entry.running = queue.claimed
             entry.paused, entry.full = queue.paused, is_full(queue)
     return sorted(counts.values(), key=lambda entry: entry.name)

@@ -105,7 +105,8 @@ class PriorChange(Reply, kw_only=True):
 class FailureReply(TopLevelReply, kw_only=True):
     """An error, what its tasks have in common, and what changed in the ten minutes before the first of them failed.
 
-    To find the traits in ``shared``, the node compared the newest failed tasks with tasks that did not fail.
+    To find the traits in ``shared``, the node compared the newest failed tasks with the newest successful ones in the
+    job history, or else with the queue's tasks that have no error.
     ``sampled`` counts the former (at most 50), and ``others`` the latter. ``before`` lists the changes. The node has
     events only from the time in ``since`` on, so earlier changes of settings are missing.
     """
@@ -118,7 +119,7 @@ class FailureReply(TopLevelReply, kw_only=True):
     since: int
 
 
-# --- needs -----------------------------------------------------------------------------------------
+# --- problems --------------------------------------------------------------------------------------
 
 
 class ProblemsRequest(Document):
@@ -155,7 +156,8 @@ class Problem(Reply, kw_only=True, omit_defaults=True):
     """
 
     kind: ProblemKind
-    severity: Literal["critical", "warning", "note"] = "warning"
+    # A factory, because ``omit_defaults`` would leave a plain default out of the response.
+    severity: Literal["critical", "warning", "note"] = field(default_factory=lambda: "warning")
     what: str
     why: str
     do: str

@@ -33,7 +33,7 @@ MAX_TASK_KEY_BYTES = 256
 TaskKey = Annotated[str, Meta(max_length=MAX_TASK_KEY_BYTES, pattern=r"^[^\x00]*$")]
 KeyRule = Literal["replace_failed", "keep", "replace", "fail"]
 AfterNeeds = Literal["end", "success", "result"]
-TaskState = Literal["", "ready", "claimed", "delayed"]
+TaskState = Literal["", "ready", "claimed", "delayed", "blocked", "retrying", "scheduled"]
 Part = Literal[
     "insert", "change", "delete", "depend",
     "doc_insert", "doc_change", "doc_delete", "doc_depend", "doc_lease", "doc_claim", "task",
@@ -387,7 +387,8 @@ class TasksRequest(Document):
     """Tasks by queue, claimant and ids. Give at least one of ``queue``, ``id`` and ``after``.
 
     With ``id``, the tasks come in that order, without missing ones. With ``claimant``, the response has only tasks that
-    this claimant holds. With ``state``, it has only tasks that are ready, claimed or delayed. ``limit`` counts the
+    this claimant holds. With ``state``, it has only tasks that are ready, claimed or delayed. A delayed task is
+    also blocked (it waits for other tasks), or else retrying (it has an error), or else scheduled. ``limit`` counts the
     tasks that match. To read a long queue page by page, begin with ``cursor=0``, and then send ``next`` of each
     response as ``cursor``. With ``after``, the response has the tasks that wait for the end of the task with this id,
     in pages. With ``queue`` and ``key``, it has the latest use of that key, even if that task has failed or finished.

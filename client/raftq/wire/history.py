@@ -170,7 +170,8 @@ class StatsRequest(Document):
 class Period(Reply, kw_only=True):
     """The tasks that ended, and the attempts that were retried, in the period that begins at ``at``.
 
-    The percentiles are those of the last attempts of the finished and failed tasks, accurate to about 6 %; null if
+    The percentiles are those of the last attempts of the finished and failed tasks, and of the runs after
+    which a task was released, as a workflow is when it waits. They are accurate to about 6 %; null if
     there were none. ``histogram`` has the pairs of a run time in ms and a count from which they were computed.
     """
 

@@ -44,6 +44,8 @@ class Queue(TopLevelReply, kw_only=True):
     max_tasks: int | UnsetType = UNSET  # inserts beyond this many tasks are refused
     max_expired_leases: int | UnsetType = UNSET  # how many leases of a task may expire in a row
     rate_per_group: str | UnsetType = UNSET  # ``rate`` for each group
+    blocked: int = 0  # the delayed tasks that wait for other tasks
+    retrying: int = 0  # the other delayed tasks that have an error
 
 
 class QueuesTotal(TopLevelReply, kw_only=True):

@@ -108,12 +108,14 @@ class Endings:
         if change := end_of_failed_child(self._task, format_error(error), error):
             return self._done(machine, change)
         task, journal = self._task, self._journal
+        # Failures are grouped by the start of their error, so it names the step, but none of its arguments.
+        step = machine.source_of(error).replace("/", ".").rpartition(".")[2]
         redo = wire.Entry(now_ms, [wire.Redo(machine.redoable(), headline(error)[:300])])
         change = task.change(
             queue=self._function.dead_letter_queue,
             delay=0,
             attempt=task.attempt + 1,
-            err=format_error(error),
+            err=truncate(f"{step}: {format_error(error)}") if step else format_error(error),
         )
         doc = store.entry_doc(journal.queue, journal.run, journal.length, redo)
         commit = journal.final_commit(change, wire.Waits(task.id), [doc])

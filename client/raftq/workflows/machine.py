@@ -116,6 +116,9 @@ class Machine:
         self._drained: asyncio.Future[None] | None = None
         # For ``redoable``, in terms of ``event_count``.
         self._failures: list[tuple[int, Command]] = []  # when the body learnt of each
+        self._raised: list[
+            tuple[BaseException, str]
+        ] = []  # with the name of the command that failed
         self._last_asked_at = 0  # of the recorded commands
 
     # --- for the runner -------------------------------------------------------------------------
@@ -210,6 +213,10 @@ class Machine:
         if any(command.kind == "workflow" for command in failed):
             return []  # a new child would repeat the steps that the old one has done
         return [command.number for command in failed]
+
+    def source_of(self, error: BaseException) -> str:
+        """Return the name of the step or child that has raised this error in the body, or "" if none has."""
+        return next((name for raised, name in self._raised if raised is error), "")
 
     def carried(self) -> list[Event]:
         """Return the events with which the next journal begins, after a restart."""
@@ -340,7 +347,9 @@ class Machine:
     def _on_failed(self, failed: wire.Failed) -> None:
         command = self._close_unsuccessful(failed.number)
         if not command.done():
-            command.set_exception(load_error(failed.error))
+            error = load_error(failed.error)
+            self._raised.append((error, command.row.name))
+            command.set_exception(error)
 
     def _on_stopped(self, stopped: wire.Stopped) -> None:
         command = self._close_unsuccessful(stopped.number)

@@ -197,7 +197,7 @@ def _matches(task: Task, page: TaskPage) -> bool:
     return (
         task.pos != DELETED
         and query.queue in {"", task.queue.name}
-        and query.state in {"", task.state()}
+        and (not query.state or task.is_in_state(query.state))
         and (not query.claimant or (task.is_held() and task.work.claimant == query.claimant))
         and (not page.after or page.after in (task.traits.after or ()))
     )

@@ -296,6 +296,8 @@ class QueueStats(NamedTuple):
     max_tasks: int | None = None
     max_expired_leases: int | None = None
     rate_per_group: str | None = None
+    blocked: int = 0  # this and the next are parts of ``delayed``
+    retrying: int = 0
 
 
 class QueueTotals(NamedTuple):

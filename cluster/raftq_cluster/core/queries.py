@@ -48,7 +48,7 @@ class Tasks(NamedTuple):
     """The tasks of a queue, or the tasks with the given ids, in the order of ``ids``.
 
     With ``ids``, ``queue`` may be "" for any queue. If ``claimant`` is given, only tasks that it holds under a live
-    lease are listed. ``state`` filters by ``ready``, ``claimed`` or ``delayed``. With ``key``, the result is the
+    lease are listed. ``state`` filters as in ``Task.is_in_state``. With ``key``, the result is the
     latest use of that key of ``queue``, in whichever queue it is now. Result: ``list[TaskRow]``.
 
     The caller needs only the length of values above ``max_value_bytes``, so the backend may leave these on disk.

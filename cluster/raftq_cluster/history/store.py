@@ -15,7 +15,7 @@ from raftq.wire.history import Selection
 from raftq_cluster.history.coverage import Coverage, Span
 from raftq_cluster.history.database import Program
 from raftq_cluster.history.recorder import Entry
-from raftq_cluster.history.rows import CANCELLED, FAILED, RETRIED, Row, rows_of
+from raftq_cluster.history.rows import CANCELLED, EXPIRED, FAILED, FINISHED, RELEASED, Row, rows_of
 from raftq_cluster.history.search import COLUMNS, Cursor, filter_of, find
 
 PORTION_ROWS: Final = 1_000  # rows that one transaction deletes, or sends to a peer
@@ -115,10 +115,10 @@ def _statistics_of(rows: Sequence[Row]) -> list[tuple[Any, ...]]:
     totals: dict[tuple[str, int, int, int], list[int]] = {}
     for row in rows:
         _, ended, expires, queue, _, _, outcome, _, started = row[:9]
-        if outcome > RETRIED:
+        if outcome == EXPIRED:
             continue
         ran_ms = -1
-        if started and outcome <= FAILED:
+        if started and outcome in (FINISHED, FAILED, RELEASED):
             ran_ms = ended - started
             if (shift := ran_ms.bit_length() - _SIGNIFICANT_BITS) > 0:
                 ran_ms = (ran_ms >> shift << shift) + (1 << shift - 1)  # the middle of its bucket

@@ -19,7 +19,7 @@ from raftq_cluster.history import search, store
 from raftq_cluster.history.coverage import Coverage
 from raftq_cluster.history.database import Program
 from raftq_cluster.history.keeper import History
-from raftq_cluster.history.rows import OUTCOMES, Details, Row
+from raftq_cluster.history.rows import OUTCOMES, RELEASED, Details, Row
 from raftq_cluster.service.quotas import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.workers import release_of
@@ -70,7 +70,9 @@ class HistoryView:
         rows, coverage = await self._read(program)
         periods = [
             wire.Period(
-                at=at, histogram=[(ms, count)] if ms >= 0 else [], **{OUTCOMES[outcome]: count}
+                at=at,
+                histogram=[(ms, count)] if ms >= 0 else [],
+                **({} if outcome == RELEASED else {OUTCOMES[outcome]: count}),
             )
             for at, outcome, ms, count in rows
         ]

@@ -458,7 +458,8 @@ def test_dashboard_without_token_signs_in_and_returns_to_requested_page(shop: Sh
 def test_dashboard_truncates_long_lists_and_search_finds_all(shop: Shop) -> None:
     page = shop.open("queues.html")
     queue = {
-        "tasks": 1, "ready": 1, "claimed": 0, "delayed": 0, "oldest_ready_at": 1, "paused": False, "order": "random"
+        "tasks": 1, "ready": 1, "claimed": 0, "delayed": 0, "blocked": 0, "retrying": 0, "oldest_ready_at": 1,
+        "paused": False, "order": "random",
     }  # fmt: skip
     queues = [{"name": f"/a{number:05}", **queue} for number in range(10_000)]
     queues[7]["name"], queues[7]["ready"] = "/shop/charge", 9
@@ -493,6 +494,6 @@ def test_dashboard_truncates_long_lists_and_search_finds_all(shop: Shop) -> None
     expect(again.locator("tbody tr")).to_have_count(50)
     others = page.get_by_role("link", name="No error message")
     expect(others.first).to_have_attribute("href", "queue.html?name=%2Fa&state=failed")
-    expect(others.last).to_have_attribute("href", "queue.html?name=%2Fa&state=scheduled")
+    expect(others.last).to_have_attribute("href", "queue.html?name=%2Fa&state=retrying")
     page.context.close()
     assert shop.errors == []

@@ -112,3 +112,18 @@ def test_task_page_does_not_report_unknown_outcome_as_failure(shop: Shop) -> Non
     expect(page.get_by_role("status").last).to_contain_text("Outcome unknown. leadership was lost")
     page.context.close()
     shop.errors.clear()  # the browser logs the 504
+
+
+def test_queue_page_separates_scheduled_retrying_and_blocked_tasks(shop: Shop) -> None:
+    client, queue = shop.client, "/states/sync"
+    scheduled = client.put(queue, 1, delay="1h")
+    retrying = client.put(queue, 2)
+    client.modify(changes=[retrying.change(attempt=1, err="boom", delay="1h")])
+    (blocked,) = client.modify(inserts=[Insert(queue, 3, after=[scheduled.id])]).inserted
+    page = shop.open(f"queue.html?name={queue}")
+    for state, task in {"retrying": retrying, "blocked": blocked, "scheduled": scheduled}.items():
+        page.get_by_role("link", name=f"{state} 1").click()
+        expect(page.locator(".tasks .row-link")).to_have_text([task.id])
+    page.context.close()
+    client.delete(*client.tasks(queue))
+    assert shop.errors_but_not_found() == []

@@ -150,11 +150,14 @@ class Model:
         rows = self.in_queue(queue)
         ready = [row for row in rows if self.arrived(row)]
         held = [row for row in rows if self.held(row)]
+        delayed = [row for row in rows if not self.arrived(row) and not self.held(row)]
         return QueueStats(
             queue, len(rows), len(ready), len(held), len(rows) - len(ready) - len(held),
             max((row.claims for row in rows), default=0), min((row.at for row in ready), default=None),
             self.setting(queue, "order"), self.setting(queue, "paused"),
             max_expired_leases=self.setting(queue, "max_expired_leases"),
+            blocked=sum(bool(row.after) for row in delayed),
+            retrying=sum(bool(row.err and not row.after) for row in delayed),
         )  # fmt: skip
 
     def value_bytes(self) -> int:

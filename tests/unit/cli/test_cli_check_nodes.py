@@ -56,7 +56,10 @@ def test_check_notes_pending_upgrade_without_failing() -> None:
 
 def test_check_deduplicates_warnings_of_all_nodes() -> None:
     ran = check(n1=cluster(warnings=["a"]), n2=cluster(warnings=["a", "n2.pem ends in 5 days"]))
-    assert (ran.code, ran.out) == (1, "WARNING: a; n2.pem ends in 5 days\n")
+    assert (ran.code, ran.out.split("\n\n")[1:]) == (
+        1,
+        ["WARNING: a", "WARNING: n2.pem ends in 5 days\n"],
+    )
 
 
 def test_check_leaves_unreachable_node_for_peers_to_report() -> None:
@@ -90,7 +93,7 @@ def test_check_does_not_repeat_a_warning_that_the_cluster_reports() -> None:
     nodes = Nodes(n1=cluster(), n2=cluster(warnings=["the CA expires"]))
     nodes.answers["problems"] = [expires]
     ran = invoke(nodes, "check", "--url", "raftq://n1:71,n2:72")
-    assert ran.out == "WARNING: The CA expires (On n2)\n"
+    assert ran.out == "WARNING: The CA expires\n  On n2.\n"
 
 
 def test_check_with_queue_ignores_the_problems_of_other_queues() -> None:

@@ -251,8 +251,13 @@ def test_check_lists_ten_worst_problems_and_counts_rest():
     many = [queue(name=f"q{number}", ready=1 + number) for number in range(3_000)]
     ran = check("--warn-ready", "0", "--max-ready", "2999", queues=many)
     assert ran.code == 2
-    assert ran.out.startswith("CRITICAL: q2999 has 3000 ready tasks; q0 has 1 ready tasks; ")
-    assert ran.out.endswith("; q8 has 9 ready tasks; and 2990 more\n")
+    first, *blocks, rest = ran.out.split("\n\n")
+    assert first == "CRITICAL: 3000 problems. Worst: q2999 has 3000 ready tasks"
+    assert (len(blocks), blocks[-1], rest) == (
+        10,
+        "WARNING: q8 has 9 ready tasks",
+        "and 2990 more\n",
+    )
 
 
 def test_check_is_critical_when_unreachable_or_leaderless():
@@ -264,8 +269,11 @@ def test_check_is_critical_when_unreachable_or_leaderless():
 def test_check_reports_node_problems_when_queue_listing_fails():
     hangs = Problem(kind="node_warning", what="The disk of n1 is stalled", why="", do="")
     ran = check(problems=[hangs], queues=ConnectionLost("no response in time"))
-    told = "WARNING: The disk of n1 is stalled; no response in time\n"
-    assert (ran.code, ran.out) == (1, told)
+    assert ran.code == 1
+    assert ran.out.split("\n\n")[1:] == [
+        "WARNING: The disk of n1 is stalled",
+        "WARNING: no response in time\n",
+    ]
 
 
 def test_check_tries_next_node_on_timeout():
@@ -294,9 +302,14 @@ def test_check_prints_dashboard_problems_with_remedies():
     assert (ran.code, ran.out.splitlines()) == (
         2,
         [
-            "CRITICAL: No worker; n3 is lost, for 8s (If one more node fails, work stops)",
-            "next: start one",
-            "next: start it",
+            "CRITICAL: 2 problems. Worst: No worker",
+            "",
+            "CRITICAL: No worker",
+            "  next: start one",
+            "",
+            "WARNING: n3 is lost, for 8s",
+            "  If one more node fails, work stops.",
+            "  next: start it",
         ],
     )
     assert check(problems=[paused]).code == 0
@@ -317,17 +330,16 @@ def test_check_warns_about_skewed_cluster_time(monkeypatch, wall_ms, words):
 
 def test_jobs_counts_by_function_and_state():
     queues = [
-        queue("/shop/mail", ready=3, delayed=2, claimed=1, paused=True),
+        queue("/shop/mail", ready=3, delayed=6, retrying=2, blocked=3, claimed=1, paused=True),
         queue("/shop/mail/done/gc=0", tasks=7),
         queue("/shop/mail/err", tasks=4),
         queue("/shop/report/err", tasks=1),
         queue("/shop/schedules", delayed=1),
     ]
-    listed = [task("a", after=("x",)), task("b")]
-    client = RecordingClient(queues=queues, tasks=listed)
+    client = RecordingClient(queues=queues)
     ran = invoke(client, "jobs", "/shop", "-o", "csv")
     assert ran.out.splitlines()[1:] == [
-        "/shop/mail,3,1,0,1,1,4,7,true",
+        "/shop/mail,3,1,2,3,1,4,7,true",
         "/shop/report,0,0,0,0,0,1,0,false",
     ]
     assert client.asked("queues")[0]["prefix"] == ["/shop"]

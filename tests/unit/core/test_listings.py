@@ -302,3 +302,14 @@ def test_digest_query_returns_machine_digest() -> None:
     table = TaskTable()
     assert table.ask(queries.Digest()) == table.machine.digest()
     assert len(table.machine.digest()) == 32
+
+
+def test_delayed_tasks_are_counted_and_listed_by_cause() -> None:
+    table = TaskTable()
+    table.insert("/a", "scheduled", arrival=op.DELAY, ms=9_000)
+    table.insert("/a", "retrying", arrival=op.DELAY, ms=1_000, err="boom")
+    stats = table.stats("/a")
+    assert (stats.delayed, stats.retrying, stats.blocked) == (2, 1, 0)
+    for state, ids in {"scheduled": ["scheduled"], "retrying": ["retrying"], "blocked": []}.items():
+        rows = table.ask(queries.Tasks("/a", "", (), 9, omit_values=True, state=state))
+        assert [row.id for row in rows] == ids

@@ -170,3 +170,38 @@ def test_log_records_of_job_have_its_id_function_and_attempt(
     formatter = logging.Formatter("%(raftq_job_id)s %(raftq_function)s %(raftq_attempt)d")
     lines = [formatter.format(it) for it in caplog.records if it.name == "shop"]
     assert lines == [f"{job.id} flaky 1", f"{job.id} flaky 2", "- - 0"]
+
+
+def test_failure_compares_arguments_with_successes_in_history() -> None:
+    app = raftq.App("/shop")
+
+    @app.job(attempts=1)
+    async def mail(locale: str, currency: str) -> None:
+        if locale == "de":
+            raise KeyError(currency)
+
+    with InMemoryApp(app) as jobs:
+        for locale in ["de", "en"] * 6:
+            mail.enqueue(locale, "EUR")
+        with suppress(KeyError):
+            jobs.advance()
+        explanation = app.client.failure(mail.queue)
+    shared = [(it.name, it.value, it.tasks, it.others, it.others_of) for it in explanation.shared]
+    assert shared == [("locale", "de", 6, 0, 6)]
+
+
+def test_run_times_include_runs_of_workflows_that_end_in_a_wait() -> None:
+    app = raftq.App("/shop")
+
+    @app.workflow
+    async def order(flow: raftq.AsyncFlow) -> None:
+        await flow.sleep("1m")
+
+    with InMemoryApp(app) as jobs:
+        order.enqueue()
+        jobs.advance("2m")
+        periods = app.client.history_stats(order.queue).periods
+        (durations,) = app.client.durations(exact=order.queue)
+    assert sum(period.finished for period in periods) == 1
+    assert sum(count for period in periods for _, count in period.histogram) == 2
+    assert durations.ran_ms.tasks == 2

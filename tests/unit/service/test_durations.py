@@ -41,7 +41,7 @@ def test_durations_percentiles_separate_typical_from_slow_tasks() -> None:
     assert row.ran_ms == Percentiles(tasks=100, p50=8, p95=15, p99=3_968)
 
 
-def test_durations_span_renewals_and_expiries_and_skip_releases() -> None:
+def test_durations_span_renewals_and_expiries_and_end_at_releases() -> None:
     measured = WorkRates()
     measured.add(
         NOW_MS, [(ev.CLAIMED, "/q", id_, 1, "w", 0) for id_ in ("long", "back", "gone")], END
@@ -55,7 +55,7 @@ def test_durations_span_renewals_and_expiries_and_skip_releases() -> None:
     measured.add(
         NOW_MS + 9, [(ev.RETRIED, "/q", id_, 3, "w", 0, "", "no") for id_ in ("long", "back")], END
     )
-    assert everything(measured, NOW_MS) == {"/q": Percentiles(tasks=1, p50=9, p95=9, p99=9)}
+    assert everything(measured, NOW_MS) == {"/q": Percentiles(tasks=2, p50=6, p95=9, p99=9)}
 
 
 def test_durations_skip_run_with_unknown_claim() -> None:

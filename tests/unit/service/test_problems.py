@@ -77,7 +77,7 @@ async def test_problems_name_worker_that_connected_just_before_error(
     failed = change(held, queue="a/err", arrival=op.DELAY, err="boom")
     await service.run([modify(changes=[failed], claimant="w4")])
     (problem,) = (await find_problems(service))[1]
-    assert problem.before == "It began 40 s after a worker had connected: w4."
+    assert problem.before == "The failures began 40 s after the worker w4 connected."
     status = service.cluster()
     # The nodes have started 45 s ago, so each worker had to connect again.
     members = [member._replace(up_ms=45_000) for member in status.members]
@@ -105,15 +105,17 @@ async def test_problems_report_always_failing_queue_until_task_succeeds() -> Non
         await attempt(attempt=1, err="boom\nTraceback", ms=60_000)
     (problem,) = (await find_problems(service))[1]
     assert (problem.kind, problem.queue, problem.since) == ("tasks_retrying", "a", START_MS)
-    assert problem.what == "All tasks of a fail"
-    assert problem.why == "boom. They will be retried; no task was done since then."
-    assert problem.before == "It began right after a worker had connected: w4."
+    assert problem.what == "All tasks in a are failing"
+    assert problem.why == "boom. They will be retried. Succeeded since the first failure: none."
+    assert problem.before == "The failures began right after the worker w4 connected."
     await attempt(queue="done")
     assert (await find_problems(service))[1] == []
     await service.stop()
 
 
-async def test_problems_name_release_failing_a_third_within_a_minute() -> None:
+async def test_problems_report_failing_third_within_a_minute_without_blaming_first_release() -> (
+    None
+):
     backend, worker = HeldBackend(), "vm-1.7.0123abcd+2.4.1"
     service = Service(backend)
     await service.start()
@@ -128,17 +130,13 @@ async def test_problems_name_release_failing_a_third_within_a_minute() -> None:
         await service.run([modify(changes=[ended], claimant=worker)])
         backend.clock_ms += 1_000
     (problem,) = (await find_problems(service))[1]
-    assert problem.what == "38 % of the tasks of a fail"
+    assert problem.what == "38 % of the tasks in a are failing"
     assert (problem.kind, problem.error, problem.tasks) == (
         "tasks_retrying",
         "KeyError: 'gross'",
         MIN_FAILED,
     )
-    assert (
-        problem.before
-        == "Since release 2.4.1: it began right after the first worker of this release had started."
-    )
-    assert "roll back to the release before 2.4.1" in problem.do
+    assert (problem.before, problem.do.partition(";")[0]) == ("", "fix the cause")
     rows = (await service.read(Tasks("a", "", (), 100, omit_values=True))).value
     gone = [row for row in rows if row.err][:2]
     for row in gone:
@@ -146,7 +144,10 @@ async def test_problems_name_release_failing_a_third_within_a_minute() -> None:
         await service.run([modify(changes=[to_errors])])
     backend.clock_ms += 1_000  # only whole seconds are counted
     problem = (await find_problems(service))[1][-1]
-    assert (problem.what, problem.tasks) == ("38 % of the tasks of a fail", MIN_FAILED - len(gone))
+    assert (problem.what, problem.tasks) == (
+        "38 % of the tasks in a are failing",
+        MIN_FAILED - len(gone),
+    )
     backend.clock_ms += RECENT_STEPS * STEP_MS
     assert (await find_problems(service))[1][0].kind == "no_worker"
     await service.stop()

@@ -42,7 +42,33 @@ async def test_problems_blame_release_if_errors_began_at_its_rollout(runs, blame
     backend.clock_ms += 1_000
     assert service.workers() == []
     (problem,) = (await find_problems(service))[1]
-    assert problem.before.partition(":")[0] == (blamed and f"Since release {blamed}")
+    assert problem.before == (
+        blamed and f"The failures began right after release {blamed} was deployed."
+    )
+    assert ("roll back to release 1;" in problem.do) == bool(blamed)
+    await service.stop()
+
+
+@pytest.mark.parametrize(
+    ("old_fails", "advice"), [(False, ", or roll back to release 1"), (True, "")]
+)
+async def test_problems_blame_release_only_if_earlier_one_did_better(old_fails, advice) -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    for number, release in enumerate("111222"):
+        worker = f"vm-1.{release}.0123abcd+{release}"
+        await service.run([modify(inserts=[op.Insert("a", f"t{number}")])])
+        _, (claimed,) = await service.run([claim("a", claimant=worker)])
+        if release == "2":
+            fields = {"queue": "a/err", "err": "new"}
+        else:
+            fields = {"attempt": 1, "err": "old"} if old_fails else {"queue": "done"}
+        ended = change(claimed.tasks[0], arrival=op.DELAY, ms=MINUTE_MS, **fields)
+        await service.run([modify(changes=[ended], claimant=worker)])
+        backend.clock_ms += 2_000
+    (problem,) = [it for it in (await find_problems(service))[1] if it.error == "new"]
+    assert problem.do.partition(";")[0] == f"fix the cause{advice}"
     await service.stop()
 
 

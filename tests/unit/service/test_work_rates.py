@@ -5,11 +5,11 @@ import pytest
 from raftq.wire.events import OTHERS
 from raftq_cluster.core.events import CLAIMED, CONFIGURED, DONE, INSERTED, RETRIED
 from raftq_cluster.service.events import rates
+from raftq_cluster.service.events.failure_runs import MIN_RECOVERED
 from raftq_cluster.service.events.rates import STEP_MS, WorkRates
 from raftq_cluster.service.events.tally import MAX_NEW_QUEUES, MAX_QUEUES
 from raftq_cluster.service.events.trends import (
     GROWING_STEPS,
-    MIN_RECOVERED,
     RECENT_STEPS,
     Throughput,
     failing_queues,

@@ -136,7 +136,7 @@ def test_child_workflow_failure_reaches_parent_and_is_not_requeued(app, jobs, lo
     handle = order.enqueue()
     for _ in range(2):
         jobs.advance()
-        assert handle.status().error.startswith("LookupError")
+        assert handle.status().error.startswith("shipment: LookupError")
         handle.requeue()
     child = shipment.job(id=handle.read().steps[0].child).read()
     assert (log, child.state) == (["label"], "failed")

@@ -49,6 +49,21 @@ def test_step_raises_exception_with_its_class_and_fields(app, jobs):
     assert len(handle.read().steps[0].retries) == 1
 
 
+def test_failed_workflows_are_grouped_by_step_and_error_without_arguments(app, jobs):
+    async def book_carrier(city: str) -> None:
+        raise ConnectionError("carrier says 502")
+
+    @app.workflow(attempts=1)
+    async def order(flow, city: str) -> None:
+        await flow.step(book_carrier, city)
+
+    for city in ("nowhere", "atlantis"):
+        order.enqueue(city)
+    jobs.advance()
+    (failure,) = app.client.failures(order.queue)
+    assert (failure.error, failure.tasks) == ("book_carrier: ConnectionError: carrier says 502", 2)
+
+
 def test_step_counts_its_own_failures(app, jobs, log):
     async def broken(name: str) -> None:
         log.append((name, raftq.current_step().attempt))
@@ -101,7 +116,7 @@ def test_step_that_ignores_its_timeout_is_abandoned(app, jobs, monkeypatch):
 
     handle = order.enqueue()
     jobs.advance()
-    assert handle.status().error.startswith("TimeoutError")
+    assert handle.status().error.startswith("stubborn: TimeoutError")
 
 
 def test_step_that_kills_its_workers_fails_in_the_body(app, jobs, log):
@@ -281,7 +296,7 @@ def test_undo_waits_for_the_step_that_it_compensates(app, jobs, log):
     handle = trip.enqueue()
     jobs.advance()
     assert log == ["book hotel", "room 7", "deposit"]
-    assert handle.status().error == "sold out"
+    assert handle.status().error == "book_flight: sold out"
 
 
 @pytest.mark.parametrize("cause", ["cancel", "timeout"])

@@ -1,4 +1,4 @@
-"""``raftq check``: report the cluster's health to a monitoring system, as one line and an exit code.
+"""``raftq check``: report the cluster's health to a monitoring system, as a status line, details and an exit code.
 
 Most findings come from the nodes, which report the same problems to the dashboard and to Prometheus. This command also
 checks what only a client can see: that the nodes in its URL are one cluster, and that the cluster's time matches the
@@ -37,17 +37,18 @@ _STATUS_NAMES: Final = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 TIMEOUT_S: Final = 2.0  # short, because monitoring systems time out quickly and check again soon
 _MAX_QUEUES: Final = 100_000
 MAX_CLOCK_OFFSET_MS: Final = 10_000  # warn if the cluster's time and the local clock differ by more
-# The most problems to list, because monitoring systems truncate long lines or send them to a phone.
+# The most problems to list, because monitoring systems truncate long output.
 MAX_FINDINGS: Final = 10
 _SEVERITIES: Final = {"critical": CRITICAL, "warning": WARNING}
 
 
 class Finding(NamedTuple):
-    """One problem, with its severity and the suggested next step."""
+    """One problem, with its severity, the suggested next step, and sentences that explain it."""
 
     severity: int
     message: str
     next_step: str = ""
+    details: tuple[str, ...] = ()
 
 
 class Report(NamedTuple):
@@ -123,12 +124,12 @@ def command(
     modules: tuple[str, ...],
     **thresholds: Unpack[Thresholds],
 ) -> int:
-    """Print one line, and exit with 0 (OK), 1 (warning), 2 (critical) or 3 (unknown).
+    """Print a status line and each problem, and exit with 0 (OK), 1 (warning), 2 (critical) or 3 (unknown).
 
     Critical: no node responds within 2 s (--timeout), writes are impossible, the last worker of a queue has exited
     while tasks wait, the URL names nodes of different clusters, or a --max limit is exceeded. Warning: everything else
-    that the dashboard shows as needing attention, or a --warn limit is exceeded. The following lines suggest next
-    steps. The limits apply to a dead-letter queue (QUEUE/err) only if --queue names it. If the nodes wait for 'raftq
+    that the dashboard shows as needing attention, or a --warn limit is exceeded. Each problem comes with its next
+    step. The limits apply to a dead-letter queue (QUEUE/err) only if --queue names it. If the nodes wait for 'raftq
     cluster upgrade', the line says so, but without a warning.
     """
     if modules and (queues or any(limit is not None for limit in thresholds.values())):
@@ -148,19 +149,29 @@ def command(
 
 
 def _print_report(report: Report) -> int:
-    """Print the worst findings, or the summary if there are none, and then the next steps. Return the exit code."""
+    """Print a status line with the worst finding or the summary, then a block for each finding. Return the exit code."""
     unique: dict[str, Finding] = {}  # several nodes may report the same problem
     for finding in report.findings:
         unique.setdefault(finding.message.casefold(), finding)
     worst = sorted(unique.values(), key=lambda finding: -finding.severity)[:MAX_FINDINGS]
-    messages = [finding.message for finding in worst]
-    if len(unique) > MAX_FINDINGS:
-        messages.append(f"and {len(unique) - MAX_FINDINGS} more")
-    severity = worst[0].severity if worst else OK
-    click.echo(f"{_STATUS_NAMES[severity]}: {'; '.join(messages) or report.summary}")
-    for step in dict.fromkeys(finding.next_step for finding in worst if finding.next_step):
-        click.echo(f"next: {step}")
-    return severity
+    if not worst:
+        click.echo(f"OK: {report.summary}")
+        return OK
+    if len(worst) == 1:
+        click.echo(_block(worst[0]))
+        return worst[0].severity
+    first, unlisted = worst[0], len(unique) - len(worst)
+    click.echo(f"{_STATUS_NAMES[first.severity]}: {len(unique)} problems. Worst: {first.message}")
+    for finding in worst:
+        click.echo(f"\n{_block(finding)}")
+    if unlisted:
+        click.echo(f"\nand {unlisted} more")
+    return first.severity
+
+
+def _block(finding: Finding) -> str:
+    lines = [f"{_STATUS_NAMES[finding.severity]}: {finding.message}", *finding.details]
+    return "\n  ".join([*lines, f"next: {finding.next_step}"] if finding.next_step else lines)
 
 
 def _check_with_fallback(
@@ -247,11 +258,13 @@ def _finding(problem: "Problem", now_ms: int) -> Finding:
     """Convert a problem that a node reports to a finding that says what is wrong, since when, and why."""
     age = f", for {format_duration(max(0, now_ms - problem.since))}" if problem.since else ""
     # ``before`` says what happened just before the problem began, which is often its cause.
-    reasons = [text.rstrip(".") for text in (problem.why, problem.before) if text]
-    why = f" ({'. '.join(reasons)})" if reasons else ""
+    details = tuple(text for text in (problem.why, problem.before) if text)
+    tasks = (
+        f" ({problem.tasks} {'task' if problem.tasks == 1 else 'tasks'})" if problem.tasks else ""
+    )
     # The user has just run that command.
     next_step = "" if problem.do == "raftq check" else problem.do
-    return Finding(_SEVERITIES[problem.severity], f"{problem.what}{age}{why}", next_step)
+    return Finding(_SEVERITIES[problem.severity], f"{problem.what}{tasks}{age}", next_step, details)
 
 
 def _nodes_in_url(invocation: Invocation) -> dict[str, Invocation]:
@@ -288,7 +301,7 @@ def _check_url(invocation: Invocation, known: tuple[Finding, ...]) -> Iterator[F
     with ThreadPoolExecutor(len(nodes)) as threads:
         answers = dict(zip(nodes, threads.map(fetch_status, nodes.values()), strict=True))
     clusters: dict[str, str] = {}  # the cluster's id, by address
-    known_text = " ".join(finding.message for finding in known).casefold()
+    known_text = " ".join(text for one in known for text in (one.message, *one.details)).casefold()
     has_leader = any(not isinstance(one, RaftqError) and one.leader for one in answers.values())
     for address, answer in answers.items():
         if not isinstance(answer, RaftqError):

@@ -13,7 +13,6 @@ from raftq.cli.job_search import (
     SCHEDULES,
     find_jobs,
     may_be_function,
-    pages_of,
     served_functions,
     state_options,
 )
@@ -23,7 +22,6 @@ from raftq.cli.verbs.queues import MAX_QUEUES
 if TYPE_CHECKING:
     from raftq import Client, Task
     from raftq.cli.job_search import DisplayState
-    from raftq.jobs.listing import JobCounts
 
 
 @click.command(
@@ -139,17 +137,4 @@ def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
     ]
     if path and not counts:
         warn_if_unknown_path(invocation, client, path)
-    for row in counts:
-        if row.scheduled:
-            _split_scheduled(client, row)
     invocation.printer.rows(JOB_COUNTS, counts)
-
-
-def _split_scheduled(client: "Client", counts: "JobCounts") -> None:
-    """Split the blocked and retrying jobs off ``counts.scheduled``, because a queue counts all three as delayed."""
-    counts.blocked = sum(len(tasks) for tasks in pages_of(client, counts.name, "blocked"))
-    counts.scheduled = max(0, counts.scheduled - counts.blocked)
-    if counts.scheduled:
-        pages = pages_of(client, counts.name, "scheduled")
-        counts.retrying = sum(bool(task.err) for tasks in pages for task in tasks)
-        counts.scheduled = max(0, counts.scheduled - counts.retrying)

@@ -138,6 +138,7 @@ def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:
 def _set_after(state: State, task: Task, after: str) -> None:
     """Give links to a task that has none. The transaction has just written it, so it needs no ``State.save``."""
     task.traits = traits_of(task.row()._replace(after=after))
+    task.queue.index_delayed(task)
     state.add_links(task)
 
 

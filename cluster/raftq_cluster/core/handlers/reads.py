@@ -176,8 +176,10 @@ def _candidate_tasks(state: State, query: queries.Tasks) -> Iterator[Task | None
     # ``waiting`` has the tasks that are not ready: the claimed ones, which ``held`` counts, and the delayed ones.
     if query.claimant or query.state == "claimed":
         return iter(queue.waiting.view() if queue.held else [])
-    if query.state == "delayed":
-        return iter(queue.waiting.view() if len(queue.waiting) > queue.held else [])
+    if query.state not in ("", "ready"):
+        indexed = {"blocked": len(queue.blocked), "retrying": len(queue.retrying)}
+        at_most = indexed.get(query.state, len(queue.waiting) - queue.held)
+        return iter(queue.waiting.view() if at_most else [])
     # With groups, copy the first tasks, because a view for each of many groups would cost too much. ``limit`` tasks are
     # enough, because every ready task matches the query.
     ready = (
@@ -191,7 +193,7 @@ def _candidate_tasks(state: State, query: queries.Tasks) -> Iterator[Task | None
 def _matches(task: Task, query: queries.Tasks) -> bool:
     if query.queue and task.queue.name != query.queue and not query.key:
         return False
-    if query.state and query.state != task.state():
+    if query.state and not task.is_in_state(query.state):
         return False
     return not query.claimant or (task.is_held() and task.work.claimant == query.claimant)
 

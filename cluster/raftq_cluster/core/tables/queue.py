@@ -127,6 +127,17 @@ class Task(Item):
             return "ready"
         return "claimed" if self.is_held() else "delayed"
 
+    def is_in_state(self, state: str) -> bool:
+        """Return whether ``state`` is the task's ``state()``, or the cause of its delay."""
+        own = self.state()
+        return state == own or (own == "delayed" and state == self.cause_of_delay())
+
+    def cause_of_delay(self) -> str:
+        """Return whether a delayed task is ``blocked`` by other tasks, ``retrying`` after an error, or ``scheduled``."""
+        if self.traits.after:
+            return "blocked"
+        return "retrying" if self.traits.err else "scheduled"
+
 
 def make_task(row: TaskRow, queue: "Queue", seq: int, epoch: int) -> Task:
     """Create a task from a row. The caller adds it to the ready list or the timers."""
@@ -170,6 +181,7 @@ class Queue(Owner):
         "_claim_counts",
         "_expiring",
         "ages",
+        "blocked",
         "claimed_once",
         "deadlines",
         "deletable_from_ms",
@@ -193,6 +205,7 @@ class Queue(Owner):
         "rate",
         "rate_per_group",
         "ready",
+        "retrying",
         "serials",
         "size",
         "usage",
@@ -242,6 +255,9 @@ class Queue(Owner):
         self.size = 0  # in any state
         self.usage = Usage()  # ``State.queue_for`` replaces it with that of the queue's prefix
         self.held = 0  # under a live lease
+        # The ids of the delayed tasks with this ``cause_of_delay``. ``Timers`` keeps them.
+        self.blocked: set[str] = set()
+        self.retrying: set[str] = set()
         self.ages: dict[int, int] = {}  # arrival time >> BUCKET_SHIFT -> ready tasks
         self.claimed_once = 0  # a field of its own, because one claim is the common case
         self._claim_counts: dict[int, int] = {}  # claims (2 or more) -> tasks
@@ -271,6 +287,16 @@ class Queue(Owner):
         group = task.traits.group
         if group:
             self.use_groups().add_held(group, delta)
+
+    def index_delayed(self, task: Task) -> None:
+        """Put a waiting task that has dependencies or an error into ``blocked`` or ``retrying``, unless it is held."""
+        self.unindex_delayed(task)
+        if not task.is_held():
+            (self.blocked if task.cause_of_delay() == "blocked" else self.retrying).add(task.id)
+
+    def unindex_delayed(self, task: Task) -> None:
+        self.blocked.discard(task.id)
+        self.retrying.discard(task.id)
 
     def set_retrying(self, task: Task, is_retrying: bool) -> None:
         """Note whether a task that has a group waits for a retry: it is delayed, and was claimed before."""
@@ -475,4 +501,6 @@ class Queue(Owner):
             max_tasks=self.max_tasks,
             max_expired_leases=self.effective.max_expired_leases,
             rate_per_group=self.effective.rate_per_group,
+            blocked=len(self.blocked),
+            retrying=len(self.retrying),
         )

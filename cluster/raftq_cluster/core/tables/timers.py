@@ -38,6 +38,8 @@ class Timers:
     def add(self, task: Task) -> None:
         """Add a task to its queue's waiting list and to its bucket."""
         task.queue.waiting.add(task)
+        if task.traits.err or task.traits.after:
+            task.queue.index_delayed(task)
         number = task.at >> BUCKET_SHIFT
         tasks = self._unsorted.get(number)
         if tasks is None:
@@ -59,7 +61,10 @@ class Timers:
 
     def remove(self, task: Task) -> None:
         """Remove a waiting task. Its ``pos`` is stale until the caller adds it to a list again, or deletes it."""
-        task.queue.waiting.remove(task.pos)
+        queue = task.queue
+        queue.waiting.remove(task.pos)
+        if queue.blocked or queue.retrying:
+            queue.unindex_delayed(task)
         number = task.at >> BUCKET_SHIFT
         tasks = self._unsorted.get(number)
         if tasks is None:
@@ -91,6 +96,7 @@ class Timers:
             self._delete_if_empty(number)
             for task in tasks:
                 queue, old_pos = task.queue, task.pos
+                queue.unindex_delayed(task)
                 yield task  # if the caller adds it again, it is in ``queue.waiting`` twice for a moment
                 queue.waiting.remove(old_pos)
 

@@ -1,8 +1,9 @@
 """Explain one error: what its tasks have in common, and what changed just before the first of them failed.
 
 A *trait* is something that tasks can share: a field of their value, their group, or the worker, host or release that
-ran them. A trait is reported if the failed tasks have it significantly more often than other tasks of their queue. If
-there are no other tasks, or the caller may not read them, it is enough that half of the failed tasks have the trait.
+ran them. A trait is reported if the failed tasks have it significantly more often than other tasks of their queue: the
+successful ones in the job history, or else those without an error. If there are no other tasks,
+ or the caller may not read them, it is enough that half of the failed tasks have the trait.
 
 Only a sample of tasks and events is examined, so this takes as long for a million tasks as for a hundred.
 """
@@ -19,6 +20,7 @@ from msgspec.json import decode
 
 from raftq.wire.diagnosis import FailureReply, FailureRequest, PriorChange, SharedTrait
 from raftq.wire.events import Event, Kind
+from raftq.wire.history import SearchRequest
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.patterns import matches
@@ -74,16 +76,17 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
     if request.retried:
         failure = failure._replace(origin=failure.queue)
     failed = await _read_tasks(service, failure.queue, failure.examples) if failure.examples else []
-    others = [row for row in await _read_tasks(service, failure.origin) if not row.err]
-    failed_traits = [list(_traits(row)) for row in failed]
-    other_traits = [list(_traits(row)) for row in others]
+    failed_traits = [_traits_of_task(row) for row in failed]
+    other_traits = await _traits_of_successes(service, failure.origin) or [
+        _traits_of_task(row) for row in await _read_tasks(service, failure.origin) if not row.err
+    ]
     shared = list(_shared_traits(failed_traits, other_traits))
     shared += await _shared_workers(service, failure, failed, retried=request.retried)
     shared.sort(key=_excess, reverse=True)
     reply = FailureReply(
         failure=failure_document(failure),
         sampled=len(failed),
-        others=len(others),
+        others=len(other_traits),
         shared=shared[:MAX_TRAITS],
         before=await _changes_before(service, failure),
         since=service.events().since_ms,
@@ -106,12 +109,30 @@ async def _read_tasks(service: ServiceApi, queue: str, ids: tuple[str, ...] = ()
 # --- what they share -----------------------------------------------------------------------------
 
 
-def _traits(row: TaskRow) -> Iterator[Trait]:
-    if row.group:
-        yield Trait("group", "", row.group)
+def _traits_of_task(row: TaskRow) -> Traits:
+    return list(_traits(row.group, row.data if row.kind == op.JSON else b""))
+
+
+async def _traits_of_successes(service: ServiceApi, queue: str) -> list[Traits]:
+    """Return the traits of the newest successful tasks in the job history; [] if it is unavailable or forbidden."""
+    request = SearchRequest(queue=queue, state="finished", limit=MAX_OTHERS)
     try:
-        value = decode(row.data) if row.kind == op.JSON else None
-    except (MsgspecError, ValueError):  # for example, a number that msgspec cannot represent
+        records = (await service.history().search(request, "json")).records
+    except Refusal:
+        return []
+    return [
+        list(_traits(record.group, bytes(record.value or b"")))
+        for record in records
+        if "value" not in record.truncated
+    ]
+
+
+def _traits(group: str, json_value: bytes) -> Iterator[Trait]:
+    if group:
+        yield Trait("group", "", group)
+    try:
+        value = decode(json_value)
+    except (MsgspecError, ValueError):  # no JSON, or a number that msgspec cannot represent
         return
     if not isinstance(value, dict):
         return

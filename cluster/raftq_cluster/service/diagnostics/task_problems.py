@@ -7,12 +7,12 @@ There are two kinds of report:
   kind.
 
 Errors often begin with a deployment. So a report names a suspect if there is one: a worker with new code that started
-shortly before the first failure. If the worker's name includes a release, the report says
-for example: "Since release 2.4.1: it began 40 s after the first worker of this release had started."
+shortly before the first failure. A release is blamed, with the advice to roll back, only if an earlier release did
+better: it has worked on the queue, and the queue was not failing yet when the new one started.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftq.wire.command_line import command_line, quoted
@@ -22,17 +22,18 @@ from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.queries import Failures
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.events.rates import STEP_MS
-from raftq_cluster.service.events.releases import MAX_IDLE_MS
+from raftq_cluster.service.events.releases import MAX_IDLE_MS, Period
 from raftq_cluster.service.events.trends import FailingQueue
 from raftq_cluster.service.workers import place_of, release_of
 
 NEW_MS: Final = 3_600_000  # an error is new for this long after its first occurrence
 SUSPECT_MS: Final = 120_000  # a worker that started less than this before an error is a suspect
-# A release counts as running for this long after its last event, because the times of failures are known only to 15 s.
+# A release counts as running for this long after its last event, because its last failures may be counted later.
 RELEASE_LINGERS_MS: Final = STEP_MS
 RECONNECT_MS: Final = 30_000  # time that workers need to reconnect to a restarted node
 MAX_FAILURES: Final = 10_000  # distinct errors examined; more than a node keeps
 MAX_PROBLEMS_PER_KIND: Final = 20  # problems of one kind that are reported
+_REST_OF_SECOND_MS: Final = 999
 
 
 class _Suspect(NamedTuple):
@@ -42,6 +43,43 @@ class _Suspect(NamedTuple):
     queues: Sequence[str]
     since: int
     until: int | None  # None if the worker still runs
+
+
+class _Cause(NamedTuple):
+    """What changed just before failures began, as a sentence, and the release to roll back to. Both may be ""."""
+
+    text: str = ""
+    previous_release: str = ""
+
+
+class _Deployments(NamedTuple):
+    """What is known about the workers' code. Both mappings are by queue."""
+
+    suspects: Sequence[_Suspect]
+    releases: Mapping[str, Sequence[Period]]
+    failing_since: Mapping[str, int]  # the end of the second of the first failure
+
+    def cause_of(self, queue: str, began_at: int) -> _Cause:
+        """Return the deployment that may explain the failures that began in a queue at ``began_at``."""
+        suspect = _newest_suspect(self.suspects, queue, began_at)
+        if suspect is None or self.failing_since.get(queue, began_at) < suspect.since:
+            return _Cause()
+        later_ms = began_at - suspect.since
+        later = "right after" if later_ms < STEP_MS else f"{later_ms // 1_000} s after"
+        release = release_of(suspect.worker)
+        if not release:
+            return _Cause(
+                f"The failures began {later} the worker {place_of(suspect.worker)} connected."
+            )
+        earlier = [
+            period
+            for period in self.releases.get(queue, ())
+            if period.since <= suspect.since and release_of(period.worker) != release
+        ]
+        if not earlier:
+            return _Cause()
+        previous = release_of(max(earlier, key=lambda period: period.until).worker)
+        return _Cause(f"The failures began {later} release {release} was deployed.", previous)
 
 
 async def task_problems(
@@ -63,13 +101,19 @@ async def task_problems(
     # Suspects have two sources. The list of workers includes those without a release, but a restart clears it. The
     # statistics know only releases, but a node recovers them from its log.
     suspects = _workers_with_new_code(service.workers(), status, now_ms)
+    releases = statistics.releases()
     suspects += [
         _Suspect(period.worker, [queue], period.since, period.until + RELEASE_LINGERS_MS)
-        for queue, period in statistics.new_releases()
+        for queue, periods in releases.items()
+        for period in periods
+        if period.is_change
     ]
-    problems = list(_failed_problems(dead_lettered, failing, suspects, now_ms))
+    deployments = _Deployments(
+        suspects, releases, {queue.name: queue.since + _REST_OF_SECOND_MS for queue in failing}
+    )
+    problems = list(_failed_problems(dead_lettered, failing, deployments, now_ms))
     reported = {(problem.queue, problem.error) for problem in problems}
-    retried_problems = _retried_problems(failing, retried, suspects)
+    retried_problems = _retried_problems(failing, retried, deployments)
     return problems + [
         problem for problem in retried_problems if (problem.queue, problem.error) not in reported
     ]
@@ -112,20 +156,11 @@ def _newest_suspect(suspects: Sequence[_Suspect], queue: str, began_at: int) -> 
     return max(candidates, key=lambda suspect: (suspect.since, suspect.worker), default=None)
 
 
-def _what_happened_before(suspect: _Suspect | None, began_at: int) -> str:
-    if suspect is None:
-        return ""
-    later_ms = began_at - suspect.since
-    later = "right after" if later_ms < STEP_MS else f"{later_ms // 1_000} s after"
-    if release := release_of(suspect.worker):
-        return f"Since release {release}: it began {later} the first worker of this release had started."
-    return f"It began {later} a worker had connected: {place_of(suspect.worker)}."
-
-
-def _remedy(suspect: _Suspect | None, queue: str, error: str) -> str:
+def _remedy(cause: _Cause, queue: str, error: str) -> str:
     """Return the advice. ``raftq requeue`` runs failed tasks again, and also jobs that wait for a retry."""
-    release = release_of(suspect.worker) if suspect else ""
-    rollback = f", or roll back to the release before {release}" if release else ""
+    rollback = (
+        f", or roll back to release {cause.previous_release}" if cause.previous_release else ""
+    )
     options = f"--error {quoted(error)}" if error else "--all"
     return f"fix the cause{rollback}; then: {command_line('raftq requeue', queue, options=options)}"
 
@@ -133,7 +168,7 @@ def _remedy(suspect: _Suspect | None, queue: str, error: str) -> str:
 def _failed_problems(
     dead_lettered: list[Failure],
     failing: Sequence[FailingQueue],
-    suspects: Sequence[_Suspect],
+    deployments: _Deployments,
     now_ms: int,
 ) -> Iterator[Problem]:
     """Report new errors, and old errors that still occur while many attempts in their queue fail.
@@ -149,13 +184,13 @@ def _failed_problems(
 
     current = [failure for failure in dead_lettered if is_current(failure)]
     for failure in current[:MAX_PROBLEMS_PER_KIND]:
-        suspect = _newest_suspect(suspects, failure.origin, failure.first)
+        cause = deployments.cause_of(failure.origin, failure.first)
         yield Problem(
             kind="tasks_failed",
-            what=f"Tasks of {failure.origin} have failed permanently",
+            what=f"Tasks in {failure.origin} were dead-lettered",
             why=failure.error or "Their error has no message.",
-            before=_what_happened_before(suspect, failure.first),
-            do=_remedy(suspect, failure.queue, failure.error),
+            before=cause.text,
+            do=_remedy(cause, failure.queue, failure.error),
             since=failure.first,
             tasks=failure.tasks,
             queue=failure.origin,
@@ -164,7 +199,7 @@ def _failed_problems(
 
 
 def _retried_problems(
-    failing: Sequence[FailingQueue], retried: Sequence[Failure], suspects: Sequence[_Suspect]
+    failing: Sequence[FailingQueue], retried: Sequence[Failure], deployments: _Deployments
 ) -> Iterator[Problem]:
     """Report the failing queues in which tasks wait for a retry."""
     retried_in = defaultdict[str, list[Failure]](list)
@@ -172,25 +207,23 @@ def _retried_problems(
         retried_in[failure.queue].append(failure)
     for queue in failing[:MAX_PROBLEMS_PER_KIND]:
         if queue.name in retried_in:
-            yield _retried_problem(queue, retried_in[queue.name], suspects)
+            yield _retried_problem(queue, retried_in[queue.name], deployments)
 
 
 def _retried_problem(
-    queue: FailingQueue, retried: Sequence[Failure], suspects: Sequence[_Suspect]
+    queue: FailingQueue, retried: Sequence[Failure], deployments: _Deployments
 ) -> Problem:
     error = retried[0].error  # the most frequent one
     tasks_to_retry = sum(failure.tasks for failure in retried)
     subject = _fraction_text(tasks_to_retry + queue.dead_lettered, queue.done)
-    others = f"{queue.done} other tasks were done" if queue.done else "no task was done"
-    # With the earlier ``since``, a worker that started just before the first failure could seem to have come after it.
-    began_at = queue.since_at_latest
-    suspect = _newest_suspect(suspects, queue.name, began_at)
+    # With the start of the second, a worker that started just before the first failure could seem to have come after it.
+    cause = deployments.cause_of(queue.name, queue.since + _REST_OF_SECOND_MS)
     return Problem(
         kind="tasks_retrying",
-        what=f"{subject} of {queue.name} fail",
-        why=f"{error or 'Their error has no message'}. They will be retried; {others} since then.",
-        before=_what_happened_before(suspect, began_at),
-        do=_remedy(suspect, queue.name, error),
+        what=f"{subject} in {queue.name} are failing",
+        why=f"{error or 'Their error has no message'}. They will be retried. Succeeded since the first failure: {queue.done or 'none'}.",
+        before=cause.text,
+        do=_remedy(cause, queue.name, error),
         since=queue.since,
         tasks=tasks_to_retry,
         queue=queue.name,

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 from raftq.wire.events import OTHERS, Counts
 from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED, Raw
 from raftq_cluster.service.events.durations import Durations, sum_of_arrays
+from raftq_cluster.service.events.failure_runs import FailureRun
 from raftq_cluster.service.events.releases import Period, update_periods
 from raftq_cluster.service.events.tally import MAX_QUEUES, QueueTally, Tally
 from raftq_cluster.service.events.window import Cursor
@@ -90,7 +91,7 @@ def _start_of_row(step: int) -> int:
 class QueueHistory:
     """What the node remembers about the recent work of one queue."""
 
-    __slots__ = ("failing_since", "periods", "retried_in_a_row", "series")
+    __slots__ = ("failing_since", "periods", "retried_in_a_row", "run", "series")
 
     def __init__(self, step: int) -> None:
         self.series = Series(step)
@@ -98,13 +99,15 @@ class QueueHistory:
         # count, because their tasks show in the dead-letter queue.
         self.retried_in_a_row = 0
         self.failing_since = 0
+        self.run = FailureRun()
         self.periods: list[Period] = []  # when each release of the workers' code served the queue
 
     def add(self, at: int, row: Sequence[int], workers: Iterable[str]) -> None:
         """Add the counts of the second ``at``, and the workers that were seen in it."""
         self.series.add(at // STEP_MS, row)
         update_periods(self.periods, at, workers)
-        _inserted, _claimed, done, retried, _failed = row
+        _inserted, _claimed, done, retried, failed = row
+        self.run.add(at, done, retried, failed)
         if done:
             self.retried_in_a_row = 0
         elif retried:

@@ -62,14 +62,14 @@ class StatisticsView:
             name: throughput for name, throughput in throughputs.items() if self._may_read(name)
         }
 
-    def new_releases(self) -> list[tuple[str, Period]]:
-        """Return ``(queue, period)`` for each release of the workers' code that replaced another on a queue."""
-        return [
-            (queue, period)
-            for queue, history in self._rates_at(self._now_ms()).histories.items()
-            for period in history.periods
-            if period.is_change and self._may_read(queue)
-        ]
+    def releases(self) -> dict[str, list[Period]]:
+        """Return for each queue when which release of the workers' code has worked on it."""
+        histories = self._rates_at(self._now_ms()).histories
+        return {
+            queue: list(history.periods)
+            for queue, history in histories.items()
+            if history.periods and self._may_read(queue)
+        }
 
     def durations(self, request: DurationsRequest) -> DurationsReply:
         """Return percentiles of how long the tasks of the requested queues waited and ran."""

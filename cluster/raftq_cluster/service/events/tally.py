@@ -16,9 +16,11 @@ MAX_QUEUES: Final = 1_000  # queues for which ``rates`` and ``durations`` keep s
 MAX_NEW_QUEUES: Final = 100  # new queues admitted each second once MAX_QUEUES is reached
 MAX_CLAIMED: Final = 100_000  # running tasks whose claim time is remembered
 _KIND_COUNT: Final = ev.RESUMED + 1  # kinds are numbered from 0, and ``RESUMED`` is the last
-# The events after which a claim's time is forgotten. Only those that end an attempt tell how long the task ran.
-_ENDS_ATTEMPT: Final = frozenset({ev.DONE, ev.RETRIED, ev.FAILED})
-_ENDS_CLAIM: Final = _ENDS_ATTEMPT | {ev.MOVED, ev.RELEASED, ev.DELETED, ev.COLLECTED}
+_FAILURES: Final = frozenset({ev.RETRIED, ev.FAILED})
+# The events that tell how long a task ran. A workflow's run ends with ``RELEASED`` when it begins to wait.
+_ENDS_RUN: Final = _FAILURES | {ev.DONE, ev.RELEASED}
+# The events after which a claim's time is forgotten.
+_ENDS_CLAIM: Final = _ENDS_RUN | {ev.MOVED, ev.DELETED, ev.COLLECTED}
 
 
 class QueueTally:
@@ -66,9 +68,9 @@ class Tally:
                 tally.workers[worker] = None
             elif kind in _ENDS_CLAIM:
                 began_ms = claimed_at.pop(event[2], None)
-                if began_ms is not None and kind in _ENDS_ATTEMPT:
+                if began_ms is not None and kind in _ENDS_RUN:
                     tally.ran_ms.append(now_ms - began_ms)
-                    if kind != ev.DONE:
+                    if kind in _FAILURES:
                         worker = event[4]
                         tally.workers[worker] = None
         if len(claimed_at) > MAX_CLAIMED:

@@ -4,9 +4,10 @@ An attempt at a task ends with one of three events: ``DONE``, ``RETRIED`` (it fa
 ``FAILED`` (it failed, and the task is dead-lettered). A queue is *failing* by either of two rules:
 
 * It fails *always*: several attempts were ``RETRIED``, and none has been ``DONE`` since. This rule needs only a few
-  tasks. It holds until a task is done, however long that takes.
+  tasks. It holds until a task is done, however long that takes. If successes and failures were mixed
+  before, a few retries in a row are chance, so the rule then applies only after five minutes without a success.
 * It fails *often*: many attempts of the last five minutes were ``RETRIED`` or ``FAILED``. This rule finds a bug that
-  hits only some tasks, such as every third.
+  hits only some tasks, such as every third. ``failure_runs`` says when that began.
 
 A queue is *growing* if more tasks are inserted than claimed, step after step.
 """
@@ -14,17 +15,15 @@ A queue is *growing* if more tasks are inserted than claimed, step after step.
 from typing import Final, NamedTuple
 
 from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED
-from raftq_cluster.service.events.rates import STEP_MS, STEPS, QueueHistory, Series, WorkRates
+from raftq_cluster.service.events.failure_runs import MIN_FAILURE_RATIO, WINDOW_MS
+from raftq_cluster.service.events.rates import STEP_MS, QueueHistory, Series, WorkRates
 
 # A queue fails always after this many retries in a row. One or two may be chance.
 MIN_FAILED_IN_A_ROW: Final = 3
 # A queue fails often if, in the last RECENT_STEPS (five minutes), at least MIN_FAILED attempts and at least
 # MIN_FAILURE_RATIO of all attempts have failed. Fewer failures are normal.
-RECENT_STEPS: Final = 20
+RECENT_STEPS: Final = WINDOW_MS // STEP_MS
 MIN_FAILED: Final = 5
-MIN_FAILURE_RATIO: Final = 0.1
-# A queue has recovered if this many tasks were done since its last failure, for example after a rollback.
-MIN_RECOVERED: Final = 50
 # A queue must grow for this many steps to be reported, so that a single bulk insert does not count.
 GROWING_STEPS: Final = 3
 
@@ -33,13 +32,9 @@ class FailingQueue(NamedTuple):
     """A queue that fails always or often."""
 
     name: str
-    # The first failure was between these two log times, because ``rates`` keeps only its second or its step.
-    since: int
-    since_at_latest: int
+    since: int  # the start of the second in which the first attempt failed
     done: int  # tasks that were done since then
-    dead_lettered: (
-        int  # tasks that were dead-lettered since then; not counted if the queue fails always
-    )
+    dead_lettered: int  # likewise; not counted if the queue fails always
 
 
 class Throughput(NamedTuple):
@@ -51,69 +46,36 @@ class Throughput(NamedTuple):
 
 def failing_queues(rates: WorkRates, now_ms: int) -> list[FailingQueue]:
     """Return the queues that fail always or often; those that began to fail most recently come first."""
-    step = now_ms // STEP_MS
     queues = [
-        _failing_always(name, history) or _failing_often(name, history.series, step)
+        _failing_always(name, history, now_ms) or _failing_often(name, history, now_ms)
         for name, history in rates.histories.items()
     ]
     return sorted(filter(None, queues), key=lambda queue: (queue.since, queue.name), reverse=True)
 
 
-def _failing_always(name: str, history: QueueHistory) -> FailingQueue | None:
-    if history.retried_in_a_row < MIN_FAILED_IN_A_ROW:
-        return None
+def _failing_always(name: str, history: QueueHistory, now_ms: int) -> FailingQueue | None:
     since = history.failing_since
-    return FailingQueue(name, since, since_at_latest=since + 999, done=0, dead_lettered=0)
-
-
-def _failing_often(name: str, series: Series, step: int) -> FailingQueue | None:
-    series.advance_to(step)
-    first_step = _first_failing_step(series, step)
-    if first_step is None or first_step == step:  # failures that have just begun may be over soon
+    may_be_chance = history.run.done > 0 and now_ms - since < WINDOW_MS
+    if history.retried_in_a_row < MIN_FAILED_IN_A_ROW or may_be_chance:
         return None
-    steps = range(first_step, step + 1)
-    if not _have_many_failed(series, steps[-RECENT_STEPS:]) or _has_recovered(series, step):
+    return FailingQueue(name, since, done=0, dead_lettered=0)
+
+
+def _failing_often(name: str, history: QueueHistory, now_ms: int) -> FailingQueue | None:
+    run, step = history.run, now_ms // STEP_MS
+    steps = range(run.since // STEP_MS, step + 1)[-RECENT_STEPS:]
+    if run.is_over(now_ms) or len(steps) == 1:  # failures that have just begun may be over soon
         return None
-    return FailingQueue(
-        name,
-        since=first_step * STEP_MS,
-        since_at_latest=(first_step + 1) * STEP_MS - 1,
-        done=_count_in(series, DONE, steps),
-        dead_lettered=_count_in(series, FAILED, steps),
-    )
-
-
-def _first_failing_step(series: Series, step: int) -> int | None:
-    """Return the step in which the current run of failures began, if any. Five minutes without a failure end a run."""
-    first = None
-    quiet_steps = 0
-    for past_step in range(step, step - STEPS, -1):
-        if _failures_at(series, past_step):
-            first, quiet_steps = past_step, 0
-        else:
-            quiet_steps += 1
-        if quiet_steps == RECENT_STEPS:
-            break
-    return first
+    history.series.advance_to(step)
+    if not _have_many_failed(history.series, steps):
+        return None
+    return FailingQueue(name, run.since, run.done, run.dead_lettered)
 
 
 def _have_many_failed(series: Series, steps: range) -> bool:
     failed = _count_in(series, RETRIED, steps) + _count_in(series, FAILED, steps)
     attempts = failed + _count_in(series, DONE, steps)
     return failed >= MIN_FAILED and failed >= MIN_FAILURE_RATIO * attempts
-
-
-def _has_recovered(series: Series, step: int) -> bool:
-    done = 0
-    for past_step in range(step, step - RECENT_STEPS, -1):
-        if _failures_at(series, past_step):
-            break
-        done += series.count_at(DONE, past_step)
-    return done >= MIN_RECOVERED
-
-
-def _failures_at(series: Series, step: int) -> int:
-    return series.count_at(RETRIED, step) + series.count_at(FAILED, step)
 
 
 def _count_in(series: Series, kind: int, steps: range) -> int:

@@ -43,7 +43,7 @@ const ICONS = {
   claimed: 'running',
   renewed: 'running',
   expired: 'warning',
-  retried: 'scheduled',
+  retried: 'retrying',
   failed: 'failed',
   done: 'finished',
   deleted: 'cancelled',

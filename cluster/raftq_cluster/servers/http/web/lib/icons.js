@@ -14,6 +14,7 @@ const SHAPES = {
   // states of jobs, workers and nodes
   waiting: ring,
   scheduled: ring + line('M8 5v3l2 1.4'),
+  retrying: line('M13.4 6.4A5.7 5.7 0 1 0 13.6 9M13.8 3v3.6h-3.6'),
   running: ring + '<path d="M8 4.6a3.4 3.4 0 0 1 0 6.8z" fill="currentColor"/>',
   blocked: ring + line('M5.4 8h5.2'),
   paused: '<path d="M4 3h2.6v10H4zM9.4 3H12v10H9.4z" fill="currentColor"/>',

@@ -13,7 +13,8 @@ const suffixOf = (name) => [RESULTS, DEAD_LETTER].find((suffix) => name.endsWith
 export const baseQueue = (name) => name.slice(0, name.length - suffixOf(name).length)
 
 export const emptyRow = (name) => ({
-  name, waiting: 0, running: 0, scheduled: 0, failed: 0, finished: 0, oldest: null, paused: false, order: '',
+  name, waiting: 0, running: 0, scheduled: 0, retrying: 0, blocked: 0, failed: 0,
+  finished: 0, oldest: null, paused: false, order: '',
 })
 
 // Merges each queue with its dead-letter and result queues into one row. Sorted by name.
@@ -33,7 +34,9 @@ export function grouped(queues) {
         maxRunning: queue.max_running, // undefined: no limit
         rate: queue.rate, // likewise
         nextAt: queue.next_claim_at,
-        scheduled: queue.delayed,
+        scheduled: queue.delayed - queue.retrying - queue.blocked,
+        retrying: queue.retrying,
+        blocked: queue.blocked,
         oldest: queue.oldest_ready_at,
         paused: queue.paused,
         order: queue.order,
@@ -80,5 +83,6 @@ export function stateOf(task, now) {
   if (suffix === DEAD_LETTER) return 'failed'
   if (task.after?.length) return 'blocked'
   if (task.at <= now) return 'waiting'
-  return task.claimant && task.version ? 'running' : 'scheduled'
+  if (task.claimant && task.version) return 'running'
+  return task.err ? 'retrying' : 'scheduled'
 }

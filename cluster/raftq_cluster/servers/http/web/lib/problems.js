@@ -13,7 +13,7 @@ const ICONS = {
 const target = ({ kind, queue: name, error }) => {
   if (error && kind === 'tasks_failed') return [errorPage(deadLetterQueue(name), error), 'View error']
   if (kind === 'no_worker') return ['workers.html', 'View workers']
-  if (kind === 'tasks_retrying') return [queuePage(name, 'scheduled'), 'View tasks']
+  if (kind === 'tasks_retrying') return [queuePage(name, 'retrying'), 'View tasks']
   return name ? [queuePage(name, kind === 'tasks_failed' && 'failed'), 'View queue'] : ['cluster.html', 'View nodes']
 }
 

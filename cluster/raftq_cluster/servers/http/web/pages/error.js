@@ -63,9 +63,7 @@ class ErrorPage extends Page {
     if (group.error !== error) throw new ApiError({ code: 'task_not_found' }) // a different error matched as a substring
     const { tasks: found } = await read('/v1/tasks', { queue, id: group.examples, ...SHORT_VALUES }, { isExact: true })
     const list = found.filter(belongsTo(group)) // one may have been retried meanwhile
-    // A common value is meaningless without other tasks to compare with.
-    const shared = why.shared.filter(({ kind, others_of: of }) => of > 0 || !['value', 'group'].includes(kind))
-    return { group, why: { ...why, shared }, list: list.sort((a, b) => b.modified - a.modified) }
+    return { group, why, list: list.sort((a, b) => b.modified - a.modified) }
   }
 
   notFound() {
@@ -107,10 +105,10 @@ class ErrorPage extends Page {
             ? html`<ul class="shared">${why.shared.map(sharedItem)}</ul>`
             : html`<p class="note">${why.others > 0
               ? `No difference from the other tasks in ${group.origin} was found.`
-              : `There are no other tasks in ${group.origin} to compare with.`}</p>`}
+              : 'None found.'}</p>`}
           <p class="note">${why.others > 0
             ? `Compared ${why.sampled} of these with ${tasks(why.others)} in ${group.origin}.`
-            : `Sampled ${why.sampled} of these.`}</p>
+            : `Sampled ${why.sampled} of these. The job history has no successful task to compare with.`}</p>
         </aside>
       </div>`
   }

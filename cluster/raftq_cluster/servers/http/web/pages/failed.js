@@ -40,7 +40,7 @@ const retryingRow = (group) => {
   const { type, message } = titleOf(group)
   return html`
     <tr>
-      <td class="fill"><a class="row-link" href="${queuePage(group.origin, 'scheduled')}">
+      <td class="fill"><a class="row-link" href="${queuePage(group.origin, 'retrying')}">
         <b>${type}</b> <span class="what">${message}</span></a>
         <p class="note where">${group.origin}</p></td>
       <td class="n">${group.last ? ago(group.last, now()) : '–'}</td>

@@ -28,7 +28,7 @@ const first = (text) => {
   return html`${type && html`<b>${type}</b>`} ${message}`
 }
 
-const due = ({ at, after }) => (after?.length ? 'after dependencies' : formatDuration(at - now()))
+const due = ({ at }) => [formatDuration(at - now())]
 
 const lastModified = (task) => [ago(task.modified, now())]
 
@@ -44,7 +44,11 @@ const STATES = {
     columns: ['Worker', 'Running for'],
     cells: (task) => [task.claimant, task.claimed_at ? formatDuration(now() - task.claimed_at) : '–'],
   },
-  scheduled: { of: (queue) => ({ queue, state: 'delayed' }), columns: ['Due in'], cells: (task) => [due(task)] },
+  scheduled: { of: (queue) => ({ queue, state: 'scheduled' }), columns: ['Due in'], cells: due },
+  retrying: { of: (queue) => ({ queue, state: 'retrying' }), columns: ['Next attempt in'], cells: due },
+  blocked: {
+    of: (queue) => ({ queue, state: 'blocked' }), columns: ['Dependencies'], cells: ({ after }) => [exact(after.length)],
+  },
   failed: { of: (queue) => ({ queue: deadLetterQueue(queue) }), columns: ['Failed'], cells: lastModified },
   finished: { of: (queue) => ({ queue: resultQueue(queue) }), columns: ['Finished'], cells: lastModified },
 }

@@ -20,6 +20,8 @@ const COLUMNS = [
   ['Running', 'n wide', 'running'],
   ['p95 run time', 'n wide optional'],
   ['Scheduled', 'n wide optional', 'scheduled'],
+  ['Retrying', 'n wide optional', 'retrying'],
+  ['Blocked', 'n wide optional', 'blocked'],
   ['Finished', 'n wide optional', 'finished'],
   ['Dead-lettered', 'n', 'failed'],
 ]
@@ -38,6 +40,8 @@ const row = (ran) => (each) => html`
     ${number(each.running, 'wide')}
     ${number(ran.get(each.name), 'wide optional', ran.get(each.name) === undefined ? '–' : formatElapsed(ran.get(each.name)))}
     ${number(each.scheduled, 'wide optional')}
+    ${number(each.retrying, 'wide optional')}
+    ${number(each.blocked, 'wide optional')}
     ${number(each.finished, 'wide optional')}
     ${number(each.failed)}
   </tr>`

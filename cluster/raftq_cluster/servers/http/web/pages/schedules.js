@@ -32,7 +32,7 @@ function lastOf({ lastJob: id }, jobs, records) {
   if (record) return { record, state: record.state }
   return id && { job, state: state ?? 'ended' }
 }
-const LABELS = { scheduled: 'retrying', failed: 'failed' }
+const LABELS = { failed: 'failed' }
 
 function lastRun({ last }) {
   if (!last) return html`<span class="note">never</span>`

@@ -124,6 +124,7 @@ const SUMMARIES = {
   },
   waiting: (task) => `for ${formatDuration(now() - task.at)}:`,
   scheduled: (task) => `for ${formatTime(task.at, now())}:`,
+  retrying: (task) => `at ${formatTime(task.at, now())}:`,
   blocked: () => 'because',
   running: (task) => `${task.claimed_at ? `for ${formatDuration(now() - task.claimed_at)}, ` : ''}by ${task.claimant}`
     + (task.cancelled ? '; it was cancelled, and has not stopped yet' : ''),
@@ -169,7 +170,7 @@ class Task extends Page {
     const history = await this.historyOf(task)
     const base = baseQueue(task.queue)
     const state = stateOf(task, now())
-    this.isPolled = ['waiting', 'scheduled', 'blocked'].includes(state) // the reason contains times
+    this.isPolled = ['waiting', 'scheduled', 'retrying', 'blocked'].includes(state) // the reason contains times
     const reason = this.isPolled && await read(`${this.address}/reason`)
     const dependencies = state === 'blocked' ? await this.dependenciesOf(task) : []
     const dependents = await read('/v1/tasks', { after: task.id, limit: MAX_DEPENDENTS, omit_values: true })
@@ -230,7 +231,7 @@ class Task extends Page {
       blocked: [edit, cancel, gone],
       scheduled: [button('runNow', 'Run now', { key: 'r', kind: 'primary', requires: `change:${queue}` }), edit, cancel, gone],
       running: !cancelled && (cancel || button('cancel', 'Cancel', { kind: 'danger', requires: `delete:${queue}` })),
-    }[state] ?? [rerun, gone]
+    }[state === 'retrying' ? 'scheduled' : state] ?? [rerun, gone]
   }
 
   notFound() {

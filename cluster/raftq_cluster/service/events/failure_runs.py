@@ -1,0 +1,47 @@
+"""Track when the current failures of a queue began, and what became of its attempts since then.
+
+A *run* of failures begins with a failed attempt. It is over after five minutes without one, after ``MIN_RECOVERED``
+successes in a row, or when less than ``MIN_FAILURE_RATIO`` of its attempts have failed. So occasional failures do not
+move the start of an incident into the past, and occasional successes do not move it forward.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+WINDOW_MS: Final = 300_000
+MIN_FAILURE_RATIO: Final = 0.1  # fewer failures are normal
+MIN_RECOVERED: Final = 50
+
+
+@dataclass(slots=True)
+class FailureRun:
+    """The attempts since the second in which the first one failed. Times are log times of whole seconds, in ms."""
+
+    since: int = 0
+    last_failed_at: int = 0
+    done: int = 0
+    retried: int = 0
+    dead_lettered: int = 0
+    done_in_a_row: int = 0
+
+    def is_over(self, now_ms: int) -> bool:
+        """Return whether the next failure would begin a new run."""
+        failed = self.retried + self.dead_lettered
+        return (
+            not failed
+            or now_ms - self.last_failed_at >= WINDOW_MS
+            or self.done_in_a_row >= MIN_RECOVERED
+            or failed < MIN_FAILURE_RATIO * (failed + self.done)
+        )
+
+    def add(self, at: int, done: int, retried: int, dead_lettered: int) -> None:
+        """Count the attempts that ended in the second ``at``."""
+        if retried or dead_lettered:
+            if self.is_over(at):
+                self.since, self.done, self.retried, self.dead_lettered = at, 0, 0, 0
+            self.last_failed_at, self.done_in_a_row = at, 0
+        else:
+            self.done_in_a_row += done
+        self.done += done
+        self.retried += retried
+        self.dead_lettered += dead_lettered
