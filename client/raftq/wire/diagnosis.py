@@ -194,7 +194,7 @@ ReasonCode: TypeAlias = Literal[
     "busy",  # it is ready, but the workers run other tasks
 ]
 
-OTHER_CODE_SUFFIX: Final = "waits for a worker whose code it fits"
+OTHER_CODE_SUFFIX: Final = "is waiting for a worker with compatible code"
 """The end of an error text that does not count as a failure.
 
 During a deployment, a worker can claim a job that was made for another version of its program. The worker then

@@ -16,6 +16,6 @@ async def test_claim_serves_groups_round_robin_within_limit(client):
     assert await client.claim("q") == []
     (waiting,) = await client.tasks("q", state="ready")
     reason = await client.reason(waiting.id)
-    assert reason.text == "2 tasks of the group a are running, which is its limit"
+    assert reason.text == "2 tasks of the group a are running, which is its concurrency limit"
     with pytest.raises(InvalidRequest):
         await client.put("q", 1, group="a b")

@@ -139,10 +139,10 @@ def test_task_page_shows_wait_reason_first(shop: Shop) -> None:
     (blocked,) = shop.client.put_many([Insert("/shop/pack", 1, after=[first.id])])
     shop.client.configure("/shop/print", max_running=1)
     shop.client.configure("/shop/post", rate="1/h")
-    waiting = {blocked.id: f"blocked because it waits for the completion of {first.id}."}
+    waiting = {blocked.id: f"blocked because it is waiting for {first.id}."}
     for queue, why in (
         ("/shop/weigh", "1 task of /shop/weigh is running"),
-        ("/shop/print", "1 task of /shop/print is running, which is its limit."),
+        ("/shop/print", "1 task of /shop/print is running, which is its concurrency limit."),
         ("/shop/post", "the limit of the queue /shop/post is 1/h"),
     ):
         shop.client.put(queue, 1)
@@ -165,7 +165,7 @@ def test_task_page_lists_dependency_states_with_failed_first(
     (total,) = shop.client.put_many([Insert("/shop/total", 1, after=after)])
     shop.client.claim("/shop/bill", lease="10m")
     page = shop.open(f"task.html?id={total.id}")
-    why = f"{failed.id}, which has failed permanently, and of 7 others. Next step: raftq requeue {failed.id}"
+    why = f"{failed.id} (dead-lettered) permanently, and of 7 others. Next step: raftq requeue {failed.id}"
     expect(page.locator(".summary")).to_contain_text(why)
     expect(page.locator(".dependencies li")).to_contain_text(
         [failed.id, "running in /shop/bill", *["waiting in /shop/bill"] * 3, "and 3 more"]
@@ -187,7 +187,7 @@ def test_task_page_links_to_dependents(shop: Shop) -> None:
     expect(shown).to_contain_text(f"raftq tasks --after {failed.id}")
     page.goto(f"{shop.node.http_url}/ui/queue.html?name=/shop/send")
     expect(page.locator(".summary")).to_contain_text(
-        f"it waits for the completion of {failed.id}, which has failed"
+        f"it is waiting for {failed.id} (dead-lettered)"
     )
     page.locator(".summary").get_by_role("link").click()
     shown.get_by_role("link").first.click()

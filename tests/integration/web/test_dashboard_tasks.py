@@ -64,10 +64,10 @@ def test_queue_page_finds_task_by_value_in_long_queue(shop: Shop) -> None:
 def test_queue_page_explains_why_tasks_wait(shop: Shop) -> None:
     shop.client.put("/shop/nobody", 1)
     page = shop.open("queue.html?name=/shop/nobody")
-    expect(page.locator(".summary")).to_contain_text("no worker takes tasks from /shop/nobody")
+    expect(page.locator(".summary")).to_contain_text("no worker is polling /shop/nobody")
     page.goto(f"{shop.node.http_url}/ui/queue.html?name=/shop/mail")
     expect(page.locator(".summary")).to_contain_text(
-        "1 task of /shop/mail is running, which is its limit."
+        "1 task of /shop/mail is running, which is its concurrency limit."
     )
     page.context.close()
     assert shop.errors == []

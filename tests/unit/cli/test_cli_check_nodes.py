@@ -104,7 +104,7 @@ def test_check_with_queue_ignores_the_problems_of_other_queues() -> None:
         for name in ("mails", "reports"):
             client.put(name, 1)
     clock.jump(3_600_000)
-    assert "Tasks of reports wait too long" in invoke(opened, "check").out
+    assert "The latency of reports is high" in invoke(opened, "check").out
     told = invoke(opened, "check", "--queue", "mails").out
-    assert "Tasks of mails wait too long" in told
+    assert "The latency of mails is high" in told
     assert "reports" not in told

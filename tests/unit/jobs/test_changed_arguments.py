@@ -53,7 +53,7 @@ async def test_incompatible_job_waits_for_new_worker(old, new, client, clock):
     assert (status.state, status.attempt) == ("scheduled", 0)
     assert status.error.startswith("unknown argument subject; expected one of: to")
     assert status.reason.startswith(
-        "it waits for a worker whose code it fits; the next attempt is in "
+        "it is waiting for a worker with compatible code; the next attempt is in "
     )
     async with serving(new.app.worker(client=client)):
         await clock.advance(60_000)

@@ -64,7 +64,7 @@ async def test_job_receives_results_of_job_arguments() -> None:
     cleaning = await clean_up.aenqueue(job)
     status = await job.astatus()
     assert status.state == "blocked"
-    assert status.reason == f"it waits for the completion of {pictures[0].id}, and of 1 other"
+    assert status.reason == f"it is waiting for {pictures[0].id} and 1 more"
     await clock.advance(60_000)
     await until(lambda: len(published) == 2)
     assert published == [("Holiday", [Path("a.small.png"), Path("b.small.png")]), 2]

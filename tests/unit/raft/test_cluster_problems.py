@@ -119,7 +119,7 @@ async def test_node_problems_report_a_dead_node_as_lost_only(cluster, was_cut_of
     await cluster.run()
     await cluster.group.kill("n3")
     await cluster.run()
-    assert cluster.problems() == [("warning", "n3", "n3 is lost")]
+    assert cluster.problems() == [("warning", "n3", "n3 is unreachable")]
 
 
 async def test_node_problems_ignore_reports_from_before_a_restart(cluster) -> None:

@@ -220,7 +220,7 @@ async def test_problems_report_queue_immediately_when_last_worker_leaves() -> No
         ended_at,
         2,
     )
-    assert problem.what == "No worker takes tasks from a and 1 more"
+    assert problem.what == "No worker is polling a and 1 more"
     assert problem.do == "start workers on vm-1 again, and check their logs"
     service.claim(claim("b", claimant="new"), 60_000, lambda _index, _outcomes: None)
     backend.clock_ms += UNSERVED_MS
@@ -362,7 +362,11 @@ async def test_problems_rank_missing_leader_and_lost_or_lagging_nodes_first(
         ({"disk_stalled": True}, "The disk of n2 is stalled", "n2"),
         ({"clock": "off", "clock_offset_ms": -3_600_000}, "The clock of n2 is 1h00m slow", "n2"),
         ({"clock": "split"}, "No majority of the nodes agrees on the time", "n1"),
-        ({"is_full": True, "disk_ms": 0, "role": "lost"}, "n2 is lost", "n2"),  # it refuses nothing
+        (
+            {"is_full": True, "disk_ms": 0, "role": "lost"},
+            "n2 is unreachable",
+            "n2",
+        ),  # it refuses nothing
     ],
 )
 async def test_problems_report_host_trouble_of_any_node_by_name(
@@ -478,14 +482,14 @@ async def test_problems_suggest_higher_limit_for_throttled_late_queue() -> None:
     await service.run([claim("a", lease_ms=LATE_MS * 2)])
     backend.clock_ms += LATE_MS + 2_000
     _, (late,) = await find_problems(service)
-    assert "1 task of a is running, which is its limit" in late.why
+    assert "1 task of a is running, which is its concurrency limit" in late.why
     assert "workers" not in late.do
     await service.run([limit._replace(max_running=None, rate="1/h")])
     await service.run([claim("a", lease_ms=1)])
     await service.run([modify(inserts=[op.Insert("a", "v")])])
     backend.clock_ms += LATE_MS + 2_000
     _, (late,) = await find_problems(service)
-    assert "The limit of the queue a is 1/h, and its next task" in late.why
+    assert "The rate limit of the queue a is 1/h, and the next claim" in late.why
     assert late.do.endswith("raftq queues set a --rate NUMBER/s")
     await service.stop()
 

@@ -53,8 +53,8 @@ async def test_reason_names_limiting_setting_with_values() -> None:
         (waiting, _) = {"t", "u", "v", "w"} - held
         for settings, code, text in (
             ({"paused": True}, "paused", "the queue a is paused"),
-            ({"max_running": 2}, "max_running", "2 tasks of a are running, which is its limit"),
-            ({"max_running_per_group": 2}, "max_running_per_group", "2 tasks of the group ada are running, which is its limit"),
+            ({"max_running": 2}, "max_running", "2 tasks of a are running, which is its concurrency limit"),
+            ({"max_running_per_group": 2}, "max_running_per_group", "2 tasks of the group ada are running, which is its concurrency limit"),
         ):  # fmt: skip
             await shop.service.run([configure("a")._replace(**settings)])
             reason = await shop.reason(waiting)
@@ -68,7 +68,7 @@ async def test_reason_gives_time_of_next_rate_token(setting: str) -> None:
         (waiting,) = (await shop.service.read(Tasks("a", "", (), 9, True, "ready"))).value
         reason = await shop.reason(waiting.id)
         assert (reason.code, reason.until) == (setting, shop.backend.clock_ms + 3_600_000)
-        assert reason.text.endswith("is 1/h, and its next task can begin in 1h00m")
+        assert reason.text.endswith("is 1/h, and the next claim is allowed in 1h00m")
 
 
 async def test_reason_reports_unclaimed_task_in_gc_queue_as_ended() -> None:
@@ -84,7 +84,7 @@ async def test_reason_distinguishes_delayed_from_failed_task() -> None:
     async with Shop("t") as shop:
         for err, code, text in (
             ("", "delayed", "it is due in 1m30s"),
-            ("boom", "retry", "it has failed, and is retried in 1m30s"),
+            ("boom", "retry", "its last attempt failed, and the next is in 1m30s"),
             (
                 f"it {OTHER_CODE_SUFFIX}",
                 "other_code",
@@ -103,7 +103,7 @@ async def test_reason_distinguishes_delayed_from_failed_task() -> None:
 async def test_reason_describes_workers_for_ready_task() -> None:
     async with Shop("t", "u") as shop:
         reason = await shop.reason("t")
-        assert (reason.code, reason.text) == ("no_worker", "no worker takes tasks from a")
+        assert (reason.code, reason.text) == ("no_worker", "no worker is polling a")
         shop.service.claim(claim("b", "a", lease_ms=60_000), 60_000, lambda _index, _outcomes: None)
         shop.backend.clock_ms += 11_000
         (held,) = (await shop.service.read(Tasks("a", "", (), 9, True, "claimed"))).value
@@ -120,10 +120,7 @@ async def test_reason_names_last_worker_that_ended_while_busy() -> None:
         shop.backend.clock_ms += 20_000
         await shop.service.run([modify(inserts=[op.Insert("a", "u")])])
         reason = await shop.reason("u")
-        assert (
-            reason.text
-            == "no worker takes tasks from a; the last one ended 20s ago: vm-1.7.0123abcd"
-        )
+        assert reason.text == "no worker is polling a; the last one ended 20s ago: vm-1.7.0123abcd"
         assert reason.do == "start workers on vm-1 again, and check their logs"
 
 
@@ -133,17 +130,15 @@ async def test_reason_does_not_count_ended_worker_as_busy() -> None:
         give_up()
         await shop.service.run([modify(inserts=[op.Insert("a", "t")])])
         reason = await shop.reason("t")
-        assert (reason.code, reason.text) == ("no_worker", "no worker takes tasks from a")
+        assert (reason.code, reason.text) == ("no_worker", "no worker is polling a")
 
 
 async def test_reason_names_failed_dependency() -> None:
     async with Shop("t", "u") as shop:
         await shop.service.run([transact(inserts=[op.Insert("b", "end")], links=[(0, ("t", "u"))])])
-        assert (await shop.reason("end")).text == "it waits for the completion of t, and of 1 other"
+        assert (await shop.reason("end")).text == "it is waiting for t and 1 more"
         await shop.change("u", arrival=op.DELAY, ms=9_000, err="boom")
-        assert (await shop.reason("end")).text.startswith(
-            "it waits for the completion of u, which has failed, and is retried, and"
-        )
+        assert (await shop.reason("end")).text.startswith("it is waiting for u (retrying) and")
         await shop.change("u", arrival=op.DELAY, ms=0, err="boom", queue="a/err")
         reason = await shop.reason("end")
         assert (reason.code, reason.do, reason.task) == ("after", "raftq requeue u", "u")

@@ -131,7 +131,7 @@ def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
                 why = "It last reported a stalled disk."
             yield Problem(
                 kind="node_lost",
-                what=f"{member.id} is lost",
+                what=f"{member.id} is unreachable",
                 why=f"{why} {_fault_tolerance_text(status.members)}".strip(),
                 do=_advice_for_lost_node(member, status),
                 since=now_ms - member.last_contact_ms if member.last_contact_ms >= 0 else 0,

@@ -95,7 +95,7 @@ def _unserved_queue_problems(unserved: Mapping[QueueStats, WorkerStatus]) -> Ite
         yield Problem(
             kind="no_worker",
             severity="critical",
-            what=f"No worker takes tasks from {largest.name}{others}",
+            what=f"No worker is polling {largest.name}{others}",
             why=f"The last worker has exited: {place_of(worker.name)}.",
             do=restart_advice(worker.name),
             since=seen_at(worker),
@@ -128,7 +128,7 @@ async def _late_queue_problems(
             kind="queue_backlog",
             what=f"The backlog of {queue.name} is growing"
             if throughput
-            else f"Tasks of {queue.name} wait too long",
+            else f"The latency of {queue.name} is high",
             why=f"{_throughput_text(throughput)}{why}",
             do=do,
             since=since,

@@ -38,7 +38,7 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     if task.after:
         return await _dependency_reason(service, task)
     if _has_ended(task, now_ms):
-        return Reason(code="ended", text="it has ended, and is kept for a while", until=task.at)
+        return Reason(code="ended", text="it has ended, and its result is retained", until=task.at)
     if task.at > now_ms:
         return _not_due_reason(task, format_duration(task.at - now_ms))
     if _is_dead_lettered(task):
@@ -67,12 +67,11 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow) -> Reason:
     shown_id = (failed or retried or ids)[0]
     state, do = "", ""
     if failed:
-        state, do = ", which has failed permanently", command_line("raftq requeue", shown_id)
+        state, do = " (dead-lettered)", command_line("raftq requeue", shown_id)
     elif retried:
-        state = ", which has failed, and is retried"
-    more = len(ids) - 1
-    others = f", and of {more} {'other' if more == 1 else 'others'}" if more else ""
-    text = f"it waits for the completion of {shown_id}{state}{others}"
+        state = " (retrying)"
+    others = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
+    text = f"it is waiting for {shown_id}{state}{others}"
     return Reason(code="after", text=text, do=do, task=shown_id)
 
 
@@ -81,7 +80,9 @@ def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
         return Reason(code="running", text=f"it is claimed by {task.claimant}")
     if _has_error(task):
         return Reason(
-            code="retry", text=f"it has failed, and is retried in {due_in}", until=task.at
+            code="retry",
+            text=f"its last attempt failed, and the next is in {due_in}",
+            until=task.at,
         )
     if _needs_other_code(task):
         text = f"it {OTHER_CODE_SUFFIX}; the next attempt is in {due_in}"
@@ -105,7 +106,7 @@ def _is_dead_lettered(task: TaskRow) -> bool:
 
 
 def _needs_other_code(task: TaskRow) -> bool:
-    """Return whether ``err`` is no failure, but the note that the job "waits for a worker whose code it fits"."""
+    """Return whether ``err`` is no failure, but the note that the job "is waiting for a worker with compatible code"."""
     return task.err.endswith(OTHER_CODE_SUFFIX)
 
 
@@ -121,12 +122,12 @@ def blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
         return Reason(code="paused", text=f"the queue {name} is paused", do=do)
     if queue.max_running is not None and queue.claimed >= queue.max_running:
         do = f"to raise the limit: {command_line('raftq queues set', name, options='--max-running NUMBER')}"
-        text = f"{_running_text(queue.claimed, name)}, which is its limit"
+        text = f"{_running_text(queue.claimed, name)}, which is its concurrency limit"
         return Reason(code="max_running", text=text, do=do)
     if queue.next_claim_at is not None and queue.next_claim_at > now_ms:
         do = f"to raise the limit: {command_line('raftq queues set', name, options='--rate NUMBER/s')}"
         next_in = format_duration(queue.next_claim_at - now_ms)
-        text = f"the limit of the queue {name} is {queue.rate}, and its next task can begin in {next_in}"
+        text = f"the rate limit of the queue {name} is {queue.rate}, and the next claim is allowed in {next_in}"
         return Reason(code="rate", text=text, do=do, until=queue.next_claim_at)
     return None
 
@@ -139,13 +140,13 @@ async def _blocking_group_limit(
         return None
     claimed, next_at = (await service.read(GroupUse(queue.name, group), stale=True)).value
     if limit is not None and claimed >= limit:
-        text = f"{_running_text(claimed, f'the group {group}')}, which is its limit"
+        text = f"{_running_text(claimed, f'the group {group}')}, which is its concurrency limit"
         if queue.order == "strict":
             text = f"the order is strict, and another task of the group {group} is running or waits for its retry"
         return Reason(code="max_running_per_group", text=text)
     if next_at > now_ms:
         next_in = format_duration(next_at - now_ms)
-        text = f"the limit of the group {group} is {rate}, and its next task can begin in {next_in}"
+        text = f"the rate limit of the group {group} is {rate}, and the next claim is allowed in {next_in}"
         return Reason(code="rate_per_group", text=text, until=next_at)
     return None
 
@@ -158,13 +159,13 @@ async def _worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) ->
     if queue in unserved:
         last = unserved[queue]
         ended = f"the last one ended {format_duration(now_ms - seen_at(last))} ago: {last.name}"
-        text = f"no worker takes tasks from {name}; {ended}"
+        text = f"no worker is polling {name}; {ended}"
         return Reason(code="no_worker", text=text, do=restart_advice(last.name))
     has_live_worker = any(name in worker.queues and not worker.ended_at for worker in workers)
     if not queue.claimed and not has_live_worker:
         # The queue has never had a worker, or its last one ended too recently for the queue to count as unserved.
         do = "start a worker for it with raftq work, unless these are external jobs"
-        return Reason(code="no_worker", text=f"no worker takes tasks from {name}", do=do)
+        return Reason(code="no_worker", text=f"no worker is polling {name}", do=do)
     do = "start more workers, or raise their --concurrency"
     if not queue.claimed:
         return Reason(code="busy", text=f"the workers for {name} are busy with other tasks", do=do)

@@ -61,7 +61,7 @@ const due = (event, now) => {
 }
 const error = ({ error: text }) => {
   const { type, message } = parseError(text ?? '')
-  return type ? html`<b>${type}</b> ${message}` : message
+  return type ? html`<b>${type}:</b> ${message}` : message
 }
 
 const DETAILS = {

@@ -6,8 +6,8 @@ const FRAME = /^ {2}File "(.+)", line (\d+), in (.+)$/
 const MARKERS = /^[ ~^]+$/
 const MAX_HEADLINE = 200 // a last line up to this length is already in the page's heading
 
-const isLibrary = (file) => /site-packages|\/lib\/python|^<frozen/.test(file)
-const shortened = (file) => file.replace(/^.*site-packages\//, '')
+const isLibrary = (file) => /site-packages|\/lib\/python|\/client\/raftq\/|^<frozen/.test(file)
+const shortened = (file) => file.replace(/^.*(site-packages|client(?=\/raftq))\//, '')
 
 // -> [{file, line, name, code}] for frames, and {text} for the lines between them
 export function parse(text) {

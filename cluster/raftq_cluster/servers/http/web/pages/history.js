@@ -22,7 +22,7 @@ const row = (record) => html`
   <tr>
     <td>${formatTime(record.ended, now())}</td>
     <td class="name"><a class="row-link" href="${recordPage(record)}">${queueName(record.queue)}</a>
-      ${record.key && html`<p class="note id">${record.key}</p>`}
+      ${record.key && html`<p class="note">key <span class="id">${record.key}</span></p>`}
       <p class="note under">${valuePreview(record).slice(0, 60)}</p></td>
     <td>${stateMark(record)}</td>
     <td class="wide fill clip"><code>${record.value !== undefined || record.value_b64 ? valuePreview(record) : ''}</code>

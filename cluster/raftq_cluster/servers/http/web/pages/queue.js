@@ -25,14 +25,14 @@ const SEARCHED = 500 // tasks per search request, with their values
 
 const first = (text) => {
   const { type, message } = parseError(text)
-  return html`${type && html`<b>${type}</b>`} ${message}`
+  return html`${type && html`<b>${type}:</b>`} ${message}`
 }
 
 const due = ({ at }) => [formatDuration(at - now())]
 
 const lastModified = (task) => [ago(task.modified, now())]
 
-// For each state: its query, and its columns besides id and value.
+// For each state: its query, and its columns besides id and value. A rare state has a tab only while it has tasks.
 const STATES = {
   waiting: {
     of: (queue) => ({ queue, state: 'ready' }),
@@ -45,16 +45,19 @@ const STATES = {
     cells: (task) => [task.claimant, task.claimed_at ? formatDuration(now() - task.claimed_at) : '–'],
   },
   scheduled: { of: (queue) => ({ queue, state: 'scheduled' }), columns: ['Due in'], cells: due },
-  retrying: { of: (queue) => ({ queue, state: 'retrying' }), columns: ['Next attempt in'], cells: due },
+  retrying: { of: (queue) => ({ queue, state: 'retrying' }), columns: ['Next attempt in'], cells: due, isRare: true },
   blocked: {
-    of: (queue) => ({ queue, state: 'blocked' }), columns: ['Dependencies'], cells: ({ after }) => [exact(after.length)],
+    of: (queue) => ({ queue, state: 'blocked' }),
+    columns: ['Dependencies'],
+    cells: ({ after }) => [exact(after.length)],
+    isRare: true,
   },
   failed: { of: (queue) => ({ queue: deadLetterQueue(queue) }), columns: ['Failed'], cells: lastModified },
   finished: { of: (queue) => ({ queue: resultQueue(queue) }), columns: ['Finished'], cells: lastModified },
 }
 
 const has = (query) => (task) =>
-  [task.id, task.err, valuePreview(task), JSON.stringify(task.value)].join('\n').toLowerCase().includes(query)
+  [task.id, task.key, task.err, valuePreview(task), JSON.stringify(task.value)].join('\n').toLowerCase().includes(query)
 
 // The first tasks, or the first that match the search text.
 async function listOf(of, query) {
@@ -68,6 +71,22 @@ async function listOf(of, query) {
   return found.slice(0, ROWS)
 }
 
+function describeWaits({ signals = [], children = [], until } = {}) {
+  const parts = [
+    signals.length > 0 && `signal ${signals.join(' or ')}`,
+    children.length > 0 && `${children.length} child ${children.length === 1 ? 'job' : 'jobs'}`,
+  ]
+  return parts.filter(Boolean).join(' and ') || (until && 'a timer or a retry')
+}
+
+// What the workflows among the scheduled tasks are waiting for, by id.
+async function waitsOf(name, list) {
+  if (!list.some(({ value }) => value?.['#']?.workflow)) return new Map()
+  const { workflows } = await get('/v1/workflows', { workflow: name, state: 'scheduled', limit: 2 * ROWS })
+    .catch(() => ({ workflows: [] })) // the list is useful without them, and this request needs a leader
+  return new Map(workflows.map(({ id, waits }) => [id, describeWaits(waits ?? undefined)]))
+}
+
 // Why the queue's first task is waiting. Ready tasks are listed first.
 async function reasonIn(queue) {
   const { tasks: [first] } = await read('/v1/tasks', { queue, limit: 1, omit_values: true })
@@ -79,12 +98,14 @@ async function reasonIn(queue) {
   }
 }
 
-const row = (cells, isFailed) => (task) => html`
+const row = (cells, isFailed, waits) => (task) => html`
   <tr>
     <td><a class="row-link id" href="${taskPage(task.id)}">${task.id}</a>
+      ${task.key && html`<p class="note">key <span class="id">${task.key}</span></p>`}
       <p class="under note clip">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>`}</p></td>
     <td class="wide clip fill">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>${
-      task.err && html`<p class="note">Last error: ${first(task.err)}</p>`}`}</td>
+      task.err && html`<p class="note">Last error: ${first(task.err)}</p>`}`}
+      ${waits.get(task.id) && html`<p class="note">Waiting for ${waits.get(task.id)}</p>`}</td>
     ${cells(task).map((cell, n, all) => html`<td class="${n === all.length - 1 ? 'n' : 'wide'}">${cell}</td>`)}
   </tr>`
 
@@ -136,13 +157,17 @@ class Queue extends Page {
       changesOf(name),
       reasonIn(name),
     ])
-    return { stats, tab, query, list, reason, settings, series, durations: durations.queues[0], change: changes.at(-1) }
+    const waits = await waitsOf(name, tab === 'scheduled' ? list : [])
+    return {
+      stats, tab, query, list, waits, reason, settings, series, durations: durations.queues[0], change: changes.at(-1),
+    }
   }
 
-  view({ stats, tab, query, list, reason, settings, series, durations, change }) {
+  view({ stats, tab, query, list, waits, reason, settings, series, durations, change }) {
     const { name } = this
     const { of, columns, cells } = STATES[tab]
     const requires = `admin:${name}`
+    const tabs = Object.keys(STATES).filter((each) => !STATES[each].isRare || stats[each] || each === tab)
     return html`
       ${pageHeader({
         breadcrumb: html`<a href="queues.html">Queues</a>`,
@@ -161,15 +186,15 @@ class Queue extends Page {
       <rq-chart></rq-chart>
       <div class="two">
         <section class="section" aria-label="Tasks">
-          <nav class="segmented states" aria-label="State">${Object.keys(STATES).map((each) => html`
+          <nav class="segmented states" aria-label="State">${tabs.map((each) => html`
             <a href="${queuePage(name, each)}" ${each === tab && html`aria-current="true"`}>
               ${state(each)} <b>${count(stats[each])}</b></a>`)}
           </nav>
-          ${(stats[tab] > ROWS || query) && filter('Filter tasks', 'Filter by ID, value or error')}
+          ${(stats[tab] > ROWS || query) && filter('Filter tasks', 'Filter by ID, key, value or error')}
           ${list.length === 0 ? empty(`No ${labelOf(tab)} tasks${query && ` match “${query}”`}`, 'Select another state.') : html`
             ${table('tasks', [['Task'], [tab === 'failed' ? 'Error' : 'Value', 'wide'],
               ...columns.map((title, n) => [title, n === columns.length - 1 ? 'n' : 'wide'])],
-            list.map(row(cells, tab === 'failed')))}
+            list.map(row(cells, tab === 'failed', waits)))}
             <p class="note foot">${exact(list.length)} of ${tasks(Math.max(stats[tab], list.length))}${
               query && list.length === ROWS && '; more may match'}.
               ${tab === 'failed' && html`<a href="failed.html">Group by error</a>`}</p>`}
