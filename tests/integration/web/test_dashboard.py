@@ -143,7 +143,7 @@ def test_task_page_shows_wait_reason_first(shop: Shop) -> None:
     for queue, why in (
         ("/shop/weigh", "1 task of /shop/weigh is running"),
         ("/shop/print", "1 task of /shop/print is running, which is its concurrency limit."),
-        ("/shop/post", "the limit of the queue /shop/post is 1/h"),
+        ("/shop/post", "the rate limit of the queue /shop/post is 1/h"),
     ):
         shop.client.put(queue, 1)
         shop.client.claim(queue, lease="10m")

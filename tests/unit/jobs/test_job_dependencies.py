@@ -90,7 +90,7 @@ async def test_dependent_waits_until_failed_dependency_is_replaced_and_never_get
     text = await thumbnail.options(key="cover").aenqueue(Path("cover.txt"))
     job = await publish.aenqueue([text])
     await clock.advance(0)
-    assert (await job.astatus()).reason.endswith(f"{text.id}, which has failed permanently")
+    assert (await job.astatus()).reason.endswith(f"{text.id} (dead-lettered)")
     await thumbnail.options(key="cover").aenqueue(Path("cover.png"))
     await clock.advance(0)
     with pytest.raises(JobFailed, match=f"its dependency {text.id} was replaced"):
