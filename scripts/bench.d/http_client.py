@@ -2,8 +2,9 @@
 
 usage: http_client.py HOST:PORT… [--connections N] [--batch N] [--seconds S]
 
-Each connection has one request in flight. The client is a bare asyncio protocol: a client library
-would cost more than the node does.
+Each connection is a producer and a worker, and has one request in flight. The producer inserts with a request of its
+own. The worker deletes its tasks and claims the next ones in one request. The client is a bare asyncio protocol: a
+client library would cost more than the node does.
 """
 
 import argparse
@@ -34,7 +35,15 @@ class Reply(msgspec.Struct):
     tasks: list[Claimed]
 
 
+class NextReply(msgspec.Struct):
+    """The response to a deletion with a claim. It fails to decode if either has failed."""
+
+    modify: msgspec.Raw
+    claim: Reply
+
+
 _decode = msgspec.json.Decoder(Reply).decode
+_decode_next = msgspec.json.Decoder(NextReply).decode
 _encode = msgspec.json.Encoder().encode
 
 
@@ -59,8 +68,8 @@ class Connection(asyncio.Protocol):
         self._buffer = b""
         insert = {"queue": QUEUE, "value": VALUE}
         self._insert = request("/v1/modify", {"claimant": "bench", "inserts": [insert] * batch})
-        claim = {"queues": [QUEUE], "claimant": "bench", "limit": batch}
-        self._claim = request("/v1/claim", claim)
+        self._claim = {"queues": [QUEUE], "claimant": "bench", "limit": batch}
+        self._held: list[Claimed] = []
         self._next = self._inserted
         self._begin_s = 0.0
 
@@ -87,29 +96,39 @@ class Connection(asyncio.Protocol):
         self._fail(error or ConnectionError("the node closed the connection"))
 
     def _start(self) -> None:
-        if self._until():
-            self.done.set_result(None)
-            self._transport.close()
-            return
         self._begin_s = time.perf_counter()
-        self._next = self._inserted
-        self._transport.write(self._insert)
+        if not self._until():
+            self._send(self._insert, self._inserted)
+        elif self._held:
+            self._send(request("/v1/modify", self._deletion()), self._finished)
+        else:
+            self._finished(b"")
+
+    def _send(self, message: bytes, on_response: Callable[[bytes], None]) -> None:
+        self._next = on_response
+        self._transport.write(message)
+
+    def _deletion(self) -> object:
+        return {"claimant": "bench", "deletes": self._held}
 
     def _inserted(self, body: bytes) -> None:
         del body
-        self._next = self._claimed
-        self._transport.write(self._claim)
+        if self._held:
+            both = {"modify": self._deletion(), "claim": self._claim}
+            self._send(request("/v1/modify-and-claim", both), self._claimed)
+        else:
+            self._send(request("/v1/claim", self._claim), self._claimed)
 
     def _claimed(self, body: bytes) -> None:
-        tasks = _decode(body).tasks
-        assert len(tasks) == self._batch, "fewer tasks were claimed than inserted"
-        self._next = self._deleted
-        self._transport.write(request("/v1/modify", {"claimant": "bench", "deletes": tasks}))
-
-    def _deleted(self, body: bytes) -> None:
-        del body
+        self._held = (_decode_next(body).claim if self._held else _decode(body)).tasks
+        assert len(self._held) == self._batch, "fewer tasks were claimed than inserted"
         self.took_s.append(time.perf_counter() - self._begin_s)
         self._start()
+
+    def _finished(self, body: bytes) -> None:
+        del body
+        self.done.set_result(None)
+        self._transport.close()
 
     def _fail(self, error: Exception) -> None:
         if not self.done.done():
@@ -154,7 +173,7 @@ def main() -> None:
         "better": "higher",
         "cycles": (len(warm) + len(took_s)) * given.batch,
         "cpu_s": time.process_time(),
-        "note": f"a round of 3: p50 {statistics.median(took_s) * 1000:.2f} ms, p99 {p99_ms:.2f} ms",
+        "note": f"a round: p50 {statistics.median(took_s) * 1000:.2f} ms, p99 {p99_ms:.2f} ms",
     }
     print(json.dumps([figure]))
 

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 from tests.checkers.history import DONE
 from tests.clients.client import Client, Surroundings
 from tests.clients.generator import CLAIMANT, RequestGenerator
-from tests.clients.speaking import InvalidRequestError, Speaker, Told
+from tests.clients.speaking import InvalidRequestError, Speaker, Told, refusal
 from tests.clients.text import Numbered
 
 GENERATED: Final = "generated"  # the name under which reports count these requests
@@ -45,7 +45,8 @@ class FeatureClient(Client):
         verb, document = self._generator.request()
         with suppress(InvalidRequestError):
             await self._send(verb, document)
-            if "idempotency_key" in document and self.chance.random() < _RETRY_PROBABILITY:
+            has_key = "idempotency_key" in document.get("modify", document)
+            if has_key and self.chance.random() < _RETRY_PROBABILITY:
                 await self._send(verb, document)
 
     async def close(self) -> None:
@@ -67,6 +68,9 @@ class FeatureClient(Client):
         self.run_of.count(GENERATED, verb, told.code or told.status)
         if told.response is not None:
             self._generator.observe(document, told.response)
+            for part in ("modify_error", "claim_error"):
+                if part in told.response:
+                    refusal(told.response[part]["code"])  # raises if the code is unexpected
         elif told.status != DONE:
             self._node = ""
         return told

@@ -39,6 +39,7 @@ _STRINGS: Final = {
 # A document can have only one field of each of these sets.
 _EXCLUSIVE: Final = (
     ("value", "value_b64"), ("at", "delay_ms", "lease_ms"), ("at", "after"), ("lease_ms", "after"),
+    ("result", "error"),
 )  # fmt: skip
 
 
@@ -83,6 +84,10 @@ class RequestGenerator:
         document = self._struct(request_type(verb))
         if verb == "modify":
             self._keep_few_parts(document)
+            if not document.get("dry_run") and chance.random() < self._probability("and claim"):
+                claim = self._struct(request_type("claim"))
+                claim.pop("wait_ms", None)
+                return "modify_and_claim", {"modify": document, "claim": claim}
         elif "only" in document:
             document["only"] = [
                 it for it in SETTING_NAMES if it in document or it in document["only"]
@@ -91,6 +96,9 @@ class RequestGenerator:
 
     def observe(self, request: Mapping[str, Any], response: Mapping[str, Any]) -> None:
         """Learn ids, versions and the time from a successful response."""
+        for part in ("modify", "claim"):  # of ``modify_and_claim``
+            if part in response:
+                self.observe(request[part], response[part])
         if request.get("dry_run"):
             return
         for target in request.get("deletes", ()):

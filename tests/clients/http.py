@@ -26,6 +26,7 @@ from tests.clients.speaking import (
 _PATHS: Final = {
     "claim": "/v1/claim",
     "modify": "/v1/modify",
+    "modify_and_claim": "/v1/modify-and-claim",
     "renew": "/v1/renew",
     "forget": "/v1/forget",
     "configure": "/v1/settings",

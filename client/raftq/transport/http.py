@@ -27,6 +27,7 @@ from raftq.errors import (
 from raftq.transport.connect_errors import connect_error_text
 from raftq.transport.credentials import Credentials
 from raftq.transport.event_loop import enter_loop, monotonic
+from raftq.transport.request_pairing import RequestPairing
 from raftq.transport.tls import TlsContexts, explain_tls_error
 from raftq.transport.urls import Address
 from raftq.wire.documents import ProblemDetails
@@ -86,6 +87,7 @@ def _reason_suffix(fields: dict[str, Any]) -> str:
 _ROUTES: Final[dict[str, _Route]] = {
     "claim": _Route("POST", "/v1/claim"),
     "modify": _Route("POST", "/v1/modify"),
+    "modify_and_claim": _Route("POST", "/v1/modify-and-claim"),
     "renew": _Route("POST", "/v1/renew"),
     "forget": _Route("POST", "/v1/forget"),
     "configure": _Route("PUT", "/v1/settings"),
@@ -144,6 +146,7 @@ class HttpChannel:
         self._session: aiohttp.ClientSession | None = None
         self._is_closed = False
         self._cluster_id: str | None = None
+        self._pairing = RequestPairing(self._request)
         self._answered_at = 0.0  # when the last response arrived; 0 before the first
 
     @property
@@ -163,6 +166,9 @@ class HttpChannel:
     async def send(self, verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:
         """Try a call once; see :class:`~raftq.transport.api.Channel`."""
         await enter_loop()
+        return await self._pairing.send(verb, body, timeout_s)
+
+    async def _request(self, verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:
         method, path, url_suffix = _ROUTES[verb]
         data: io.BytesIO | bytes | None = None
         if url_suffix is None:
@@ -261,6 +267,7 @@ class HttpChannel:
         if session is not None:
             await session.close()
             await asyncio.sleep(0)  # aiohttp closes its sockets one turn of the loop later
+        await self._pairing.close()
 
     def _get_session(self) -> aiohttp.ClientSession:
         if self._is_closed:

@@ -214,6 +214,23 @@ class TaskResult(Document):
     omitted: Annotated[str, Meta(max_length=1_000)] = ""
 
 
+class JobCompletion(Document):
+    """The end of a job that you have claimed. Copy ``id``, ``version``, ``queue`` and ``value`` from its task.
+
+    Without ``error``, the job has finished. It is kept with its ``result`` for ``keep_ms``, unless it was enqueued with a
+    retention of its own. With ``error``, it has failed and is dead-lettered. To retry a job, change it instead.
+    """
+
+    id: Id
+    version: Version
+    queue: QueueName
+    value: Raw
+    result: Raw | UnsetType = UNSET
+    keep_ms: DurationMs = 3_600_000
+    error: Annotated[str, Meta(min_length=1)] | UnsetType = UNSET
+    attempt: Attempt | UnsetType = UNSET
+
+
 class DocInsert(Document):
     """A new doc.
 
@@ -302,7 +319,7 @@ class ModifyRequest(Document):
     for the longest ``lease_ms`` of its parts; without one, the set is released.
 
     ``by`` names the client that acts on behalf of the claimant, for example to cancel a task that a worker has claimed.
-    Events show this name.
+    Events show this name. In responses and errors, ``completions`` count as further ``changes``.
     """
 
     claimant: Claimant = ANONYMOUS
@@ -316,6 +333,7 @@ class ModifyRequest(Document):
     doc_depends: list[DocDepend] = []
     doc_leases: list[DocLease] = []
     results: list[TaskResult] = []
+    completions: list[JobCompletion] = []
     by: Annotated[str, Meta(max_length=64)] = ""
     dry_run: bool = False
     idempotency_key: IdempotencyKey = ""
@@ -433,6 +451,30 @@ class TaskRequest(Document):
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
 
+class JobRequest(Document):
+    """The state and the result of a job. With ``wait_ms``, the node waits up to that long for the job to end."""
+
+    id: Id
+    wait_ms: WaitMs = 0
+
+
+class Job(TopLevelReply, kw_only=True):
+    """A task, read as a job. ``queue`` is the queue of its function, even after the job has ended.
+
+    ``result`` is present if the job has finished with one. ``error`` is the error of the last failed attempt, or the
+    reason why the job was cancelled.
+    """
+
+    id: str
+    queue: str
+    state: Literal["waiting", "scheduled", "blocked", "running", "failed", "finished", "cancelled"]
+    attempt: int
+    arguments: dict[str, Raw]
+    progress: Raw | UnsetType = UNSET
+    result: Raw | UnsetType = UNSET
+    error: str | UnsetType = UNSET
+
+
 # --- idempotency keys ---------------------------------------------------------------------------
 
 
@@ -478,3 +520,32 @@ class ProblemDetails(Reply):
     limit: int | UnsetType = UNSET  # codes ``too_large``, ``store_full``, ``too_busy``
     limit_name: str | UnsetType = UNSET
     retry_after_ms: int | UnsetType = UNSET
+
+
+# --- modify and claim ---------------------------------------------------------------------------
+
+
+class ModifyAndClaimRequest(Document):
+    """A modification and then a claim, so that a worker finishes a task and gets the next in one round trip.
+
+    The two are independent: either can fail while the other is applied. The response acknowledges the modification, so
+    it is never delayed: ``claim`` cannot have ``wait_ms``, nor ``modify`` ``dry_run``.
+
+    A part without an idempotency key gets the request's key with the suffix ``/modify`` or ``/claim``.
+    """
+
+    modify: ModifyRequest
+    claim: ClaimRequest
+    idempotency_key: Annotated[str, Meta(max_length=120)] = ""
+
+
+class ModifyAndClaimReply(TopLevelReply, kw_only=True):
+    """For each of the two parts, either its response or its error.
+
+    If both fail with the same error code, the whole request fails with the error of the modification instead.
+    """
+
+    modify: ModifyReply | UnsetType = UNSET
+    modify_error: ProblemDetails | UnsetType = UNSET
+    claim: ClaimReply | UnsetType = UNSET
+    claim_error: ProblemDetails | UnsetType = UNSET

@@ -2,8 +2,8 @@
 
 A verb is a kind of request, such as ``claim``. An operation verb has two functions: ``build`` turns the request
 document into one operation, and ``render`` turns its outcome into a reply. Both are synchronous, so that a server can
-submit many requests in one batch. Every other verb, a read or a change of the members, is a query verb. It has a
-coroutine function, ``run``.
+submit many requests in one batch. A compound verb does the same with several independent operations. Every other verb,
+a read or a change of the members, is a query verb. It has a coroutine function, ``run``.
 
 The ``run`` functions are here, named after their verbs. ``requests`` has ``build``, and ``responses`` has ``render``.
 """
@@ -54,7 +54,7 @@ from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
 from raftq_cluster.service.events.view import EventView, parse_cursor
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import check_id, check_namespace
-from raftq_cluster.service.protocol import requests, responses
+from raftq_cluster.service.protocol import jobs, requests, responses
 from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.protocol.requests import none_if_unset
 from raftq_cluster.service.refusals import Refusal, over_limit
@@ -88,6 +88,14 @@ class OperationVerb(_Verb):
 
 
 @dataclass(frozen=True, slots=True)
+class CompoundVerb(_Verb):
+    """A verb that becomes several operations, which are submitted together and succeed or fail independently."""
+
+    build: Callable[[ServiceApi, Any, Format], list[Operation]]
+    render: Callable[[int, Sequence[Outcome], Format], wire.Reply]
+
+
+@dataclass(frozen=True, slots=True)
 class QueryVerb(_Verb):
     """A verb that is not an operation: it reads something, or changes the cluster's members."""
 
@@ -95,15 +103,18 @@ class QueryVerb(_Verb):
     """Returns the log index and the reply, or raises ``Refusal``."""
 
 
-Verb: TypeAlias = OperationVerb | QueryVerb
+Verb: TypeAlias = OperationVerb | CompoundVerb | QueryVerb
 
 
 async def call(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> Result:
-    """Execute a verb of either kind, and return the log index and the reply.
+    """Execute a verb of any kind, and return the log index and the reply.
 
     Raises:
         Refusal: the request was refused or has failed, or its outcome is unknown.
     """
+    if isinstance(verb, CompoundVerb):
+        index, outcomes = await service.run(verb.build(service, document, fmt))
+        return index, verb.render(index, outcomes, fmt)
     if isinstance(verb, QueryVerb) or not verb.is_operation(document):
         if not verb.wait_ms(document):
             return await _query(service, verb, document, fmt)
@@ -272,6 +283,22 @@ async def _read_newer(
 def _is_newer(row: TaskRow, document: wire.TaskRequest) -> bool:
     """Return whether a task has a new version. One in the queue ``while_in`` does not count."""
     return row.version > document.newer_than and row.queue != document.while_in
+
+
+async def _job(service: ServiceApi, document: wire.JobRequest, fmt: Format) -> Result:
+    """Read a job through the verb ``task``, which finds its shard and checks the permission."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + document.wait_ms / 1_000
+    request = wire.TaskRequest(id=document.id)
+    while True:
+        index, task = await call(service, VERBS["task"], request, "json")
+        assert isinstance(task, wire.Task)
+        now_ms = (await service.read(queries.Time(), stale=True)).value
+        job = jobs.job_document(task, now_ms, fmt)
+        left_ms = int((deadline - loop.time()) * 1_000)
+        if job.state in jobs.ENDED_STATES or left_ms <= 0:
+            return index, job
+        request = wire.TaskRequest(id=document.id, newer_than=task.version, wait_ms=left_ms)
 
 
 async def _reason(service: ServiceApi, document: diagnosis.ReasonRequest, _: Format) -> Result:
@@ -449,6 +476,13 @@ _ALL: Final[tuple[Verb, ...]] = (
     OperationVerb(
         "modify", wire.ModifyRequest, wire.ModifyReply, requests.modify_of, responses.render_modify
     ),
+    CompoundVerb(
+        "modify_and_claim",
+        wire.ModifyAndClaimRequest,
+        wire.ModifyAndClaimReply,
+        requests.modify_and_claim_of,
+        responses.render_modify_and_claim,
+    ),
     OperationVerb(
         "renew", wire.RenewRequest, wire.RenewReply, requests.renew_of, responses.render_renew
     ),
@@ -499,6 +533,7 @@ _ALL: Final[tuple[Verb, ...]] = (
     QueryVerb("queues", queues.QueuesRequest, queues.QueuesReply, _queues),
     QueryVerb("tasks", wire.TasksRequest, wire.TasksReply, _tasks),
     QueryVerb("task", wire.TaskRequest, wire.Task, _task),
+    QueryVerb("job", wire.JobRequest, wire.Job, _job),
     QueryVerb("events", events.EventsRequest, events.EventsReply, _events),
     QueryVerb("history", events.HistoryRequest, events.HistoryReply, _history),
     QueryVerb("reason", diagnosis.ReasonRequest, diagnosis.Reason, _reason),

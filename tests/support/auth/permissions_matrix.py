@@ -65,6 +65,16 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
         requires({"doc_changes": [DOC]}, "change"),
         requires({"doc_deletes": [DOC]}, "delete"),
         requires({"doc_depends": [DOC]}, "read"),
+        Rule(
+            {"completions": [{**TASK, "queue": "Q", "value": {}, "error": "x"}]},
+            (Requirement("delete", is_told=False), Requirement("insert", "Q/err")),
+        ),
+    ),
+    "modify_and_claim": (
+        Rule(
+            {"modify": {"inserts": [{"queue": "Q"}]}, "claim": {"queues": ["R"]}},
+            (Requirement("insert"), Requirement("claim", "R")),
+        ),
     ),
     "renew": (
         sees({"tasks": [{"id": "H", "version": 1}], "claimant": "me", "lease_ms": 9}, "claim"),
@@ -77,6 +87,7 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "queues": (sees({"exact": ["Q"]}), sees({}), sees({"sort": "tasks"})),
     "tasks": (requires({"queue": "Q"}, "read"), sees({"id": ["T"]}), sees({"after": "T"})),
     "task": (sees({"id": "T"}),),
+    "job": (sees({"id": "T"}),),
     "events": (sees({"after": "0"}), sees({"after": "0", "id": ["T"]})),
     "history": (sees({"id": "T"}),),
     "search_history": (

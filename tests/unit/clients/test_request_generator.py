@@ -64,16 +64,18 @@ async def test_request_generator_uses_every_field_in_an_accepted_request() -> No
         for _ in range(REQUESTS):
             verb, document = generator.request()
             try:
-                generator.observe(document, await send(service, verb, document))
+                response = await send(service, verb, document)
             except Refusal as refusal:
                 codes[refusal.code] += 1
             else:
+                generator.observe(document, response)
                 used.update(used_paths(verb, document))
     finally:
         await service.stop()
     wanted = {path for verb in WRITE_VERBS for path in declared_paths(verb, request_type(verb))}
     wanted |= {f"modify.inserts.queue={generator.folder}{name}" for name in SPECIAL_QUEUES}
     wanted |= {f"configure.order={order}" for order in ("random", "fifo", "priority")}
+    wanted |= {"modify_and_claim.modify.deletes", "modify_and_claim.claim.idempotency_key"}
     assert {"modify.inserts.keep_ms", "configure.rate_per_group"} <= wanted
     assert wanted - used == set()
     assert codes.keys() <= {"dependency", "invalid", "store_full"}

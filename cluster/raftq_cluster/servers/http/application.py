@@ -8,7 +8,7 @@ never writes a response of its own.
 import asyncio
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final, NamedTuple, cast
 
@@ -16,6 +16,8 @@ from aiohttp import web
 
 from raftq.wire.codes import CODES
 from raftq.wire.events import EventsRequest
+from raftq.wire.formats import Format
+from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.servers.admission import LARGE_BODY_BYTES, AdmissionControl
 from raftq_cluster.servers.http import dashboard
 from raftq_cluster.servers.http.admission import Client, check_fetch_site, check_host_and_origin
@@ -40,8 +42,9 @@ from raftq_cluster.servers.http.requests import (
     unknown_parameter,
 )
 from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute, VerbRoute
+from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import INTERNAL, Refusal
-from raftq_cluster.service.verbs import VERBS, OperationVerb, call
+from raftq_cluster.service.verbs import VERBS, CompoundVerb, OperationVerb, call
 
 # How often a request checks whether it can respond, while its token has too many unread responses.
 UNREAD_POLL_S: Final = 0.05
@@ -222,7 +225,10 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
             take_key_header(request, document)
         # The format of task values. They occur in the request of ``modify``, and in the response of other verbs.
         values_fmt = fmt if verb.name == "modify" else response_fmt
-        if (
+        if isinstance(verb, CompoundVerb):
+            index, outcomes = await _run_together(context, service, verb, document, fmt, len(body))
+            reply = verb.render(index, outcomes, response_fmt)
+        elif (
             batched_verb is not None
             and len(body) <= MAX_BATCHED_BODY_BYTES
             and batched_verb.is_operation(document)
@@ -241,6 +247,26 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
         return context.responses.document(index, reply, response_fmt)
 
     return handle
+
+
+async def _run_together(
+    context: Context,
+    service: ServiceApi,
+    verb: CompoundVerb,
+    document: object,
+    fmt: Format,
+    size_bytes: int,
+) -> tuple[int, Sequence[Outcome]]:
+    """Submit the operations of a compound verb, in the way that ``_body_handler`` describes for the request's size."""
+    if size_bytes > LARGE_BODY_BYTES:
+        async with context.service.quotas.write_scheduler.hold_slot(service.tenant):
+            return await service.run(verb.build(service, document, fmt))
+    operations = verb.build(service, document, fmt)
+    if size_bytes > MAX_BATCHED_BODY_BYTES:
+        return await service.run(operations)
+    futures = [context.operations.add(service, operation) for operation in operations]
+    results = [await future for future in futures]
+    return max([index for index, _ in results]), [outcome for _, outcome in results]
 
 
 async def _wait_for_capacity(context: Context, tenant: str) -> None:

@@ -133,6 +133,13 @@ EXAMPLES: Final[dict[str, Example]] = {
         },
         {"inserted": [_READY | {"id": "w8k2m4tq9x3c2", "queue": "/mail/sent"}], "changed": []},
     ),
+    "modify_and_claim": Example(
+        {
+            "modify": {"claimant": "worker-1", "deletes": [{"id": "w8k2m4tq9x3c0", "version": 1}]},
+            "claim": {"claimant": "worker-1", "queues": ["/mail/out"]},
+        },
+        {"modify": {"inserted": [], "changed": []}, "claim": {"tasks": [_CLAIMED | _VALUE]}},
+    ),
     "renew": Example(
         {
             "claimant": "worker-1",
@@ -202,6 +209,17 @@ EXAMPLES: Final[dict[str, Example]] = {
     ),
     "tasks": Example({"queue": "/mail/out", "limit": 10}, {"tasks": [_READY | _VALUE]}),
     "task": Example({"id": _ID}, _READY | _VALUE),
+    "job": Example(
+        {"id": _ID, "wait_ms": 10_000},
+        {
+            "id": _ID,
+            "queue": "/shop/resize",
+            "state": "finished",
+            "attempt": 0,
+            "arguments": {"width": 320},
+            "result": "small.png",
+        },
+    ),
     "events": Example(
         {"prefix": ["/mail/"], "after": "40", "wait_ms": 10_000},
         {"events": [_INSERTED, _FAILED], "cursor": "42-1"},

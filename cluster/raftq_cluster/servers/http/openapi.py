@@ -48,6 +48,7 @@ _EXCLUSIVE: Final = {
         ("delay_ms", "lease_ms"),
         ("value", "value_b64"),
     ),
+    "JobCompletion": (("result", "error"),),
     "DocInsert": (("value", "value_b64"),),
     "DocChange": (("value", "value_b64"),),
 }
@@ -66,7 +67,7 @@ _NAME_FIELDS: Final = frozenset(
     )
 )
 _PARTS: Final = (  # a modification needs at least one of these lists
-    "inserts", "changes", "deletes", "depends",
+    "inserts", "changes", "deletes", "depends", "completions",
     "doc_inserts", "doc_changes", "doc_deletes", "doc_depends", "doc_leases",
 )  # fmt: skip
 _DESCRIPTION: Final = """
@@ -335,6 +336,14 @@ def _invalid_combinations(name: str) -> list[Json]:
         invalid.append({"required": ["at", "after"], "properties": {"after": {"minItems": 1}}})
     if name == "ModifyRequest":
         invalid.append({"properties": {part: {"maxItems": 0} for part in _PARTS}})
+    if name == "ModifyAndClaimRequest":
+        for part, field, schema in (
+            ("modify", "dry_run", {"const": True}),
+            ("claim", "wait_ms", {"minimum": 1}),
+        ):
+            invalid.append(
+                {"properties": {part: {"required": [field], "properties": {field: schema}}}}
+            )
     return invalid
 
 

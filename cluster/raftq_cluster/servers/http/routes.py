@@ -103,6 +103,13 @@ VERB_ROUTES: Final = (
     ),
     VerbRoute(
         method="POST",
+        path="/v1/modify-and-claim",
+        verb="modify_and_claim",
+        errors=(*_WRITE_ERRORS, "store_full"),
+        summary="Finish a task and claim the next in one request",
+    ),
+    VerbRoute(
+        method="POST",
         path="/v1/renew",
         verb="renew",
         errors=_WRITE_ERRORS,
@@ -129,6 +136,12 @@ VERB_ROUTES: Final = (
         verb="reason",
         errors=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
         summary="Explain why a task is not running",
+    ),
+    VerbRoute(
+        path="/v1/jobs/{id}",
+        verb="job",
+        errors=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
+        summary="Get the state and the result of a job, or wait until it ends",
     ),
     VerbRoute(
         path="/v1/events",

@@ -25,7 +25,7 @@ from raftq_cluster.service.api import ServiceApi, Shards
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_document
-from raftq_cluster.service.verbs import VERBS, QueryVerb
+from raftq_cluster.service.verbs import VERBS, OperationVerb
 
 MAX_SERIAL: Final = 2**63 - 1  # the largest task id that TaskQ's clients can parse
 # The longest delay of a ``nack``: ten years, as for every other delay.
@@ -206,7 +206,7 @@ def _call(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
     batch.service.check_token()  # an anonymous client's document is not even decoded
     fmt = sniff(rest)
     document = _decode_document(rest, verb.request, fmt)
-    if isinstance(verb, QueryVerb) or not verb.is_operation(document):
+    if not isinstance(verb, OperationVerb) or not verb.is_operation(document):
         run = partial(verbs.call, batch.service, verb, document, fmt)
         is_long_poll = verb.wait_ms(document) > 0
         batch.queries.append(Query(rid, run, fmt, partial(replies.fail, rid, fmt), is_long_poll))

@@ -36,6 +36,7 @@ from raftq_cluster.service.names import (
     check_queue,
     check_task_key,
 )
+from raftq_cluster.service.protocol.jobs import completions_as_changes
 from raftq_cluster.service.refusals import Refusal, over_limit
 
 # ``_new(Type, fields)`` is twice as fast as calling a named tuple's class (scripts/bench, http-cpu).
@@ -87,6 +88,8 @@ def modify_of(
     An operation with a key is built in three steps. First comes a draft, without generated ids and without ``by``. Then
     its fingerprint is computed, and last the ids and ``by`` are added.
     """
+    if document.completions:
+        document = completions_as_changes(document, fmt)
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
     link_count = 0  # a link makes one task wait for another (``after``)
@@ -117,6 +120,29 @@ def modify_of(
         draft.deletes,
         draft.depends,
     )
+
+
+def modify_and_claim_of(
+    service: Builder, document: wire.ModifyAndClaimRequest, fmt: Format
+) -> list[op.Operation]:
+    """Build a modification and a claim. Raises as :func:`claim_of`."""
+    modify, claim, key = document.modify, document.claim, document.idempotency_key
+    if modify.dry_run:
+        raise Refusal("invalid", "a dry run cannot claim", field="modify.dry_run")
+    if claim.wait_ms:
+        detail = "this claim cannot wait: if it finds no task, send a claim that waits"
+        raise Refusal("invalid", detail, field="claim.wait_ms")
+    if key:
+        modify.idempotency_key = modify.idempotency_key or f"{key}/modify"
+        claim.idempotency_key = claim.idempotency_key or f"{key}/claim"
+    part = "modify"
+    try:
+        modification = modify_of(service, modify, fmt)
+        part = "claim"
+        return [modification, claim_of(service, claim, fmt)]
+    except Refusal as refusal:
+        refusal.field = f"{part}.{refusal.field}".removesuffix(".")
+        raise
 
 
 def _transact_of(

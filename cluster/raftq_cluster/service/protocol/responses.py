@@ -138,6 +138,26 @@ def render_modify(index: int, outcome: Outcome, fmt: Format) -> wire.ModifyReply
     )
 
 
+def render_modify_and_claim(
+    index: int, outcomes: Sequence[Outcome], fmt: Format
+) -> wire.ModifyAndClaimReply:
+    """Return the reply to a modification and a claim. If both have failed alike, raise as :func:`checked`."""
+    modified, claimed = outcomes
+    reply = wire.ModifyAndClaimReply()
+    if isinstance(claimed, (Refused, NotDone)):
+        # Report it in the status, so that proxies and metrics see a node without a leader.
+        if isinstance(modified, (Refused, NotDone)) and modified.code == claimed.code:
+            raise refusal_of(modified, index)
+        reply.claim_error = refusal_of(claimed, index).problem()
+    else:
+        reply.claim = render_claim(index, claimed, fmt)
+    if isinstance(modified, (Refused, NotDone)):
+        reply.modify_error = refusal_of(modified, index).problem()
+    else:
+        reply.modify = render_modify(index, modified, fmt)
+    return reply
+
+
 def render_renew(index: int, outcome: Outcome, fmt: Format) -> wire.RenewReply:
     """Return the reply to a renewal. Raises as :func:`checked`."""
     renewed = checked(outcome, index, Renewed)

@@ -1,0 +1,105 @@
+"""Complete and read jobs for clients in other languages, so that they need not know how a job is stored.
+
+``raftq.jobs.job_state`` describes that: the queue shows the state, and a header in the value holds the result. A
+completion carries the value that the worker has claimed. So it becomes a change without a read, and every retry becomes
+the same change. Values stay undecoded, so that numbers keep their precision.
+"""
+
+from typing import Any, Final
+
+from msgspec import UNSET, MsgspecError, Raw, UnsetType, json
+from msgspec.structs import replace
+
+from raftq.wire import documents as wire
+from raftq.wire.formats import Format, MalformedError, value_from_json, value_to_json
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX, companion_queue
+from raftq_cluster.service.refusals import Refusal
+
+ENDED_STATES: Final = ("failed", "finished", "cancelled")
+_HEADER: Final = "#"
+_decode_object: Final = json.Decoder(dict[str, Raw]).decode
+_decode_duration: Final = json.Decoder(wire.DurationMs).decode
+
+
+def completions_as_changes(document: wire.ModifyRequest, fmt: Format) -> wire.ModifyRequest:
+    """Return the request with each completion as a further change.
+
+    Raises:
+        Refusal: ``invalid``.
+    """
+    changes = [
+        _change_of(completion, f"completions[{position}]", fmt)
+        for position, completion in enumerate(document.completions)
+    ]
+    return replace(document, changes=[*document.changes, *changes], completions=[])
+
+
+def _change_of(completion: wire.JobCompletion, path: str, fmt: Format) -> wire.Change:
+    change = wire.Change(id=completion.id, version=completion.version, attempt=completion.attempt)
+    if completion.error:
+        if completion.result is not UNSET:
+            raise Refusal("invalid", "result and error exclude each other", field=path)
+        queue = companion_queue(completion.queue, DEAD_LETTER_SUFFIX)
+        return replace(change, queue=queue, delay_ms=0, err=completion.error)
+    try:
+        arguments, header = _split(value_to_json(completion.value, fmt))
+        header.pop("result", None)  # of an earlier run, if the job was requeued
+        if not isinstance(completion.result, UnsetType):
+            header["result"] = Raw(value_to_json(completion.result, fmt))
+    except MalformedError as error:
+        raise Refusal("invalid", str(error), field=path) from None
+    try:
+        keep_ms = _decode_duration(header["keep_ms"])
+    except (KeyError, MsgspecError):
+        keep_ms = completion.keep_ms
+    value = value_from_json(json.encode({**arguments, _HEADER: header}), fmt)
+    queue = companion_queue(completion.queue, FINISHED_SUFFIX)
+    return replace(change, queue=queue, delay_ms=keep_ms, value=value, err="")
+
+
+def job_document(task: wire.Task, now_ms: int, fmt: Format) -> wire.Job:
+    """Return the job that a task stores. The task's value must be in JSON; ``fmt`` is the format of the response."""
+    arguments, header = _split(b"" if isinstance(task.value, UnsetType) else bytes(task.value))
+    state = _state_of(task, now_ms)
+
+    def embedded(value: Raw | None) -> Raw | UnsetType:
+        return UNSET if value is None else value_from_json(bytes(value), fmt)
+
+    return wire.Job(
+        id=task.id,
+        queue=task.queue.removesuffix(DEAD_LETTER_SUFFIX if state == "failed" else FINISHED_SUFFIX),
+        state=state,
+        attempt=task.attempt,
+        arguments={name: value_from_json(bytes(value), fmt) for name, value in arguments.items()},
+        progress=embedded(header.get("progress")),
+        result=embedded(header.get("result")) if state == "finished" else UNSET,
+        error=task.cancelled or task.err or UNSET,
+    )
+
+
+def _state_of(task: wire.Task, now_ms: int) -> Any:
+    if task.cancelled:
+        return "cancelled"
+    if task.queue.endswith(FINISHED_SUFFIX):
+        return "finished"
+    if task.queue.endswith(DEAD_LETTER_SUFFIX):
+        return "failed"
+    if task.after:
+        return "blocked"
+    if task.at <= now_ms:
+        return "waiting"
+    return "running" if task.claimant and task.version else "scheduled"
+
+
+def _split(value: bytes) -> tuple[dict[str, Raw], dict[str, Raw]]:
+    """Return the arguments and the header in the JSON value of a job."""
+    arguments = _fields_of(value)
+    return arguments, _fields_of(bytes(arguments.pop(_HEADER, b"")))
+
+
+def _fields_of(text: bytes) -> dict[str, Raw]:
+    """Return the fields of a JSON object. Any other value has none."""
+    try:
+        return _decode_object(text)
+    except MsgspecError:
+        return {}

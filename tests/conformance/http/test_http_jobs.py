@@ -1,0 +1,92 @@
+"""``completions`` and ``GET /v1/jobs/ID``: jobs for clients that do not know how a job is stored."""
+
+import asyncio
+from typing import Any
+
+import pytest
+from tests.support.in_process.http_node import Peer, serving
+
+from raftq.jobs.job_state import KEEP_MS, RESULT, done_queue
+from raftq.jobs.serialization.arguments import HEADER
+
+pytestmark = pytest.mark.asyncio
+
+KEY = ("Idempotency-Key", "key-1")
+LARGE = 2**70 + 1  # no float has this value
+
+
+async def claimed(peer: Peer, value: object) -> dict[str, Any]:
+    """Insert the job "j" and claim it. Return the fields that its completion copies."""
+    insert = {"queue": "/a", "id": "j", "value": value}
+    await peer.ask("POST", "/v1/modify", document={"inserts": [insert]})
+    (task,) = (await peer.ask("POST", "/v1/claim", document={"queues": ["/a"]})).document()["tasks"]
+    return {name: task[name] for name in ("id", "version", "queue", "value")}
+
+
+async def job(peer: Peer, query: str = "") -> dict[str, Any]:
+    document: dict[str, Any] = (await peer.ask("GET", f"/v1/jobs/j{query}")).document()
+    return document
+
+
+@pytest.mark.parametrize(
+    ("value", "stored", "keep_ms"),
+    [
+        ({"n": LARGE}, {"n": LARGE, HEADER: {RESULT: [LARGE]}}, 60_000),
+        ({HEADER: {KEEP_MS: 90_000}}, {HEADER: {KEEP_MS: 90_000, RESULT: [LARGE]}}, 90_000),
+        ({HEADER: {KEEP_MS: "x"}}, {HEADER: {KEEP_MS: "x", RESULT: [LARGE]}}, 60_000),
+        ({HEADER: 7}, {HEADER: {RESULT: [LARGE]}}, 60_000),
+        (None, {HEADER: {RESULT: [LARGE]}}, 60_000),
+    ],
+)
+async def test_completion_stores_result_as_python_does_and_can_be_retried(
+    value: object, stored: object, keep_ms: int
+) -> None:
+    async with serving() as node, node.peer() as peer:
+        completion = await claimed(peer, value) | {"result": [LARGE], "keep_ms": 60_000}
+        first = await peer.ask("POST", "/v1/modify", KEY, document={"completions": [completion]})
+        retry = await peer.ask("POST", "/v1/modify", KEY, document={"completions": [completion]})
+        task = (await peer.ask("GET", "/v1/tasks/j")).document()
+    assert (first.status, retry.body) == (200, first.body)
+    assert (task["queue"], task["value"]) == (done_queue("/a"), stored)
+    assert task["at"] - task["modified"] == keep_ms
+
+
+async def test_completion_with_error_dead_letters_job() -> None:
+    async with serving() as node, node.peer() as peer:
+        completion = await claimed(peer, {"n": 1}) | {"error": "no such file", "attempt": 1}
+        both = {"completions": [completion | {"result": 1}]}
+        assert (await peer.ask("POST", "/v1/modify", document=both)).code == "invalid"
+        await peer.ask("POST", "/v1/modify", document={"completions": [completion]})
+        assert await job(peer, "?wait_ms=60000") == {
+            "id": "j",
+            "queue": "/a",
+            "state": "failed",
+            "attempt": 1,
+            "arguments": {"n": 1},
+            "error": "no such file",
+        }
+
+
+async def test_job_waits_through_renewal_until_job_has_finished() -> None:
+    async with serving() as node, node.peer() as peer, node.peer() as waiter:
+        completion = await claimed(peer, {"n": 1}) | {"version": 2, "result": None}
+        assert (await job(peer, "?wait_ms=1"))["state"] == "running"
+        waiting = asyncio.create_task(job(waiter, "?wait_ms=300000"))
+        await peer.ask("POST", "/v1/renew", document={"tasks": [{"id": "j", "version": 1}]})
+        await peer.ask("POST", "/v1/modify", document={"completions": [completion]})
+        finished = await waiting
+    assert (finished["state"], finished["queue"], finished["result"]) == ("finished", "/a", None)
+
+
+async def test_job_reports_states_before_start_and_cancellation() -> None:
+    async with serving() as node, node.peer() as peer:
+        inserts = [{"queue": "/a", "id": "first"}, {"queue": "/a", "id": "j", "after": ["first"]}]
+        await peer.ask("POST", "/v1/modify", document={"inserts": inserts})
+        states = [(await job(peer))["state"]]
+        for change in ({"delay_ms": 600_000}, {"delay_ms": 0}, {"cancel": "too late"}):
+            version = (await peer.ask("GET", "/v1/tasks/j")).document()["version"]
+            changes = [{"id": "j", "version": version, **change}]
+            await peer.ask("POST", "/v1/modify", document={"changes": changes})
+            states.append((await job(peer))["state"])
+        assert (await job(peer))["error"] == "too late"
+    assert states == ["blocked", "scheduled", "waiting", "cancelled"]
