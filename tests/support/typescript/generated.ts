@@ -1,0 +1,16 @@
+// Uses the client that @hey-api/openapi-ts has generated into ./client, as docs/http.md describes.
+import assert from "node:assert/strict";
+import { claim, job, modify, modifyAndClaim } from "./client/index.js";
+import { client } from "./client/client.gen.js";
+
+client.setConfig({ baseUrl: process.env.RAFTQ_HTTP, throwOnError: true });
+
+const inserts = [1, 2].map((width) => ({ queue: "/generated/resize", value: { width } }));
+await modify({ body: { inserts }, headers: { "Idempotency-Key": "generated-1" } });
+const next = { queues: ["/generated/resize"] };
+const { id, version, queue, value } = (await claim({ body: next })).data!.tasks[0];
+const completions = [{ id, version, queue, value, result: "small.png" }];
+const both = await modifyAndClaim({ body: { modify: { completions }, claim: next } });
+assert.equal(both.data!.claim!.tasks.length, 1);
+assert.equal((await job({ path: { id }, query: { wait_ms: 1000 } })).data!.result, "small.png");
+console.log("the generated client works");
