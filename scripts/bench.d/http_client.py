@@ -70,7 +70,7 @@ class Connection(asyncio.Protocol):
         self._insert = request("/v1/modify", {"claimant": "bench", "inserts": [insert] * batch})
         self._claim = {"queues": [QUEUE], "claimant": "bench", "limit": batch}
         self._held: list[Claimed] = []
-        self._next = self._inserted
+        self._next: Callable[[bytes], None] = self._inserted
         self._begin_s = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
