@@ -98,11 +98,13 @@ async def test_idle_timeout_closes_peer_that_does_not_read() -> None:
         for number in range(20):
             insert = op.Insert("/big", f"t{number}", value=b"1" * 2**20)
             await node.service.run([op.Modify(op.MODIFY, "", b"", "", (insert,), (), (), ())])
-        async with node.peer() as peer:
-            peer.stop_reading()
-            await peer.send(request("GET", "/v1/tasks?queue=/big"))
-            await node.until_served(1)
-            await node.until_served(0)
+        for connection in ("keep-alive", "close"):
+            async with node.peer() as peer:
+                peer.stop_reading()
+                headers = [("Connection", connection)]
+                await peer.send(request("GET", "/v1/tasks?queue=/big", headers))
+                await node.until_served(1)
+                await node.until_served(0)
 
 
 @pytest.mark.asyncio

@@ -215,8 +215,7 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
         service = client.service
         fmt = require_format(request)
         response_fmt = require_response_format(request, fmt)
-        parameters = query_parameters(request.rel_url.raw_query_string)
-        if parameters:
+        if parameters := query_parameters(request.rel_url.raw_query_string):
             name, _ = parameters[0]
             raise unknown_parameter(name, "the fields of this request belong in its body")
         body = await client.body()
@@ -333,9 +332,8 @@ async def _not_found(request: web.BaseRequest, _: Client) -> web.StreamResponse:
     )
 
 
-async def _not_a_path(request: web.BaseRequest, _: Client) -> web.StreamResponse:
+async def _not_a_path(_request: web.BaseRequest, _: Client) -> web.StreamResponse:
     """Reject a request whose target is not a path, such as ``OPTIONS *``."""
-    del request
     raise Refusal("not_found", "there is nothing at this address")
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from aiohttp import StreamReader, http_exceptions, web
-from aiohttp.http import RawRequestMessage
+from aiohttp.http import RawRequestMessage, StreamWriter
 
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.servers.connection_limits import ConnectionLimits
@@ -153,6 +153,59 @@ class Connection(web.RequestHandler):
         super().data_received(data)
         if self.state == BUSY:
             self._fail_body_if_malformed()
+
+    async def start(self) -> None:
+        """Serve the connection's requests in this task. aiohttp's own loop starts another task for each request.
+
+        That loop takes over permanently if the client pipelines requests, asks for an upgrade, or violates the protocol.
+        """
+        self.keep_alive(True)  # cancels aiohttp's idle timer, which only its own loop would extend
+        try:
+            while (message := await self._next_plain_request()) is not None:
+                if not await self._serve(*message):
+                    # Unlike ``force_close``, this lets ``sweep`` abort a client that never reads the response.
+                    if self.transport is not None:
+                        self.transport.close()
+                    return
+        except BaseException:
+            self.force_close()
+            raise
+        if not self._force_close:
+            await super().start()
+
+    async def _next_plain_request(self) -> tuple[RawRequestMessage, StreamReader] | None:
+        """Wait for a request, and take it from aiohttp's queue. Return None if ``start`` cannot serve it."""
+        if not self._messages and not self._force_close:
+            self._waiter = self._loop.create_future()
+            try:
+                await self._waiter
+            finally:
+                self._waiter = None
+        if self._force_close or len(self._messages) > 1 or self._upgraded or self._parser is None:
+            return None
+        message, body = self._messages[0]
+        if not isinstance(message, RawRequestMessage):
+            return None
+        self._messages.popleft()
+        self._parser.message_consumed()
+        return message, body
+
+    async def _serve(self, message: RawRequestMessage, body: StreamReader) -> bool:
+        """Respond to a request. Return whether the connection can be used for another."""
+        loop, task, handler = self._loop, self._task_handler, self._request_handler
+        assert task is not None
+        assert handler is not None
+        request = web.BaseRequest(message, body, self, StreamWriter(self, loop), task, loop)
+        try:
+            response, is_reset = await self._handle_request(request, None, handler)
+            if not (is_reset or body.is_eof()):
+                # Discard the rest of a refused body. Closing now would make the client's kernel drop the response.
+                async with asyncio.timeout(self._limits.timeouts.linger_s):
+                    while await body.readany():
+                        pass
+        except (OSError, web.RequestPayloadError, http_exceptions.HttpProcessingError):
+            return False
+        return bool(response.keep_alive) and not is_reset
 
     def _switch_to_http2(self, data: bytes, http2: Callable[[], asyncio.Protocol]) -> None:
         """Hand the connection over to the HTTP/2 protocol, together with the bytes already received."""
