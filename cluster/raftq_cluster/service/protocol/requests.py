@@ -89,6 +89,9 @@ def modify_of(
     its fingerprint is computed, and last the ids and ``by`` are added.
     """
     if document.completions:
+        _check_parts(
+            document, len(document.completions), service.limits
+        )  # before the costly conversion
         document = completions_as_changes(document, fmt)
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
