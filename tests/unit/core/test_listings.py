@@ -4,6 +4,7 @@ from collections.abc import Generator
 from typing import Any
 
 import pytest
+from tests.support.state_machine.doc_table import transact
 from tests.support.state_machine.task_table import START_MS, TaskTable
 
 from raftq_cluster.core import operations as op
@@ -313,3 +314,16 @@ def test_delayed_tasks_are_counted_and_listed_by_cause() -> None:
     for state, ids in {"scheduled": ["scheduled"], "retrying": ["retrying"], "blocked": []}.items():
         rows = table.ask(queries.Tasks("/a", "", (), 9, omit_values=True, state=state))
         assert [row.id for row in rows] == ids
+
+
+def test_task_with_dependency_is_blocked_even_if_it_has_an_error() -> None:
+    table = TaskTable()
+    first = table.insert("/first")
+    table.do(transact(inserts=[op.Insert("/a", "next", err="boom")], links=[(0, (first.id,))]))
+    blocked = queries.Tasks("/a", "", (), 9, omit_values=True, state="blocked")
+    assert [row.id for row in table.ask(blocked)] == ["next"]
+    assert (table.stats("/a").blocked, table.stats("/a").retrying) == (1, 0)
+    table.delete(first)
+    assert (table.stats("/a").ready, table.stats("/a").blocked) == (1, 0)
+    table.claim_one("/a")
+    assert (table.stats("/a").claimed, table.stats("/a").retrying) == (1, 0)

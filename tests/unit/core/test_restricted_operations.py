@@ -208,3 +208,28 @@ def test_restricted_with_all_permissions_equals_unrestricted() -> None:
         table.insert("/a", "t")
     operation = modify(changes=[op.Change("t", 0, "/b", err="x")])
     assert guard.do(guarded((("*", permissions.ALL),), operation)) == plain.do(operation)
+
+
+@pytest.mark.parametrize(
+    ("destination", "value", "needs_change"),
+    [
+        ("/mine/schedules", b"1", True),
+        ("/mine/job", None, False),
+        ("/others", None, False),
+        ("/others/job", None, True),
+        ("/others/job", b'{"a":1}', False),
+        ("/others/job", b'{"#":{}}', True),
+        ("/others/job", rb'{"\u0023":{}}', True),
+    ],
+)
+def test_restricted_move_needs_change_where_workers_would_trust_the_task(
+    destination: str, value: bytes | None, needs_change: bool
+) -> None:
+    table = TaskTable()
+    table.insert("/mine/a", "t")
+    grants = (("/mine/a", permissions.ALL), (destination, permissions.INSERT))
+    move = modify(changes=[op.Change("t", 0, destination, value=value)])
+    outcome = table.do(guarded(grants, move))
+    refusal = Refused("forbidden", f"this needs the permission change on queue {destination}")
+    assert (outcome == refusal) is needs_change
+    assert table.task("t").queue == ("/mine/a" if needs_change else destination)

@@ -75,6 +75,15 @@ def test_reader_rejects_data_after_footer() -> None:
         frames(WHOLE + WHOLE)
 
 
+def test_reader_expects_one_section_for_each_shard() -> None:
+    headers = [msgspec.structs.replace(HEADER, shard=name, shards=["a", "b"]) for name in "ab"]
+    first, second = (written([header.shard.encode()], header) for header in headers)
+    found = [frame for frame in frames(first + second) if not isinstance(frame, Footer)]
+    assert found == [headers[0], Part(0, b"a"), headers[1], Part(0, b"b")]
+    with pytest.raises(ExportFileError, match="truncated"):
+        frames(first)
+
+
 def test_reader_detects_missing_or_foreign_part() -> None:
     framed = [Writer().part(payload) for payload in (b"one", b"", b"three" * 20)]
     for piece in framed:
