@@ -67,7 +67,8 @@ def postgres(_folder: Path) -> Iterator[str]:
 def temporal(folder: Path) -> Iterator[str]:
     program, (port,) = str(TEMPORAL / "bin" / "temporal"), free_ports(1)
     start = f"server start-dev --headless --ip 127.0.0.1 --port {port} --db-filename temporal.db"
-    ask = [program, *f"operator namespace describe -n default --address 127.0.0.1:{port}".split()]
+    # The namespace can be described before the services have loaded it.
+    ask = [program, *f"workflow list -n default --address 127.0.0.1:{port}".split()]
     server = subprocess.Popen([program, *start.split()], cwd=folder, stdout=subprocess.DEVNULL)
     try:
         while subprocess.run(ask, capture_output=True, check=False).returncode:

@@ -1,6 +1,6 @@
 """Workflows while workers and the leader are killed: the manual's examples finish, and each step has one result.
 
-``scripts/e2e workflow-kills`` runs all deployments, with more kills.
+``scripts/e2e workflow-kills`` runs these tests.
 """
 
 import asyncio
@@ -23,7 +23,6 @@ from tests.support.in_process.shard_pair import SECRET
 from tests.support.processes.cluster import WAIT_S, ClusterProcess, until
 from tests.support.processes.deployments import OF_THREE
 from tests.support.processes.node import REPOSITORY, NodeProcess, child_environment, run_raftq
-from tests.support.samples import bounded
 
 import raftq
 from free_ports import free_ports
@@ -31,11 +30,11 @@ from free_ports import free_ports
 pytestmark = [pytest.mark.slow]
 
 EXAMPLES: Final = REPOSITORY / "docs" / "examples"
-PROGRAMS: Final = bounded(("saga", "prices"), ("saga", "prices", "agent"))
+PROGRAMS: Final = ("saga", "prices", "agent")
 PREFIXES: Final = ("stepping", "saga", "prices", "agents")
-JOBS: Final = bounded(4, 12)
+JOBS: Final = 12
 ROWS: Final = 10_000
-KILL_AT: Final = bounded((1, 5_000), (1, 3_500, 4_500, 8_000))  # imported rows
+KILL_AT: Final = (1, 3_500, 4_500, 8_000)  # imported rows
 
 
 class Deployment(NamedTuple):
@@ -149,7 +148,7 @@ def steps_of(handle: raftq.WorkflowHandle[Any]) -> list[str]:
     return [step.result or step.name for step in handle.read().steps if step.kind == "step"]
 
 
-@pytest.mark.parametrize("deployment", bounded(["tokens"], list(DEPLOYMENTS)))
+@pytest.mark.parametrize("deployment", DEPLOYMENTS)
 def test_step_has_one_result_despite_worker_and_leader_kills(
     tmp_path: Path, deployment: str
 ) -> None:
@@ -167,7 +166,7 @@ def test_step_has_one_result_despite_worker_and_leader_kills(
         shipped, refused, cancelled = (
             saga["place"](saga["Order"](number, 250_000, "Ada")) for number in range(3)
         )
-        answers = [examples["agent"]["answer"].enqueue("Where?")] if "agent" in examples else []
+        answer = examples["agent"]["answer"].enqueue("Where?")
         total = examples["prices"]["load_all"].enqueue()
         flows = [stepping.enqueue(number) for number in range(JOBS)]
         for earlier, rows in enumerate(KILL_AT):
@@ -179,7 +178,7 @@ def test_step_has_one_result_despite_worker_and_leader_kills(
                 nodes.kill(earlier)
         with working(tmp_path, nodes):
             signals = [
-                (each, "approval", each is not refused) for each in (shipped, refused, *answers)
+                (each, "approval", each is not refused) for each in (shipped, refused, answer)
             ]
             for handle, name, value in [*signals, *((each, "last", "yes") for each in flows)]:
                 assert handle.send(name, value, id="click")
@@ -190,7 +189,7 @@ def test_step_has_one_result_despite_worker_and_leader_kills(
             assert steps_of(shipped) == ["reserve 0", "charge 250000", "ship to Ada"]
             assert steps_of(refused) == ["reserve 1", *undone]
             assert steps_of(cancelled) == ["reserve 2", *undone]
-            assert all(each.result(timeout=WAIT_S) == "It comes on Monday." for each in answers)
+            assert answer.result(timeout=WAIT_S) == "It comes on Monday."
             assert (total.result(timeout=WAIT_S), imported(tmp_path)) == (ROWS, ROWS)
             results = {number: job.result(timeout=WAIT_S) for number, job in enumerate(flows)}
     assert {result[-1] for result in results.values()} == {"yes"}
@@ -227,7 +226,7 @@ class Killing:
         self.kills += 1
 
 
-@pytest.mark.parametrize("nodes", bounded(["cluster"], list(OF_THREE)))
+@pytest.mark.parametrize("nodes", OF_THREE)
 def test_step_has_one_result_with_leader_killed_at_each_append(
     tmp_path: Path, nodes: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
