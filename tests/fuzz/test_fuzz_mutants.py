@@ -18,6 +18,7 @@ from raftq_cluster.backends.raft.storage import data_dir, hard_state, journal_re
 from raftq_cluster.backends.raft.storage.records import DamagedRange, Record
 from raftq_cluster.backends.raft.transport import handshake, inbound
 from raftq_cluster.backends.raft.transport.api import PeerError
+from raftq_cluster.dialects.sqs import query_protocol
 from raftq_cluster.servers.http import application, requests
 from raftq_cluster.servers.text import parser, replies
 from raftq_cluster.service.refusals import Refusal
@@ -102,6 +103,11 @@ MUTANTS: Final[dict[str, tuple[Any, str, Any]]] = {
     "documents": (values, "_parse_integer", int),
     "export_file": (export_file.Reader, "end", lambda reader: reader.footer or reader.header),
     "http_requests": (application, "read_document", _raising(requests.read_document, Refusal)),
+    "sqs_requests": (
+        query_protocol,
+        "_document",
+        lambda root, content: f"<{root}>{content}".encode(),
+    ),
     "client_text": (async_client, "_reply_matches", lambda modified, request: True),
     "client_http": (http, "_INDEX", re.compile("[0-9]+")),
 }

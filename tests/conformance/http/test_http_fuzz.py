@@ -172,6 +172,8 @@ def fix_cross_field_rules(case: schemathesis.Case) -> None:
         case.query["queue"] = "/a"
     if case.path == "/v1/tasks" and case.query.get("id") and is_key(case.query.get("after")):
         del case.query["after"]
+    if case.path == "/v1/tasks" and any(case.query.get(name) for name in ("id", "after", "cursor")):
+        case.query.pop("key", None)
     if str(case.query.get("wait_ms")).isdigit():
         shorten_waits(case.query, int(case.query["wait_ms"]))
     if not isinstance(case.body, dict):
@@ -186,6 +188,8 @@ def fix_cross_field_rules(case: schemathesis.Case) -> None:
         drop_repeated_ids(case.body, SET_PARTS, ("namespace", "key"))
         drop_later_tasks(case.body.get("inserts"))
         drop_later_tasks(case.body.get("changes"))
+    if case.path == "/v1/history/delete" and case.body.get("text", "") == "":
+        case.body["text"] = "x"  # a deletion needs a filter
     if case.path == "/v1/docs/claim":
         drop_repeated_ids(case.body, ("sets",), ("namespace", "key"))
     if type(case.body.get("wait_ms")) is int:

@@ -163,8 +163,8 @@ async def _joined(
         finally:
             shards.away |= shards.nodes.keys()  # nobody reconnects to a node that stops later
             for node in shards.nodes.values():
-                await node.mover.stop()
                 await node.router.stop()
+                await node.mover.stop()
             for node in shards.nodes.values():
                 node.server.stop()
             await asyncio.sleep(0)  # then the sockets are closed

@@ -48,4 +48,4 @@ def test_fetch_from_provider_follows_https_redirect() -> None:
 async def test_exchange_treats_truncated_response_as_no_response() -> None:
     provider = Issuer(ENTRY, mock.Mock(side_effect=IncompleteRead(b"")), lambda: 0.0)
     with pytest.raises(ProviderUnavailableError, match="is unreachable from this node"):
-        await provider.exchange({})
+        await provider.exchange({}, "192.0.2.1")

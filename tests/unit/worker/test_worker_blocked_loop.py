@@ -7,7 +7,6 @@ import pytest
 from tests.support.client.workers import until
 
 from raftq import App, AsyncClient, Insert, Task, Worker
-from raftq.jobs.cancel_and_rerun import request_rerun
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.worker.leases import LeaseRenewer
 from raftq.worker.stats import WorkerStats
@@ -52,14 +51,15 @@ def test_rerun_requested_while_job_blocks_loop_runs_afterwards():
         runs.append(page)
         if page == 1:
             (task,) = client.tasks(reindex.queue)
-            change = request_rerun(task, {"page": 2})
-            (changed,) = client.modify(changes=[change], claimant=task.claimant).changed
+            rerun = Insert(reindex.queue, {"page": 2}, key="k", if_key_exists="replace")
+            client.modify(inserts=[rerun])
+            changed = client.task(task.id)
             clock.jump(LEASE_MS * 3 // 4)
             while client.task(task.id).version == changed.version:
                 pass
 
     with queue.client() as client:
-        reindex.enqueue(1)
+        reindex.options(key="k").enqueue(1)
         app.worker(max_tasks=2, lease=LEASE_MS / 1_000).run()
         assert runs == [1, 2]
         assert client.tasks(reindex.queue) == []

@@ -181,7 +181,8 @@ def _results_of(document: wire.ModifyRequest, fmt: Format) -> list[tuple[str, by
     if len(document.results) > len(document.changes) + len(document.deletes):
         raise Refusal("invalid", "there are more results than changes and deletes", field="results")
     results = []
-    for result in document.results:
+    for position, result in enumerate(document.results):
+        check_id(result.id, f"results[{position}].id")
         fields: dict[str, object] = {
             name: value for name in ("truncated", "omitted") if (value := getattr(result, name))
         }
