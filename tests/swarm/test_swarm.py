@@ -110,7 +110,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "self.has_overdue_task(now_ms)",
         "False",
         "an expired task is delivered",
-        172,
+        2445,
     ),
     "max_running is off by one": (
         Queue.free_slots,
