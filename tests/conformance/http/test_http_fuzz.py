@@ -136,9 +136,29 @@ def test_node_conforms_to_openapi_document(
     excluded = [negative_data_rejection] if case.path in ANY_TEXT else []
     if case.path == FILE:  # no schema describes a valid export file
         excluded = [negative_data_rejection, positive_data_acceptance]
+    if has_invalid_selection(case):
+        excluded = [positive_data_acceptance]
     case.call_and_validate(
         base_url=base_url, session=session, timeout=ANSWER_S, excluded_checks=excluded
     )
+
+
+def has_invalid_selection(case: schemathesis.Case) -> bool:
+    """Return whether a request combines filters in a way that its schema allows and its description forbids."""
+    fields = case.body if isinstance(case.body, dict) else case.query
+    given = {name for name, value in fields.items() if value}
+    selection = given & {"id", "key", "workflow"}
+    names_one_workflow = selection in ({"id"}, {"id", "workflow"}, {"key", "workflow"})
+    match case.path:
+        case "/v1/tasks":
+            return "key" in given and bool(given & {"id", "after", "cursor"})
+        case "/v1/history/delete":
+            return not given & {"queue", "id", "key", "text"}
+        case "/v1/workflows" if given & {"id", "key"}:
+            return not names_one_workflow or bool(given & {"state", "signal", "cursor"})
+        case "/v1/workflows/cancel" | "/v1/workflows/signal":
+            return not names_one_workflow
+    return False
 
 
 def keep_one_format(operations: dict[str, Any], number: int) -> None:
@@ -172,8 +192,6 @@ def fix_cross_field_rules(case: schemathesis.Case) -> None:
         case.query["queue"] = "/a"
     if case.path == "/v1/tasks" and case.query.get("id") and is_key(case.query.get("after")):
         del case.query["after"]
-    if case.path == "/v1/tasks" and any(case.query.get(name) for name in ("id", "after", "cursor")):
-        case.query.pop("key", None)
     if str(case.query.get("wait_ms")).isdigit():
         shorten_waits(case.query, int(case.query["wait_ms"]))
     if not isinstance(case.body, dict):
@@ -188,8 +206,6 @@ def fix_cross_field_rules(case: schemathesis.Case) -> None:
         drop_repeated_ids(case.body, SET_PARTS, ("namespace", "key"))
         drop_later_tasks(case.body.get("inserts"))
         drop_later_tasks(case.body.get("changes"))
-    if case.path == "/v1/history/delete" and case.body.get("text", "") == "":
-        case.body["text"] = "x"  # a deletion needs a filter
     if case.path == "/v1/docs/claim":
         drop_repeated_ids(case.body, ("sets",), ("namespace", "key"))
     if type(case.body.get("wait_ms")) is int:
