@@ -165,7 +165,7 @@ def test_task_page_lists_dependency_states_with_failed_first(
     (total,) = shop.client.put_many([Insert("/shop/total", 1, after=after)])
     shop.client.claim("/shop/bill", lease="10m")
     page = shop.open(f"task.html?id={total.id}")
-    why = f"{failed.id} (dead-lettered) permanently, and of 7 others. Next step: raftq requeue {failed.id}"
+    why = f"{failed.id} (dead-lettered) and 7 more. Next step: raftq requeue {failed.id}"
     expect(page.locator(".summary")).to_contain_text(why)
     expect(page.locator(".dependencies li")).to_contain_text(
         [failed.id, "running in /shop/bill", *["waiting in /shop/bill"] * 3, "and 3 more"]
