@@ -2,10 +2,11 @@
 
 import asyncio
 import shutil
+from pathlib import Path
 
 import pytest
 from tests.support.auth.peer_certificates import Authority
-from tests.support.virtual.peer_nodes import TrustAll
+from tests.support.virtual.peer_nodes import SECRET, TrustAll
 from tests.support.virtual.raft_cluster import until
 
 from raftq_cluster.backends.raft.transport import outbound
@@ -216,3 +217,30 @@ async def test_replaced_ca_is_distrusted_without_restart(nodes, ca, tmp_path):
     await is_refused(thief, one)
     friend = await nodes("n3", tls=new.certify("n3"), secret=None)
     assert await friend.network.ask(one.network.address, b"q", timeout_s=WAIT_S)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("change", ["secret", "authority"])
+async def test_refresh_closes_connections_of_revoked_credentials_only(nodes, ca, tmp_path, change):
+    secrets, live = [SECRET], ca.certify("n1")
+    live = live._replace(ca=Path(shutil.copy(live.ca, tmp_path / "ca.pem")))
+    one = await nodes("n1", tls=live, secret=lambda: secrets[-1])
+    other = await nodes("n2", tls=ca.certify("n2"))
+    one.know(other), other.know(one)
+    await until(lambda: one.network.is_up("n2") and other.network.is_up("n1"))
+
+    new_authority = Authority(tmp_path / "new").certify("n1").ca.read_text()
+    live.ca.write_text(live.ca.read_text() + new_authority)
+    one.network.refresh(always=True)
+    for sender, receiver in ((one, other), (other, one)):
+        assert sender.network.send(receiver.id, b"still trusted")
+        sender.network.flush()
+    await until(lambda: one.owner.frames and other.owner.frames)
+    assert one.owner.down == []
+
+    if change == "secret":
+        secrets.append(OTHER_SECRET)
+    else:
+        live.ca.write_text(new_authority)
+    one.network.refresh(always=True)
+    await until(lambda: not one.network.is_up("n2") and not other.network.is_up("n1"))

@@ -33,7 +33,7 @@ from raftq_cluster.backends.raft.transport.handshake import (
     read_hello,
 )
 from raftq_cluster.backends.raft.transport.shard_gate import ShardGate
-from raftq_cluster.backends.raft.transport.trust import Trust
+from raftq_cluster.backends.raft.transport.trust import Credentials, Trust
 
 HANDSHAKE_S: Final = 2.0
 MAX_REQUEST_BYTES: Final = 1 << 20
@@ -91,6 +91,7 @@ class InboundConnection(asyncio.Protocol):
         self._task: asyncio.Task[None] | None = None
         self._hello: Hello | None = None
         self._shard_credentials: object = None  # see ``ShardGate.watch``
+        self._secret = b""  # the cluster secret, if the handshake uses it
         self._signer: FrameSigner | None = None
         self.peer = ""  # the member's id, once the handshake is complete
         self.is_replaced = False  # the member has a newer connection, so frames here are dropped
@@ -142,6 +143,7 @@ class InboundConnection(asyncio.Protocol):
         if not hello.nonce or secret is None:
             self._accept_or_refuse(hello)
             return
+        self._secret = b"" if hello.purpose == SHARD else secret()
         challenge = pack(HelloChallenge(nonce=new_nonce()))
         signer = FrameSigner(secret(), frame, challenge, accepts=True)  # this is the accepting side
         self._frame_handler = lambda signed_frame: self._on_authentication(
@@ -295,6 +297,10 @@ class InboundConnection(asyncio.Protocol):
     def identity(self) -> PeerIdentity | None:
         """The peer's identity; None until its hello is accepted."""
         return None if self._hello is None else self._hello.identity
+
+    @property
+    def credentials(self) -> Credentials:
+        return Credentials.of(self._secret, self._transport)
 
     def close(self) -> None:
         """Close the connection after the buffered data has been sent."""

@@ -24,7 +24,7 @@ from raftq_cluster.backends.raft.transport.outbound import (
 )
 from raftq_cluster.backends.raft.transport.shard_gate import ShardGate
 from raftq_cluster.backends.raft.transport.tls import PeerTls, TlsContexts
-from raftq_cluster.backends.raft.transport.trust import Secret, Trust
+from raftq_cluster.backends.raft.transport.trust import Credentials, Secret, Trust
 from raftq_cluster.config import StartError, describe_listen_error
 from raftq_cluster.config.settings import Address, is_loopback
 from raftq_cluster.net.listener import Listener, address_of, listen
@@ -244,9 +244,23 @@ class PeerNetwork:
     # --- certificates --------------------------------------------------------------------------
 
     def refresh(self, *, always: bool = False) -> None:
-        """Reload the certificates for new connections if the files have changed, or unconditionally with ``always``."""
+        """Reload the certificates if the files have changed, or unconditionally with ``always``.
+
+        Then close the connections that rest on a replaced cluster secret or a removed CA. A renewal closes none.
+        """
         if self._contexts is not None:
             self._contexts.refresh(always=always)
+        outbound = [route.connection for route in self._routes.values()]
+        for connection in (*self._pending_handshakes, *self._accepted.values(), *outbound):
+            if connection is not None and self._is_revoked(connection.credentials):
+                connection.abort()
+
+    def _is_revoked(self, credentials: Credentials) -> bool:
+        secret, context = credentials
+        if secret and self.trust.secret is not None and secret != self.trust.secret():
+            return True
+        contexts = self._contexts
+        return bool(contexts and context and contexts.has_removed_authority(context))
 
     @property
     def failure(self) -> str:

@@ -46,7 +46,7 @@ from raftq_cluster.backends.raft.transport.handshake import (
 )
 from raftq_cluster.backends.raft.transport.inbound import MAX_REQUEST_BYTES
 from raftq_cluster.backends.raft.transport.shard_gate import ShardGate
-from raftq_cluster.backends.raft.transport.trust import Trust
+from raftq_cluster.backends.raft.transport.trust import Credentials, Trust
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import Address, is_loopback
 
@@ -247,6 +247,10 @@ class OutboundConnection(asyncio.Protocol):
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
         return transport
+
+    @property
+    def credentials(self) -> Credentials:
+        return Credentials.of(self._secret, self._transport)
 
     def abort(self) -> None:
         """Close the connection at once, discarding buffered data."""

@@ -43,6 +43,13 @@ class TlsContexts(WatchedFiles):
             self._context(ssl.PROTOCOL_TLS_CLIENT),
         )
 
+    def has_removed_authority(self, earlier: ssl.SSLContext) -> bool:
+        """Return whether an earlier context trusts a CA that the current files do not have."""
+        if earlier in (self.server, self.client):
+            return False
+        trusted = set(self.server.get_ca_certs(binary_form=True))
+        return not trusted.issuperset(earlier.get_ca_certs(binary_form=True))
+
     def _context(self, protocol: int) -> ssl.SSLContext:
         files = self._files
         context = ssl.SSLContext(protocol)

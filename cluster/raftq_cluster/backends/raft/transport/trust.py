@@ -5,7 +5,9 @@
   ``authentication``).
 """
 
+from asyncio import BaseTransport
 from collections.abc import Callable, Mapping
+from ssl import SSLContext
 from typing import Any, NamedTuple
 
 from raftq_cluster.backends.raft.transport.api import PeerError
@@ -13,6 +15,18 @@ from raftq_cluster.backends.raft.transport.tls import node_id_of
 
 Secret = Callable[[], bytes]
 """Returns the current cluster secret."""
+
+
+class Credentials(NamedTuple):
+    """The cluster secret and the TLS context that have authenticated a connection; b"" and None if it used none."""
+
+    secret: bytes
+    context: SSLContext | None
+
+    @classmethod
+    def of(cls, secret: bytes, transport: BaseTransport | None) -> "Credentials":
+        tls = None if transport is None else transport.get_extra_info("ssl_object")
+        return cls(secret, None if tls is None else tls.context)
 
 
 class Trust(NamedTuple):
