@@ -58,3 +58,14 @@ def test_jobs_hides_internal_queues_of_workflows(shop):
     shown = invoke(Opened(jobs.queue), "jobs").out
     assert "order" in shown
     assert "raftq-" not in shown
+
+
+@pytest.mark.parametrize("words", [[], ["--to", "/shop/order"]])
+def test_requeue_refuses_workflow_that_has_ended(shop, words):
+    jobs, handle, log = shop
+    handle.cancel()
+    jobs.advance()
+    ran = invoke(Opened(jobs.queue), "requeue", handle.id, *words)
+    assert (ran.code, "is a workflow that has ended" in ran.err) == (2, True)
+    jobs.advance()
+    assert (handle.status().state, log) == ("cancelled", ["refund"])
