@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from inspect import isawaitable
 from typing import Any, Final, NamedTuple, NoReturn
 
+from msgspec.structs import replace
+
 from raftq.errors import MisuseError
 from raftq.jobs.config import JobConfig
 from raftq.jobs.current import CurrentJob
@@ -18,6 +20,7 @@ from raftq.jobs.serialization.arguments import Result
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.transport.backoff import Backoff
 from raftq.wire import workflows as wire
+from raftq.worker.contexts import running_task
 from raftq.worker.error_text import headline
 from raftq.worker.exceptions import RetryError, Snooze, only_error
 from raftq.worker.execution import STUCK_S
@@ -172,6 +175,7 @@ class Attempt:
         key = f"{environment.run}.{command.first_number}"
         workflow_id = environment.context.task.id
         active_run.set(self)
+        running_task.set(replace(environment.context.task, attempt=command.failures))  # for logs
         running_step.set(CurrentStep(key, command.failures, command.row.name, workflow_id))
         try:
             result = await (self._call_async() if self._step.is_async else self._call_in_thread())
