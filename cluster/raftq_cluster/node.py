@@ -270,7 +270,7 @@ class Node:
 
             listens = not settings.postgres_poll
             database = Database(settings.postgres_dsn, settings.postgres_schema, listens=listens)
-            return History(backend, PostgresHistory(database))
+            return History(backend, PostgresHistory(database), settings.max_history_bytes)
         file = SqliteDatabase(Path(settings.data_dir, "history", "history.sqlite"))
         # The history shrinks before the disk is so full that new tasks are refused.
         return History(backend, file, settings.max_history_bytes, 2 * settings.min_disk_free_bytes)

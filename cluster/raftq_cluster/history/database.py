@@ -17,7 +17,7 @@ class Database(Protocol):
     """Has the tables of the history. If it fails, a method raises ``BackendError`` with ``unavailable``."""
 
     used_bytes: int
-    """The local disk space or memory that the rows took after the last write; 0 if they are stored elsewhere."""
+    """The disk space or memory that the rows took after this node's last write."""
 
     async def read(self, program: Program[T]) -> T:
         """Run a program that changes nothing, and return its result."""

@@ -252,3 +252,24 @@ async def test_postgres_history_stores_each_record_once_for_all_nodes() -> None:
             page = await second.client.search_history()
             (period,) = (await second.client.history_stats()).periods
             assert (len(page.records), page.gaps, period.finished) == (3, [], 3)
+
+
+async def test_postgres_history_deletes_oldest_records_at_its_size_limit() -> None:
+    async with fresh_schema(shared_server()) as database:
+        node, tables = NodeOverPostgres(shared_server(), database), PostgresHistory(database)
+        history = History(node.backend, tables, max_bytes=1_000_000)
+        async with served(node.backend, history, node.pass_ms) as site:
+            client = site.client
+            await client.configure("/shop/*", history="7d")
+            for batch in range(8):  # 1.6 MB
+                values = [[batch, "x" * 1_500]] * 100
+                inserted = await client.modify(inserts=[Insert("/shop/a", it) for it in values])
+                await client.modify(deletes=inserted.inserted)
+                await history.write()
+            page = await client.search_history(limit=1_000)
+            assert 400_000 < tables.used_bytes <= 1_000_000
+            assert {it.value[0] for it in page.records} & {0, 7} == {7}
+            assert [it.reason for it in page.gaps] == ["evicted"]
+            site.pass_ms(8 * DAY_MS)
+            await history.expire()
+            assert tables.used_bytes == 0

@@ -33,9 +33,8 @@ _IDLE_S: Final = 5  # after this, the server frees the lock of a node that hangs
 class PostgresHistory:
     """The tables of the history in a node's database. Connections are opened on demand."""
 
-    used_bytes = 0  # the node's size limit does not apply to the database
-
     def __init__(self, database: Database) -> None:
+        self.used_bytes = 0
         self._reader = _Session(database, "ISOLATION LEVEL REPEATABLE READ READ ONLY")
         self._writer = _Session(database, "ISOLATION LEVEL READ COMMITTED")
 
@@ -43,7 +42,8 @@ class PostgresHistory:
         return await self._reader.run(program)
 
     async def write(self, program: _Program[T]) -> T:
-        return await self._writer.run(_locked(program))
+        result, self.used_bytes = await self._writer.run(_locked(program))
+        return result
 
     async def compact(self) -> None:
         """Do nothing: autovacuum removes deleted rows."""
@@ -53,11 +53,14 @@ class PostgresHistory:
         self._writer.close()
 
 
-def _locked(program: _Program[T]) -> _Program[T]:
+def _locked(program: _Program[T]) -> _Program[tuple[T, int]]:
+    """Run a program under the lock. Return its result, and the size of all rows afterwards."""
     # A standby that is down must not hold up the history. After a failover, the lost rows are a gap.
     yield "SET LOCAL synchronous_commit = local", ()
     yield "SELECT FROM raftq.history_coverage FOR UPDATE", ()
-    return (yield from program)
+    result = yield from program
+    ((used_bytes,),) = yield "SELECT used_bytes FROM raftq.history_coverage", ()
+    return result, used_bytes
 
 
 class _Session:

@@ -572,5 +572,31 @@ CREATE TABLE raftq.history_deletions (
 );
 
 -- One row, which says which part of the log has been recorded. Each write to the history locks it.
-CREATE TABLE raftq.history_coverage (coverage text NOT NULL, is_only boolean PRIMARY KEY DEFAULT true CHECK (is_only));
+CREATE TABLE raftq.history_coverage (
+    coverage text NOT NULL,
+    used_bytes bigint NOT NULL DEFAULT 0,
+    is_only boolean PRIMARY KEY DEFAULT true CHECK (is_only)
+);
 INSERT INTO raftq.history_coverage VALUES ('{}');
+
+-- Keeps "used_bytes" equal to the estimated size of the rows and their index entries. The size of the table's files
+-- cannot serve as the limit, because it does not shrink when rows are deleted.
+CREATE FUNCTION raftq.count_history_bytes() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF TG_OP = 'TRUNCATE' THEN
+        UPDATE raftq.history_coverage SET used_bytes = 0;
+    ELSE
+        UPDATE raftq.history_coverage SET used_bytes = used_bytes + CASE TG_OP WHEN 'INSERT' THEN 1 ELSE -1 END * total
+        FROM (
+            SELECT sum(300 + 2 * (octet_length(queue) + octet_length(id) + octet_length(key)) + octet_length(worker)
+                + octet_length(error) + octet_length(value) + octet_length(result) + octet_length(details)) AS total
+            FROM affected) sizes
+        WHERE total IS NOT NULL;
+    END IF;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER count_inserted AFTER INSERT ON raftq.history REFERENCING NEW TABLE AS affected
+    EXECUTE FUNCTION raftq.count_history_bytes();
+CREATE TRIGGER count_deleted AFTER DELETE ON raftq.history REFERENCING OLD TABLE AS affected
+    EXECUTE FUNCTION raftq.count_history_bytes();
+CREATE TRIGGER count_truncated AFTER TRUNCATE ON raftq.history EXECUTE FUNCTION raftq.count_history_bytes();
