@@ -148,6 +148,7 @@ def _check_links(machine: Machine, tasks: list[Task]) -> None:
         (id_, dependent) for id_, dependents in links.dependents.items() for dependent in dependents
     }
     _equal("links", indexed, {(id_, task.id) for task in tasks for id_ in task.traits.after or ()})
+    require(links.failures.keys() <= links.ended, "an export would lose a failure", links.failures)
     blocked = [task.id for task in tasks if task.at >= BLOCKED_FROM_MS]
     _equal("blocked tasks", blocked, [task.id for task in tasks if task.traits.after])
     per_entry = (machine.events, machine.claims_to_wake, machine.touched)

@@ -17,6 +17,7 @@ from raftq_cluster.core.snapshots.loader import MALFORMED, RecordLoader
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.state import MachineError
 from raftq_cluster.core.tables.import_progress import ImportProgress
+from raftq_cluster.core.tables.job_links import Failure
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
 
 
@@ -43,6 +44,7 @@ class SnapshotRestore:
             snapshot.GROUP_THROTTLED: lambda record: limits.throttled.put(*record[1:]),
             snapshot.RATE_CHANGED: lambda record: limits.rate_changed.setdefault(record[1]),
             snapshot.ENDED: lambda record: self.machine.links.end(record[1]),
+            snapshot.FAILURE: lambda record: self.machine.links.fail(Failure(*record[1:])),
             snapshot.END: self._finish,
         }
 

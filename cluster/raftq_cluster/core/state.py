@@ -31,10 +31,10 @@ from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.failures import FailureTable
 from raftq_cluster.core.tables.first_versions import FirstVersions
 from raftq_cluster.core.tables.gc_index import GcIndex
-from raftq_cluster.core.tables.history import HistoryMarks
+from raftq_cluster.core.tables.history import DEFAULT_RETENTION_MS, HistoryMarks
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.import_progress import ImportProgress
-from raftq_cluster.core.tables.job_links import LINK_BYTES, JobLinks
+from raftq_cluster.core.tables.job_links import LINK_BYTES, Failure, JobLinks
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
 from raftq_cluster.core.tables.numbered_queues import NumberedQueues
 from raftq_cluster.core.tables.offered_values import OfferedValues
@@ -464,33 +464,32 @@ class State:
         self.count_contents(task)
 
     def cancel_dependents(self, task: Task) -> None:
-        """Mark the dependents that needed a task to succeed, which has just ended otherwise; see ``unblocking``.
+        """Note that a task has just ended without success. ``unblocking`` cancels its dependents, a batch per entry."""
+        if task.id in self.links.dependents:
+            self.links.fail(self.failure_of(task))
 
-        Only the marks are set at once, because after this entry nothing shows how a deleted task has ended.
-        """
-        for dependent in self.links.dependents.get(task.id, {}).values():
-            if dependent.seq > task.seq:  # the others wait for an earlier task with this id
-                self.cancel_dependent(dependent, task)
+    def failure_of(self, task: Task) -> Failure:
+        """Describe the end of a task that has not succeeded."""
+        fields = OptionalFields(*task.traits.optional)
+        how = "was deleted"
+        if fields.cancelled == EXPIRY_REASON:
+            how = "has expired"
+        elif fields.replaced:
+            how = "was replaced"
+        elif fields.cancelled:
+            how = "was cancelled"
+        return Failure(task.id, task.seq, self.seq, how, fields.key_queue, fields.key)
 
-    def cancel_dependent(self, dependent: Task, task: Task) -> None:
-        """Mark a blocked task as cancelled if it needed the success of ``task``."""
+    def cancel_dependent(self, dependent: Task, failure: Failure) -> None:
+        """Mark a blocked task as cancelled if it needed the success of the task that has failed."""
         own = OptionalFields(*dependent.traits.optional)
         if not own.after_needs or own.cancelled:
             return
-        other = OptionalFields(*task.traits.optional)
-        if own.key and (own.key_queue, own.key) == (other.key_queue, other.key):
+        if own.key and (own.key_queue, own.key) == (failure.key_queue, failure.key):
             return  # it has only waited for the earlier use of its key to stop
-        how = (
-            "was replaced"
-            if other.replaced
-            else "was cancelled"
-            if other.cancelled
-            else "was deleted"
-        )
-        if other.cancelled == EXPIRY_REASON:
-            how = "has expired"
         self.save(dependent)
-        dependent.traits.optional = own._replace(cancelled=f"its dependency {task.id} {how}")
+        reason = f"its dependency {failure.id} {failure.how}"
+        dependent.traits.optional = own._replace(cancelled=reason)
 
     def relink(self, task: Task, old_id: str, new_id: str) -> None:
         """Make a blocked task wait for ``new_id`` instead of ``old_id``. The caller renumbers it."""

@@ -14,6 +14,7 @@ from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import renumbering
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.core.restore import restore
 
 DONE = "/q/done/gc=0"
 
@@ -334,3 +335,36 @@ def test_nack_of_cancelled_task_ends_it() -> None:
     assert table.task(held.id).queue == "/q"
     table.settle("nack", "/q", serial)
     assert table.task(held.id).queue == DONE
+
+
+def test_failure_marks_dependents_in_portions_that_survive_a_restore(monkeypatch):
+    monkeypatch.setattr(Machine, "max_ended_links", 1)
+    machine, needs_success = Machine(), OptionalFields(after_needs="success")
+    empty = op.Transact(op.TRANSACT, "", b"", "w", (), (), (), (), (), (), op.DocParts())
+
+    def use_of_a(*dependents: str) -> op.Transact:
+        inserts = [op.Insert("/next", id_, optional=needs_success) for id_ in dependents]
+        links = [(position, ("a",)) for position in range(1, len(dependents) + 1)]
+        return empty._replace(inserts=[op.Insert("/q", "a"), *inserts], links=links)
+
+    def apply(*operations: op.Operation) -> dict[str, str]:
+        machine.apply(machine.index + 1, 1, 0, [operations])
+        tasks = machine.tasks.values()
+        return {
+            it.id: OptionalFields(*it.row().optional).cancelled for it in tasks if it.is_cancelled()
+        }
+
+    def delete_a() -> op.Transact:
+        return empty._replace(deletes=[op.Target("a", machine.tasks["a"].version)])
+
+    apply(use_of_a(*"123456"))
+    assert list(apply(delete_a(), use_of_a("ok"))) == ["1"]
+    apply(op.Claim(op.CLAIM, "", b"", "w", ("/q",), 100, 1, False))
+    apply(delete_a(), use_of_a("7"))  # the second task with this id succeeds
+    assert list(apply(delete_a())) == ["1", "2", "3", "4"]
+    while machine.is_behind():
+        digest, machine = machine.digest(), restore(machine.snapshot())
+        assert machine.digest() == digest
+        apply()
+    assert apply() == dict.fromkeys("1234567", "its dependency a was deleted")
+    assert (machine.tasks["ok"].state(), machine.links.failures) == ("ready", {})

@@ -115,7 +115,7 @@ def _cancel_if_dependency_failed(state: State, task: Task, ids: Sequence[str]) -
     for id_ in ids:
         other = state.tasks.get(id_)
         if other is not None and other.has_ended() and other.is_cancelled():
-            state.cancel_dependent(task, other)
+            state.cancel_dependent(task, state.failure_of(other))
 
 
 def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:

@@ -178,7 +178,7 @@ def _pass_on_dependents(state: State, old: Task, new: Task) -> int:
     for task in moved:  # as in ``job_links._link_changed``
         remove_ended_links_of(state, task)
     for task in direct:
-        if task.traits.after:  # otherwise it has just been cancelled
+        if old.id in (task.traits.after or ()):  # otherwise it has just lost this link
             state.relink(task, old.id, new.id)
     for task in moved:
         if task.traits.after:

@@ -7,7 +7,7 @@ live, even one in a dead-letter queue. A dependent is blocked until its last lin
 
 A dependent with ``after_needs`` runs only if the tasks succeed. A task has succeeded if its holder has deleted it from a
 queue other than a dead-letter queue, or if it was moved to a queue with ``gc=0``, unless it was cancelled. Any other end
-marks the dependent as cancelled, and the removal of the link then ends it, which cancels its own dependents in turn.
+is noted in ``JobLinks.failures``. The removal of the link then cancels the dependent, and its own dependents in turn.
 
 One log entry removes only a limited number of links, so a new task can get the id of an ended task that still has
 dependents. A link stores only that id. Insertion numbers (``seq``) tell which task it means, because a dependent always
@@ -35,7 +35,10 @@ def _ended_below(state: State, id_: str) -> int:
     That is 7 in the example above. If no live task has the id, it is ``maxsize``, which covers all dependents.
     """
     task = state.tasks.get(id_)
-    return maxsize if task is None or task.has_ended() else task.seq
+    if task is None or task.has_ended():
+        return maxsize
+    failures = state.links.failures.get(id_)  # a requeue does not undo a cancellation's effects
+    return max(task.seq, failures[-1].last_seq + 1) if failures else task.seq
 
 
 def remove_ended_links(state: State, limit: int) -> None:
@@ -45,7 +48,7 @@ def remove_ended_links(state: State, limit: int) -> None:
         limit -= _remove_ended_links_to(state, id_, limit)
         if limit <= 0:
             return
-        links.ended.discard(id_)  # any remaining dependents wait for a newer task with this id
+        links.forget_end(id_)  # any remaining dependents wait for a newer task with this id
 
 
 def _remove_ended_links_to(state: State, id_: str, limit: int) -> int:
@@ -72,6 +75,8 @@ def _remove_link(state: State, id_: str, task: Task) -> None:
     assert after is not None
     state.touched.append(task.seq)  # for the applied hash
     state.save(task)  # for snapshots in progress
+    if (failure := state.links.failure_for(id_, task)) is not None:
+        state.cancel_dependent(task, failure)
     state.links.remove(id_, task)
     del after[id_]
     state.count_bytes(task, -LINK_BYTES)

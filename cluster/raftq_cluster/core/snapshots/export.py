@@ -20,6 +20,7 @@ from raftq_cluster.core.snapshots.snapshot import (
     DOC_SET,
     END,
     ENDED,
+    FAILURE,
     FIRST_VERSIONS,
     GRACE,
     GROUP_THROTTLED,
@@ -56,6 +57,7 @@ _NOT_EXPORTED: Final = (
     GROUP_THROTTLED,
     RATE_CHANGED,
     ENDED,
+    FAILURE,
     LOCKED_BY,
     END,
 )

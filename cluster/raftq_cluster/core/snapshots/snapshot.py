@@ -55,6 +55,7 @@ QUEUE_THROTTLED: Final = 14  # a queue whose waiting claims are woken at its nex
 GROUP_THROTTLED: Final = 18  # a group that waits for its next rate token
 RATE_CHANGED: Final = 19  # a group that has not been reevaluated for its new rate
 ENDED: Final = 20  # an ended task whose dependents are not all unblocked
+FAILURE: Final = 21  # such a task did not succeed
 CHANGED_PATTERN: Final = 15  # a pattern whose new settings have not reached all its queues
 OLD_SETTINGS: Final = 13  # the settings in force for a queue that such a pattern matches
 
@@ -99,6 +100,7 @@ RECORDS: Final[Mapping[int, Any]] = {
     GROUP_THROTTLED: tuple[str, Moment],  # "QUEUE GROUP", time of the wake-up
     RATE_CHANGED: tuple[str],  # "QUEUE GROUP"
     ENDED: tuple[str],  # id
+    FAILURE: tuple[str, Positive, Positive, str, str, str],  # a ``Failure``
     CHANGED_PATTERN: tuple[str, str],  # pattern, name of the next queue to update
     OLD_SETTINGS: _Setting,  # with the queue's name instead of a pattern
 }
@@ -151,6 +153,7 @@ class Snapshot:
             self._queue_records(queues),
             ((QUEUE_THROTTLED, name, ms) for name, (ms, _) in list(limits.waiting.items())),
             ((ENDED, id_) for id_ in sorted(state.links.ended)),
+            [(FAILURE, *one) for failures in state.links.failures.values() for one in failures],
             ((QUEUE, *numbered) for numbered in state.numbered_queues.items()),
             self._doc_records(state.docs.sets()),
             self._key_records(state.keys.blocks()),

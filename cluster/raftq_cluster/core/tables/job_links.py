@@ -5,9 +5,10 @@ contain it. ``State`` keeps it up to date when tasks come and go. ``handlers/unb
 link is removed, a dependent is blocked, which means that it has an arrival time far in the future.
 """
 
+from bisect import bisect_left
 from heapq import heappop, heappush
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq_cluster.core.tables.queue import Task
 
@@ -16,12 +17,24 @@ BLOCKED_FROM_MS: Final = 250_246_627_200_000
 LINK_BYTES: Final = 250  # bytes that one link counts toward the store's size limit
 
 _by_seq = attrgetter("seq")
+_by_last_seq = attrgetter("last_seq")
+
+
+class Failure(NamedTuple):
+    """What the dependents of a task must know of its unsuccessful end. The task may be deleted or requeued since."""
+
+    id: str
+    seq: int  # of the task
+    last_seq: int  # the highest insertion number at that time; later dependents are not affected
+    how: str  # such as "was deleted"
+    key_queue: str
+    key: str
 
 
 class JobLinks:
     """The dependents of each task id, sorted by their insertion numbers (``seq``)."""
 
-    __slots__ = ("_ended_heap", "dependents", "ended")
+    __slots__ = ("_ended_heap", "dependents", "ended", "failures")
 
     def __init__(self) -> None:
         self.dependents: dict[
@@ -30,6 +43,8 @@ class JobLinks:
         # Ids of ended tasks that still have dependents. Each log entry unblocks a limited number of dependents.
         self.ended: set[str] = set()
         self._ended_heap: list[str] = []  # a heap of the ids in ``ended``; may contain stale ids
+        # For some ids in ``ended``, oldest first. Unlike ``dependents``, these two are stored in snapshots.
+        self.failures: dict[str, list[Failure]] = {}
 
     def add(self, task: Task) -> None:
         """Register a task as a dependent of each id in its ``after``."""
@@ -42,7 +57,24 @@ class JobLinks:
         dependents.pop(task.id, None)
         if not dependents:
             self.dependents.pop(id_, None)
-            self.ended.discard(id_)
+            self.forget_end(id_)
+
+    def forget_end(self, id_: str) -> None:
+        """Note that no link to an ended task with this id is left."""
+        self.ended.discard(id_)
+        self.failures.pop(id_, None)
+
+    def fail(self, failure: Failure) -> None:
+        """Note that a task which has just ended did not succeed."""
+        self.failures.setdefault(failure.id, []).append(failure)
+
+    def failure_for(self, id_: str, dependent: Task) -> Failure | None:
+        """Return the failure of the task that a dependent's link to ``id_`` means, if it has failed."""
+        failures = self.failures.get(id_, [])
+        position = bisect_left(failures, dependent.seq, key=_by_last_seq)
+        if position < len(failures) and failures[position].seq < dependent.seq:
+            return failures[position]
+        return None
 
     def end(self, id_: str) -> None:
         """Note that a task has ended."""
