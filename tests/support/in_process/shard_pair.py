@@ -8,7 +8,7 @@ Each shard has one node and keeps its tasks in memory.
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -123,6 +123,15 @@ async def joined_shards(
         name: MemoryBackend(clock=clock, node_id=name) if clock else MemoryBackend(node_id=name)
         for name in ("main", *prefixes)
     }
+    async with joined_backends(backends, **prefixes) as shards:
+        yield shards
+
+
+@asynccontextmanager
+async def joined_backends(
+    backends: Mapping[str, Backend], **prefixes: str
+) -> AsyncIterator[JoinedShards]:
+    """Like ``joined_shards``, with a backend for ``main`` and for each other shard."""
     owns = {name: Service(backend) for name, backend in backends.items()}
     for own in owns.values():
         await own.start()
