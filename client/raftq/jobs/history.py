@@ -1,21 +1,23 @@
 """A worker's part in the job history: it turns the history on for its functions, and reports their results."""
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from msgspec import UNSET, Raw, json
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import Overloaded, PermissionDenied
+from raftq.errors import DependencyError, InvalidRequest, Overloaded, PermissionDenied, RaftqError
+from raftq.jobs.cancel_and_rerun import MAX_TRIES
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.serialization.arguments import encode
+from raftq.model.docs import DocInsert
 from raftq.wire.documents import TaskResult
 from raftq.wire.durations import DAY_MS
-from raftq.wire.history import MAX_FIELD_BYTES
+from raftq.wire.history import DEFAULT_HISTORY_MS, FUNCTIONS_SUFFIX, MAX_FIELD_BYTES
 from raftq.wire.queue_settings import Settings
 
-DEFAULT_HISTORY_MS: Final = 7 * DAY_MS
 _MAX_REASON_CHARS: Final = 500
 _log: Final = logging.getLogger("raftq.worker")
 
@@ -39,26 +41,63 @@ def result_for_history(id_: str, result: object) -> TaskResult:
     return TaskResult(id=id_, value=Raw(json.encode(start)), truncated=True)
 
 
-async def write_retention(client: AsyncClient, functions: Iterable[JobDefinition]) -> None:
-    """Store the ``history=`` of functions, or the default for those whose queues have no such setting.
+async def write_retention(client: AsyncClient, functions: Sequence[JobDefinition]) -> None:
+    """Turn the default retention on or off for functions, and store each ``history=`` that differs from it.
 
     If that is refused, log a warning, because jobs must run without a history too.
+
+    Raises:
+        Overloaded: the cluster has no room for the docs.
     """
-    functions = list(functions)
-    try:
-        rows = await client.settings() if functions else []
-        for function in functions:
-            wanted, stored = function.config.history_ms, _retention_ms(rows, function.queue)
-            if stored is None or wanted not in {None, stored}:
-                wanted = DEFAULT_HISTORY_MS if wanted is None else wanted
-                if wanted or stored:
-                    await client.configure(function.queue, history=wanted / 1_000)
-    except (PermissionDenied, Overloaded) as error:
-        _log.warning(
-            "cannot set the retention of the job history: %s. An administrator can: raftq queues set '%s/*' --history 7d",
-            error,
-            functions[0].app.path,
-        )
+    by_path: dict[str, dict[str, bool]] = {}
+    for function in functions:
+        path, _, name = function.queue.rpartition("/")
+        by_path.setdefault(path, {})[name] = _has_default(function)
+    for path, has_default in by_path.items():
+        try:
+            await _declare(client, path + FUNCTIONS_SUFFIX, has_default)
+        except (PermissionDenied, InvalidRequest) as error:
+            _warn(error, f"{path}/*", DEFAULT_HISTORY_MS)
+    rows: Sequence[Settings] | None = None
+    for function in functions:
+        wanted = function.config.history_ms
+        if wanted is None:
+            continue
+        try:
+            rows = await client.settings() if rows is None else rows
+            stored = _retention_ms(rows, function.queue)
+            default = DEFAULT_HISTORY_MS if _has_default(function) else 0
+            if wanted != (default if stored is None else stored):
+                await client.configure(function.queue, history=wanted / 1_000)
+        except (PermissionDenied, Overloaded) as error:
+            _warn(error, function.queue, wanted)
+
+
+def _has_default(function: JobDefinition) -> bool:
+    """Return whether the default may apply. If a setting is refused, records must not outlive ``history=``."""
+    return function.config.history_ms is None or function.config.history_ms >= DEFAULT_HISTORY_MS
+
+
+async def _declare(client: AsyncClient, namespace: str, wanted: dict[str, bool]) -> None:
+    """Insert or delete the docs that give functions the default retention. ``wanted`` is by function name."""
+    for _ in range(MAX_TRIES):
+        docs = await client.docs(namespace, id=list(wanted), limit=len(wanted))
+        missing = {name for name in wanted if wanted[name]} - {doc.id for doc in docs}
+        inserts = [DocInsert(namespace, name, id=name) for name in sorted(missing)]
+        deletes = [doc for doc in docs if not wanted[doc.id]]
+        with suppress(DependencyError):  # another worker was faster
+            if inserts or deletes:
+                await client.modify(doc_inserts=inserts, doc_deletes=deletes)
+            return
+
+
+def _warn(error: RaftqError, pattern: str, retention_ms: int) -> None:
+    _log.warning(
+        "cannot set the retention of the job history: %s. An administrator can: raftq queues set '%s' --history %s",
+        error,
+        pattern,
+        f"{retention_ms / DAY_MS:g}d" if retention_ms else "off",
+    )
 
 
 def _retention_ms(rows: Sequence[Settings], queue: str) -> int | None:

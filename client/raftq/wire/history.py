@@ -1,4 +1,4 @@
-"""Documents for the job history: the records of tasks that have ended, in queues with the setting ``history_ms``.
+"""Documents for the job history: the records of tasks that have ended, in queues with a retention.
 
 All times are log times, in milliseconds since the epoch.
 """
@@ -9,6 +9,10 @@ from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from raftq.wire.documents import Document, Reply, TimeMs, TopLevelReply
 
+DEFAULT_HISTORY_MS: Final = 7 * 86_400_000
+"""The retention for a function's queue without the setting ``history_ms``."""
+FUNCTIONS_SUFFIX: Final = "/raftq-history"
+"""A doc with the key ``NAME`` in the namespace ``APP/raftq-history`` gives the queue ``APP/NAME`` that retention."""
 MAX_FIELD_BYTES: Final = 16_384  # a record's value, result and error are truncated to this size
 
 RecordState: TypeAlias = Literal["finished", "failed", "cancelled"]

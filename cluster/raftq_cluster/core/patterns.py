@@ -8,6 +8,8 @@ from typing import Final
 DEAD_LETTER_SUFFIX: Final = "/err"
 # Suffix of queues that keep finished jobs for a while; the same as in ``raftq.jobs.job_state``.
 FINISHED_SUFFIX: Final = "/done/gc=0"
+# Suffix of the namespace whose keys name an app's functions with a history; the same as in ``raftq.wire.history``.
+FUNCTIONS_SUFFIX: Final = "/raftq-history"
 _MAX_QUEUE_BYTES: Final = 256  # the maximum length of a queue's name in UTF-8
 
 

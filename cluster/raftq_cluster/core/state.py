@@ -22,6 +22,7 @@ from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED
 from raftq_cluster.core.events import DELETED as DELETED_EVENT
 from raftq_cluster.core.field_types import OptionalFields, as_inserted, optional_bytes, with_fields
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
+from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.stored_value import Stored, Value
@@ -209,7 +210,7 @@ class State:
                     continue
                 task.queue.count_held(task, -1)
                 kind = EXPIRED
-                self.history.add(EXPIRED, task, task.work.claimant)
+                self.mark(EXPIRED, task, task.work.claimant)
             elif task.traits.group:
                 task.queue.set_retrying(task, False)
             self.events.append((kind, task.queue.name, task.id, task.version, task.work.claimant))
@@ -314,7 +315,7 @@ class State:
         now_ms = self.now_ms
         task.version = version = task.version + 1
         self.events.append((CLAIMED, queue.name, task.id, version, claimant, now_ms - task.at))
-        if queue.history_ms:
+        if queue.history_ms or queue.name in self.docs.function_queues:
             self.history.claimed_at[task.id] = now_ms
         if lease_ms < 0 or queue.has_lease_bounds:
             lease_ms = queue.effective.clamp_lease_ms(lease_ms)
@@ -394,8 +395,8 @@ class State:
         elif has_lease and task.work.claimant == (claimant or ANONYMOUS):
             kind = DONE
         self.events.append((kind, queue.name, task.id, task.version, claimant))
-        if queue.history_ms or self.history.claimed_at:
-            self.history.add(kind, task, claimant)
+        if queue.history_ms or self.history.claimed_at or queue.name in self.docs.function_queues:
+            self.mark(kind, task, claimant)
         if task.pos <= WAITING:  # ``take_out`` inlined
             self.timers.remove(task)
             if has_lease:
@@ -411,6 +412,18 @@ class State:
         )
         self._remove_task(task, has_failed=has_failed)
 
+    def mark(self, kind: int, task: Task, by: str, after: TaskRow | None = None) -> None:
+        """Report an event to the job history, before the task changes; see ``tables/history``."""
+        queue = task.queue
+        retention_ms = queue.history_ms
+        if queue.name in self.docs.function_queues and queue.effective.history_ms is None:
+            retention_ms = DEFAULT_RETENTION_MS
+        if self.prefixes.is_away(
+            queue.name
+        ):  # only a copy expires here; its owner records the task
+            retention_ms = 0
+        self.history.add(kind, task, by, after, retention_ms)
+
     def collect_ready_task(self, queue: Queue) -> None:
         """Delete the next ready task of a queue whose ``gc=`` is due."""
         if self.copies is not None:
@@ -420,7 +433,7 @@ class State:
         if was_blocked:
             self.notify_waiters(queue)
         self.events.append((COLLECTED, queue.name, task.id, task.version, ""))
-        self.history.add(COLLECTED, task, "")
+        self.mark(COLLECTED, task, "")
         self.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
         if self.copies is not None:
             self.save(task)

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 from msgspec import msgpack
 
 from raftq.wire.durations import DAY_MS
-from raftq.wire.history import Selection
+from raftq.wire.history import DEFAULT_HISTORY_MS, Selection
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.queries import AllSettings, Time
@@ -29,7 +29,6 @@ WRITE_INTERVAL_S: Final = 0.5  # a full batch is written at once
 REPAIR_INTERVAL_S: Final = 2.0  # between checks for new deletions and for gaps
 EXPIRY_INTERVAL_S: Final = 60.0
 MAX_MEMORY_BYTES: Final = 64 * 2**20  # the size limit of a history without a disk
-_MIN_GAP_AGE_MS: Final = 7 * DAY_MS  # a gap is shown for this long, or for the longest retention
 _CALL: Final = "history"
 _log: Final = logging.getLogger(__name__)
 
@@ -210,14 +209,14 @@ class History:
         now_ms = self._backend.now_ms()
         while await self._database.write(store.delete_expired_rows(now_ms)):
             pass
-        gap_age_ms = max(_MIN_GAP_AGE_MS, await self._longest_retention_ms())
+        gap_age_ms = await self._longest_retention_ms()
         await self._database.write(store.delete_expired_rest(now_ms, gap_age_ms))
         await self._database.compact()
         await self._deletions.remove_expired(now_ms)
 
     async def _longest_retention_ms(self) -> int:
         settings = (await self._backend.read(AllSettings(), stale=True)).value
-        return max((row.history_ms or 0 for row in settings), default=0)
+        return max([DEFAULT_HISTORY_MS, *[row.history_ms or 0 for row in settings]])
 
     async def repair(self, peers: Peers | None) -> None:
         """Apply new deletions, and fill the gaps with what the other members have."""

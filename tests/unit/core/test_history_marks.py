@@ -1,9 +1,12 @@
 """The marks that the state machine collects for the job history."""
 
+from raftq.wire.history import DEFAULT_HISTORY_MS
 from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.queries import Docs
+from raftq_cluster.core.restore import restore
+from raftq_cluster.core.snapshots.prefix_copy import prefix_records
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.settings import SettingsRow
 
@@ -59,3 +62,32 @@ def test_keys_of_lists_sets_in_range() -> None:
     query = Docs("n", (), None, "b", "d", limit=9, omit_values=True)
     assert machine.docs.keys_of(query) == ["b", "c"]
     assert machine.docs.keys_of(query._replace(namespace="other")) == []
+
+
+def test_marks_skip_task_that_expires_in_the_copy_of_a_moving_prefix() -> None:
+    source, target = Machine(), Machine()
+    move = op.MovePrefix(op.MOVE_PREFIX, "fence", "q", 1, "source", "target")
+    insert = MODIFY._replace(inserts=[op.Insert("q", "a", optional=(5,))])
+    marks_of(source, 10, SettingsRow("q", history_ms=9).operation("me"), insert, move)
+    records = [record for batch in prefix_records(source, "q") for record in batch]
+    marks_of(target, 10, move._replace(step="begin"), move._replace(step="part", records=records))
+    assert list(target.tasks) == ["a"]
+    assert [len(marks_of(machine, 20)) for machine in (source, target)] == [1, 0]
+    assert source.tasks == target.tasks == {}
+
+
+def test_marks_have_default_retention_while_a_doc_declares_the_function() -> None:
+    machine = Machine()
+    declare = op.DocParts([op.DocInsert("/shop/raftq-history", "mail", "", "mail")])
+    marks_of(machine, 10, TRANSACT._replace(docs=declare))
+    machine = restore(machine.snapshot())
+
+    def retentions(id_: str) -> list[int]:
+        inserts = [op.Insert("/shop/mail", id_), op.Insert("/shop/plain", f"{id_}-plain")]
+        deletes = [op.Target(it.id, 0) for it in inserts]
+        operations = MODIFY._replace(inserts=inserts), MODIFY._replace(deletes=deletes)
+        return [mark.retention_ms for mark in marks_of(machine, 20, *operations)]
+
+    assert retentions("a") == [DEFAULT_HISTORY_MS]
+    machine.docs.evict("/shop/raftq-history", 1)
+    assert retentions("b") == []

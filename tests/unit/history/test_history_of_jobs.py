@@ -7,9 +7,15 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
+from tests.support.client.workers import serving, until
+from tests.support.in_process.shard_pair import client_of
 
 import raftq
 from raftq.testing import InMemoryApp
+from raftq_cluster.auth.tokens import Principal, parse_grants
+from raftq_cluster.backends.memory import MemoryBackend
+from raftq_cluster.service.access.authorization import AuthorizedService
+from raftq_cluster.service.service import Service
 
 
 def records_of(app: raftq.App, **filters: Any) -> list[raftq.HistoryRecord]:
@@ -59,6 +65,39 @@ def test_history_option_overrides_default_and_operator_overrides_only_default() 
     assert days == {"/shop/default": 7, "/shop/short": 1, "/other/default": 30}
     with pytest.raises(ValueError, match="at most 400 days"):
         app.job(name="long", history="401d")(lambda: 1)
+
+
+def test_history_default_needs_no_setting_and_yields_to_a_later_one() -> None:
+    app = raftq.App("/shop")
+    mail = app.job(name="mail")(lambda n: n)
+    with InMemoryApp(app) as jobs:
+        for number, retention in enumerate([None, "1d", 0]):
+            if retention is not None:
+                app.client.configure("*", history=retention)
+            mail.enqueue(number)
+            jobs.advance()
+            if retention is None:
+                app.client.delete(app.client.put("/shop/plain", 9))
+                assert app.client.settings() == []
+        days = {it.result: (it.expires - it.ended) / 86_400_000 for it in records_of(app)}
+    assert days == {0: 7, 1: 1}
+
+
+@pytest.mark.asyncio
+async def test_history_is_turned_on_and_off_with_an_ordinary_worker_token() -> None:
+    service = Service(MemoryBackend())
+    await service.start()
+    principal = Principal("worker", parse_grants(["read,insert,claim,change,delete:/shop/*"]))
+    async with client_of(AuthorizedService(service, principal)) as client:
+        for number, history in enumerate([None, False]):  # two releases
+            app = raftq.App("/shop")
+            mail = app.job(name="mail", history=history)(lambda n: n)
+            await client.put(mail.queue, {"n": number})
+            async with serving(worker := app.worker(client=client)):
+                await until(lambda: worker.stats.done == 1)
+        found = [it.result for it in (await client.search_history()).records]
+    await service.stop()
+    assert found == [0]
 
 
 def test_history_shows_job_that_missed_its_deadline_as_cancelled() -> None:
@@ -205,3 +244,34 @@ def test_run_times_include_runs_of_workflows_that_end_in_a_wait() -> None:
     assert sum(period.finished for period in periods) == 1
     assert sum(count for period in periods for _, count in period.histogram) == 2
     assert durations.ran_ms.tasks == 2
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_log_records_of_workflow_have_its_id_and_the_attempt_of_the_step(
+    caplog: pytest.LogCaptureFixture, is_async: bool
+) -> None:
+    app, log, failures = raftq.App("/shop"), logging.getLogger("shop"), [OSError()]
+
+    def charge() -> None:
+        log.warning("step")
+        if failures:
+            raise failures.pop()
+
+    async def charge_async() -> None:
+        charge()
+
+    def body(flow: raftq.Flow) -> None:
+        flow.step(charge)
+        log.warning("body")
+
+    async def body_async(flow: raftq.AsyncFlow) -> None:
+        await flow.step(charge_async)
+        log.warning("body")
+
+    order = app.workflow(name="order")(body_async if is_async else body)
+    with InMemoryApp(app) as jobs:
+        id_ = order.enqueue().id
+        jobs.advance("1m")
+    formatter = logging.Formatter("%(raftq_job_id)s %(raftq_function)s %(raftq_attempt)d %(msg)s")
+    lines = [formatter.format(it) for it in caplog.records if it.name == "shop"]
+    assert lines == [f"{id_} order 1 step", f"{id_} order 2 step", f"{id_} order 1 body"]

@@ -18,6 +18,7 @@ from raftq.jobs.scheduling.scheduler import schedules_queue
 from raftq.jobs.serialization.arguments import ZONES
 from raftq.wire import workflows
 from raftq.wire.formats import MalformedError, decode
+from raftq.wire.history import FUNCTIONS_SUFFIX
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends.api import InboxTask
@@ -54,6 +55,7 @@ WORKER_QUEUES: Final = {
 WORKER_NAMESPACES: Final = {
     "a step is done": workflows.journal_namespace(QUEUE),
     "a signal or a cancellation was sent": workflows.mail_namespace(QUEUE),
+    "a function's jobs may be recorded": "/shop" + FUNCTIONS_SUFFIX,
     "newer code is deployed": schedules_queue("/shop"),
 }
 FORGED_TASKS: Final[dict[str, dict[str, Any]]] = {

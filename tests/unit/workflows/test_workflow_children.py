@@ -254,7 +254,7 @@ def test_docs_are_deleted_after_workflow_is_gone(app, jobs, end, monkeypatch):
         app.client.delete(app.client.task(handle.id))
     for _ in range(3):
         jobs.advance("1h")
-    assert app.client.namespaces() == []
+    assert [it.name for it in app.client.namespaces()] == [f"{app.path}/raftq-history"]
     assert app.client.queues("/shop/order") == []
 
 

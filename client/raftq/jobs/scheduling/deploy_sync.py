@@ -86,7 +86,6 @@ class DeploySync:
         await write_limits(
             client, [function for function in newly_current if not function.config.is_external]
         )
-        await write_retention(client, newly_current)
         await self._schedules.write(client, newly_current, may_create=True)
         # Write existing schedules again, in case a write has failed or was overwritten.
         await self._schedules.write(
@@ -94,6 +93,7 @@ class DeploySync:
             [function for function in still_current if function.config.schedule],
             may_create=False,
         )
+        await write_retention(client, newly_current)
         self._current_queues = {function.queue for function in current}
 
 

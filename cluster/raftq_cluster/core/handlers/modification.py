@@ -309,7 +309,7 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
     is_by_holder = not proxy and caller == task.work.claimant
     event = _event(task, row, proxy or caller, state.now_ms, is_by_holder=is_by_holder)
     state.events.append(event)
-    state.history.add(event[0], task, proxy or caller, row)
+    state.mark(event[0], task, proxy or caller, row)
 
     # Leave the tables. ``take_out`` must be first, because it also saves the old task for snapshots in progress.
     state.take_out(task)

@@ -12,7 +12,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.outcomes import DocRow, Refused, SetRow, store_full
-from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX, prefix_of
 from raftq_cluster.core.queries import Docs, Namespaces
 from raftq_cluster.core.tables.by_name import ByName
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
@@ -94,6 +94,13 @@ class DocSet:
     def count(self) -> int:
         return len(self.docs)
 
+    def declared_queue(self) -> str:
+        """Return ``APP/NAME`` for the set ``NAME`` in ``APP/raftq-history``, and "" for any other set."""
+        name = self.namespace.name
+        if not name.endswith(FUNCTIONS_SUFFIX) or "/" in self.key:
+            return ""
+        return f"{name.removesuffix(FUNCTIONS_SUFFIX)}/{self.key}"
+
     def response_bytes(self) -> int:
         """Return the estimated size of a response that contains all docs of the set."""
         return sum([ROW_BYTES + len(doc.value) for doc in self.docs.values()])
@@ -148,6 +155,7 @@ class DocStore:
         "copies",
         "deletion_heap",
         "first_version",
+        "function_queues",
         "gc_index",
         "namespaces",
         "size_bytes",
@@ -161,6 +169,7 @@ class DocStore:
         # A heap of (deletion time, namespace, key) for empty sets. Items of sets that have changed since are skipped.
         self.deletion_heap: list[tuple[int, str, str]] = []
         self.gc_index = GcIndex()  # namespaces with ``gc=`` in their names
+        self.function_queues: set[str] = set()  # that docs declare; see ``State.mark``
         self.size_bytes = 0
         self.bytes_by_prefix: dict[str, int] = {}  # the parts of ``size_bytes``
         # The version at which new sets start. It is above the versions of all deleted sets, because a new set may have
@@ -234,6 +243,8 @@ class DocStore:
             self._count_bytes(doc_set, -old.size_bytes())
         elif not doc_set.count():
             self._count_empty(doc_set, -1)
+            if queue := doc_set.declared_queue():
+                self.function_queues.add(queue)
         doc_set.docs[doc.id] = doc_set.namespace.docs[doc.id] = doc
         self._count_bytes(doc_set, doc.size_bytes())
 
@@ -244,6 +255,7 @@ class DocStore:
         self._count_bytes(doc_set, -doc_set.docs.pop(id_).size_bytes())
         if not doc_set.count():
             self._count_empty(doc_set, 1)
+            self.function_queues.discard(doc_set.declared_queue())
 
     def evict(self, namespace: str, limit: int) -> int:
         """Delete up to ``limit`` docs of a namespace's first set, or the set if it is empty. Return how many items."""

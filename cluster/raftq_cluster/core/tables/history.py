@@ -1,7 +1,10 @@
 """Collect what the job history needs from a log entry: a *mark* for each attempt and each task that the entry ends.
 
-Only tasks in queues with the setting ``history_ms`` get marks. Like events, marks are effects and not state: no rule
-reads them, and neither snapshots nor the applied hash contain them. ``raftq_cluster.history`` stores them.
+Only tasks in queues with a retention get marks. That is the setting ``history_ms``. A queue without it has a default if
+a worker has declared it a function's queue, with a doc (``DocSet.declared_queue``), which needs no ``admin`` permission.
+
+Like events, marks are effects and not state: no rule reads them, and neither snapshots nor the applied hash contain
+them. ``raftq_cluster.history`` stores them.
 """
 
 from collections.abc import Sequence
@@ -12,6 +15,7 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
 from raftq_cluster.core.tables.queue import Task
 
+DEFAULT_RETENTION_MS: Final = 7 * 86_400_000  # the same as in ``raftq.wire.history``
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
@@ -44,11 +48,11 @@ class HistoryMarks:
         self.marks: list[Mark] = []
         self.claimed_at: dict[str, int] = {}  # by task id
 
-    def add(self, kind: int, task: Task, by: str, after: TaskRow | None = None) -> None:
+    def add(self, kind: int, task: Task, by: str, after: TaskRow | None, retention_ms: int) -> None:
         """Mark an event that takes a task from its holder or out of its queue. Call this before the task changes.
 
-        A frequent path may skip the call unless ``task.queue.history_ms or claimed_at``. The second condition is for a
-        task whose setting was removed while it ran.
+        A frequent path may skip the call if the queue has no retention and ``claimed_at`` is empty. The second condition
+        is for a task whose retention was removed while it ran.
         """
         if kind == CHANGED:
             return
@@ -58,11 +62,11 @@ class HistoryMarks:
         if started and kind != EXPIRED:
             del self.claimed_at[task.id]
         # A task in a dead-letter queue or among the finished ones got its record when it was moved there.
-        if queue.history_ms and not (task.has_ended() or queue.name.endswith(DEAD_LETTER_SUFFIX)):
+        if retention_ms and not (task.has_ended() or queue.name.endswith(DEAD_LETTER_SUFFIX)):
             fields: tuple[Any, ...] = (
                 kind,
                 by,
-                queue.history_ms,
+                retention_ms,
                 started,
                 task.row(),
                 after,

@@ -217,7 +217,7 @@ class Queue(Owner):
     paused: bool
     lease_ms: int  # for claims that ask for no particular lease
     has_lease_bounds: bool
-    history_ms: int  # 0 if the queue has no history
+    history_ms: int  # 0 if no setting turns the history on
     is_limited: bool  # whether any of the five limits below is set; None means no limit
     max_tasks: int | None
     max_running: int | None

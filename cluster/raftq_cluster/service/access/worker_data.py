@@ -4,7 +4,8 @@ Workers and clients believe these things, so a client that may only enqueue must
 
 - The tasks in some queues: finished jobs with their results, schedules, and the chores of workflows. The state machine
   knows these queues (``core.permissions``), because a move can fill them too.
-- The docs in some namespaces: the journals and mailboxes of workflows, and which code has defined a schedule.
+- The docs in some namespaces: the journals and mailboxes of workflows, which code has defined a schedule, and which
+  functions have a history.
 - Some fields in the header of a job, the object under the key "#" of its value: its progress, result, and so on.
 
 ``tests/unit/service/test_forged_inserts.py`` takes these names from the client, and fails if it gets a new one.
@@ -16,6 +17,7 @@ import msgspec
 from msgspec import Raw
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
 from raftq_cluster.core.permissions import is_worker_queue, may_have_header
 
 WORKER_FIELDS: Final = frozenset(
@@ -31,7 +33,7 @@ WORKER_FIELDS: Final = frozenset(
         "runs",
     )
 )
-_NAMESPACE_SUFFIXES: Final = ("/journal", "/mail", "/schedules")
+_NAMESPACE_SUFFIXES: Final = ("/journal", "/mail", "/schedules", FUNCTIONS_SUFFIX)
 _decode_object: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 
 

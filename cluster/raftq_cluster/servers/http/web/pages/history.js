@@ -12,6 +12,7 @@ import { Page } from '../lib/page.js'
 
 const MAX_ROWS = 50
 const COLUMNS = [[`Ended (${zone()})`], ['Job'], ['State'], ['Arguments', 'wide'], ['Duration', 'n wide']]
+const DEFAULT_RETENTION = 7 * 24 * HOUR // of functions without a setting
 const STATES = ['finished', 'failed', 'cancelled']
 const FIELDS = ['text', 'queue', 'key', 'state', 'since', 'until']
 
@@ -69,14 +70,15 @@ class History extends Page {
     const { queue } = this.filters
     const [since, until] = [timeOf(this.filters.since), timeOf(this.filters.until)]
     const recorded = (await read('/v1/settings')).settings.filter(({ history_ms: ms }) => ms)
-    const retention = Math.max(0, ...recorded.map(({ history_ms: ms }) => ms))
+    const retention = Math.max(DEFAULT_RETENTION, ...recorded.map(({ history_ms: ms }) => ms))
     // The charts cover all jobs of the function, so they would mislead beside a search for a few.
     const hasCharts = !this.filters.text && !this.filters.key
     const [page, charts] = await Promise.all([
       searchHistory({ ...this.filters, since, until, cursor: this.cursor }, MAX_ROWS),
-      hasCharts && this.loadCharts(queue, since ?? now() - Math.max(retention, HOUR), until ?? now()),
+      hasCharts && this.loadCharts(queue, since ?? now() - retention, until ?? now()),
     ])
-    return { ...page, charts, patterns: recorded.map(({ pattern }) => pattern) }
+    const patterns = new Set([...recorded.map(({ pattern }) => pattern), ...page.records.map((record) => record.queue)])
+    return { ...page, charts, patterns: [...patterns] }
   }
 
   // Chooses the period by the time that has records, so that a young history still has fine bars.
