@@ -11,7 +11,7 @@ from raftq.testing import ManualClock, MemoryQueue
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.field_types import OptionalFields
-from raftq_cluster.core.handlers import renumbering
+from raftq_cluster.core.handlers import renumbering, unblocking
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.restore import restore
@@ -368,3 +368,25 @@ def test_failure_marks_dependents_in_portions_that_survive_a_restore(monkeypatch
         apply()
     assert apply() == dict.fromkeys("1234567", "its dependency a was deleted")
     assert (machine.tasks["ok"].state(), machine.links.failures) == ("ready", {})
+
+
+def test_requeue_does_not_save_dependents_whose_cancellation_is_deferred(client, monkeypatch):
+    put(client, "a", key="k")
+    needing(client, "first", "a")
+    needing(client, "second", "a")
+    put(client, "other", "/other")
+    needing(client, "any", "a", "other", needs="end")
+    with monkeypatch.context() as patch:
+        patch.setattr(unblocking, "remove_ended_links", lambda *_: None)  # others come first
+        patch.setattr(Machine, "is_behind", lambda _: False)
+        patch.setattr(Machine, "has_work_due", lambda *_: False)
+        change(client, "a", cancel="why", delay=0)
+        change(client, "a", queue="/q", delay=0)
+        needing(client, "later", "a")
+        put(client, "b", key="k", if_key_exists="replace")
+    client.delete(*client.claim("/q"))
+    assert [client.task(id_).cancelled for id_ in ("first", "second")] == [
+        "its dependency a was cancelled"
+    ] * 2
+    assert [task.id for task in client.claim("/next", limit=9)] == ["later"]
+    assert list(client.task("any").after) == ["other"]
