@@ -20,6 +20,7 @@ At the end of each entry, ``Machine`` calls ``remove_ended_links``.
 
 from itertools import islice
 from sys import maxsize
+from typing import Final
 
 from raftq_cluster.core.events import RELEASED
 from raftq_cluster.core.field_types import OptionalFields
@@ -27,6 +28,8 @@ from raftq_cluster.core.handlers.modification import end_cancelled
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
 from raftq_cluster.core.tables.queue import Task
+
+_CANCELLATION_COST: Final = 5  # in links, because it also moves the dependent to another queue
 
 
 def _ended_below(state: State, id_: str) -> int:
@@ -52,13 +55,17 @@ def remove_ended_links(state: State, limit: int) -> None:
 
 
 def _remove_ended_links_to(state: State, id_: str, limit: int) -> int:
-    """Remove up to ``limit`` links to an ended task with this id, and return how many."""
+    """Remove up to ``limit`` links to an ended task with this id, and return how much of the limit that used."""
     ended_below = _ended_below(state, id_)
     candidates = islice(state.links.dependents[id_].values(), limit)
     dependents = [task for task in candidates if task.seq < ended_below]
+    used = 0
     for task in dependents:
         _remove_link(state, id_, task)
-    return len(dependents)
+        used += _CANCELLATION_COST if task.is_cancelled() else 1
+        if used >= limit:
+            break
+    return used
 
 
 def remove_ended_links_of(state: State, dependent: Task) -> None:
