@@ -1,7 +1,8 @@
 """Delete rows early when the store is too large: the oldest of the prefix that takes the most space.
 
-So a busy team shortens only its own history, until it has no more than the others. Only SQLite has a size limit, so the
-SQL here is SQLite's. Triggers keep the table ``history_usage`` up to date, whichever statement adds or deletes a row.
+So a busy team shortens only its own history, until it has no more than the others. Triggers keep the table
+``history_usage`` up to date, whichever statement adds or deletes a row. ``SCHEMA`` has SQLite's; PostgreSQL's are in its
+schema.
 """
 
 from typing import Final
@@ -38,16 +39,18 @@ SCHEMA: Final = (
     + _triggers("history", _ROW_BYTES, "NEW.position")
     + _triggers("history_stats", _STATS_BYTES, str(2**62))
 )
-_ROWS_OF_PREFIX: Final = f"FROM history WHERE {_PREFIX.format('history')} = ? AND position >= ?"
+_ROWS_OF_PREFIX: Final = (
+    f"FROM raftq.history WHERE {_PREFIX.format('history')} = ? AND position >= ?"
+)
 _DELETE_STATS: Final = (
-    "DELETE FROM history_stats WHERE (queue, hour, outcome, ran_ms) IN (SELECT queue, hour, outcome, ran_ms"  # noqa: S608
-    f" FROM history_stats AS stats WHERE {_PREFIX.format('stats')} = ? LIMIT {EVICTED_ROWS})"
+    "DELETE FROM raftq.history_stats WHERE (queue, hour, outcome, ran_ms) IN (SELECT queue, hour, outcome, ran_ms"  # noqa: S608
+    f" FROM raftq.history_stats AS stats WHERE {_PREFIX.format('stats')} = ? LIMIT {EVICTED_ROWS})"
 )
 
 
 def evict() -> Program[bool]:
     """Delete some rows of the largest prefix, or its statistics if it has no rows left. Return False if all is empty."""
-    largest = yield "SELECT prefix, oldest FROM history_usage ORDER BY bytes DESC LIMIT 1", ()
+    largest = yield "SELECT prefix, oldest FROM raftq.history_usage ORDER BY bytes DESC LIMIT 1", ()
     if not largest:
         return False
     ((prefix, oldest),) = largest
@@ -55,7 +58,7 @@ def evict() -> Program[bool]:
     if rows := (yield sql, [prefix, oldest]):
         position, ended = rows[-1]
         yield f"DELETE {_ROWS_OF_PREFIX} AND position <= ?", [prefix, oldest, position]
-        yield "UPDATE history_usage SET oldest = ? WHERE prefix = ?", [position + 1, prefix]
+        yield "UPDATE raftq.history_usage SET oldest = ? WHERE prefix = ?", [position + 1, prefix]
         yield from store.record_eviction(position, ended)
     else:
         yield _DELETE_STATS, [prefix]

@@ -21,7 +21,7 @@ from raftq.wire.documents import TaskResult
 from raftq.wire.durations import DAY_MS, HOUR_MS
 from raftq_cluster.backends.api import Backend
 from raftq_cluster.backends.postgres.history import PostgresHistory
-from raftq_cluster.history import search
+from raftq_cluster.history import eviction, search
 from raftq_cluster.history.keeper import History
 from raftq_cluster.history.sqlite import SqliteDatabase
 from raftq_cluster.service.service import Service
@@ -260,7 +260,8 @@ async def test_postgres_history_deletes_oldest_records_at_its_size_limit() -> No
         history = History(node.backend, tables, max_bytes=1_000_000)
         async with served(node.backend, history, node.pass_ms) as site:
             client = site.client
-            await client.configure("/shop/*", history="7d")
+            await client.configure("*", history="7d")
+            await site.finish(["quiet"], "/other")
             for batch in range(8):  # 1.6 MB
                 values = [[batch, "x" * 1_500]] * 100
                 inserted = await client.modify(inserts=[Insert("/shop/a", it) for it in values])
@@ -268,8 +269,8 @@ async def test_postgres_history_deletes_oldest_records_at_its_size_limit() -> No
                 await history.write()
             page = await client.search_history(limit=1_000)
             assert 400_000 < tables.used_bytes <= 1_000_000
-            assert {it.value[0] for it in page.records} & {0, 7} == {7}
+            assert {it.value[0] for it in page.records} & {"quiet", 0, 7} == {"quiet", 7}
             assert [it.reason for it in page.gaps] == ["evicted"]
-            site.pass_ms(8 * DAY_MS)
-            await history.expire()
-            assert tables.used_bytes == 0
+            while await tables.write(eviction.evict()):
+                pass
+            assert (tables.used_bytes, (await client.history_stats()).periods) == (0, [])

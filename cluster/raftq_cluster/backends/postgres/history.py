@@ -59,7 +59,7 @@ def _locked(program: _Program[T]) -> _Program[tuple[T, int]]:
     yield "SET LOCAL synchronous_commit = local", ()
     yield "SELECT FROM raftq.history_coverage FOR UPDATE", ()
     result = yield from program
-    ((used_bytes,),) = yield "SELECT used_bytes FROM raftq.history_coverage", ()
+    ((used_bytes,),) = yield "SELECT coalesce(sum(bytes), 0)::bigint FROM raftq.history_usage", ()
     return result, used_bytes
 
 
@@ -108,4 +108,4 @@ def _translated(sql: str, schema: str) -> str:
     """Return a statement of the history in PostgreSQL's dialect."""
     numbers = count(1)
     numbered = re.sub(r"\?", lambda _: f"${next(numbers)}", sql)
-    return in_schema(numbered.replace(" LIKE ", " ILIKE "), schema)
+    return in_schema(numbered.replace(" LIKE ", " ILIKE ").replace("instr(", "strpos("), schema)

@@ -572,31 +572,41 @@ CREATE TABLE raftq.history_deletions (
 );
 
 -- One row, which says which part of the log has been recorded. Each write to the history locks it.
-CREATE TABLE raftq.history_coverage (
-    coverage text NOT NULL,
-    used_bytes bigint NOT NULL DEFAULT 0,
-    is_only boolean PRIMARY KEY DEFAULT true CHECK (is_only)
-);
+CREATE TABLE raftq.history_coverage (coverage text NOT NULL, is_only boolean PRIMARY KEY DEFAULT true CHECK (is_only));
 INSERT INTO raftq.history_coverage VALUES ('{}');
 
--- Keeps "used_bytes" equal to the estimated size of the rows and their index entries. The size of the table's files
--- cannot serve as the limit, because it does not shrink when rows are deleted.
+-- The estimated size of each prefix's rows with their index entries (history/eviction.py). The size of the files cannot
+-- serve as the limit, because it does not shrink when rows are deleted.
+CREATE TABLE raftq.history_usage (prefix text COLLATE "C" PRIMARY KEY, bytes bigint NOT NULL, oldest bigint NOT NULL);
+
 CREATE FUNCTION raftq.count_history_bytes() RETURNS trigger LANGUAGE plpgsql AS $$
+DECLARE
+    v_sign integer := CASE TG_OP WHEN 'INSERT' THEN 1 ELSE -1 END;
 BEGIN
     IF TG_OP = 'TRUNCATE' THEN
-        UPDATE raftq.history_coverage SET used_bytes = 0;
+        DELETE FROM raftq.history_usage;
+    ELSIF TG_TABLE_NAME = 'history' THEN
+        INSERT INTO raftq.history_usage AS u
+        SELECT split_part(ltrim(a.queue, '/'), '/', 1), v_sign * sum(
+            300 + 2 * (octet_length(a.queue) + octet_length(a.id) + octet_length(a.key)) + octet_length(a.worker)
+            + octet_length(a.error) + octet_length(a.value) + octet_length(a.result) + octet_length(a.details)
+        ), min(a.position) FROM affected a GROUP BY 1
+        ON CONFLICT (prefix) DO UPDATE SET bytes = u.bytes + excluded.bytes, oldest = least(u.oldest, excluded.oldest);
     ELSE
-        UPDATE raftq.history_coverage SET used_bytes = used_bytes + CASE TG_OP WHEN 'INSERT' THEN 1 ELSE -1 END * total
-        FROM (
-            SELECT sum(300 + 2 * (octet_length(queue) + octet_length(id) + octet_length(key)) + octet_length(worker)
-                + octet_length(error) + octet_length(value) + octet_length(result) + octet_length(details)) AS total
-            FROM affected) sizes
-        WHERE total IS NOT NULL;
+        INSERT INTO raftq.history_usage AS u
+        SELECT split_part(ltrim(a.queue, '/'), '/', 1), v_sign * sum(120 + 2 * octet_length(a.queue)), 1::bigint << 62
+        FROM affected a GROUP BY 1
+        ON CONFLICT (prefix) DO UPDATE SET bytes = u.bytes + excluded.bytes;
     END IF;
+    DELETE FROM raftq.history_usage WHERE bytes <= 0;
     RETURN NULL;
 END $$;
 CREATE TRIGGER count_inserted AFTER INSERT ON raftq.history REFERENCING NEW TABLE AS affected
     EXECUTE FUNCTION raftq.count_history_bytes();
 CREATE TRIGGER count_deleted AFTER DELETE ON raftq.history REFERENCING OLD TABLE AS affected
+    EXECUTE FUNCTION raftq.count_history_bytes();
+CREATE TRIGGER count_inserted AFTER INSERT ON raftq.history_stats REFERENCING NEW TABLE AS affected
+    EXECUTE FUNCTION raftq.count_history_bytes();
+CREATE TRIGGER count_deleted AFTER DELETE ON raftq.history_stats REFERENCING OLD TABLE AS affected
     EXECUTE FUNCTION raftq.count_history_bytes();
 CREATE TRIGGER count_truncated AFTER TRUNCATE ON raftq.history EXECUTE FUNCTION raftq.count_history_bytes();
