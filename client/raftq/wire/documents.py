@@ -536,7 +536,7 @@ class ModifyAndClaimRequest(Document):
 
     modify: ModifyRequest
     claim: ClaimRequest
-    idempotency_key: Annotated[str, Meta(max_length=120)] = ""
+    idempotency_key: Annotated[str, Meta(max_length=121)] = ""
 
 
 class ModifyAndClaimReply(TopLevelReply, kw_only=True):

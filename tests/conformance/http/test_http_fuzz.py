@@ -48,7 +48,7 @@ DOCUMENT = msgspec.json.decode(msgspec.json.encode(openapi_document()))
 ANY_TEXT = ("/v1/queues", "/v1/namespaces", "/v1/events", "/v1/failures")
 FILE = "/v1/import"
 SETTINGS = set(SettingsRow._fields[1:])
-TASK_PARTS = ("inserts", "changes", "deletes", "depends")
+TASK_PARTS = ("inserts", "changes", "deletes", "depends", "completions")
 DOC_PARTS = ("doc_inserts", "doc_changes", "doc_deletes", "doc_depends")
 SET_PARTS = ("doc_leases", "doc_depends")
 EXAMPLES = bounded(3, 30)  # of each operation, besides the edges of every field
@@ -200,12 +200,13 @@ def fix_cross_field_rules(case: schemathesis.Case) -> None:
     if case.path == "/v1/settings":
         respect_bounds(case.body)
         respect_only(case.body)
-    if case.path == "/v1/modify":
-        drop_repeated_ids(case.body, TASK_PARTS, ("id",))
-        drop_repeated_ids(case.body, DOC_PARTS, ("namespace", "id"))
-        drop_repeated_ids(case.body, SET_PARTS, ("namespace", "key"))
-        drop_later_tasks(case.body.get("inserts"))
-        drop_later_tasks(case.body.get("changes"))
+    modification = case.body.get("modify") if case.path == "/v1/modify-and-claim" else case.body
+    if case.path.startswith("/v1/modify") and isinstance(modification, dict):
+        drop_repeated_ids(modification, TASK_PARTS, ("id",))
+        drop_repeated_ids(modification, DOC_PARTS, ("namespace", "id"))
+        drop_repeated_ids(modification, SET_PARTS, ("namespace", "key"))
+        drop_later_tasks(modification.get("inserts"))
+        drop_later_tasks(modification.get("changes"))
     if case.path == "/v1/docs/claim":
         drop_repeated_ids(case.body, ("sets",), ("namespace", "key"))
     if type(case.body.get("wait_ms")) is int:

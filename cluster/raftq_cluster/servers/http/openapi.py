@@ -25,7 +25,6 @@ from raftq_cluster.servers.http.requests import (
     document_fields,
 )
 from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute, VerbRoute
-from raftq_cluster.service.names import MAX_KEY_BYTES
 from raftq_cluster.service.verbs import VERBS
 
 Json: TypeAlias = dict[str, Any]
@@ -131,7 +130,7 @@ def _verb_operation(route: VerbRoute) -> Json:
     }
     if route.takes_body:
         if KEY_FIELD in document_fields(verb.request):
-            operation["parameters"] = [_key_parameter()]
+            operation["parameters"] = [_key_parameter(verb.request)]
         operation["requestBody"] = {
             "required": True,
             "content": _contents(MEDIA_TYPES.values(), verb.request.__name__, example.request),
@@ -204,7 +203,8 @@ def _query_parameter(name: str, field: Json, *, is_required: bool) -> Json:
     return parameter
 
 
-def _key_parameter() -> Json:
+def _key_parameter(request_type: type) -> Json:
+    field = _schemas_of(request_type)[request_type.__name__]["properties"][KEY_FIELD]
     return {
         "name": KEY_HEADER,
         "in": "header",
@@ -213,7 +213,7 @@ def _key_parameter() -> Json:
         "schema": {
             "type": "string",
             "minLength": 1,
-            "maxLength": MAX_KEY_BYTES,
+            "maxLength": field["maxLength"],
             "pattern": "^[!-~]+$",
         },
     }
@@ -332,8 +332,11 @@ def _schemas_of(*types: type) -> Json:
 def _invalid_combinations(name: str) -> list[Json]:
     """Return a schema for each combination of fields that the document type ``name`` does not allow."""
     invalid: list[Json] = [{"required": list(pair)} for pair in _EXCLUSIVE.get(name, ())]
-    if name == "Insert":  # a task with "after" cannot have an arrival time too
-        invalid.append({"required": ["at", "after"], "properties": {"after": {"minItems": 1}}})
+    # A task with "after" cannot have an arrival time or a lease too.
+    invalid += [
+        {"required": [field, "after"], "properties": {"after": {"minItems": 1}}}
+        for field in {"Insert": ("at",), "Change": ("at", "lease_ms")}.get(name, ())
+    ]
     if name == "ModifyRequest":
         invalid.append({"properties": {part: {"maxItems": 0} for part in _PARTS}})
     if name == "ModifyAndClaimRequest":

@@ -136,6 +136,7 @@ def modify_and_claim_of(
         detail = "this claim cannot wait: if it finds no task, send a claim that waits"
         raise Refusal("invalid", detail, field="claim.wait_ms")
     if key:
+        check_key(f"{key}/modify")  # the longer suffix
         modify.idempotency_key = modify.idempotency_key or f"{key}/modify"
         claim.idempotency_key = claim.idempotency_key or f"{key}/claim"
     part = "modify"
