@@ -181,6 +181,7 @@ def _results_of(document: wire.ModifyRequest, fmt: Format) -> list[tuple[str, by
     """Return ``Transact.results``. A value is never a reason to refuse the request, whose work has been done."""
     if len(document.results) > len(document.changes) + len(document.deletes):
         raise Refusal("invalid", "there are more results than changes and deletes", field="results")
+    check_ids([result.id for result in document.results], "results")
     results = []
     for position, result in enumerate(document.results):
         check_id(result.id, f"results[{position}].id")
