@@ -110,6 +110,13 @@ groups:
           summary: "{{ $value }} tasks of {{ $labels.queue }} were dead-lettered with a new error"
           description: "See why: raftq failures {{ $labels.queue }} --why"
 
+      - alert: RaftqWorkflowsStuck
+        expr: max by (cluster, queue) (raftq_problems{kind=~"code_mismatch|workflows_blocked"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} workflows or jobs of {{ $labels.queue }} cannot continue"
+          description: They do not match the deployed code, or wait for a child that cannot run. `raftq check` says what to do.
+
       - alert: RaftqQueueBacklog
         expr: max by (cluster, queue) (raftq_problems{kind="queue_backlog"}) > 0
         for: 2m

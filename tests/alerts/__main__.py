@@ -20,10 +20,14 @@ import yaml
 
 from free_ports import free_address
 from raftq import Client, Insert
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from tests.support.processes.cluster import ClusterProcess, until
 from tests.support.processes.node import REPOSITORY
 
-PROGRAMS: Final = Path(sys.executable).parent  # scripts/lib/install-debian puts them there
+PROGRAMS: Final = (
+    Path(sys.executable).parent
+)  # scripts/lib/install-debian puts them therefrom raftq.wire.diagnosis import OTHER_CODE_SUFFIX
+
 RULES: Final = (REPOSITORY / "deploy/alerts.yml").read_text("utf-8")
 # A busy machine makes nodes slow, and the state of its disk is not ours to choose.
 RECORDED_ONLY: Final = {
@@ -173,6 +177,9 @@ def fail_and_wait(prometheus: Prometheus, client: Client, cluster: str) -> None:
         client.retry(task, err="no route to host")
     prometheus.fires("RaftqHighRetryRate", cluster=cluster, queue="/mail")
     prometheus.fires("RaftqNoWorker", cluster=cluster, queue="/mail")
+    stuck = client.put("/shop/order", {"#": {"incompatible_since": 1}})
+    client.modify(changes=[stuck.change(delay="1h", err=f"a typo; the job {OTHER_CODE_SUFFIX}")])
+    prometheus.fires("RaftqWorkflowsStuck", cluster=cluster, queue="/shop/order")
 
     def grows() -> bool:
         client.put("/late")

@@ -32,6 +32,7 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "move": Entry("move", "Move the tasks of a queue to another one"),
         "requeue": Entry("requeue", "Retry failed tasks"),
         "send": Entry("send", "Send a signal to a workflow"),
+        "fork": Entry("fork", "Run a workflow again from one of its steps"),
         "release": Entry("release", "Make claimed tasks ready again"),
         "modify": Entry("modify", "Apply several changes atomically"),
     },

@@ -67,14 +67,15 @@ def has_workflows(client: "Client", queue: str) -> bool:
 
     One of the two holds as soon as one of its workflows is claimed.
     """
-    from raftq.cli.suggestions import served_queues
     from raftq.model.tasks import MAX_QUEUE_BYTES
     from raftq.wire.workflows import CHORES_SUFFIX
 
     chores = queue + CHORES_SUFFIX
     if len(chores.encode()) > MAX_QUEUE_BYTES:
         return False
-    return bool(client.queues(exact=chores)) or chores in served_queues(client)
+    return bool(client.queues(exact=chores)) or any(
+        queue in worker.workflows for worker in client.workers()
+    )
 
 
 def functions_under(client: "Client", path: str) -> list[str]:

@@ -695,6 +695,19 @@ class AsyncClient:
         )
         return await self._calls.reply("cancel_workflow", request, workflow_api.DeliveryReply)
 
+    async def fork_workflow(self, id: str, step: int) -> str:  # noqa: A002 - the field's name
+        """Start a new workflow that repeats ``step`` and all later steps of the workflow ``id``. Return its id.
+
+        Raises:
+            InvalidRequest: the workflow has neither ended nor failed, or has no such step.
+            NotFound: there is no such workflow.
+        """
+        key = self._calls.new_key()
+        request = workflow_api.ForkWorkflowRequest(id=id, step=step, idempotency_key=key)
+        return (
+            await self._calls.reply("fork_workflow", request, workflow_api.ForkWorkflowReply)
+        ).id
+
     async def run_again(self, record: HistoryRecord, *, idempotency_key: str = "") -> Task:
         """Enqueue a new job with the arguments of a record, and without its key. A workflow starts at its first step.
 

@@ -203,6 +203,7 @@ class Client:
     workflows = _blocking(AsyncClient.workflows)
     signal_workflow = _blocking(AsyncClient.signal_workflow)
     cancel_workflow = _blocking(AsyncClient.cancel_workflow)
+    fork_workflow = _blocking(AsyncClient.fork_workflow)
     run_again = _blocking(AsyncClient.run_again)
     reason = _blocking(AsyncClient.reason)
     series = _blocking(AsyncClient.series)

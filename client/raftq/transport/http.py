@@ -102,6 +102,7 @@ _ROUTES: Final[dict[str, _Route]] = {
     "start_workflow": _Route("POST", "/v1/workflows/start"),
     "signal_workflow": _Route("POST", "/v1/workflows/signal"),
     "cancel_workflow": _Route("POST", "/v1/workflows/cancel"),
+    "fork_workflow": _Route("POST", "/v1/workflows/fork"),
     "reason": _Route("GET", "/v1/tasks", _reason_suffix),
     "events": _Route("GET", "/v1/events", _query_suffix),
     "failures": _Route("GET", "/v1/failures", _query_suffix),

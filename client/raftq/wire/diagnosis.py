@@ -140,6 +140,8 @@ ProblemKind: TypeAlias = Literal[
     "no_worker",  # a queue has ready tasks, and its last worker has ended
     "tasks_failed",  # tasks have failed permanently
     "tasks_retrying",  # tasks keep failing, and will be retried
+    "code_mismatch",  # no worker's code matches some workflows or jobs
+    "workflows_blocked",  # workflows wait for dead-lettered children, or their children are refused
     "queue_backlog",  # ready tasks wait too long, or soon will because their queue grows
     "queue_paused",  # ready tasks have waited long in a paused queue
 ]
@@ -246,6 +248,7 @@ class Worker(Reply, kw_only=True):
     last_seen_at: int
     queues: list[str]
     ended_at: int = 0
+    workflows: list[str] = field(default_factory=list)  # those of ``queues`` that have workflows
 
 
 class WorkersReply(TopLevelReply, kw_only=True):

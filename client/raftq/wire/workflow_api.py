@@ -1,4 +1,4 @@
-"""Documents to start, signal, cancel and read workflows. They need neither a workflow's code nor its stored form.
+"""Documents to start, signal, cancel, fork and read workflows. They need neither a workflow's code nor its stored form.
 
 ``workflow`` names a workflow function as ``/APP/NAME``. Times are log times, in milliseconds since the epoch.
 """
@@ -90,6 +90,23 @@ class DeliveryReply(TopLevelReply, kw_only=True):
     accepted: bool
 
 
+class ForkWorkflowRequest(WorkflowSelection, kw_only=True):
+    """Run a workflow that has ended or failed again: the one with ``id``, or with ``workflow`` and ``key``.
+
+    The new workflow has no key. It reuses the results before ``step``, and repeats all other steps with new idempotency
+    keys. A retry with the same idempotency key starts no second one.
+    """
+
+    step: Annotated[int, Meta(ge=1, le=2**31 - 1)]
+    idempotency_key: IdempotencyKey = ""
+
+
+class ForkWorkflowReply(TopLevelReply, kw_only=True):
+    """The id of the new workflow."""
+
+    id: str
+
+
 class WorkflowsRequest(WorkflowSelection):
     """Read one workflow with its timeline: by ``id``, or by ``workflow`` and ``key``. Otherwise, list workflows.
 
@@ -125,6 +142,7 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     steps: list[TimelineStep] = field(default_factory=list)
     signals: list[ReceivedSignal] = field(default_factory=list)
     repeats: list[int] = field(default_factory=list)
+    first_undone: int = 0  # the number of the first compensated step; a fork cannot begin after it
     truncated: bool = False
 
 

@@ -115,9 +115,7 @@ class WorkflowHandle(Job[R_co]):
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)
-        if task.queue == self.function.queue:
-            raise ValueError(f"{self} has not ended: cancel it first")
-        return WorkflowHandle(self.function, (await store.fork(client, task, step)).id)
+        return WorkflowHandle(self.function, await client.fork_workflow(task.id, step))
 
     async def _check(self, client: AsyncClient) -> None:
         """Replay the workflow's journal with the code of this process. No step runs.

@@ -1,15 +1,13 @@
-"""Read a workflow's journal, post a worker's mail to it, and fork it. None of this needs the workflow's code.
+"""Read a workflow's journal, post a worker's mail to it, and rerun its key. None of this needs the workflow's code.
 
-:mod:`raftq.wire.workflows` describes what is stored where. Signals and cancellations are verbs of the node.
+:mod:`raftq.wire.workflows` describes what is stored where. To signal, cancel and fork are verbs of the node.
 """
 
 import asyncio
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-import msgspec
 from msgspec import Raw
 
 from raftq.client.async_client import AsyncClient
@@ -17,14 +15,12 @@ from raftq.errors import DependencyError
 from raftq.jobs import job_state
 from raftq.jobs.cancel_and_rerun import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.listing import queue_of_function
-from raftq.jobs.serialization.arguments import ZONES
 from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Insert, Task
 from raftq.wire import workflows as wire
 from raftq.wire.workflows import Entry, Event
 
 MAX_MAIL: Final = 100  # docs in one read of a mailbox
-FORK_S: Final = 3_600  # how long a fork may take; an unfinished one is deleted then
 
 
 def uid_of(task: Task) -> str:
@@ -150,45 +146,3 @@ async def rerun(client: AsyncClient, insert: Insert, request: wire.Rerun) -> str
                 return modified.inserted[0].id
         await asyncio.sleep(RETRY_PAUSE_S)
     raise DependencyError(f"the key {insert.key!r} has changed during each of {MAX_TRIES} tries")
-
-
-async def fork(client: AsyncClient, old: Task, step: int) -> Task:
-    """Start a new workflow whose journal is that of ``old`` before the command ``step``, and return its task.
-
-    Raises:
-        ValueError: the journal has no such step, or an earlier step was undone.
-    """
-    queue = queue_of_function(old.queue)
-    entries = _before_step(await read_journal(client, old), step)
-    redo = wire.Redo([], f"forked from {old.id} at step {step}", is_fork=True)
-    entries.append(Entry(entries[-1].time, [redo]))
-    header = job_state.header_of(old)
-    kept: dict[str, object] = {
-        name: header[name] for name in (job_state.KEEP_MS, ZONES) if name in header
-    }
-    # The copy is made in the done queue, so that no worker can run half of it, and an abandoned one disappears.
-    value = job_state.with_header(old.value, kept)
-    insert = Insert(
-        job_state.done_queue(queue), value, delay=FORK_S, group=old.group, priority=old.priority
-    )
-    (task,) = (await client.modify(inserts=[insert])).inserted
-    await client.modify(inserts=[sweeper(queue, task)])
-    for index, entry in enumerate(entries):
-        await client.modify(doc_inserts=[entry_doc(queue, run_of(task), index, entry)])
-    start = task.change(queue=queue, delay=0)
-    return (await client.modify(changes=[start])).changed[0]
-
-
-def _before_step(entries: Sequence[Entry], step: int) -> list[Entry]:
-    undone = min(
-        [row.undoes for entry in entries for row in entry.commands if row.undoes] or [step]
-    )
-    if undone < step:  # the fork would go on with a payment that was refunded
-        raise ValueError(f"step {undone} was undone: fork at step {undone} or earlier")
-    count = 0
-    for index, entry in enumerate(entries):
-        if count < step <= count + len(entry.commands):
-            last = msgspec.structs.replace(entry, commands=entry.commands[: step - count - 1])
-            return [*entries[:index], last]
-        count += len(entry.commands)
-    raise ValueError(f"there is no step {step}: the workflow has the steps 1 to {count}")

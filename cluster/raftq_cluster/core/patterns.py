@@ -10,6 +10,8 @@ DEAD_LETTER_SUFFIX: Final = "/err"
 FINISHED_SUFFIX: Final = "/done/gc=0"
 # Suffix of the namespace whose keys name an app's functions with a history; the same as in ``raftq.wire.history``.
 FUNCTIONS_SUFFIX: Final = "/raftq-history"
+# The queues with the bookkeeping of workflows. Listings, events and metrics omit them unless they are named exactly.
+INTERNAL_SUFFIXES: Final = ("/raftq-chores", "/raftq-slots")
 _MAX_QUEUE_BYTES: Final = 256  # the maximum length of a queue's name in UTF-8
 
 

@@ -9,8 +9,8 @@ from raftq_cluster.core.permissions import Grants
 class Queues(NamedTuple):
     """Statistics of the queues that match any prefix or name, sorted by name. Without prefixes and names, all match.
 
-    Result: ``list[QueueStats]``. Only queues with tasks are listed. Rows are built in batches of 1,000
-    (``reads.MAX_ROWS``), and later batches may show a newer state.
+    Result: ``list[QueueStats]``. Only queues with tasks are listed, and internal ones only by name. Rows are built in
+    batches of 1,000 (``reads.MAX_ROWS``), and later batches may show a newer state.
     """
 
     prefixes: tuple[str, ...]

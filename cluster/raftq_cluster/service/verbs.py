@@ -29,6 +29,7 @@ from raftq.wire import (
 )
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format
+from raftq.wire.workflows import CHORES_SUFFIX
 from raftq_cluster.backends.api import (
     FIRST_PAGE,
     AddMember,
@@ -46,6 +47,7 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, Outcome, TaskRow
+from raftq_cluster.core.patterns import INTERNAL_SUFFIXES
 from raftq_cluster.service import workflows
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain
@@ -206,6 +208,8 @@ async def _read_listing(
         page = TaskPage(query, document.cursor or FIRST_PAGE, document.after)
         answer = await service.read(page, stale=is_stale)
         rows, cursor = answer.value
+        if not document.queue:
+            rows = [row for row in rows if not row.queue.endswith(INTERNAL_SUFFIXES)]
         return answer.index, rows, cursor
     answer = await service.read(query, stale=is_stale)
     return answer.index, answer.value, ""
@@ -383,6 +387,10 @@ async def _workers(service: ServiceApi, _document: diagnosis.WorkersRequest, _: 
         convert({"node": node, **worker._asdict()}, diagnosis.Worker)
         for node, worker in service.workers()
     ]
+    for item in items:
+        chores = [name for name in item.queues if name.endswith(CHORES_SUFFIX)]
+        item.workflows = [name.removesuffix(CHORES_SUFFIX) for name in chores]
+        item.queues = [name for name in item.queues if not name.endswith(INTERNAL_SUFFIXES)]
     return service.cluster().index, diagnosis.WorkersReply(workers=items)
 
 
@@ -521,6 +529,12 @@ _ALL: Final[tuple[Verb, ...]] = (
         workflow_api.CancelWorkflowRequest,
         workflow_api.DeliveryReply,
         partial(workflows.cancel, _call_by_name),
+    ),
+    QueryVerb(
+        "fork_workflow",
+        workflow_api.ForkWorkflowRequest,
+        workflow_api.ForkWorkflowReply,
+        partial(workflows.fork, _call_by_name),
     ),
     QueryVerb(
         "workflows",

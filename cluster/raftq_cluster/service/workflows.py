@@ -1,4 +1,4 @@
-"""Start, signal, cancel and read workflows for clients that know nothing of how they are stored.
+"""Start, signal, cancel, fork and read workflows for clients that know nothing of how they are stored.
 
 ``raftq.wire.workflows`` defines the stored form. Each verb checks the client's permission on the workflow function, and
 then works on its queues and docs with the node's own. So a client that may send a signal needs no access to a mailbox.
@@ -6,6 +6,7 @@ The work consists of other verbs, which makes it the same on each backend and th
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from hashlib import blake2b
 from typing import Any, Final, TypeAlias
 
 from msgspec import UNSET, MsgspecError, Raw, json
@@ -26,10 +27,13 @@ from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.protocol.workflows import (
     add_timeline,
+    fork_insert,
+    forked_journal,
     function_of,
     has_ended,
     header_of,
     mail_request,
+    sweeper,
     waits_of,
     workflow_document,
 )
@@ -41,6 +45,8 @@ Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int
 MAX_TRIES: Final = 20  # of a delivery to a workflow that keeps changing
 MAX_PAGES: Final = 20  # of tasks that one list request examines
 MAX_FUNCTIONS: Final = 10_000  # namespaces in which a list looks for workflow functions
+_FORK_ENTRIES: Final = 8  # in one modification; each has at most 1 MiB
+_ID_BYTES: Final = 10
 _SCAN_TASKS: Final = 500  # in one page, when a filter drops most of them
 _SUFFIXES: Final = ("", DEAD_LETTER_SUFFIX, FINISHED_SUFFIX)  # the queues of a function
 _QUEUE_OF_STATE: Final = {"failed": (1, 2), "finished": (2,), "cancelled": (2,), "": (0, 1, 2)}
@@ -88,7 +94,7 @@ class _Store:
                 await self.ask("tasks", wire.TasksRequest(queue=function, key=selection.key))
             ).tasks
         else:
-            tasks = await self._task(selection.id)
+            tasks = await self.by_id(selection.id)
         for task in tasks:
             own = function_of(task.queue)
             is_selected = (
@@ -99,7 +105,17 @@ class _Store:
                 return found
         return None
 
-    async def _task(self, id_: str) -> list[wire.Task]:
+    async def get(
+        self, selection: api.WorkflowSelection, permission: int, signal: str = ""
+    ) -> wire.Task:
+        """Like :meth:`find`, but raise ``task_not_found``."""
+        task = await self.find(selection, permission, signal)
+        if task is None:
+            which = selection.id or f"{selection.workflow} with the key {selection.key!r}"
+            raise Refusal("task_not_found", f"there is no workflow {which}")
+        return task
+
+    async def by_id(self, id_: str) -> list[wire.Task]:
         try:  # unlike a listing by ids, this verb needs only the task's shard
             return [await self.ask("task", wire.TaskRequest(id=id_))]
         except Refusal as refusal:
@@ -123,9 +139,8 @@ class _Store:
         journals = NamespacesRequest(exact=[workflows.journal_namespace(function)])
         if (await self.ask("namespaces", journals)).namespaces:
             return True
-        chores = function + workflows.CHORES_SUFFIX
         workers = (await self.ask("workers", WorkersRequest())).workers
-        return any(chores in worker.queues and not worker.ended_at for worker in workers)
+        return any(function in worker.workflows and not worker.ended_at for worker in workers)
 
     async def waits(self, function: str, tasks: Sequence[wire.Task]) -> dict[str, wire.Doc]:
         """Return the first doc of each task's mailbox, if it has one, by the id of the task."""
@@ -250,10 +265,7 @@ async def _deliver(
     """Put an event into a workflow's mailbox. Return its task, and False if it had ended."""
     name = event.name if isinstance(event, workflows.Signal) else ""
     for _ in range(MAX_TRIES):
-        task = await store.find(selection, permission, name)
-        if task is None:
-            which = selection.id or f"{selection.workflow} with the key {selection.key!r}"
-            raise Refusal("task_not_found", f"there is no workflow {which}")
+        task = await store.get(selection, permission, name)
         if has_ended(task):
             return task, False
         mailbox = (await store.waits(function_of(task.queue), [task])).get(task.id)
@@ -265,6 +277,59 @@ async def _deliver(
         else:
             return task, True
     raise Refusal("unavailable", f"the workflow has changed during each of {MAX_TRIES} tries")
+
+
+# --- fork -----------------------------------------------------------------------------------------
+
+
+async def fork(
+    call: Call, client: ServiceApi, document: api.ForkWorkflowRequest, _: Format
+) -> tuple[int, api.ForkWorkflowReply]:
+    """Start a workflow with the beginning of another's journal. A retry continues the same copy, found by its id."""
+    store = _Store(call, client)
+    old = await store.get(document, permissions.CHANGE)
+    function = function_of(old.queue)
+    await store.require(permissions.INSERT, function)
+    if old.queue == function:
+        raise Refusal("invalid", f"the workflow {old.id} has not ended: cancel it first")
+    entries, is_whole = await store.journal(old)
+    if not is_whole:  # its end may have compensations
+        raise Refusal("invalid", f"the journal of {old.id} cannot be read completely")
+    entries = forked_journal(entries, old.id, document.step)
+    seed = f"{old.id} {document.step} {client.tenant} {document.idempotency_key or client.new_id()}"
+    id_ = blake2b(seed.encode(), digest_size=_ID_BYTES).hexdigest()
+    try:
+        tasks = await store.by_id(id_)
+        if not tasks or function_of(tasks[0].queue) != function:
+            insert = wire.ModifyRequest(inserts=[fork_insert(old, id_)])
+            tasks = (await store.ask("modify", insert)).inserted
+        if not tasks[0].version:
+            await _copy_and_start(store, tasks[0], entries)
+    except Refusal as refusal:
+        if refusal.code != "dependency":
+            raise
+        raise Refusal("outcome_unknown", "another copy of this request is running") from None
+    return store.index, api.ForkWorkflowReply(id=id_)
+
+
+async def _copy_and_start(store: _Store, task: wire.Task, entries: list[workflows.Entry]) -> None:
+    function = function_of(task.queue)
+    run = workflows.run_of(workflows.uid_of(task.id, task.created), {})
+    docs = [
+        wire.DocInsert(
+            namespace=workflows.journal_namespace(function),
+            key=workflows.journal_key(run, index),
+            id=workflows.entry_id(run, index),
+            value=Raw(json.encode(entry)),
+        )
+        for index, entry in enumerate(entries)
+    ]
+    for begin in range(len((await store.journal(task))[0]), len(docs), _FORK_ENTRIES):
+        request = wire.ModifyRequest(doc_inserts=docs[begin : begin + _FORK_ENTRIES])
+        request.inserts = [] if begin else [sweeper(task)]
+        await store.ask("modify", request)
+    start = wire.Change(id=task.id, version=task.version, queue=function, delay_ms=0)
+    await store.ask("modify", wire.ModifyRequest(changes=[start]))
 
 
 # --- read and list --------------------------------------------------------------------------------

@@ -135,6 +135,13 @@ async def test_workflow_verbs_start_signal_cancel_and_read(site):
         assert (await ask(canceller, "cancel_workflow", **cancel)).accepted
         assert not (await ask(canceller, "cancel_workflow", id=other.id)).accepted
 
+        forker = token(node, "f", f"change,insert:{ORDER}")
+        fork = {"id": first.id, "step": 1, "idempotency_key": "f"}
+        assert await code_of(canceller, "fork_workflow", **fork) == "forbidden"
+        (forked,) = {(await ask(forker, "fork_workflow", **fork)).id for _ in range(2)}
+        waiting = (await ask(reader, "workflows", workflow=ORDER, state="waiting")).workflows
+        assert [(it.id, it.arguments) for it in waiting] == [(forked, {"number": 7})]
+
 
 async def test_signal_permission_allows_one_signal_and_nothing_else(service):
     id_ = (await ask(service, "start_workflow", workflow=ORDER, key="7")).id

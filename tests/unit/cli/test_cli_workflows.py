@@ -1,4 +1,6 @@
-"""``raftq send``, ``cancel`` and ``requeue`` with workflows."""
+"""``raftq send``, ``cancel``, ``get``, ``requeue`` and ``fork`` with workflows."""
+
+import re
 
 import pytest
 from tests.support.client.raftq_command import Opened, invoke
@@ -69,3 +71,50 @@ def test_requeue_refuses_workflow_that_has_ended(shop, words):
     assert (ran.code, "is a workflow that has ended" in ran.err) == (2, True)
     jobs.advance()
     assert (handle.status().state, log) == ("cancelled", ["refund"])
+
+
+def test_get_shows_timeline_of_workflow(shop):
+    jobs, handle, _ = shop
+    handle.send("approved", "yes")
+    jobs.advance()
+    shown = invoke(Opened(jobs.queue), "get", handle.id, "-o", "table").out
+    assert re.search(
+        r'2 +\S*str +done after \S+ +"refund"\n.* signal approved from \S+: "yes"', shown
+    )
+    assert "waiting for the signal approved" in shown
+    assert "blocks" not in shown  # only its chores wait for it
+
+
+def test_fork_names_steps_and_needs_confirmation(shop):
+    jobs, handle, log = shop
+
+    def run(*words):
+        return invoke(Opened(jobs.queue), *words)
+
+    assert "has not ended" in run("fork", handle.id, "--step", "2", "--yes").err
+    handle.cancel()
+    jobs.advance()
+    assert f"raftq fork {handle.id} --step" in run("requeue", handle.id).err
+    refused = run("fork", handle.id, "--step", "2")
+    assert refused.code == 2
+    assert "Step 2 was undone" in run("fork", handle.id, "--step", "3", "--yes").err
+    assert re.match(r"these steps run again: 2 \S*str, 3 \S*append\n", refused.err)
+    forked = handle.function.job(id=run("fork", handle.id, "--step", "2", "--yes").out.strip())
+    jobs.advance()
+    assert (forked.read().waits.signals, log) == (["approved"], ["refund"])
+
+
+def test_requeue_names_step_that_runs_again():
+    app = raftq.App("/shop")
+
+    @app.workflow(attempts=1)
+    def order(flow) -> None:
+        flow.step(str, 1)
+        flow.step(int, "x")
+
+    with InMemoryApp(app) as jobs:
+        handle = order.enqueue()
+        jobs.advance()
+        assert invoke(Opened(jobs.queue), "requeue", handle.id, "--to", "other").code == 2
+        said = invoke(Opened(jobs.queue), "requeue", handle.id, "--dry-run").err
+        assert re.match(rf"{handle.id}: these steps run again: 2 \S*int\n", said)

@@ -268,7 +268,7 @@ async def test_verbs_table_lists_every_verb_by_name():
         "claim", "modify", "renew", "configure", "forget",
         "queues", "tasks", "task", "settings", "time", "cluster", "docs", "claim_docs", "namespaces",
         "add_member", "remove_member", "ban_member", "promote_member", "replace_member", "transfer", "upgrade_cluster",
-        "start_workflow", "signal_workflow", "cancel_workflow", "workflows",
+        "start_workflow", "signal_workflow", "cancel_workflow", "fork_workflow", "workflows",
         "search_history", "history_stats", "delete_history", "move_prefix",
         "verify", "events", "history", "reason", "series", "durations", "failures", "failure", "problems", "workers",
     }  # fmt: skip

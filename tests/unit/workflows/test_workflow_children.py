@@ -255,7 +255,8 @@ def test_docs_are_deleted_after_workflow_is_gone(app, jobs, end, monkeypatch):
     for _ in range(3):
         jobs.advance("1h")
     assert [it.name for it in app.client.namespaces()] == [f"{app.path}/raftq-history"]
-    assert app.client.queues("/shop/order") == []
+    internal = ["/shop/order/raftq-chores", "/shop/order/raftq-slots"]
+    assert app.client.queues("/shop/order", exact=internal) == []
 
 
 def test_workflow_runs_from_batch_schedule_and_follow_up(app, log):

@@ -66,8 +66,22 @@ def _describe(client: "Client", task: "Task", now_ms: int) -> str:
     return (
         task_details(task, _reason(client, task.id), now_ms)
         + _labelled("waits for", list(_dependency_lines(client, task, now_ms)))
+        + _timeline(client, task)
         + _dependents(client, task.id)
         + _history(client, task.id)
+    )
+
+
+def _timeline(client: "Client", task: "Task") -> str:
+    """Return the lines with a workflow's parent, steps and signals; "" for any other task."""
+    from raftq.cli.workflow_details import timeline_lines
+    from raftq.wire.printable import printable
+
+    found = client.workflows(id=task.id) if isinstance(task.value, dict) else []
+    return "".join(
+        _labelled("parent", [printable(workflow.parent)] if workflow.parent else [])
+        + _labelled("timeline", list(timeline_lines(workflow)))
+        for workflow in found
     )
 
 

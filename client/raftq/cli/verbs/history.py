@@ -6,7 +6,13 @@ import click
 
 from raftq.cli.columns import Column, TableLayout, truncate, value_text
 from raftq.cli.commands import Verb
-from raftq.cli.invocation import Invocation, connection_options, mutation_options, table_options
+from raftq.cli.invocation import (
+    Invocation,
+    connection_options,
+    mutation_options,
+    table_options,
+    yes_option,
+)
 from raftq.cli.option_types import PAST_MOMENT
 from raftq.cli.times import local_clock
 from raftq.wire.durations import SECOND_MS, format_duration
@@ -112,6 +118,7 @@ _RECORDS: Final = TableLayout(
     "--delete", "action", flag_value="delete", help="Delete all matching records, on every node."
 )
 @mutation_options
+@yes_option
 @table_options
 @connection_options
 @click.pass_obj
@@ -156,6 +163,12 @@ def _say_what_is_missing(invocation: Invocation, page: "HistoryPage") -> None:
 
 
 def _run_again(invocation: Invocation, client: "Client", record: "HistoryRecord") -> None:
+    from raftq.cli.workflow_details import repeated_steps
+
+    if record.steps:  # a workflow, as with ``raftq fork --step 1``
+        invocation.say(repeated_steps(enumerate([it.name or it.kind for it in record.steps], 1)))
+        if not invocation.dry_run:
+            invocation.confirm(f"Run {record.id} again from step 1?")
     if invocation.dry_run:
         record.as_insert()  # raises if it cannot run again
         invocation.say(

@@ -81,8 +81,11 @@ def _setting_options(function: Function) -> Function:
 @click.pass_obj
 def show(invocation: Invocation) -> None:
     """List the settings of queues."""
+    from raftq.jobs.listing import is_internal
+
     with invocation.client() as client:
-        invocation.printer.rows(_ROWS, client.settings())
+        rows = [row for row in client.settings() if not is_internal(row.pattern)]
+        invocation.printer.rows(_ROWS, rows)
 
 
 @click.command(

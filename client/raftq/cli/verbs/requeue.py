@@ -75,36 +75,50 @@ def _requeue_ids(invocation: Invocation, client: "Client", ids: tuple[str, ...],
     from raftq.client.sync_client import run_on
 
     _reject_queue_name(client, ids[0])
-    ended = _ended_jobs(client, ids)
-    if ended and not to and (count := _requeue_as_jobs(invocation, client, ids)):
+    _announce_workflows(invocation, client, ids, to)
+    if not to and (count := _requeue_with_ended_jobs(invocation, client, ids)):
         return count
     if invocation.dry_run:
         return run_on(client, partial(requeue_tasks, ids=ids, to=to, dry_run=True))
     return client.requeue(id=ids, to=to)
 
 
-def _ended_jobs(client: "Client", ids: tuple[str, ...]) -> dict[str, str]:
-    """Map the functions of the finished and cancelled jobs among the ids to one such id. Refuse a workflow."""
+def _announce_workflows(
+    invocation: Invocation, client: "Client", ids: tuple[str, ...], to: str
+) -> None:
+    """Say which steps of each failed workflow run again. Refuse what would bypass a journal."""
     from raftq.cli.job_search import has_workflows
+    from raftq.cli.workflow_details import repeated_steps
+    from raftq.jobs.job_state import DONE_SUFFIX
+    from raftq.jobs.listing import queue_of_function
+
+    tasks = client.tasks(id=ids, limit=len(ids), omit_values=True)
+    functions = {queue_of_function(task.queue) for task in tasks}
+    of_workflows = {queue for queue in functions if has_workflows(client, queue)}
+    for task in tasks:
+        if (queue := queue_of_function(task.queue)) not in of_workflows:
+            continue
+        if task.queue.endswith(DONE_SUFFIX):
+            raise click.UsageError(
+                f"{task.id} is a workflow that has ended. To run it again: raftq fork {task.id} --step NUMBER"
+            )
+        if to not in ("", queue):
+            raise click.UsageError(f"The workflow {task.id} cannot move without its journal.")
+        for workflow in client.workflows(id=task.id):
+            steps = [(it.number, it.name) for it in workflow.steps if it.number in workflow.repeats]
+            invocation.say(f"{task.id}: {repeated_steps(steps)}")
+
+
+def _requeue_with_ended_jobs(invocation: Invocation, client: "Client", ids: tuple[str, ...]) -> int:
+    """If one of the ids is a finished or cancelled job, requeue all as ``Job.requeue`` does. Return their number."""
+    from raftq.cli.targets import read_tasks
+    from raftq.jobs.cancel_and_rerun import requeued
     from raftq.jobs.job_state import DONE_SUFFIX
     from raftq.jobs.listing import queue_of_function
 
     listed = client.tasks(id=ids, limit=len(ids), omit_values=True)
-    ended = {queue_of_function(it.queue): it.id for it in listed if it.queue.endswith(DONE_SUFFIX)}
-    for queue, id_ in ended.items():
-        if has_workflows(client, queue):
-            raise click.UsageError(
-                f"{id_} is a workflow that has ended, so it cannot be requeued. Fork it, or start a new one."
-            )
-    return ended
-
-
-def _requeue_as_jobs(invocation: Invocation, client: "Client", ids: tuple[str, ...]) -> int:
-    """Requeue tasks as ``Job.requeue`` does. Return their number."""
-    from raftq.cli.targets import read_tasks
-    from raftq.jobs.cancel_and_rerun import requeued
-    from raftq.jobs.listing import queue_of_function
-
+    if not any(task.queue.endswith(DONE_SUFFIX) for task in listed):
+        return 0
     now_ms, tasks = client.time(), read_tasks(client, ids, omit_values=False)
     wanted = [
         requeued(task, task.origin or queue_of_function(task.queue), now_ms) for task in tasks

@@ -32,7 +32,7 @@ from raftq_cluster.core.outcomes import (
     Refused,
     TaskRow,
 )
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, INTERNAL_SUFFIXES
 from raftq_cluster.core.permissions import READ, allows
 from raftq_cluster.core.snapshots.digest import digest
 from raftq_cluster.core.state import State
@@ -62,16 +62,22 @@ def run_query(state: State, query: queries.Query, now_ms: int) -> Generator[None
 
 
 def _queues(state: State, query: queries.Queues, _: int) -> Generator[None, None, list[QueueStats]]:
-    names = islice(
-        state.prefixes.readable(state.queues.matching(query.prefixes, query.names)), query.limit
-    )
+    names = islice(_listed_queues(state, query.prefixes, query.names), query.limit)
     return _queue_rows(state, list(names))
+
+
+def _listed_queues(
+    state: State, prefixes: tuple[str, ...], names: tuple[str, ...]
+) -> Iterator[str]:
+    for name in state.prefixes.readable(state.queues.matching(prefixes, names)):
+        if not name.endswith(INTERNAL_SUFFIXES) or name in names:
+            yield name
 
 
 def _largest_queues(
     state: State, query: queries.LargestQueues, _: int
 ) -> Generator[None, None, tuple[QueueTotals, list[QueueStats]]]:
-    names = list(state.prefixes.readable(state.queues.matching(query.prefixes, query.names)))
+    names = list(_listed_queues(state, query.prefixes, query.names))
     total = QueueTotals()
     largest = list[tuple[int, str]]()  # (-size, name), so that the largest queue sorts first
     for begin in range(0, len(names), MAX_SCANNED):

@@ -264,6 +264,7 @@ EXAMPLES: Final[dict[str, Example]] = {
     "cancel_workflow": Example(
         {"workflow": "/shop/order", "key": "7"}, {"id": _ID, "accepted": True}
     ),
+    "fork_workflow": Example({"workflow": "/shop/order", "key": "7", "step": 3}, {"id": _ID}),
     "workflows": Example(
         {"workflow": "/shop/order", "signal": "approved"},
         {

@@ -211,6 +211,13 @@ VERB_ROUTES: Final = (
         errors=_DELIVERY_ERRORS,
         summary="Cancel a workflow, which runs its compensations",
     ),
+    VerbRoute(
+        method="POST",
+        path="/v1/workflows/fork",
+        verb="fork_workflow",
+        errors=_DELIVERY_ERRORS,
+        summary="Run a workflow again from one of its steps",
+    ),
     VerbRoute(path="/v1/docs", verb="docs", summary="List the docs of a namespace"),
     VerbRoute(
         method="POST",

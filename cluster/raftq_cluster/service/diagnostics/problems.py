@@ -4,8 +4,8 @@ A ``Problem`` says what is wrong, why, and what to do about it. The dashboard, `
 all show this list. All reads use this node's own state, so the list is also available when there is no leader. The
 node also writes an empty entry, to test whether the log still commits.
 
-``find_problems`` makes the whole list. The problems of nodes come from ``node_problems``, and failing tasks from
-``task_problems``. The rest of this module finds the problems of queues.
+``find_problems`` makes the whole list. The problems of nodes come from ``node_problems``, failing tasks from
+``task_problems``, and stuck workflows from ``workflow_problems``. The rest of this module finds the problems of queues.
 """
 
 from collections import defaultdict
@@ -14,6 +14,7 @@ from typing import Final
 
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
+from raftq.wire.workflows import CHORES_SUFFIX, SLOTS_SUFFIX
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import StuckQueues, Tasks, Time
@@ -28,6 +29,7 @@ from raftq_cluster.service.diagnostics.waiting_reasons import (
     seen_at,
     unserved_queues,
 )
+from raftq_cluster.service.diagnostics.workflow_problems import workflow_problems
 from raftq_cluster.service.events.trends import Throughput
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workers import place_of
@@ -64,7 +66,12 @@ async def find_problems(
     write_problems = await commit_problems(service, status)
     status = service.cluster()  # the leader may have stepped down during the test write
     answer = await service.read(StuckQueues(now_ms - UNSERVED_MS, MAX_QUEUES), stale=True)
-    queues: list[QueueStats] = [queue for queue in answer.value if not only or queue.name in only]
+    queues: list[QueueStats] = [
+        queue
+        for queue in answer.value
+        if (not only or queue.name.removesuffix(CHORES_SUFFIX) in only)
+        and not queue.name.endswith(SLOTS_SUFFIX)  # to wait for ``max_running`` is intended
+    ]
     workers = [worker for _, worker in service.workers()]
     claimable = [queue for queue in queues if not blocking_limit(queue, now_ms)]
     unserved = await unserved_queues(service, claimable, workers, now_ms)
@@ -78,9 +85,13 @@ async def find_problems(
         *(write_problems if status.leader else ()),  # ``node_problems`` reports a missing leader
         *_unserved_queue_problems(unserved),
         *await task_problems(service, status, now_ms, only),
+        *await workflow_problems(service, now_ms, only),
         *await _late_queue_problems(service, maybe_late, now_ms),
         *_paused_queue_problems(queues, now_ms),
     ]
+    for problem in problems:  # the bookkeeping of a workflow function counts as that function
+        for name in ("what", "why", "queue"):
+            setattr(problem, name, getattr(problem, name).replace(CHORES_SUFFIX, ""))
     return answer.index, sorted(problems, key=lambda problem: SEVERITIES.index(problem.severity))
 
 
@@ -91,7 +102,8 @@ def _unserved_queue_problems(unserved: Mapping[QueueStats, WorkerStatus]) -> Ite
         left_by[worker].append(queue)
     for worker, queues in sorted(left_by.items(), key=lambda item: -seen_at(item[0])):
         largest = max(queues, key=lambda queue: queue.ready)
-        others = f" and {len(queues) - 1} more" if len(queues) > 1 else ""
+        count = len({queue.name.removesuffix(CHORES_SUFFIX) for queue in queues})
+        others = f" and {count - 1} more" if count > 1 else ""
         yield Problem(
             kind="no_worker",
             severity="critical",

@@ -23,6 +23,7 @@ from raftq_cluster.core.outcomes import QueueStats, TaskRow
 from raftq_cluster.core.queries import GroupUse, Queues, Tasks
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.workflow_problems import CODE_MISMATCH_ADVICE
 from raftq_cluster.service.workers import host_of
 
 LONG_RUN_MS: Final = 10_000  # the reason mentions a task that has been running at least this long
@@ -86,7 +87,9 @@ def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
         )
     if _needs_other_code(task):
         text = f"it {OTHER_CODE_SUFFIX}; the next attempt is in {due_in}"
-        return Reason(code="other_code", text=text, until=task.at)
+        is_workflow = task.err.endswith(f"the workflow {OTHER_CODE_SUFFIX}")
+        do = CODE_MISMATCH_ADVICE if is_workflow else "deploy code that accepts its arguments"
+        return Reason(code="other_code", text=text, do=do, until=task.at)
     return Reason(code="delayed", text=f"it is due in {due_in}", until=task.at)
 
 

@@ -7,13 +7,17 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from msgspec import UNSET, MsgspecError, Raw, json
+from msgspec.structs import replace
 
 from raftq.wire import documents as wire
 from raftq.wire import workflows
 from raftq.wire.workflow_api import WorkflowReport, WorkflowState
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
+from raftq_cluster.service.refusals import Refusal
 
 _HEADER: Final = "#"
+_FORK_MS: Final = 3_600_000  # how long a fork may take; an unfinished one is deleted then
+_FORKED_FIELDS: Final = ("keep_ms", "zones")  # of the header
 _decode_object: Final = json.Decoder(dict[str, Any]).decode
 
 
@@ -75,11 +79,52 @@ def mail_request(
         waits = Raw(json.encode(workflows.Waits(task.id)))
         first = wire.DocInsert(namespace=mail.namespace, key=uid, id=uid, value=waits)
         request.doc_inserts = [first, mail]
-        # The workflow may never start, and then no worker would arrange for the deletion of its mailbox.
-        sweep = Raw(json.encode(workflows.Sweep(task.id, uid)))
-        chores = queue + workflows.CHORES_SUFFIX
-        request.inserts = [wire.Insert(queue=chores, value=sweep, after=[task.id])]
+        request.inserts = [sweeper(task)]  # the workflow may never start
     return request
+
+
+def sweeper(task: wire.Task) -> wire.Insert:
+    """Return the chore that deletes a workflow's docs once its task is gone. Having several is harmless."""
+    chore = workflows.Sweep(task.id, workflows.uid_of(task.id, task.created))
+    queue = function_of(task.queue) + workflows.CHORES_SUFFIX
+    return wire.Insert(queue=queue, value=Raw(json.encode(chore)), after=[task.id])
+
+
+def fork_insert(old: wire.Task, id_: str) -> wire.Insert:
+    """Return the task of a fork. It begins in the done queue, so that no worker can run half of a journal."""
+    arguments, header = _split(old)
+    kept = {name: header[name] for name in _FORKED_FIELDS if name in header}
+    return wire.Insert(
+        queue=function_of(old.queue) + FINISHED_SUFFIX,
+        id=id_,
+        value=Raw(json.encode({**arguments, _HEADER: {**kept, workflows.IS_WORKFLOW: True}})),
+        delay_ms=_FORK_MS,
+        group=old.group or "",
+        priority=old.priority,
+    )
+
+
+def forked_journal(
+    entries: Sequence[workflows.Entry], id_: str, step: int
+) -> list[workflows.Entry]:
+    """Return the journal of a fork of the workflow ``id_`` at a step. Raises ``invalid`` if it cannot begin there."""
+    undone = _first_undone(entries)
+    if 0 < undone < step:  # the fork would go on with a payment that was refunded
+        detail = f"step {undone} was undone: fork at step {undone} or earlier"
+        raise Refusal("invalid", detail, field="step")
+    count = 0
+    for index, entry in enumerate(entries):
+        if step <= count + len(entry.commands):
+            last = replace(entry, commands=entry.commands[: step - count - 1])
+            redo = workflows.Redo([], f"forked from {id_} at step {step}", is_fork=True)
+            return [*entries[:index], last, workflows.Entry(entry.time, [redo])]
+        count += len(entry.commands)
+    detail = f"there is no step {step}: the workflow has the steps 1 to {count}"
+    raise Refusal("invalid", detail, field="step")
+
+
+def _first_undone(entries: Sequence[workflows.Entry]) -> int:
+    return min([row.undoes for entry in entries for row in entry.commands if row.undoes], default=0)
 
 
 def workflow_document(
@@ -129,7 +174,7 @@ def add_timeline(
         workflow.truncated = True
         return
     workflow.steps, workflow.signals = timeline.steps, timeline.signals
-    workflow.truncated = not is_whole
+    workflow.truncated, workflow.first_undone = not is_whole, _first_undone(entries)
     if workflow.state == "failed" and not workflow.parent and entries:
         redone = [it for it in entries[-1].events if isinstance(it, workflows.Redo)]
         unfinished = [

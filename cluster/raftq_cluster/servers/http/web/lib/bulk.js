@@ -5,9 +5,10 @@ import { exact, line, shellQuote, tasks } from './format.js'
 import { ApiError, isOutcomeUnknown, modify, read } from './api.js'
 import { isServed, workers } from './cluster.js'
 import { belongsTo } from './failures.js'
-import { baseQueue } from './model.js'
+import { baseQueue, resultQueue } from './model.js'
 import { field, openDialog } from './dialog.js'
 import { progress } from './progress.js'
+import { requestCancel, workflowOf } from './workflows.js'
 
 const MAX_LISTED = 100_000 // per action
 const PROGRESS_AFTER = 10_000 // about a second of counting
@@ -47,8 +48,21 @@ async function collect(selections) {
   }
   if (!list.length) progress({ total: 0, done: () => 'No matching tasks remain' }).end()
   const message = list.length >= MAX_LISTED ? 'More tasks match: repeat the action for the rest.' : ''
-  return { list: list.slice(0, MAX_LISTED), message }
+  return { list: await withWorkflows(list.slice(0, MAX_LISTED)), message }
 }
+
+// Marks the workflows that have not ended. One task of a queue tells for all of them.
+async function withWorkflows(list) {
+  const samples = new Map(list.map(({ queue, id }) => [queue, id]))
+  const queues = new Set()
+  for (const [queue, id] of samples) {
+    if (queue !== resultQueue(baseQueue(queue)) && await workflowOf(id)) queues.add(queue)
+  }
+  return list.map((task) => ({ ...task, isWorkflow: queues.has(task.queue) }))
+}
+
+const ifWorkflows = (list, text) => (list.some(({ isWorkflow }) => isWorkflow) ? ` ${text}` : '')
+const withoutWorkflows = (list) => list.filter(({ isWorkflow }) => !isWorkflow)
 
 // Counts the tasks and calls prompt(list, message). Returns { list, form }, without a form if there is nothing to do.
 // If the count changed while the dialog was open, it prompts again, but only once: otherwise the user could never
@@ -148,7 +162,8 @@ export async function retryTasks(selections) {
   const isOne = selections.length === 1 && selections[0].ids?.length === 1
   const { list, form } = await confirmSelection(selections, (found, message) => (isOne ? new FormData() : openDialog({
     title: `Retry ${tasks(found.length)}`,
-    message: `${message} Each task returns to its original queue, with its attempt count reset.`,
+    message: `${message} Each task returns to its original queue, with its attempt count reset.`
+      + ifWorkflows(found, 'A workflow resumes at its failed step, and repeats no step that has succeeded.'),
     fields: found.length > CANARY_SIZE && html`<fieldset><legend class="sr-only">Rollout</legend>
       <label><input type="radio" name="how" value="first" checked>${CANARY_SIZE} first, the rest if those succeed</label>
       <label><input type="radio" name="how" value="all">All at once</label></fieldset>`,
@@ -176,7 +191,8 @@ export async function move(selections) {
     selections.map((each) => requeue(each, `--to ${shellQuote(form.get('to') || 'QUEUE')}`))
   const { list, form } = await confirmSelection(selections, (found, message) => openDialog({
     title: `Move ${tasks(found.length)}`,
-    message: `${message} They keep their ids and values, and become ready immediately, with their attempt count reset.`,
+    message: `${message} They keep their ids and values, and become ready immediately, with their attempt count reset.`
+      + ifWorkflows(found, 'Workflows are skipped, because they would lose their journals.'),
     fields: field('Destination queue', 'to', '', `${baseQueue(found[0].queue)}/parked`),
     check: (values) => (/^\S+$/.test(values.get('to')) ? '' : 'Enter a queue name without spaces.'),
     commands,
@@ -185,18 +201,26 @@ export async function move(selections) {
   if (!form) return
   const to = form.get('to')
   const toast = progress({ total: list.length, done: (n) => `${tasks(n)} moved to ${to}`, command: commands(form)[0] })
-  toast.end(await inBatches('changes', list.map(reset(to)), toast))
+  toast.end(await inBatches('changes', withoutWorkflows(list).map(reset(to)), toast))
 }
 
 export async function remove(selections) {
   const { list, form } = await confirmSelection(selections, (found, message) => openDialog({
     title: `Delete ${tasks(found.length)}?`,
-    message: `${message} Their values and tracebacks are deleted too, and tasks that need their success are cancelled. This cannot be undone.`,
-    commands: () => selections.map(rm),
+    message: `${message} Their values and tracebacks are deleted too, and tasks that need their success are cancelled. This cannot be undone.`
+      + ifWorkflows(found, 'Workflows are cancelled instead, so that their compensations run.'),
+    commands: () => (withoutWorkflows(found).length < found.length ? [] : selections.map(rm)),
     submit: `Delete ${tasks(found.length)}`,
     danger: true,
   }))
   if (!form) return
-  const toast = progress({ total: list.length, done: (n) => `${tasks(n)} deleted` })
-  toast.end(await inBatches('deletes', list.map(({ id, version }) => ({ id, version })), toast))
+  const toast = progress({ total: list.length, done: (n) => `${tasks(n)} deleted${ifWorkflows(list, 'or cancelled')}` })
+  const cancelWorkflows = async () => {
+    for (const { id, isWorkflow } of list) {
+      if (isWorkflow && !toast.isStopped) toast.add(Number((await requestCancel(id)).accepted))
+    }
+    return ''
+  }
+  const targets = withoutWorkflows(list).map(({ id, version }) => ({ id, version }))
+  toast.end(await inBatches('deletes', targets, toast, cancelWorkflows))
 }

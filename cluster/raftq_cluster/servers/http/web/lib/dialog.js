@@ -4,12 +4,13 @@ import { parse } from './api.js'
 import './command.js'
 
 // commands(form) returns the equivalent CLI commands. check(form) returns a validation error, if any.
+// message can also be a function of the form.
 export function openDialog({ title, message, fields, commands = () => [], submit, check, danger = false }) {
   const dialog = document.createElement('dialog')
   dialog.setAttribute('aria-labelledby', 'dialog-title')
   render(dialog, html`
     <form method="dialog">
-      <div><h2 id="dialog-title">${title}</h2><p class="note">${message}</p></div>
+      <div><h2 id="dialog-title">${title}</h2><p class="note"></p></div>
       ${fields}
       <p class="form-error" role="alert"></p>
       <div class="commands"></div>
@@ -19,10 +20,13 @@ export function openDialog({ title, message, fields, commands = () => [], submit
       </p>
     </form>`)
   const form = dialog.querySelector('form')
-  const renderCommands = () => render(dialog.querySelector('.commands'),
-    commands(new FormData(form)).map((line) => html`<rq-command line="${line}"></rq-command>`))
-  renderCommands()
-  form.addEventListener('input', renderCommands)
+  const update = () => {
+    const values = new FormData(form)
+    render(dialog.querySelector('h2 + .note'), html`${typeof message === 'function' ? message(values) : message}`)
+    render(dialog.querySelector('.commands'), commands(values).map((line) => html`<rq-command line="${line}"></rq-command>`))
+  }
+  update()
+  form.addEventListener('input', update)
   document.body.append(dialog)
   dialog.showModal()
   dialog.querySelector(danger ? 'button[value=""]' : 'button.primary').focus({ preventScroll: true })

@@ -13,7 +13,8 @@ const ICONS = {
 const target = ({ kind, queue: name, error }) => {
   if (error && kind === 'tasks_failed') return [errorPage(deadLetterQueue(name), error), 'View error']
   if (kind === 'no_worker') return ['workers.html', 'View workers']
-  if (kind === 'tasks_retrying') return [queuePage(name, 'retrying'), 'View tasks']
+  if (['tasks_retrying', 'code_mismatch'].includes(kind)) return [queuePage(name, 'retrying'), 'View tasks']
+  if (kind === 'workflows_blocked') return [queuePage(name, 'scheduled'), 'View tasks']
   return name ? [queuePage(name, kind === 'tasks_failed' && 'failed'), 'View queue'] : ['cluster.html', 'View nodes']
 }
 

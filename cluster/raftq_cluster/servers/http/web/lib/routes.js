@@ -3,6 +3,7 @@ export const PAGES = [
   ['overview', 'Overview', 'o', './'],
   ['queues', 'Queues', 'q'],
   ['failed', 'Failed', 'f'],
+  ['approvals', 'Approvals', 'a'],
   ['history', 'History', 'h'],
   ['schedules', 'Schedules', 's'],
   ['workers', 'Workers', 'w'],

@@ -1,7 +1,7 @@
 // One record of the job history: its outcome, arguments, steps, signals and attempts.
 import { html } from '../lib/html.js'
-import { clock, dayOf, exact, formatElapsed, formatTime, parseError, shellQuote } from '../lib/format.js'
-import { queue as queueName, state } from '../lib/icons.js'
+import { exact, formatElapsed, formatTime, parseError, shellQuote } from '../lib/format.js'
+import { queue as queueName } from '../lib/icons.js'
 import { button, pageHeader, section, table } from '../lib/components.js'
 import { openDialog } from '../lib/dialog.js'
 import { runAction } from '../lib/progress.js'
@@ -9,14 +9,12 @@ import { ApiError, modify } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { elapsed, functionOf, headlineOf, searchHistory, stateMark } from '../lib/history.js'
 import { historyPage, recordPage, taskPage } from '../lib/routes.js'
+import { mark, runAgainMessage, signalsSection, span, stepsSection, time } from '../lib/steps.js'
 import { Page } from '../lib/page.js'
 import '../lib/traceback.js'
 
 const MAX_RECORDS = 20 // of one id
-const MARKS = { done: 'finished', retried: 'warning', expired: 'gone', released: 'scheduled', open: 'waiting' }
 
-const time = (at) => `${dayOf(at, now())} ${clock(at)}`
-const mark = (outcome) => state(MARKS[outcome] ?? outcome, outcome === 'open' ? 'unfinished' : outcome)
 const json = (value) => html`<pre class="call" tabindex="0">${JSON.stringify(value, null, 4)}</pre>`
 
 // A truncated field is the start of its JSON text.
@@ -32,43 +30,6 @@ function errorSection({ error }) {
   return section('Error', '', html`<p class="message">${headlineOf(error)}</p>
     ${traceback && html`<rq-traceback></rq-traceback>`}`)
 }
-
-// Where a step or an attempt lies between the job's creation and its end.
-function span({ started, ended }, record, kind) {
-  const share = (ms) => (98 * ms) / Math.max(1, record.ended - record.created)
-  const start = started || ended
-  return html`<svg class="span" width="160" height="12" aria-hidden="true">
-    <rect class="base" y="5" width="100%" height="2"/>
-    <rect class="${kind}" x="${share(start - record.created)}%" width="${Math.max(2, share((ended || record.ended) - start))}%"
-      height="12" rx="2"/></svg>`
-}
-
-// Timers are slow by design.
-const slowestOf = (steps) => steps.filter(({ kind, ended }) => ended && kind !== 'timer')
-  .sort((a, b) => b.ended - b.started - (a.ended - a.started))[0]
-
-const stepRow = (step, record, slowest) => html`
-  <tr>
-    <td class="name">${step.child ? html`<a href="${recordPage({ id: step.child })}">${step.name}</a>` : html`<b>${step.name || step.kind}</b>`}
-      <p class="note">${time(step.started)}${step.worker && `, ${step.worker}`}</p></td>
-    <td class="wide">${mark(step.state)}
-      ${step.retries?.length > 0 && html`<p class="note" title="${step.retries.at(-1).error}">attempt ${step.attempts}</p>`}</td>
-    <td class="wide fill clip"><code>${step.error ? headlineOf(step.error) : step.result}</code></td>
-    <td class="wide">${span(step, record, step.state === 'failed' ? 'bad' : step.kind === 'timer' && 'wait')}</td>
-    <td class="n">${step === slowest ? html`<b>${elapsed(step)}</b><p class="note">slowest</p>` : elapsed(step)}</td>
-  </tr>`
-
-function stepsSection(record) {
-  const slowest = record.steps.length > 1 ? slowestOf(record.steps) : undefined
-  const columns = [['Step'], ['State', 'wide'], ['Result', 'wide'], ['Timeline', 'wide'], ['Duration', 'n']]
-  return section('Steps', record.truncated?.includes('steps') && 'only the first ones were recorded',
-    table('record-steps', columns, record.steps.map((step) => stepRow(step, record, slowest))))
-}
-
-const signalsSection = ({ signals }) => section('Signals', '', table('signals',
-  [['Signal'], ['Sent by'], ['Value', 'wide'], ['Received', 'n']], signals.map(({ name, sender, value, at }) => html`
-    <tr><td class="name"><b>${name}</b></td><td class="name">${sender}</td>
-      <td class="wide fill clip"><code>${value}</code></td><td class="n">${time(at)}</td></tr>`)))
 
 const attemptsSection = (record) => section(record.is_workflow ? 'Runs' : 'Attempts', '', table('attempts',
   [['Started'], ['Outcome'], ['Worker', 'wide'], ['Timeline', 'wide'], ['Duration', 'n']],
@@ -140,7 +101,8 @@ class Record extends Page {
         <div>
           ${record.error && errorSection(record)}
           ${contents('Arguments', record, 'value')}
-          ${record.steps?.length > 0 && stepsSection(record)}
+          ${record.steps?.length > 0 && stepsSection(
+            record, record.truncated?.includes('steps') && 'only the first ones were recorded', (id) => recordPage({ id }))}
           ${record.signals?.length > 0 && signalsSection(record)}
           ${contents('Result', record, 'result')}
           ${record.result_omitted && section('Result', '', html`<p class="note">Not recorded: ${record.result_omitted}</p>`)}
@@ -167,7 +129,9 @@ class Record extends Page {
     const command = this.command('--run-again')
     const confirmed = await openDialog({
       title: `Run ${functionOf(record)} again?`,
-      message: 'This enqueues a new job with the same arguments, and without a key. It repeats all of the work.',
+      message: record.steps?.length > 0
+        ? runAgainMessage(record.steps, 1)
+        : 'This enqueues a new job with the same arguments, and without a key. It repeats all of the work.',
       commands: () => [command],
       submit: 'Run again',
     })

@@ -16,8 +16,11 @@ import { belongsTo, failures } from '../lib/failures.js'
 import { describeEvent } from '../lib/events.js'
 import { dependencyGraph } from '../lib/dependencies.js'
 import { baseQueue, stateOf } from '../lib/model.js'
-import { errorPage, queuePage, recordPage } from '../lib/routes.js'
+import { errorPage, queuePage, recordPage, taskPage } from '../lib/routes.js'
 import { recordsOrNone } from '../lib/history.js'
+import {
+  cancelWorkflow, confirmRetry, fork, sendSignal, stuckNotice, timelineSections, waitsText, workflowActions, workflowOf,
+} from '../lib/workflows.js'
 import { Page } from '../lib/page.js'
 
 const MAX_DEPENDENTS = 5
@@ -145,6 +148,19 @@ class Task extends Page {
     return this.known.history
   }
 
+  // The request reads the journal, which changes without the task only while that runs.
+  async workflowOf({ id, version }, state) {
+    if (this.journal?.version !== version || state === 'running') {
+      try {
+        this.journal = { version, workflow: await workflowOf(id) }
+      } catch (error) {
+        if (error.code !== 'unavailable') throw error
+      }
+    }
+    this.isPolled ||= !!this.journal?.workflow && state === 'running'
+    return this.journal?.workflow
+  }
+
   // Of dependencies that the token cannot read, only the ids are known.
   async dependenciesOf({ after }) {
     const ids = after.slice(0, MAX_DEPENDENCIES)
@@ -176,25 +192,33 @@ class Task extends Page {
     const dependents = await read('/v1/tasks', { after: task.id, limit: MAX_DEPENDENTS, omit_values: true })
     const similar = state === 'failed' && (await failures(task.queue)).find((group) => belongsTo(group)(task))
     const isJob = !!(task.key || task.after_needs) || runsJobs(await workers(), base)
-    return { task, history, state, reason, similar, dependencies, dependents, base, isJob }
+    const workflow = argumentsOf(task.value ?? null) && await this.workflowOf(task, state)
+    return { task, history, state, reason, similar, dependencies, dependents, base, isJob, workflow }
   }
 
   view(data) {
-    const { task, history, state, reason, base } = data
+    const { task, history, state, reason, base, workflow } = data
     if (!task) return gone(data)
     const name = celeryCall(task.value)?.name ?? base.split('/').at(-1)
+    const awaited = workflow && state === 'scheduled' && waitsText(workflow)
+    const isFailedChild = state === 'cancelled' && !!task.value?.['#']?.error
+    const isStuck = !!workflow?.waits?.problem
     return html`
       ${pageHeader({
         breadcrumb: breadcrumbOf(base, state),
         title: titleOf(name, task.id),
-        message: html`${mark(state)} ${SUMMARIES[state](task)} ${reason && waitReason(reason)}`,
+        message: awaited
+          ? html`${mark(state, 'waiting')} for ${awaited}.`
+          : html`${isFailedChild ? mark('failed', 'failed') : mark(state)} ${SUMMARIES[state](task)} ${reason && waitReason(isStuck ? { text: reason.text } : reason)}`,
         actions: this.actionsFor(state, task, base),
       })}
+      ${isStuck && stuckNotice(workflow, reason)}
       <div class="two job">
         <div>
-          ${task.err && errorSection(task, data.similar, this.isRaw)}
+          ${task.err && !isStuck && errorSection(task, data.similar, this.isRaw)}
           ${state === 'finished' && resultSection(task)}
           ${valueSection(task, name)}
+          ${workflow && timelineSections(workflow)}
           ${(data.dependencies.length > 0 || data.dependents.tasks.length > 0) && dependencySection(data)}
           ${historySection(history, task.created)}
         </div>
@@ -218,6 +242,8 @@ class Task extends Page {
   }
 
   actionsFor(state, { queue, value, key, cancelled }, base) {
+    if (this.data.workflow) return workflowActions(this.data.workflow, this.data.task)
+    if (value?.['#']?.workflow) return [] // its journal cannot be read now, or not with this token
     const back = `delete:${queue} insert:${base}`
     const editing = state === 'failed' ? back : `change:${queue}`
     const edit = value !== undefined && button('edit', 'Edit', { key: 'e', requires: editing })
@@ -255,13 +281,14 @@ class Task extends Page {
   retry() { return this.perform(retryTasks([{ ids: [this.taskId] }])) }
   move() { return this.perform(move([{ ids: [this.taskId] }])) }
 
-  // Child jobs that the job is waiting for are deleted with it.
-  delete() {
-    const { task } = this.data
-    const ids = [task.id, ...(waitsForChildren(task) && task.after || [])]
-    const batches = Array.from({ length: Math.ceil(ids.length / MAX_DEPENDENCIES) },
-      (_, n) => ids.slice(n * MAX_DEPENDENCIES, (n + 1) * MAX_DEPENDENCIES))
-    return this.perform(remove(batches.map((batch) => ({ ids: batch }))))
+  delete() { return this.perform(remove([{ ids: [this.taskId] }])) }
+
+  signal(button) { return this.perform(sendSignal(button)) }
+  cancelWorkflow() { return this.perform(cancelWorkflow(this.data.workflow)) }
+  fork() { return fork(this.data.workflow) }
+
+  async resume() {
+    if (await confirmRetry(this.data.workflow)) await this.retry()
   }
 
   runNow() {
@@ -326,11 +353,12 @@ class Task extends Page {
 }
 
 const details = (task, base) => {
-  const progress = task.value?.['#']?.progress
+  const { progress, parent } = task.value?.['#'] ?? {}
   const all = [
     ['Progress', progress !== undefined && (typeof progress === 'string' ? progress : JSON.stringify(progress))],
     ['Queue', html`<a href="${queuePage(base)}">${base}</a>`],
     ['Key', task.key && `${task.key}${task.replaced ? ' (a later task has it now)' : ''}`],
+    ['Parent', typeof parent === 'string' && html`<a class="id" href="${taskPage(parent)}">${parent}</a>`],
     ['Group', task.group],
     ['Inserted', formatTime(task.created, now())],
     ['Modified', formatTime(task.modified, now())],

@@ -1,0 +1,187 @@
+"""Report the workflows that cannot continue, although nothing of them fails. For ``diagnostics.problems``.
+
+* ``code_mismatch``: no worker's code matches a workflow's journal, or a job's arguments.
+* ``workflows_blocked``: a workflow waits for a dead-lettered child, or its children are refused.
+
+Such a workflow, or its child, has an error. So the search begins with the index of errors, and its cost does not grow
+with the number of healthy workflows.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import Any, Final, NamedTuple
+
+from msgspec import MsgspecError, Struct, field, json
+
+from raftq.wire import workflows
+from raftq.wire.command_line import command_line
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Problem
+from raftq_cluster.backends.api import FIRST_PAGE, TaskPage
+from raftq_cluster.core.events import first_line
+from raftq_cluster.core.outcomes import Failure, TaskRow
+from raftq_cluster.core.permissions import EVERYWHERE, READ
+from raftq_cluster.core.queries import Docs, Failures, Tasks
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
+
+STUCK_MS: Final = 20_000  # during a rolling deploy, a worker with matching code turns up sooner
+MAX_ERRORS: Final = 1_000  # distinct errors examined, the most frequent first
+MAX_QUEUES: Final = 100  # queues examined, for each kind of error
+MAX_DEAD_LETTERS: Final = 200  # tasks examined in each dead-letter queue, besides the newest
+MAX_CHILDREN: Final = 100  # dead-lettered children whose parents are looked up
+CODE_MISMATCH_ADVICE: Final = (
+    "roll back the workers, or deploy code that matches (guard a new step with flow.patched); "
+    "to give one up without compensation: raftq rm ID"
+)
+_CHILD_ID: Final = re.compile(r"[0-9a-f]{20}\.[0-9]+\.[0-9]+\.[0-9a-f]+")  # ``RUN.NUMBER.RANDOM``
+
+
+class _JobHeader(Struct):
+    incompatible_since: int = 0
+
+
+class _JobValue(Struct):
+    header: _JobHeader = field(name="#", default_factory=_JobHeader)
+
+
+class _Stuck(NamedTuple):
+    """The tasks of one error, which cannot continue."""
+
+    reason: workflows.StuckReason
+    tasks: int
+    is_workflow: bool
+
+
+async def workflow_problems(
+    service: ServiceApi, now_ms: int, only: Collection[str]
+) -> list[Problem]:
+    """Return the problems of the functions that the client may read; if ``only`` names some, of those."""
+    # The client's permissions select the errors. It need not be able to read mailboxes and chores.
+    node = service.with_permissions(READ, EVERYWHERE)
+    query = Failures(prefixes=(), limit=MAX_ERRORS)
+    problems = []
+    for queue, rows in _by_queue(await _read(service, query._replace(retried=True))).items():
+        if not only or queue in only:
+            problems += _stuck_problems(queue, await _stuck_in(node, queue, rows), now_ms)
+    children = await _dead_lettered_children(node, await _read(service, query))
+    for queue, waiting in (await _parents_of(node, children)).items():
+        if (not only or queue in only) and await service.allows(READ, queue):
+            problems.append(_dead_child_problem(queue, waiting))
+    return sorted(problems, key=lambda problem: -problem.tasks)[: 2 * MAX_PROBLEMS_PER_KIND]
+
+
+async def _read(service: ServiceApi, query: Any) -> Any:
+    return (await service.read(query, stale=True)).value
+
+
+def _by_queue(failures: Sequence[Failure]) -> dict[str, list[Failure]]:
+    rows = defaultdict[str, list[Failure]](list)
+    for failure in failures:
+        if failure.queue in rows or len(rows) < MAX_QUEUES:
+            rows[failure.queue].append(failure)
+    return rows
+
+
+async def _stuck_in(node: ServiceApi, queue: str, rows: Sequence[Failure]) -> list[_Stuck]:
+    """Tell from the newest task of each error whether its tasks are stuck."""
+    by_id = {row.examples[0]: row for row in rows}
+    tasks = await _read(node, Tasks(queue, "", tuple(by_id), len(by_id), omit_values=True))
+    by_uid = {workflows.uid_of(task.id, task.created): task for task in tasks}
+    mail = Docs(workflows.mail_namespace(queue), tuple(by_uid), None, "", "", len(by_id), False)
+    docs = await _read(node, mail) if tasks else []
+    reasons = {by_uid[doc.id].id: _reason_in(doc.value) for doc in docs}
+    found: list[_Stuck] = []
+    for task in tasks:
+        row, reason = by_id[task.id], reasons.get(task.id)
+        if task.id not in reasons and task.err.endswith(OTHER_CODE_SUFFIX):  # a job
+            since = row.first if found else await _incompatible_since(node, task)
+            reason = workflows.StuckReason("code_changed", task.err.rpartition("; ")[0], since)
+        if reason is not None:
+            reason.since = min(reason.since, row.first)
+            found.append(_Stuck(reason, row.tasks, task.id in reasons))
+    return found
+
+
+def _reason_in(waits: bytes) -> workflows.StuckReason | None:
+    try:
+        return workflows.decode_waits(waits).problem
+    except (MsgspecError, UnicodeDecodeError):
+        return None
+
+
+async def _incompatible_since(node: ServiceApi, task: TaskRow) -> int:
+    try:
+        (row,) = await _read(node, Tasks(task.queue, "", (task.id,), 1, omit_values=False))
+        return json.decode(row.data, type=_JobValue).header.incompatible_since or task.modified
+    except (MsgspecError, ValueError, RecursionError):  # it is gone, or it is no job
+        return task.modified
+
+
+def _stuck_problems(queue: str, found: Sequence[_Stuck], now_ms: int) -> list[Problem]:
+    problems = []
+    for code in ("code_changed", "children_refused"):
+        stuck = [item for item in found if item.reason.code == code]
+        since = min([item.reason.since for item in stuck], default=now_ms)
+        if now_ms - since < STUCK_MS:
+            continue
+        why = first_line(stuck[0].reason.text).rstrip(".")
+        problem = Problem(
+            kind="workflows_blocked",
+            what=f"Workflows of {queue} cannot enqueue their children",
+            why=f"{why}. They try again every few seconds.",
+            do="raise the limit or grant the permission, or cancel them: raftq cancel ID",
+            since=since,
+            tasks=sum(item.tasks for item in stuck),
+            queue=queue,
+        )
+        if code == "code_changed":
+            is_workflow = stuck[0].is_workflow
+            problem.kind = "code_mismatch"
+            problem.what = f"{'Workflows' if is_workflow else 'Jobs'} of {queue} do not match the deployed code"
+            problem.why = f"{why}. They are dead-lettered after an hour."
+            problem.do = (
+                CODE_MISMATCH_ADVICE
+                if is_workflow
+                else "deploy code that accepts their arguments, or cancel them: raftq cancel ID"
+            )
+        problems.append(problem)
+    return problems
+
+
+async def _dead_lettered_children(node: ServiceApi, failures: Sequence[Failure]) -> list[TaskRow]:
+    children: dict[str, TaskRow] = {}
+    for queue, rows in _by_queue(failures).items():
+        newest = tuple([id_ for row in rows for id_ in row.examples if _CHILD_ID.fullmatch(id_)])
+        queries = [Tasks(queue, "", newest, len(newest), omit_values=True)] if newest else []
+        if any(row.tasks > len(row.examples) for row in rows):
+            queries.append(Tasks(queue, "", (), MAX_DEAD_LETTERS, omit_values=True))
+        for query in queries:
+            children |= {it.id: it for it in await _read(node, query) if _CHILD_ID.fullmatch(it.id)}
+    return list(children.values())[:MAX_CHILDREN]
+
+
+async def _parents_of(node: ServiceApi, children: Sequence[TaskRow]) -> dict[str, list[TaskRow]]:
+    """Return the children for whose end a workflow waits, by the function of that workflow."""
+    waiting = defaultdict[str, list[TaskRow]](list)
+    dependents = Tasks("", "", (), limit=10, omit_values=True)
+    for child in children:
+        page = await _read(node, TaskPage(dependents, FIRST_PAGE, after=child.id))
+        reports = {row.queue for row in page.rows if row.queue.endswith(workflows.CHORES_SUFFIX)}
+        for queue in reports:
+            waiting[queue.removesuffix(workflows.CHORES_SUFFIX)].append(child)
+    return waiting
+
+
+def _dead_child_problem(queue: str, children: Sequence[TaskRow]) -> Problem:
+    oldest = min(children, key=lambda child: child.modified)
+    requeue, cancel = (command_line(f"raftq {verb}", oldest.id) for verb in ("requeue", "cancel"))
+    return Problem(
+        kind="workflows_blocked",
+        what=f"Workflows of {queue} wait for a dead-lettered child",
+        why=f"{oldest.id} of {oldest.origin} has failed: {first_line(oldest.err)}",
+        do=f"fix the cause; then: {requeue}; or let its parent handle the failure: {cancel}",
+        since=oldest.modified,
+        tasks=len({child.id.partition(".")[0] for child in children}),
+        queue=queue,
+    )

@@ -1,0 +1,108 @@
+"""Workflows on the dashboard, in a real browser and with a real worker."""
+
+import asyncio
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlencode
+
+import pytest
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import expect
+from tests.support.apps.web_shop import HOSTILE, Shop
+from tests.support.auth.tokens import secret_of
+
+import raftq
+
+charges: list[str] = []
+refunds: list[str] = []
+app = raftq.App("/flows")
+
+
+async def charge(customer: str) -> str:
+    charges.append(customer)
+    return f"receipt for {customer}"
+
+
+async def refund(receipt: str) -> None:
+    refunds.append(receipt)
+
+
+async def ship(customer: str) -> None:
+    if customer == "nobody":
+        raise LookupError("no address")
+
+
+@app.workflow(attempts=1)
+async def order(flow: raftq.AsyncFlow, customer: str) -> None:
+    await flow.options(undo=refund).step(charge, customer)
+    if customer != "nobody":
+        await flow.receive("approved")
+    await flow.step(ship, customer)
+
+
+@pytest.fixture
+def worker(shop: Shop) -> Iterator[None]:
+    loop, stop = asyncio.new_event_loop(), asyncio.Event()
+
+    async def serve() -> None:
+        credentials = raftq.Credentials(token=secret_of("ada"))
+        async with raftq.AsyncClient(shop.node.text_url, credentials=credentials) as client:
+            running = app.worker(client=client, concurrency=4)
+            served = asyncio.create_task(running.serve())
+            await stop.wait()
+            running.stop()
+            await served
+
+    with ThreadPoolExecutor(1) as pool:
+        done = pool.submit(loop.run_until_complete, serve())
+        yield
+        loop.call_soon_threadsafe(stop.set)
+        done.result()
+    loop.close()
+
+
+@pytest.mark.usefixtures("worker")
+def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: Shop) -> None:
+    shop.client.put(order.queue, {"customer": HOSTILE})
+    failed = shop.client.put(order.queue, {"customer": "nobody"})
+
+    page = shop.open("approvals.html")
+    dialog, summary = page.get_by_role("dialog"), page.locator(".summary")
+    expect(page.locator(".approvals tbody tr")).to_contain_text(["customer="])
+    assert Axe().run(page).response["violations"] == []
+    address = page.locator(".approvals td a").get_attribute("href")
+    page.get_by_role("button", name="Send approved").click()
+    dialog.get_by_role("button", name="Send signal").click()
+    expect(page.locator("h1")).to_have_text("No workflows are waiting for a signal")
+
+    page.goto(f"{shop.node.http_url}/ui/{address}")
+    expect(summary).to_contain_text("finished")
+    expect(page.locator(".record-steps tbody tr")).to_contain_text(["receipt for", "ship"])
+    expect(page.locator(".signals tbody tr")).to_contain_text(["ada"])
+    assert Axe().run(page).response["violations"] == []
+    page.get_by_role("button", name="Run again").click()
+    expect(dialog.locator("h2 + .note")).not_to_contain_text("charge")
+    dialog.get_by_label("From step").select_option("1")
+    expect(dialog.locator("h2 + .note")).to_contain_text("charge")
+    dialog.get_by_role("button", name="Run again").click()
+
+    expect(summary).to_contain_text("for the signal approved")
+    expect(page.locator(".head .actions button")).to_have_text(["Send approved", "Cancel"])
+    page.locator(".head").get_by_role("button", name="Cancel").click()
+    dialog.get_by_role("button", name="Cancel workflow").click()
+    expect(summary).to_contain_text("cancelled")
+    assert (charges.count(HOSTILE), refunds.count(f"receipt for {HOSTILE}")) == (2, 1)
+
+    page.goto(f"{shop.node.http_url}/ui/task.html?id={failed.id}")
+    page.get_by_role("button", name="Retry").click()
+    expect(dialog).to_contain_text("No step runs again")  # its charge was refunded
+    query = urlencode({"queue": f"{order.queue}/err", "error": "LookupError: no address"})
+    page.goto(f"{shop.node.http_url}/ui/error.html?{query}")
+    page.get_by_role("button", name="Delete").click()
+    expect(dialog).to_contain_text("Workflows are cancelled instead")
+    dialog.get_by_role("button", name="Delete 1 task").click()
+    expect(page.get_by_text("1 task deleted or cancelled")).to_be_visible()
+    page.goto(f"{shop.node.http_url}/ui/task.html?id={failed.id}")
+    expect(summary).to_contain_text("cancelled")
+    page.context.close()
+    assert shop.errors_but_not_found() == []

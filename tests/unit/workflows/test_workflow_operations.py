@@ -1,0 +1,108 @@
+"""What an operator sees of workflows: those that are stuck, and no internal queues."""
+
+import pytest
+
+import raftq
+
+
+def problems(app):
+    return [it for it in app.client.problems() if it.kind in ("code_mismatch", "workflows_blocked")]
+
+
+def test_problems_report_code_mismatch_until_rollback(app, jobs):
+    release = [str]
+
+    @app.workflow
+    def order(flow, number: int) -> None:
+        flow.step(release[0], number)
+        flow.receive("approved")
+
+    handles = [order.enqueue(number) for number in range(3)]
+    jobs.advance()
+    release[0] = repr
+    for handle in handles:
+        handle.send("approved")
+    jobs.advance("5s")
+    assert problems(app) == []  # a rolling deploy may still bring a worker that matches
+    for _ in range(20):  # also between the retries, whose pauses grow
+        jobs.advance("17s")
+        (problem,) = problems(app)
+        assert (problem.kind, problem.queue, problem.tasks) == ("code_mismatch", order.queue, 3)
+    assert "step 1 was" in problem.why
+    assert "flow.patched" in problem.do == app.client.reason(handles[0].id).do
+    release[0] = str
+    jobs.advance("1m")
+    assert (problems(app), handles[0].status().state) == ([], "finished")
+
+
+def test_problems_report_job_with_misspelled_argument(app, jobs):
+    @app.job
+    def mail(to: str) -> None: ...
+
+    app.client.put(mail.queue, {"too": "ada"})
+    jobs.advance("33s")
+    (problem,) = problems(app)
+    assert problem.what == "Jobs of /shop/mail do not match the deployed code"
+    assert "too" in problem.why
+
+
+@pytest.mark.parametrize("is_awaited", [True, False])
+def test_problems_report_dead_lettered_child_if_its_parent_waits(app, jobs, is_awaited):
+    @app.job
+    def pack() -> None: ...
+
+    @app.workflow
+    def order(flow) -> None:
+        (flow.child if is_awaited else flow.enqueue)(pack.options(delay="1h"))
+        flow.sleep("1d")
+
+    handle = order.enqueue()
+    jobs.advance()
+    (child,) = app.client.tasks(pack.queue)
+    app.client.dead_letter(child, err="it crashes its workers")
+    found = problems(app)
+    assert len(found) == is_awaited
+    for problem in found:
+        assert (problem.kind, problem.queue) == ("workflows_blocked", order.queue)
+        assert f"raftq requeue {child.id}" in problem.do
+    app.client.requeue(id=child.id)
+    jobs.advance("2d")
+    assert (problems(app), handle.status().state) == ([], "finished")
+
+
+def test_problems_report_refused_children(app, jobs):
+    @app.job
+    def pack() -> None: ...
+
+    @app.workflow
+    def order(flow) -> None:
+        flow.child(pack)
+
+    app.client.configure(pack.queue, max_tasks=1)
+    pack.options(delay="1d").enqueue()
+    order.enqueue()
+    jobs.advance("30s")
+    (problem,) = problems(app)
+    assert problem.what == "Workflows of /shop/order cannot enqueue their children"
+
+
+def test_listings_omit_internal_queues(app, jobs):
+    @app.workflow(max_running=1)
+    def order(flow: raftq.Flow) -> None:
+        flow.receive("approved")
+
+    client = app.client
+    handle, _waits_for_slot = order.enqueue(), order.enqueue()
+    jobs.advance("10m")
+    assert client.queues(exact=f"{order.queue}/raftq-slots")[0].tasks == 2
+    listings = (
+        client.queues(),
+        client.queues(sort="tasks"),
+        client.page(after=handle.id),
+        client.durations(),
+        client.problems(),
+        client.workers(),
+        [event for event in client.events(after="0").events if event.kind != "configured"],
+    )
+    for listing in listings:
+        assert "raftq-" not in repr(listing)
