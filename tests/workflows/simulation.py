@@ -221,8 +221,7 @@ class Run:
         if self._fork_at is not None and (steps := self.reports[0].steps):
             step = 1 + int(self._fork_at * len(steps))
             with suppress(ValueError):  # an earlier step was undone
-                fork = await store.fork(client, await client.task("order"), step)
-                await self._until_end(fork.id)
+                await self._until_end(await client.fork_workflow("order", step))
         self._position, writes = 0, self.writes
         await asyncio.gather(*self._takeovers)
         for connection in self._connections:

@@ -75,6 +75,7 @@ def test_requeue_refuses_workflow_that_has_ended(shop, words):
 
 def test_get_shows_timeline_of_workflow(shop):
     jobs, handle, _ = shop
+    jobs.advance("1s")
     handle.send("approved", "yes")
     jobs.advance()
     shown = invoke(Opened(jobs.queue), "get", handle.id, "-o", "table").out
