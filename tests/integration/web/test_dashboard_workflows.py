@@ -96,7 +96,8 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     page.goto(f"{shop.node.http_url}/ui/task.html?id={failed.id}")
     page.get_by_role("button", name="Retry").click()
     expect(dialog).to_contain_text("No step runs again")  # its charge was refunded
-    query = urlencode({"queue": f"{order.queue}/err", "error": "LookupError: no address"})
+    (failure,) = shop.client.failures(order.queue)
+    query = urlencode({"queue": failure.queue, "error": failure.error})
     page.goto(f"{shop.node.http_url}/ui/error.html?{query}")
     page.get_by_role("button", name="Delete").click()
     expect(dialog).to_contain_text("Workflows are cancelled instead")

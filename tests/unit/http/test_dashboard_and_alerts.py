@@ -117,8 +117,9 @@ async def test_problem_kinds_are_covered_by_dashboard_cli_metrics_and_alerts(
     assert {problem["kind"] for problem in page} == kinds
     shown = re.findall(r'raftq_problems{[^}]*kind="(\w+)",[^}]*queue="/a"} 1\.0', metrics)
     assert set(shown) == kinds
-    told = invoke(RecordingClient(cluster=cluster(), problems=problems), "check").out
-    assert [kind for kind in kinds if f"it is {kind}" not in told] == []
+    for problem in problems:  # one at a time, because it prints only the first few
+        told = invoke(RecordingClient(cluster=cluster(), problems=[problem]), "check").out
+        assert problem.what in told
     rules = [
         text for text in expressions() if text.startswith("max by") and "raftq_problems" in text
     ]

@@ -385,6 +385,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "last_seen_at": _NOW_MS,
                     "queues": ["/mail/out"],
                     "ended_at": 0,
+                    "workflows": [],
                 }
             ]
         },
