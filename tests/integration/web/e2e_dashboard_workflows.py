@@ -1,4 +1,7 @@
-"""Workflows on the dashboard, in a real browser and with a real worker."""
+"""Workflows on the dashboard, in a real browser and with a real worker.
+
+``scripts/e2e workflow-dashboard`` runs this test.
+"""
 
 import asyncio
 from collections.abc import Iterator
