@@ -156,7 +156,7 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:
             return not given & {"queue", "id", "key", "text"}
         case "/v1/workflows" if given & {"id", "key"}:
             return not names_one_workflow or bool(given & {"state", "signal", "cursor"})
-        case "/v1/workflows/cancel" | "/v1/workflows/signal":
+        case "/v1/workflows/cancel" | "/v1/workflows/fork" | "/v1/workflows/signal":
             return not names_one_workflow
     return False
 
