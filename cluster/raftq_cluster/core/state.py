@@ -418,9 +418,8 @@ class State:
         retention_ms = queue.history_ms
         if queue.name in self.docs.function_queues and queue.effective.history_ms is None:
             retention_ms = DEFAULT_RETENTION_MS
-        if self.prefixes.is_away(
-            queue.name
-        ):  # only a copy expires here; its owner records the task
+        # Only a copy can expire here. The owner of the prefix records the task.
+        if self.prefixes.is_away(queue.name):
             retention_ms = 0
         self.history.add(kind, task, by, after, retention_ms)
 
