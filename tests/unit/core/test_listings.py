@@ -327,3 +327,12 @@ def test_task_with_dependency_is_blocked_even_if_it_has_an_error() -> None:
     assert (table.stats("/a").ready, table.stats("/a").blocked) == (1, 0)
     table.claim_one("/a")
     assert (table.stats("/a").claimed, table.stats("/a").retrying) == (1, 0)
+
+
+@pytest.mark.parametrize("internal", ["/shop/raftq-chores", "/shop/order/raftq-slots"])
+def test_queues_omit_internal_queue_unless_it_is_named(internal: str) -> None:
+    table = TaskTable()
+    table.insert("/shop/order")
+    table.insert(internal)
+    assert table.queues("/shop") == table.queues() == [table.stats("/shop/order")]
+    assert table.stats(internal).tasks == 1
