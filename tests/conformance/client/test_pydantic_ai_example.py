@@ -31,7 +31,7 @@ class Engine:
             EXAMPLE["current_flow"].set(flow)
             try:
                 self._output = (await self._agent.run(prompt)).output
-            except Exception as error:  # noqa: BLE001 - the suite judges it
+            except Exception as error:  # noqa: BLE001 - the suite checks it
                 self._output = error
             await flow.sleep(0)  # a fork at this timer keeps all steps
 

@@ -63,6 +63,7 @@ _NAME_FIELDS: Final = frozenset(
         "namespace",
         "after",
         "group",
+        "workflow",
     )
 )
 _PARTS: Final = (  # a modification needs at least one of these lists

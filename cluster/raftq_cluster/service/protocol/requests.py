@@ -88,10 +88,8 @@ def modify_of(
     An operation with a key is built in three steps. First comes a draft, without generated ids and without ``by``. Then
     its fingerprint is computed, and last the ids and ``by`` are added.
     """
-    if document.completions:
-        _check_parts(
-            document, len(document.completions), service.limits
-        )  # before the costly conversion
+    if document.completions:  # count them before the costly conversion
+        _check_parts(document, len(document.completions), service.limits)
         document = completions_as_changes(document, fmt)
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
