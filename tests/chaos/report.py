@@ -54,7 +54,7 @@ def _attempts(attempts: Counter[tuple[str, str, str]], seconds: float) -> Iterat
         outcomes.setdefault((protocol, verb), []).append(f"{outcome} {count}")
     yield "requests by protocol, verb and outcome"
     for (protocol, verb), found in outcomes.items():
-        yield f"  {protocol:10}{verb:12}{', '.join(found)}"
+        yield f"  {protocol:10}{verb:17}{', '.join(found)}"
     yield f"  {attempts.total()} requests, {attempts.total() / max(seconds, 1):.0f} per second"
 
 

@@ -9,6 +9,7 @@ import base64
 from collections import deque
 from collections.abc import Mapping
 from functools import cache
+from itertools import count
 from random import Random
 from typing import Any, Final
 from zlib import crc32
@@ -59,6 +60,7 @@ class RequestGenerator:
         self._chance = chance
         self._unique = f"f{crc32(prefix.encode()):x}"  # ids and keys are global in a cluster
         self._requests = 0
+        self._key_numbers = count()  # a request with several operations has a key for each
         self._probabilities: dict[str, float] = {}
         self._queues: list[str] = []
         self._keys: deque[str] = deque(["unused"], maxlen=_MAX_KNOWN)
@@ -204,7 +206,7 @@ class RequestGenerator:
     def _string(self, name: str) -> str:
         chance = self._chance
         if name == "idempotency_key":
-            self._keys.append(f"{self._unique}.{self._requests}")
+            self._keys.append(f"{self._unique}.{next(self._key_numbers)}")
             return self._keys[-1]
         if name in {"queue", "queues"}:
             return self.queue()

@@ -265,7 +265,7 @@ async def test_verify_reports_state_of_every_member(caller):
 async def test_verbs_table_lists_every_verb_by_name():
     assert {name: verb.name for name, verb in VERBS.items()} == {name: name for name in VERBS}
     assert set(VERBS) == {
-        "claim", "modify", "renew", "configure", "forget",
+        "claim", "modify", "modify_and_claim", "job", "renew", "configure", "forget",
         "queues", "tasks", "task", "settings", "time", "cluster", "docs", "claim_docs", "namespaces",
         "add_member", "remove_member", "ban_member", "promote_member", "replace_member", "transfer", "upgrade_cluster",
         "start_workflow", "signal_workflow", "cancel_workflow", "fork_workflow", "workflows",

@@ -203,6 +203,8 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "oldest_ready_at": _NOW_MS,
                     "order": "random",
                     "paused": False,
+                    "blocked": 0,
+                    "retrying": 0,
                 }
             ],
         },

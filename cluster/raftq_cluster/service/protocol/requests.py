@@ -181,8 +181,7 @@ def _results_of(document: wire.ModifyRequest, fmt: Format) -> list[tuple[str, by
         raise Refusal("invalid", "there are more results than changes and deletes", field="results")
     check_ids([result.id for result in document.results], "results")
     results = []
-    for position, result in enumerate(document.results):
-        check_id(result.id, f"results[{position}].id")
+    for result in document.results:
         fields: dict[str, object] = {
             name: value for name in ("truncated", "omitted") if (value := getattr(result, name))
         }
