@@ -185,6 +185,15 @@ def _without_bytes(value: object) -> str:
     return f"<{len(value)} bytes>" if isinstance(value, bytes) else repr(value)
 
 
+def _mark_cancelled_dependents(machine: Machine) -> None:
+    """Write deferred cancellations into the dependents, because an export does not say how a deleted task has ended."""
+    links = machine.links
+    for id_ in links.failures:
+        for dependent in links.dependents[id_].values():
+            if (failure := links.failure_for(id_, dependent)) is not None:
+                machine.cancel_dependent(dependent, failure)
+
+
 class _Offline(MemoryBackend):
     """Presents a replayed state to ``export_file``. It applies no entry, because that could raise again."""
 
@@ -197,6 +206,7 @@ class _Offline(MemoryBackend):
         # import derives both again, from the settings and from the dependencies of the tasks.
         machine.pending_patterns.clear()
         machine.links.ended.clear()
+        _mark_cancelled_dependents(machine)
         self._replace_state(machine)
         self._status = replace(super().status(), backend=backend, cluster_id=cluster_id)
 
