@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from tests.support.samples import bounded
 from tests.support.state_machine.later_version import LATER
 from tests.support.upgrades.rounds import UpgradeRounds, Versions
 from tests.support.upgrades.versions import later_environment
@@ -19,7 +20,9 @@ def versions(tmp_path_factory: pytest.TempPathFactory) -> Versions:
 
 
 # scripts/e2e upgrades runs longer, and starts from the latest release.
-@pytest.mark.parametrize(("nodes", "order"), [(1, "n1 n1 n1"), (3, "n1 n2 n3 n3 n2 n2 n3")])
+@pytest.mark.parametrize(
+    ("nodes", "order"), [(3, "n1 n2 n3 n3 n2 n2 n3"), (1, "n1 n1 n1")][: bounded(1, 2)]
+)
 async def test_downgrade_works_until_cluster_upgrade_command(
     tmp_path: Path, nodes: int, order: str, versions: Versions
 ) -> None:

@@ -1,5 +1,7 @@
 """The dashboard's task and queue pages."""
 
+from urllib.parse import quote
+
 from playwright.sync_api import expect
 from tests.support.apps.web_shop import Shop
 from tests.support.auth.tokens import secret_of
@@ -127,3 +129,23 @@ def test_queue_page_separates_scheduled_retrying_and_blocked_tasks(shop: Shop) -
     page.context.close()
     client.delete(*client.tasks(queue))
     assert shop.errors_but_not_found() == []
+
+
+def test_dashboard_handles_empty_errors_and_odd_queue_names(shop: Shop) -> None:
+    queue = "/odd/<img/src=x/onerror=alert(1)>"
+    task = shop.client.put(queue, {"__proto__": 5, "#": 5})
+    err = "\n\nTraceback (most recent call last):"
+    shop.client.modify(changes=[task.change(queue=f"{queue}/err", delay=0, err=err)])
+    lone = shop.client.put("/err", [])
+    option = shop.client.put("--url=raftq://h:1", 1)
+    page = shop.open(f"error.html?error=&queue={quote(queue, safe='')}/err")
+    expect(page.locator("h1")).to_have_text("No error message")
+    page.get_by_role("link", name=task.id).click()
+    expect(page.locator("h1")).to_contain_text(task.id)
+    page.goto(f"{shop.node.http_url}/ui/queue.html?name=/err")
+    expect(page.locator("h1")).to_have_text("/err")
+    page.goto(f"{shop.node.http_url}/ui/queue.html?name=--url=raftq://h:1")
+    expect(page.locator("rq-command").last).to_contain_text("raftq tasks -- --url=raftq://h:1")
+    shop.client.delete(lone, option, shop.client.task(task.id))
+    page.context.close()
+    assert shop.errors == []

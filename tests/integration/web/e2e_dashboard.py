@@ -3,7 +3,7 @@
 import re
 from itertools import cycle
 from typing import Literal
-from urllib.parse import parse_qs, quote, urlsplit
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
@@ -97,26 +97,6 @@ def test_schedules_page_reports_malformed_schedule_and_shows_others(shop: Shop) 
     expect(page.locator(".invalid tbody tr")).to_have_count(50)
     expect(page.locator(".invalid")).to_contain_text("queue=5, schedule=7")
     shop.client.delete(*tasks)
-    page.context.close()
-    assert shop.errors == []
-
-
-def test_dashboard_handles_empty_errors_and_odd_queue_names(shop: Shop) -> None:
-    queue = "/odd/<img/src=x/onerror=alert(1)>"
-    task = shop.client.put(queue, {"__proto__": 5, "#": 5})
-    err = "\n\nTraceback (most recent call last):"
-    shop.client.modify(changes=[task.change(queue=f"{queue}/err", delay=0, err=err)])
-    lone = shop.client.put("/err", [])
-    option = shop.client.put("--url=raftq://h:1", 1)
-    page = shop.open(f"error.html?error=&queue={quote(queue, safe='')}/err")
-    expect(page.locator("h1")).to_have_text("No error message")
-    page.get_by_role("link", name=task.id).click()
-    expect(page.locator("h1")).to_contain_text(task.id)
-    page.goto(f"{shop.node.http_url}/ui/queue.html?name=/err")
-    expect(page.locator("h1")).to_have_text("/err")
-    page.goto(f"{shop.node.http_url}/ui/queue.html?name=--url=raftq://h:1")
-    expect(page.locator("rq-command").last).to_contain_text("raftq tasks -- --url=raftq://h:1")
-    shop.client.delete(lone, option, shop.client.task(task.id))
     page.context.close()
     assert shop.errors == []
 
