@@ -100,6 +100,7 @@ _MAKERS: Final[dict[Any, Callable[[tuple[Any, ...], Odds], Any]]] = {
     Union: _one_of,
     UnionType: _one_of,
     list: _many,
+    dict: lambda types, odds: {odds.source.pick(TEXTS): item for item in _many(types[1:], odds)},
 }
 
 
@@ -121,6 +122,7 @@ def _any(source: Source) -> Any:
 
 
 _PLAIN: Final[dict[Any, Any]] = {
+    Any: _any,
     str: lambda source: source.pick(TEXTS),
     int: lambda source: source.pick(NUMBERS),
     bool: lambda source: bool(source.below(2)),

@@ -22,7 +22,7 @@ from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.verbs import VERBS, OperationVerb, Verb
+from raftq_cluster.service.verbs import VERBS, CompoundVerb, OperationVerb, Verb
 from tests.fuzz.source import Source
 from tests.fuzz.trees import Odds, document, in_json, in_msgpack
 
@@ -82,17 +82,17 @@ def _read(verb: Verb, body: bytes, fmt: Format) -> Any:
         return ("malformed", error.readable, error.field)
     again = decode(encode(found, fmt), verb.request, fmt)
     assert again == found or "nan" in repr(found)
-    if not isinstance(verb, OperationVerb):
+    if not isinstance(verb, OperationVerb | CompoundVerb):
         return found
     try:
-        operation: Any = verb.build(Builder(), found, fmt)  # type: ignore[arg-type]
+        built: Any = verb.build(Builder(), found, fmt)  # type: ignore[arg-type]
     except Refusal as refusal:
         return ("refused", refusal.code, refusal.field)
-    segment = decode_segment(encode_segment([operation]))
+    segment = decode_segment(encode_segment(built if type(built) is list else [built]))
     check_segment(segment)  # what is built here is taken elsewhere
     for value in _values(segment):
         _check_value(value)
-    return _without_values(segment)
+    return [_without_values(operation) for operation in segment]
 
 
 def _values(segment: Any) -> Iterator[bytes]:
@@ -121,9 +121,8 @@ def _integer(digits: str) -> int | float:
     return float(digits)
 
 
-def _without_values(segment: Any) -> Any:
+def _without_values(operation: Any) -> Any:
     """An operation, except for its fingerprint and its values, whose texts may differ: 1.0 and 1.00, spaces."""
-    (operation,) = segment
     if operation[0] not in (2, 8):
         return (operation[:2], operation[3:])
     inserts = [(*row[:4], _meaning(row[4], row[5]), *row[5:]) for row in operation[4]]

@@ -1,6 +1,6 @@
 """Workflows on the dashboard, in a real browser and with a real worker.
 
-``scripts/e2e workflow-dashboard`` runs this test.
+``scripts/e2e dashboard`` runs this test.
 """
 
 import asyncio

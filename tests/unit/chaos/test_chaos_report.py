@@ -44,7 +44,7 @@ def test_statistics_lists_faults_requests_and_outages() -> None:
     assert "5 nodes with network namespaces, seed 7: 1 round in 60 s" in text
     assert "kill                    2        0   2.2 s" in text
     assert "slow                    0        1   under 1 s" in text
-    assert "taskq     enq         done 5, store_full 1" in text
+    assert "taskq     enq              done 5, store_full 1" in text
     assert "2.2 s  during kill" in text
 
 

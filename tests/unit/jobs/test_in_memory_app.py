@@ -72,7 +72,7 @@ def test_result_survives_outage_and_reports_last_error(raftq_jobs, monkeypatch):
     job = fail.enqueue(7)
     tested.advance()
     monkeypatch.setattr(AsyncClient, "task", read_or_fail)
-    with pytest.raises(TimeoutError, match=r"is retried in .*; last error: ValueError: 7$"):
+    with pytest.raises(TimeoutError, match=r"the next is in .*; last error: ValueError: 7$"):
         job.result(timeout="1h")
     assert events == []
 

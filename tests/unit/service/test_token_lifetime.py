@@ -23,6 +23,7 @@ pytestmark = pytest.mark.asyncio
 WAITS: Final[dict[str, dict[str, Any]]] = {
     "claim": {"queues": ["/q/empty"]},
     "task": {"id": "t", "newer_than": 0},
+    "job": {"id": "t"},
     "events": {"prefix": ["/q/empty"]},
 }
 

@@ -57,6 +57,7 @@ _NAME_FIELDS: Final = frozenset(
         "queues",
         "id",
         "claimant",
+        "by",
         "pattern",
         "keys",
         "idempotency_key",
