@@ -22,6 +22,7 @@ from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process import http_node, text_node
 from tests.support.in_process.node import ELSEWHERE
 from tests.support.protocols import grpc_peer, sqs_peer
+from tests.support.samples import IS_LONG
 
 from raftq.wire.formats import decode, encode
 from raftq_cluster import dialects
@@ -232,6 +233,8 @@ async def test_verb_enforces_its_permission_rule(
 ) -> None:
     if (store, verb) == (ELSEWHERE, "events"):
         pytest.skip("events that name no queue are those of the shard that is asked")
+    if store == ELSEWHERE and protocol != next(iter(PROTOCOLS)) and not IS_LONG:
+        pytest.skip("shards route below the protocols, so the bounded run takes one protocol")
     serving, how, _, _ = PROTOCOLS[protocol]
     tokens = Tokens(tmp_path, other=["all:*"])
     is_quiet = any(not requirement.is_told for requirement in rule.requirements)
