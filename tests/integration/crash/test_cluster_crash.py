@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 ROUNDS = 6  # each fault once; scripts/e2e crash --nodes N runs 200
 
 
-@pytest.mark.parametrize("nodes", bounded([1, 3], [1, 3, 5]))
+@pytest.mark.parametrize("nodes", bounded([3], [1, 3, 5]))
 async def test_cluster_crashes_lose_duplicate_or_resurrect_no_task(
     tmp_path: Path, nodes: int
 ) -> None:

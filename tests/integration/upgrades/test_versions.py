@@ -21,7 +21,7 @@ def versions(tmp_path_factory: pytest.TempPathFactory) -> Versions:
 
 # scripts/e2e upgrades runs longer, and starts from the latest release.
 @pytest.mark.parametrize(
-    ("nodes", "order"), [(3, "n1 n2 n3 n3 n2 n2 n3"), (1, "n1 n1 n1")][: bounded(1, 2)]
+    ("nodes", "order"), [(1, "n1 n1 n1"), (3, "n1 n2 n3 n3 n2 n2 n3")][: bounded(1, 2)]
 )
 async def test_downgrade_works_until_cluster_upgrade_command(
     tmp_path: Path, nodes: int, order: str, versions: Versions
