@@ -591,8 +591,12 @@ class State:
         return task.value is value and self.tasks.get(task.id) is task
 
     def swap_value(self, task: Task, old: Value, new: Value) -> None:
-        """Replace a value by its reference or a reference by its value, if the task still has ``old``."""
+        """Replace a value by its reference or a reference by its value, if the task still has ``old``.
+
+        Snapshots in progress keep ``old``. So they name only files that existed at their start, and keep no others.
+        """
         if self.has_value(task, old):
+            save_before_change(self.copies, task)
             task.value = new
             self.stored_bytes += len(new) if isinstance(new, Stored) else -len(new)
             self.offer_value(task)

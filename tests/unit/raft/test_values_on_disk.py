@@ -24,6 +24,7 @@ from raftq_cluster.backends.raft.values import loading, references
 from raftq_cluster.backends.raft.values.spiller import SpillLimits
 from raftq_cluster.config import StartError
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.service.ids import id_source
@@ -202,6 +203,61 @@ async def test_export_keeps_files_of_tasks_that_are_deleted_meanwhile(
     assert sorted(exported) == sorted(map(value_of, IDS))
     await settle(node)
     assert files_of(node) == []
+
+
+@pytest.mark.asyncio
+async def test_paused_export_keeps_no_file_that_was_written_after_its_start(node: RaftNode) -> None:
+    before = files_of(node)
+    async with aclosing(node.backend.export()) as export:  # type: ignore[type-var]
+        await anext(export)
+        await delete(node, IDS)
+        for round_ in range(3):
+            ids = [f"{id_}-{round_}" for id_ in IDS]
+            await node.do(*[put(id_, value=value_of(id_)) for id_ in ids])
+            await settle(node)
+            await delete(node, ids)
+            await snapshot(node)
+        assert files_of(node) == before
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("was_in_memory", [False, True])
+async def test_export_has_values_that_move_to_a_later_file_and_are_deleted(
+    was_in_memory: bool,
+) -> None:
+    node = await RaftNode(VirtualDisk(), spill=SPILL_ALL, min_snapshot_bytes=3_000).start()
+    if was_in_memory:
+        node.disk.faults.append(Fault("write", errno.ENOSPC, name=".val", times=100))
+    await fill(node)
+    survivors, before = IDS[::5], files_of(node)
+    async with aclosing(node.backend.export()) as export:  # type: ignore[type-var]
+        await anext(export)
+        node.disk.faults.clear()
+        await delete(node, [id_ for id_ in IDS if id_ not in survivors])
+        await settle(node, 5)  # writes the survivors, from memory or from their sparse files
+        assert files_of(node) != before
+        await delete(node, survivors)
+        await snapshot(node)
+        assert files_of(node) == before
+        records = [record async for batch in export for record in batch]
+    exported = [record[2][4] for record in records if record[0] in references.TASK_KINDS]
+    assert sorted(exported) == sorted(map(value_of, IDS))
+    await node.backend.stop()
+
+
+@pytest.mark.asyncio
+async def test_query_keeps_files_that_are_written_while_it_collects_rows(node: RaftNode) -> None:
+    async def slow_listing() -> list[TaskRow]:
+        await node.do(put("late", value=value_of("late")))
+        await settle(node)
+        row = running(node).applier.machine.tasks["late"].row()
+        await delete(node, ["late"])
+        await snapshot(node)
+        return [row]
+
+    query = Tasks("/q", "", (), 100, omit_values=False)
+    (row,) = await running(node).values.query(query, slow_listing())
+    assert row.data == value_of("late")
 
 
 def test_inventory_keeps_files_while_a_newer_received_snapshot_may_name_them() -> None:

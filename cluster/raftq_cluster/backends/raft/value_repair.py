@@ -45,8 +45,7 @@ def serve_values(rpc: PeerRpc, reader: ValueReader, machine: Callable[[], Machin
         task = machine().tasks.get(body[_WANTED.size :].decode(errors="replace"))
         value = None if task is None else task.value
         if task is not None and isinstance(value, Stored):
-            with reader.inventory.held():
-                value = (await reader.read([(task.id, value)], may_repair=False)).get(value)
+            value = (await reader.read([(task.id, value)], may_repair=False)).get(value)
         if not isinstance(value, bytes) or _WANTED.unpack_from(body) != (crc32(value), len(value)):
             raise RpcError(_NOT_FOUND, "this node does not have the value")
         return value

@@ -2,9 +2,11 @@
 
 There are no reference counts. Each snapshot adds up the bytes that it names in each file. A file is *garbage* once a
 durable snapshot that began after the file was complete does not name it: no task can refer to it again, and no restart
-needs it. Readers that may still have older references take a *hold*, which postpones the deletion.
+needs it. Readers that may still have older references take a *hold*, which postpones the deletion of the files that
+were in use when it was taken.
 """
 
+import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -49,14 +51,16 @@ class ValueInventory:
         self._total_unused_bytes = 0
         self.sparse: deque[int] = deque()
         """The files that the last snapshot found sparse, and that are not emptied yet."""
-        # Holds and garbage are ordered by a counter, so that a hold protects only against later garbage.
+        # A counter orders these events. A hold keeps a file that was in use at some time that the hold covers.
         self._clock = 0
-        self._holds: dict[int, None] = {}  # oldest first
-        self._garbage: deque[tuple[int, list[int]]] = deque()
+        self._added_at: dict[int, int] = {}  # by file
+        self._garbage_since: dict[int, int] = {}  # by file
+        self._holds: dict[int, int] = {}  # the first and the last time that each covers
 
     def add(self, number: int, size: int) -> None:
         """Record a durable file. Tasks must get their references before the next snapshot can begin."""
-        self._sizes[number] = size
+        self._clock += 1
+        self._sizes[number], self._added_at[number] = size, self._clock
         self.total_bytes += size
         self.has_files = True
 
@@ -73,7 +77,7 @@ class ValueInventory:
         garbage = [number for number in usage.older_files if number not in used]
         if garbage and usage.index >= self._newest_index:  # otherwise the newer one may name them
             self._clock += 1
-            self._garbage.append((self._clock, garbage))
+            self._garbage_since |= dict.fromkeys(garbage, self._clock)
             self.total_bytes -= sum(map(self._sizes.pop, garbage))
         self.note_durable(usage.index)
         kept = {number: self._sizes[number] for number in usage.older_files if number in used}
@@ -92,18 +96,21 @@ class ValueInventory:
         still_unused_bytes = self._total_unused_bytes if stored_bytes else 0
         return self.total_bytes - stored_bytes - still_unused_bytes
 
-    def take_hold(self) -> int:
-        """Keep all files that are not garbage yet, and all future ones, until ``release`` gets the result."""
+    def take_hold(self, *, includes_future: bool = False) -> int:
+        """Keep all files that are not garbage yet, until ``release`` gets the result.
+
+        ``includes_future`` keeps all later files too, without a limit. So no client may decide how long that lasts.
+        """
         self._clock += 1
-        self._holds[self._clock] = None
+        self._holds[self._clock] = sys.maxsize if includes_future else self._clock
         return self._clock
 
     def release(self, hold: int) -> None:
         del self._holds[hold]
 
     @contextmanager
-    def held(self) -> Iterator[None]:
-        hold = self.take_hold()
+    def held(self, *, includes_future: bool = False) -> Iterator[None]:
+        hold = self.take_hold(includes_future=includes_future)
         try:
             yield
         finally:
@@ -111,12 +118,15 @@ class ValueInventory:
 
     def deletable(self) -> list[int]:
         """Return the garbage that no hold protects. It is returned again until ``note_deleted`` is called."""
-        oldest_hold = next(iter(self._holds), self._clock + 1)
-        return [n for since, numbers in self._garbage if since < oldest_hold for n in numbers]
+        holds, added_at = self._holds.items(), self._added_at
+        return [
+            number
+            for number, since in self._garbage_since.items()
+            if not any(first < since and added_at[number] < last for first, last in holds)
+        ]
 
     def note_deleted(self, numbers: list[int]) -> None:
         """Record that the result of ``deletable`` has been deleted."""
-        deleted = set(numbers)
-        while self._garbage and self._garbage[0][1][0] in deleted:
-            self._garbage.popleft()
-        self.has_files = bool(self._sizes or self._garbage)
+        for number in numbers:
+            del self._garbage_since[number], self._added_at[number]
+        self.has_files = bool(self._added_at)

@@ -93,7 +93,8 @@ class ValueLoader:
         Raises:
             BackendError: ``too_large``: the values exceed ``MAX_LISTING_BYTES``; ``unavailable``: one is damaged.
         """
-        with self._inventory.held():
+        # A listing collects its rows from the changing state.
+        with self._inventory.held(includes_future=True):
             result = await answer
             wanted = references.in_result(result) if self._inventory.has_files else []
             query = request.query if isinstance(request, TaskPage) else request
@@ -129,6 +130,8 @@ class ValueLoader:
         """Yield the records of a snapshot with their values, each in a list of its own. Close it if you stop early.
 
         An empty batch is passed on, because it lets the caller pause during a long search for the next record.
+        Only the files that exist at the start are kept until the end. The copy of a prefix reads the changing state, so
+        it fails with ``unavailable`` if a later file is deleted between two of its records.
 
         Raises:
             BackendError: ``unavailable``: a value is damaged.

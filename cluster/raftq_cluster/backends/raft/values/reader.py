@@ -62,7 +62,7 @@ class ValueReader:
         self.repaired = 0  # values that were repaired since the start
 
     def spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
-        """Run ``work`` as a task that ``close`` waits for. No value file is deleted from now until it ends."""
+        """Run ``work`` as a task that ``close`` waits for. The files that are in use now stay until it ends."""
         hold, task = self.inventory.take_hold(), asyncio.create_task(work, name="raft value read")
         self._tasks[task] = None
 
@@ -93,7 +93,11 @@ class ValueReader:
         return loaded
 
     async def read(self, references: Sequence[Reference], *, may_repair: bool = True) -> Loaded:
-        """Return all values that can be read or repaired. The caller must have a hold that covers them."""
+        """Return all values that can be read or repaired. References that tasks no longer have need a hold."""
+        with self.inventory.held():
+            return await self._read(references, may_repair=may_repair)
+
+    async def _read(self, references: Sequence[Reference], *, may_repair: bool) -> Loaded:
         loaded = self.read_cached(references)
         missing = [reference for reference in references if reference[1] not in loaded]
         broken: list[Reference] = []
@@ -162,16 +166,20 @@ class ValueReader:
     def tick(self) -> None:
         """Forget damaged values that no task has any more, and retry some others. Called once a second."""
         self._ticks += 1
-        self.damaged = {id_: one for id_, one in self.damaged.items() if self.is_current(id_, one)}
+        self._forget_unused()
         if self.damaged and self._ticks % RETRY_TICKS == 0 and not self._is_retrying:
             self._is_retrying = True
             self.spawn(self._retry())
+
+    def _forget_unused(self) -> None:
+        self.damaged = {id_: one for id_, one in self.damaged.items() if self.is_current(id_, one)}
 
     async def _retry(self) -> None:
         """Read damaged values again, for as long as that succeeds."""
         try:
             while references := list(islice(self.damaged.items(), MAX_RETRIED)):
                 await self.read(references)
+                self._forget_unused()  # their files may be deleted by now
                 failed = [id_ for id_, _ in references if id_ in self.damaged]
                 for id_ in failed:  # to the end, so that the others get their turn
                     self.damaged[id_] = self.damaged.pop(id_)

@@ -2,7 +2,7 @@
 
 The state machine offers each new large value. A value is written only if its task still has it after ``young_bytes`` of
 later offers, so short-lived tasks cost no I/O. A task gets its reference only when the file is durable. Replacing bytes
-by a reference, or back, does not change the state, so snapshots in progress need no copy of the task.
+by a reference, or back, does not change the state.
 """
 
 import asyncio
