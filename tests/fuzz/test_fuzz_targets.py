@@ -14,6 +14,7 @@ from tests.fuzz.corpus import NAMES, kept, seeded, target
 SLOW = {
     "http_requests": 25,
     "client_http": 25,
+    "job_values": 25,
     "peer_messages": 25,
     "snapshot_install": 40,
     "client_text": 40,

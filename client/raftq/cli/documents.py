@@ -92,15 +92,15 @@ def _base64(value: bytes) -> str:
 
 def job_document(task: "Task") -> Document:
     """Describe a job, with its function, its named arguments and its progress."""
-    from raftq.jobs.job_state import header_of
     from raftq.jobs.listing import queue_of_function
+    from raftq.jobs.serialization.header import read_header
 
     return {
         "id": task.id,
         "function": queue_of_function(task.queue),
         "arguments": _arguments_of(task),
         "attempt": task.attempt,
-        "progress": header_of(task).get("progress"),
+        "progress": read_header(task.value).progress,
         "created": rfc3339(task.created),
         **_fields(task, ("claimed_at", "err")),
     }
@@ -108,7 +108,7 @@ def job_document(task: "Task") -> Document:
 
 def _arguments_of(task: "Task") -> Any:
     """Return a job's value without the header that raftq adds. Bytes are returned as base64."""
-    from raftq.jobs.serialization.arguments import HEADER
+    from raftq.jobs.serialization.header import HEADER
 
     value = task.value
     if isinstance(value, dict):

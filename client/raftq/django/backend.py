@@ -35,8 +35,9 @@ from raftq.client.sync_client import run_on
 from raftq.errors import JobNotFound, NotFound
 from raftq.jobs import Job, JobFunction, current_job
 from raftq.jobs.definition import inline_runner
-from raftq.jobs.job_state import RESULT, header_of, state_of
+from raftq.jobs.job_state import state_of
 from raftq.jobs.serialization.arguments import decode_custom
+from raftq.jobs.serialization.header import read_header
 from raftq.worker.error_text import format_error
 from raftq.worker.exceptions import Reject
 from raftq.worker.loop_calls import run_in_worker_loop
@@ -248,8 +249,8 @@ class RaftqBackend(BaseTaskBackend):
         state = state_of(stored_job, function.queue, now_ms)
         status = _STATUSES.get(state, TaskResultStatus.READY)
         error_text = "the task was cancelled" if state == "cancelled" else stored_job.err
-        header = header_of(stored_job)
-        runs = header.get(RUNS, [])
+        header = read_header(stored_job.value)
+        runs = list(header.runs)
         if state == "running" and not runs:  # the worker has not written the run yet
             runs = [(stored_job.modified, stored_job.claimant)]
         positional, _keyword_only = function.arguments.decode(stored_job.value, decode_custom)
@@ -258,7 +259,7 @@ class RaftqBackend(BaseTaskBackend):
             stored_job.id,
             (reference, args, kwargs),
             runs=runs,
-            returned=header.get(RESULT),
+            returned=header.result,
             status=status,
             finished_at=_to_datetime(stored_job.modified) if status in _FINAL_STATUSES else None,
             errors=[_parse_error(error_text)] if error_text else [],
@@ -298,7 +299,7 @@ class RaftqBackend(BaseTaskBackend):
         if why := self._binding_error(job_args[0], current.task.queue):
             raise Reject(why)
         worker = current.task.claimant[-MAX_WORKER_CHARS:]
-        runs = [*current.header.get(RUNS, []), (self.app.client.clock.time_ms(), worker)]
+        runs = [*read_header(current.task.value).runs, (self.app.client.clock.time_ms(), worker)]
         if len(runs) > MAX_RUNS:
             del runs[1]  # the first run stays, because it gives ``started_at``
         current.store(RUNS, runs)

@@ -5,6 +5,7 @@ from dataclasses import replace
 import msgspec
 
 from raftq.jobs import job_state
+from raftq.jobs.serialization.header import read_header
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.tasks import Change, Task
 from raftq.wire.workflows import child_failure_reason
@@ -15,7 +16,7 @@ def end_of_failed_child(task: Task, err: str, error: BaseException | None) -> Ch
 
     In the dead-letter queue, the child would block its parent, and someone could requeue it after the compensation.
     """
-    if job_state.PARENT not in job_state.header_of(task):
+    if read_header(task.value).parent is None:
         return None
     stored = msgspec.to_builtins(store_error(error or RuntimeError(err)))
     fields = {job_state.ERROR: stored}

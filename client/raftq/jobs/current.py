@@ -13,6 +13,7 @@ from raftq.jobs.handles import Job
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import encode
+from raftq.jobs.serialization.header import read_header
 from raftq.model.tasks import Modification, Task
 
 P = ParamSpec("P")
@@ -89,8 +90,9 @@ class CurrentJob(MigrationHints):
     @property
     def trace_context(self) -> dict[str, str]:
         """The W3C trace context of the program that enqueued the job, if it traces its jobs."""
-        names = job_state.TRACE_CONTEXT
-        return {name: str(self.header[name]) for name in names if name in self.header}
+        header = read_header(self.task.value)
+        fields = {"traceparent": header.traceparent, "tracestate": header.tracestate}
+        return {name: text for name, text in fields.items() if isinstance(text, str)}
 
     @property
     def is_cancelled(self) -> bool:

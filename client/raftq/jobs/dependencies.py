@@ -11,6 +11,7 @@ from raftq.jobs.definition import JobApp, JobDefinition
 from raftq.jobs.handles import KEEP_HINT, Job
 from raftq.jobs.job_state import JOB
 from raftq.jobs.serialization.arguments import read_result
+from raftq.jobs.serialization.header import InvalidHeader, decode_header, read_header
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration
 from raftq.worker.exceptions import Reject, Snooze
@@ -55,9 +56,9 @@ def reference(job: Job[Any]) -> dict[str, str]:
 
 def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Headers) -> Job[Any]:
     """Decode a job that is an argument of ``function``, with its result from ``ended``."""
-    if not isinstance(document, dict) or document.get(JOB) not in ended:
+    queue = document.get(QUEUE, function.queue) if isinstance(document, dict) else None
+    if not isinstance(queue, str) or document.get(JOB) not in ended:
         raise TypeError("this is not a job that was waited for")
-    queue = document.get(QUEUE, function.queue)
     owner = function.app.functions.get(queue)
     if owner is None:  # the job belongs to another app
         # A handle needs a function with the job's queue. This stand-in is never registered or run. Its class comes from
@@ -66,9 +67,8 @@ def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Head
         function_class: Any = type(function)
         owner = function_class(function.app, function.function, queue, config)
     (result_type,) = get_args(type_) or (Any,)
-    header = ended[document[JOB]]
-    zones = header.get(job_state.RESULT_ZONES)
-    outcome = read_result(header.get(job_state.RESULT), result_type, zones)
+    header = decode_header(ended[document[JOB]])
+    outcome = read_result(header.result, result_type, header.result_zones)
     return EndedJob(owner, document[JOB], outcome)
 
 
@@ -109,4 +109,6 @@ def _header_of(id_: str, task: Task | None) -> Mapping[str, Any]:
         raise Snooze(RECHECK_DELAY)
     if task.cancelled:
         raise Reject(f"the job {id_}, whose result this one needs, was cancelled")
+    if isinstance(header := read_header(task.value), InvalidHeader):
+        raise Reject(f"the result of the job {id_} cannot be read: {header.reason}")
     return job_state.header_of(task)

@@ -42,7 +42,8 @@ from raftq.jobs.migration_hints import (
     MigrationHints,
     reject_unknown_options,
 )
-from raftq.jobs.serialization.arguments import HEADER, Arguments, decode_custom, encode_custom
+from raftq.jobs.serialization.arguments import Arguments, decode_custom, encode_custom
+from raftq.jobs.serialization.header import HEADER
 from raftq.model.tasks import Insert, dead_letter_queue
 from raftq.postgres import insert as insert_in_transaction
 from raftq.wire.documents import MAX_TASK_KEY_BYTES, AfterNeeds

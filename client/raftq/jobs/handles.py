@@ -41,6 +41,7 @@ from raftq.jobs.definition import JobDefinition, active_run, inline_runner
 from raftq.jobs.job_state import State
 from raftq.jobs.listing import queues_for_state
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, MigrationHints
+from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.model.tasks import Change, Task
 from raftq.wire.durations import Duration, duration_s, format_duration
 from raftq.worker.exceptions import Reject
@@ -226,7 +227,7 @@ class Job(MigrationHints, Generic[R_co]):
             with suppress(NotFound):  # the job has just ended
                 waiting = await client.reason(task.id)
                 reason = "" if waiting.code in {"running", "ended"} else waiting.text
-        progress, err = job_state.header_of(task).get(job_state.PROGRESS), job_state.error_of(task)
+        progress, err = read_header(task.value).progress, job_state.error_of(task)
         return Status(
             state=state, reason=reason, attempt=task.attempt, error=err, progress=progress
         )
@@ -268,7 +269,7 @@ class Job(MigrationHints, Generic[R_co]):
 
         def finish(task: Task) -> Change:
             # Without a ``keep``, it is moved too: its deletion by another client would not count as a success.
-            keep_ms = job_state.header_of(task).get(job_state.KEEP_MS, self.function.config.keep_ms)
+            keep_ms = read_header(task.value).keep_ms_or(self.function.config.keep_ms)
             return job_state.move_to_done(task, self.function.queue, keep_ms or 0, **fields)
 
         return await self._end(client, finish) is not None
@@ -328,8 +329,7 @@ class Job(MigrationHints, Generic[R_co]):
             raise JobFailed(task.err)
         if task.cancelled:
             return False
-        header = job_state.header_of(task)
-        if header.get(job_state.KEEP_MS, self.function.config.keep_ms) is None:
+        if read_header(task.value).keep_ms_or(self.function.config.keep_ms) is None:
             raise JobNotFound(f"the result of {self} is not kept; {KEEP_HINT}")
         is_done = job_state.is_done(task, self.function.queue)
         _check_may_wait(self, is_done=is_done)
@@ -340,10 +340,10 @@ class Job(MigrationHints, Generic[R_co]):
             raise JobFailed(job_state.error_of(task))
         if task.cancelled:
             raise JobFailed(_cancelled_text(task))
-        header = job_state.header_of(task)
-        result: R_co = self.function.arguments.decode_result(
-            header.get(job_state.RESULT), header.get(job_state.RESULT_ZONES)
-        )
+        header = read_header(task.value)
+        if isinstance(header, InvalidHeader):
+            raise TypeError(f"the result of {self} cannot be read: {header.reason}")
+        result: R_co = self.function.arguments.decode_result(header.result, header.result_zones)
         return result
 
     async def _wait_for_change(self, client: AsyncClient, last_seen: Task | None) -> Task:

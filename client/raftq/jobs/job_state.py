@@ -22,7 +22,8 @@ from typing import Any, Final, Literal, TypeAlias
 
 from msgspec import UNSET
 
-from raftq.jobs.serialization.arguments import HEADER, Arguments
+from raftq.jobs.serialization.arguments import Arguments
+from raftq.jobs.serialization.header import HEADER, read_header
 from raftq.model.tasks import MAX_QUEUE_BYTES, Change, Task, dead_letter_queue
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.workflows import CHILD_FAILED
@@ -95,8 +96,8 @@ def is_failed_child(task: Task) -> bool:
 
 def error_of(task: Task) -> str:
     """Return the last error of a job, with its traceback."""
-    stored = header_of(task).get(ERROR) if is_failed_child(task) else None
-    return str(stored.get("text")) if isinstance(stored, dict) else task.err
+    stored = read_header(task.value).error if is_failed_child(task) else None
+    return task.err if stored is None else stored.text
 
 
 def is_done(task: Task, queue: str) -> bool:
@@ -117,7 +118,7 @@ def has_failed(task: Task) -> bool:
 
 def has_started(task: Task) -> bool:
     """Return whether a job that was just claimed has started before; always False while it is marked incompatible."""
-    return task.claims > 1 and INCOMPATIBLE_SINCE not in header_of(task)
+    return task.claims > 1 and read_header(task.value).incompatible_since is None
 
 
 def unique_id(task: Task) -> str:
@@ -130,7 +131,7 @@ def unique_id(task: Task) -> str:
 
 
 def header_of(task: Task) -> dict[str, Any]:
-    """Return the header of a job."""
+    """Return the header of a job as it is stored, to make a new one. To read a field, use ``read_header``."""
     return header_of_value(task.value)
 
 
@@ -170,8 +171,7 @@ def expired_leases(task: Task) -> int:
     """
     if not task.expired_leases:  # the last run ended in time, or the job was requeued since
         return 0
-    earlier: int = header_of(task).get(EXPIRED_LEASES, 0)
-    return task.expired_leases + earlier
+    return task.expired_leases + read_header(task.value).crashes
 
 
 def with_result(arguments: Arguments, result: object) -> dict[str, Any]:
@@ -192,7 +192,7 @@ def cancellation(task: Task, queue: str, keep_ms: int | None, reason: str) -> Ch
 
     Without any ``keep``, the cluster keeps the job for an hour.
     """
-    keep_ms = header_of(task).get(KEEP_MS, keep_ms)
+    keep_ms = read_header(task.value).keep_ms_or(keep_ms)
     if keep_ms is None:
         return task.change(delay=0, cancel=reason)
     return replace(move_to_done(task, queue, keep_ms), cancel=reason)
@@ -208,8 +208,8 @@ def failed_value(task: Task) -> object:
 
 def incompatible_ms(task: Task) -> int:
     """Return for how long a job has been incompatible. ``task`` must be the task as it was claimed."""
-    since_ms: int = header_of(task).get(INCOMPATIBLE_SINCE, task.modified)
-    return task.modified - since_ms
+    since_ms = read_header(task.value).incompatible_since
+    return 0 if since_ms is None else task.modified - since_ms
 
 
 def incompatible_value(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -219,5 +219,5 @@ def incompatible_value(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]:
     # that.
     if has_started(task):
         header = without_fields(header, START_DEADLINE)
-    since_ms = header.get(INCOMPATIBLE_SINCE, task.modified)
+    since_ms = task.modified - incompatible_ms(task)
     return {**task.value, HEADER: {**header, INCOMPATIBLE_SINCE: since_ms, **fields}}

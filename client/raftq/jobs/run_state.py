@@ -5,7 +5,6 @@ runs. Follow-ups and other changes are only collected, and become part of the fi
 ``FinalCommitSize`` rejects changes that exceed one request as they are added, while the function can still react.
 """
 
-from collections.abc import Mapping
 from dataclasses import fields, replace
 from functools import partial
 from typing import Any, Final
@@ -17,7 +16,7 @@ from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import enqueue, job_state
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.handles import Job
-from raftq.jobs.serialization.arguments import HEADER
+from raftq.jobs.serialization.header import HEADER
 from raftq.model.docs import add_docs
 from raftq.model.tasks import Change, Insert, Modification, Task, versions_of
 from raftq.model.values import MAX_VALUE_BYTES
@@ -82,15 +81,13 @@ def _size_of(modification: Modification) -> int:
 class RunState:
     """The header, the failure counts and the pending changes of a running job."""
 
-    def __init__(
-        self, function: JobDefinition, task: Task, context: Context, header: Mapping[str, Any]
-    ) -> None:
+    def __init__(self, function: JobDefinition, task: Task, context: Context) -> None:
         self.id = task.id
         self.name = function.name
         self.attempt = task.attempt
         self.task = task
         self.context = context
-        self.header = dict(header)
+        self.header = dict(job_state.header_of(task))
         self.new_fields: dict[str, Any] = {}  # the fields of the header that this run has set
         self.enqueued: set[str] = set()  # the ids of the jobs that this run has enqueued
         self._function = function

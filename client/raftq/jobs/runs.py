@@ -1,13 +1,10 @@
 """The stages of one run of a job, before and after its function. :mod:`raftq.jobs.handler` puts them in order.
 
-1. ``early_commit`` ends the run at once if the job has expired.
+1. ``early_commit`` ends the run at once if the job has expired, or its header is invalid.
 2. ``decode_arguments`` decodes the arguments.
 3. The function runs.
 4. ``set_result`` encodes the result. If that sets ``is_large``, ``check_result_size`` asks the node about its limit.
 5. ``final_commit`` returns the modification that the worker sends to finish the job.
-
-Header fields (:mod:`raftq.jobs.job_state`) are typed ``Any`` here, because the optional build with mypyc raises if a
-value does not match its type, and another program may write 1000.0 for 1000.
 """
 
 import logging
@@ -26,10 +23,10 @@ from raftq.jobs.history import result_for_history
 from raftq.jobs.incompatible import incompatible_error
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import decode_custom
+from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import encode_value
 from raftq.wire.documents import TaskResult
-from raftq.wire.workflows import IS_WORKFLOW
 from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context
 
@@ -45,14 +42,14 @@ class Run:
         self._function = function
         self._task = task  # as it was claimed, so ``task.modified`` is the time of the claim
         self._context = context
-        self._header = job_state.header_of(task)
+        self._header = read_header(task.value)
         # How long the finished job is kept with its result. None means that it is deleted, and the result dropped.
-        self._keep_ms: Any = self._header.get(job_state.KEEP_MS, function.config.keep_ms)
+        self._keep_ms = self._header.keep_ms_or(function.config.keep_ms)
         self._created: list[tuple[RunState, CurrentJob]] = []  # see ``_objects``
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
         self._for_history: list[TaskResult] = []  # the result of a job that is not kept
-        self.parent_ids: Any = self._header.get(job_state.JOBS)
-        """The ids of the parents, or None: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
+        self.parent_ids = self._header.jobs
+        """The ids of the parents: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
         self.is_large = False
         """Whether the result is larger than the default limit of nodes."""
 
@@ -71,18 +68,24 @@ class Run:
         then use the first ones, so no lock is needed.
         """
         if not self._created:
-            state = RunState(self._function, self._task, self._context, self._header)
+            state = RunState(self._function, self._task, self._context)
             self._created.append((state, CurrentJob(state)))
         return self._created[0]
 
     def early_commit(self) -> Modification | None:
-        """Return the commit that ends a job which has missed its start deadline, or None if it should run."""
+        """Return the commit that ends a job which has missed its start deadline, or None if it should run.
+
+        Raises:
+            Reject: the header is invalid.
+        """
+        if isinstance(self._header, InvalidHeader):
+            raise Reject(self._header.reason)
         function, task = self._function, self._task
-        deadline_ms = self._header.get(job_state.START_DEADLINE)
+        deadline_ms = self._header.start_deadline
         if deadline_ms is None or job_state.has_started(task) or task.modified <= deadline_ms:
             return None
         # The cluster has checked a first claim, and knows better when the job became due: it may have been blocked.
-        if task.expires_ms and job_state.INCOMPATIBLE_SINCE not in self._header:
+        if task.expires_ms and self._header.incompatible_since is None:
             return None
         _log.warning(
             "%s: no worker started the job %s in time; it is cancelled", function.queue, task.id
@@ -98,14 +101,14 @@ class Run:
         worker (:mod:`raftq.jobs.incompatible`). If they match, that flag is cleared.
         """
         function = self._function
-        if IS_WORKFLOW in self._header:
+        if self._header.workflow:
             mismatch = TypeError(f"{function.name} was started as a workflow, but is a job here")
             raise incompatible_error(self.state(), function, mismatch)
         try:
             arguments = function.arguments.decode(self._task.value, partial(self._decode, parents))
         except TypeError as error:
             raise incompatible_error(self.state(), function, error) from error
-        if job_state.INCOMPATIBLE_SINCE in self._header:  # ``base_value`` leaves this field out
+        if self._header.incompatible_since is not None:  # ``base_value`` leaves this field out
             self._context.change_value(job_state.base_value(self._task))
         return arguments
 
@@ -139,6 +142,7 @@ class Run:
 
     async def check_result_size(self, client: AsyncClient) -> None:
         """Check with a dry run that the node accepts a large result, while the middlewares can still see an error."""
+        assert self._keep_ms is not None
         change = self._move_to_done(self._keep_ms)
         try:
             await client.modify(changes=[change], dry_run=True)
@@ -155,6 +159,6 @@ class Run:
             return commit
         return replace(commit or Modification(), results=self._for_history)
 
-    def _move_to_done(self, keep_ms: Any) -> Change:
+    def _move_to_done(self, keep_ms: int) -> Change:
         fields = {**self._result, **self.state().new_fields}
         return job_state.move_to_done(self._task, self._function.queue, keep_ms, **fields)

@@ -15,13 +15,20 @@ def format_error(error: BaseException) -> str:
     head = headline(error)
     if own_message(error):
         return head
-    stack = "".join(traceback.format_exception(type(error), error, frames_of(error))).strip()
+    try:
+        stack = "".join(traceback.format_exception(type(error), error, frames_of(error))).strip()
+    except Exception:  # noqa: BLE001 - ``traceback`` reads attributes of the user's classes, and of their causes
+        stack = "".join(traceback.format_tb(frames_of(error))).strip() or head
     return truncate(head if stack == head else f"{head}\n\n{stack}")
 
 
 def headline(error: BaseException) -> str:
     """Format an error without its traceback. For a RetryError or Reject, the type is left out, too."""
-    return truncate(own_message(error) or "".join(traceback.format_exception_only(error)).strip())
+    try:
+        text = own_message(error) or "".join(traceback.format_exception_only(error)).strip()
+    except Exception:  # noqa: BLE001 - as in ``format_error``
+        text = type(error).__qualname__
+    return truncate(text)
 
 
 def frames_of(error: BaseException) -> TracebackType | None:

@@ -14,7 +14,6 @@ from raftq.jobs.config import JobConfig
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.definition import JobDefinition, active_run
 from raftq.jobs.handler import Middleware, around, around_async
-from raftq.jobs.job_state import header_of
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import Result
 from raftq.jobs.serialization.stored_errors import store_error
@@ -107,7 +106,7 @@ class _StepState(RunState):
         self, environment: StepEnvironment, failures: int, is_final: Callable[[BaseException], bool]
     ) -> None:
         task = environment.context.task
-        super().__init__(environment.function, task, environment.context, header_of(task))
+        super().__init__(environment.function, task, environment.context)
         self.attempt = failures
         self._is_final = is_final
 

@@ -15,6 +15,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest, NotFound, RaftqError
 from raftq.jobs import job_state
 from raftq.jobs.cancel_and_rerun import DELETE, change_held
+from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.docs import Doc
 from raftq.model.tasks import Change, Insert, Modification, Task
@@ -63,7 +64,7 @@ def child_inserts(
 async def free_key(client: AsyncClient, insert: Insert) -> Change | None:
     """Return the change that frees the key of ``insert``, if a failed or cancelled child is kept with it."""
     for old in await client.tasks(insert.queue, key=insert.key) if insert.key else ():
-        is_child = job_state.PARENT in job_state.header_of(old)
+        is_child = read_header(old.value).parent is not None
         if is_child and old.cancelled and old.queue.endswith(job_state.DONE_SUFFIX):
             return store.freeing_key(old)
     return None
@@ -140,16 +141,15 @@ async def _report(client: AsyncClient, queue: str, report: wire.Report) -> None:
 def _outcome_of(child: Task | None, number: int) -> wire.Event:
     if child is None:
         return wire.Stopped(number)
-    header = job_state.header_of(child)
+    header = read_header(child.value)
+    if isinstance(header, InvalidHeader):
+        return wire.Failed(number, store_error(InvalidRequest(header.reason)))
+    if child.cancelled:
+        return wire.Stopped(number) if header.error is None else wire.Failed(number, header.error)
     try:
-        if child.cancelled and job_state.ERROR in header:
-            return wire.Failed(number, msgspec.convert(header[job_state.ERROR], wire.StoredError))
-        if child.cancelled:
-            return wire.Stopped(number)
-        result = to_raw(header.get(job_state.RESULT))
-    except (RaftqError, msgspec.ValidationError) as error:
+        return wire.Done(number, to_raw(header.result), header.result_zones)
+    except RaftqError as error:
         return wire.Failed(number, store_error(error))
-    return wire.Done(number, result, header.get(job_state.RESULT_ZONES))
 
 
 async def _sweep(client: AsyncClient, queue: str, chore: Task, sweep: wire.Sweep) -> Modification:

@@ -7,7 +7,7 @@ from raftq.jobs import job_state
 from raftq.jobs.children import end_of_failed_child
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.incompatible import MAX_INCOMPATIBLE_MS, incompatible_pause_ms
-from raftq.jobs.serialization.arguments import ZONES
+from raftq.jobs.serialization.header import ZONES
 from raftq.model.docs import DocInsert
 from raftq.model.tasks import Change, Insert, Modification, Task
 from raftq.wire import workflows as wire

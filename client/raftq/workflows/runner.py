@@ -14,10 +14,10 @@ from typing import Any, Final
 import msgspec
 
 from raftq.errors import DependencyError, RaftqError
-from raftq.jobs import job_state
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.dependencies import aended_jobs
 from raftq.jobs.handler import Middleware
+from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.docs import Doc
 from raftq.model.tasks import Change, Insert, Task
@@ -71,10 +71,8 @@ class Runner:
         self, program: Program, services: WorkerServices, task: Task, context: Context
     ) -> None:
         self._program, self._services, self._task, self._context = program, services, task, context
-        self._header = job_state.header_of(task)
-        keep_ms = self._header.get(job_state.KEEP_MS)
-        if not (isinstance(keep_ms, int) and keep_ms >= 0):
-            keep_ms = program.function.config.keep_ms or 0
+        self._header = read_header(task.value)
+        keep_ms = self._header.keep_ms_or(program.function.config.keep_ms) or 0
         self._machine = Machine(program.body)
         self._journal = Journal(services, task, keep_ms)
         self._endings = Endings(program.function, task, self._journal, keep_ms)
@@ -113,10 +111,10 @@ class Runner:
             if self._journal.is_mailbox_empty:  # it has just been read
                 self._poll_at_s = self._loop.time() + POLL_S
             self._machine.replay(entries)
-            deadline_ms = self._header.get(job_state.START_DEADLINE)
+            deadline_ms = self._header.start_deadline
             if self._machine.has_started():
                 self._resume(entries[-1])
-            elif isinstance(deadline_ms, int) and deadline_ms < self._task.modified:
+            elif deadline_ms is not None and deadline_ms < self._task.modified:
                 return self._endings.expired()
             elif self._machine.outcome is None:
                 await self._start()
@@ -165,7 +163,9 @@ class Runner:
         program, value = self._program, self._task.value
         if not isinstance(value, dict):
             raise Reject("the value of a workflow is an object with its arguments by name")
-        ids = self._header.get(job_state.JOBS)
+        if isinstance(self._header, InvalidHeader):
+            raise Reject(self._header.reason)
+        ids = self._header.jobs
         parents = await aended_jobs(program.function.app, ids) if ids else {}
         try:
             arguments = to_raw(value)

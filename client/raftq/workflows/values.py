@@ -14,7 +14,7 @@ from msgspec import Raw
 
 from raftq.errors import InvalidRequest
 from raftq.jobs.serialization.arguments import Result
-from raftq.jobs.serialization.round_trip import Zones
+from raftq.jobs.serialization.header import Zones
 from raftq.jobs.serialization.stored_errors import NOT_JSON, to_json_types
 from raftq.model.values import encode_value
 from raftq.wire.formats import MalformedError, check_nesting

@@ -7,7 +7,7 @@ import pytest
 from tests.support.in_process.http_node import Peer, serving
 
 from raftq.jobs.job_state import KEEP_MS, RESULT, done_queue
-from raftq.jobs.serialization.arguments import HEADER
+from raftq.jobs.serialization.header import HEADER
 
 pytestmark = pytest.mark.asyncio
 

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -78,6 +78,15 @@ def test_get_result_never_imports_module_of_exception(backend, tmp_path, monkeyp
     with pytest.raises(ChordError, match="Dependency t raised"):
         one._result_of_part("t", states.FAILURE, error)
     assert "unregistered" not in sys.modules
+
+
+def test_get_result_reads_no_attribute_that_result_names(backend, monkeypatch):
+    module, asked = ModuleType("lazy"), []
+    module.__getattr__ = lambda name: asked.append(name) or LookupError
+    monkeypatch.setitem(sys.modules, "lazy", module)
+    error = {"exc_module": "lazy", "exc_type": "Error", "exc_message": ["x"]}
+    assert backend().exception_to_python(error).args == ("x",)
+    assert "Error" not in asked
 
 
 def test_store_result_drops_oversized_arguments(backend):

@@ -5,6 +5,7 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from types import ModuleType
 from typing import Annotated
 
 import pytest
@@ -195,6 +196,20 @@ async def test_result_backend_never_imports_module_of_exception(client, tmp_path
         await one.result_backend._docs.write(client, "t", lambda _old: value)
         assert (await one.result_backend.get_result("t")).error.args == ("x",)
     assert "unregistered" not in sys.modules
+
+
+async def test_result_backend_reads_no_attribute_that_result_names(client, monkeypatch):
+    module, asked = ModuleType("lazy"), []
+    module.__getattr__ = lambda name: asked.append(name) or LookupError
+    monkeypatch.setitem(sys.modules, "lazy", module)
+    cause = {"exc_module": "lazy", "exc_type": "Error", "exc_message": ["x"]}
+    error = {"exc_module": "builtins", "exc_type": "OSError", "exc_message": [], "exc_cause": cause}
+    value = {"is_err": True, "return_value": None, "execution_time": 0, "error": error}
+    async with working(make_broker()) as one:
+        await one.result_backend._docs.write(client, "t", lambda _old: value)
+        rebuilt = (await one.result_backend.get_result("t")).error
+    assert (type(rebuilt), rebuilt.__cause__.args) == (OSError, ("x",))
+    assert "Error" not in asked
 
 
 async def test_schedule_source_sends_one_task_per_tick(cluster, client, monkeypatch):

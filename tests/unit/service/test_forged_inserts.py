@@ -15,7 +15,7 @@ from tests.support.in_process.node import ManualClock, running
 import raftq_cluster
 from raftq.jobs import job_state
 from raftq.jobs.scheduling.scheduler import schedules_queue
-from raftq.jobs.serialization.arguments import ZONES
+from raftq.jobs.serialization.header import ZONES, Header
 from raftq.wire import workflows
 from raftq.wire.formats import MalformedError, decode
 from raftq.wire.history import FUNCTIONS_SUFFIX
@@ -44,7 +44,6 @@ OF_ENQUEUER: Final = {
     ZONES,
     workflows.IS_WORKFLOW,
 }
-DJANGO_RUNS: Final = "runs"  # raftq.django needs configured settings
 
 WORKER_QUEUES: Final = {
     "a job has finished with this result": job_state.done_queue(QUEUE),
@@ -101,7 +100,8 @@ def test_every_header_field_belongs_to_enqueuer_or_to_workers() -> None:
         for name, value in vars(module).items()
         if name.isupper() and isinstance(value, str) and value.isidentifier()
     }
-    assert fields | {ZONES, DJANGO_RUNS} == OF_ENQUEUER | WORKER_FIELDS
+    typed = set(Header.__struct_fields__) - set(job_state.TRACE_CONTEXT)
+    assert fields <= typed == OF_ENQUEUER | WORKER_FIELDS
 
 
 @pytest.mark.parametrize("forgery", FORGERIES.values(), ids=FORGERIES)

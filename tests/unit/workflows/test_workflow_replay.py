@@ -340,8 +340,9 @@ def test_workflow_trusts_only_arguments_of_inserted_value(app, jobs, log):
 
     victim = order.enqueue()
     jobs.advance()
-    forged = {"steps": [{"call": "x"}], "restarts": f"/../{victim.id}", "result": 1, "keep_ms": "x"}
+    forged = {"steps": [{"call": "x"}], "restarts": 1, "result": 1}
     handle = order.job(id=app.client.put("/shop/order", {"#": forged}).id)
+    app.client.put("/shop/order", {"#": {"restarts": f"/../{victim.id}"}})
     jobs.advance("1d")
     assert log == ["charge", "charge"]
     assert handle.read().waits.signals == ["approved"]

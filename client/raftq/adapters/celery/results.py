@@ -23,6 +23,7 @@ from raftq.adapters.celery.layout import (
 from raftq.adapters.expiring_docs import CLAIMANT, ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.adapters.retries import retry_until_resolved
+from raftq.adapters.stored_exceptions import without_unknown_classes
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import run_on
 from raftq.errors import OutcomeUnknown, TooLarge
@@ -65,6 +66,12 @@ class ResultBackend(KeyValueStoreBackend):
         """Return the URL, by default without its token."""
         url = self.url or "raftq://"
         return url if include_password else without_secret(url)
+
+    def exception_to_python(self, exc: Any) -> Any:
+        """Rebuild a stored exception. Celery makes a stand-in class for one that is not loaded."""
+        if exc and not isinstance(exc, BaseException):
+            exc = without_unknown_classes(dict(exc))
+        return super().exception_to_python(exc)
 
     # --- keys and values ------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from taskiq.exceptions import ResultGetError
 from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
 from raftq.adapters.names import doc_id
 from raftq.adapters.retries import retry_until_resolved
+from raftq.adapters.stored_exceptions import without_unknown_classes
 from raftq.adapters.taskiq.connected import Connected
 from raftq.wire.durations import Duration, duration_ms
 
@@ -71,6 +72,8 @@ class RaftqResultBackend(Connected, AsyncResultBackend[R]):
         value = await self._read(doc_id(task_id))
         if value is None:
             raise ResultGetError
+        if isinstance(value, dict) and "error" in value:
+            value = value | {"error": without_unknown_classes(value["error"])}
         result: TaskiqResult[R] = TaskiqResult.model_validate(value)
         if not with_logs:
             result.log = None

@@ -163,7 +163,7 @@ def submit(
     """
     from raftq.cli.verbs.put import parse_value
     from raftq.jobs.job_state import KEEP_MS
-    from raftq.jobs.serialization.arguments import HEADER
+    from raftq.jobs.serialization.header import HEADER
 
     arguments = parse_value(data.encode())
     if not isinstance(arguments, dict):
@@ -269,7 +269,7 @@ def _row(job: "Task", prefix: str, now_ms: int) -> tuple[str, ...]:
     """Return the cells of a job, in the order of ``HEADERS``."""
     from raftq.jobs.job_state import state_of
     from raftq.jobs.listing import queue_of_function
-    from raftq.jobs.serialization.arguments import HEADER
+    from raftq.jobs.serialization.header import HEADER
 
     queue = queue_of_function(job.queue)
     state = state_of(job, queue, now_ms)

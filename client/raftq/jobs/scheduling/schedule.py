@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, tzinfo
 from itertools import count
 from typing import Final
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
 
+from raftq.jobs.serialization.zones import zone_named
 from raftq.wire.durations import Duration, duration_ms
 
 # cronsim does not understand these aliases.
@@ -63,10 +63,10 @@ class Schedule:
         self.start_ms = None if start is None else round(start.timestamp() * _SECOND_MS)
         self.end_ms = None if end is None else round(end.timestamp() * _SECOND_MS)
         self.overlap = overlap
-        try:
-            self._zone = ZoneInfo(self.timezone)
-        except (ZoneInfoNotFoundError, ValueError) as error:
-            raise ValueError(f"there is no time zone {self.timezone!r}") from error
+        zone = zone_named(self.timezone)
+        if zone is None:
+            raise ValueError(f"there is no time zone {self.timezone!r}")
+        self._zone = zone
         try:
             self.text = text if isinstance(text, str) else f"{duration_ms(text)}ms"
             self._line = _ALIASES.get(self.text, self.text)

@@ -30,7 +30,7 @@ from raftq.jobs.cancel_and_rerun import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.job_state import START_DEADLINE, has_failed, is_held
 from raftq.jobs.scheduling.schedule import Schedule
-from raftq.jobs.serialization.arguments import HEADER
+from raftq.jobs.serialization.header import HEADER
 from raftq.model.tasks import Insert, Modification, Task
 from raftq.wire.durations import DAY_MS
 from raftq.wire.workflows import IS_WORKFLOW

@@ -22,12 +22,12 @@ from typing import Any, Final, TypeAlias, get_args, get_origin, get_type_hints
 import msgspec
 
 from raftq.jobs.migration_hints import hint_for_call
-from raftq.jobs.serialization.round_trip import Zones, compare, with_zones
+from raftq.jobs.serialization.header import HEADER, ZONES, Zones, read_header
+from raftq.jobs.serialization.round_trip import compare
+from raftq.jobs.serialization.zones import with_zones
 from raftq.model.values import to_plain
 from raftq.worker.signatures import annotations_of, signature_of
 
-HEADER: Final = "#"
-ZONES: Final = "zones"  # the header field with the time zones of datetime arguments
 _RESULT: Final = "result"  # the name of a result in errors, and in the paths of its time zones
 _SECRET_REPR: Final = re.compile(r"Secret\w*\(b?'\*")  # pydantic's SecretStr('**********')
 _VAR_POSITIONAL: Final = inspect.Parameter.VAR_POSITIONAL
@@ -193,7 +193,7 @@ class Arguments(Result):
         self._resolve_late_hints()
         positional: list[Any] = []
         named: dict[str, Any] = {}
-        zones = _zones_in(document[HEADER]) if HEADER in document else None
+        zones = read_header(document).zones
         for name, parameter in self._parameters:
             if name in document:
                 value = decode(document[name], self._types[name], name, decode_hook)
@@ -279,7 +279,8 @@ def decode(value: object, type_: Any, name: str, hook: DecodeHook = decode_custo
 
 def read_result(result: object, type_: Any, zones: Zones | None) -> Any:
     """Decode a result as ``type_``, and restore its time zones. Raise TypeError if it does not match."""
-    return with_zones(decode(result, type_, _RESULT), _RESULT, zones or {})
+    decoded = decode(result, type_, _RESULT)
+    return with_zones(decoded, _RESULT, zones) if zones else decoded
 
 
 def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
@@ -298,15 +299,6 @@ def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
 def _is_unchanged(original: Any, encoded: Any, decoded: Any) -> bool:
     """Return whether a list or dict is equal in all three forms. This is a fast path around ``compare``."""
     return type(original) in {dict, list} and bool(encoded == original) and bool(encoded == decoded)
-
-
-def _zones_in(header: object) -> Zones:
-    """Return the time zones in a header. Invalid data is ignored, because other programs can write the header."""
-    zones = header.get(ZONES) if isinstance(header, dict) else None
-    if zones:
-        with suppress(msgspec.ValidationError):
-            return msgspec.convert(zones, Zones)
-    return {}
 
 
 def check_hint(type_: Any, name: str) -> None:

@@ -35,10 +35,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, time
 from functools import lru_cache
-from typing import Any, Final, TypeAlias
-from zoneinfo import ZoneInfo
+from typing import Any, Final
 
-import msgspec
+from raftq.jobs.serialization.header import Zones
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -46,14 +45,12 @@ MAX_CLASSES_CACHED: Final = (
     1_000  # for caches by class, because programs can make classes without bound
 )
 
-Zones: TypeAlias = dict[str, list[list[str | int]]]
-
 
 def compare(original: Any, decoded: Any, path: list[str | int], zones: Zones) -> None:
     """Check that the copy ``decoded`` has all data of ``original``.
 
     One loss is not refused, because it can be undone: the name of a time zone is added to ``zones`` instead
-    (:mod:`raftq.jobs.serialization.round_trip`).
+    (:mod:`raftq.jobs.serialization.zones`).
 
     Raises:
         TypeError: something is missing or has changed. The message gives its path, such as ``trip.stops[0]``.
@@ -313,49 +310,13 @@ def class_of(value: Any) -> type[Any]:
     return cls
 
 
-"""Maps a time zone's name to the paths of its times. A path is an argument name, then fields, keys and indexes."""
-
 _IGNORED_ZONES: Final = frozenset({"", "UTC"})
 
 
 def record_zone(moment: datetime | time, path: list[str | int], zones: Zones) -> None:
-    """Add the time at ``path`` to ``zones``, if its zone has a name."""
+    """Add the time at ``path`` to ``zones``, if its zone has a name and the path can be stored."""
     # zoneinfo has the name in ``key``, pytz in ``zone``.
     name = getattr(moment.tzinfo, "key", None) or getattr(moment.tzinfo, "zone", None) or ""
-    if name not in _IGNORED_ZONES:
+    is_storable = all(isinstance(step, str | int) and not isinstance(step, bool) for step in path)
+    if is_storable and name not in _IGNORED_ZONES:
         zones.setdefault(name, []).append(path)
-
-
-def with_zones(value: Any, name: str, zones: Zones) -> Any:
-    """Return the argument or result called ``name``, with the time zones of its times restored."""
-    for zone, paths in zones.items():
-        for first, *rest in paths:
-            if first == name:
-                # The path may no longer exist, if the type hint has changed or another program wrote the value.
-                # A time near ``datetime.max`` or ``datetime.min`` can overflow, and then keeps only its offset.
-                with suppress(LookupError, ValueError, AttributeError, TypeError, OverflowError):
-                    value = _with_zone(value, rest, ZoneInfo(zone))
-    return value
-
-
-def _with_zone(value: Any, path: list[Any], zone: ZoneInfo) -> Any:
-    """Return ``value`` with the time at ``path`` in ``zone``. Mutable containers are changed in place."""
-    if isinstance(value, datetime):
-        return value.astimezone(zone)
-    if isinstance(value, time):
-        return value.replace(tzinfo=zone)
-    if not path:
-        return value
-    step, *rest = path
-    if isinstance(value, tuple):
-        items = [*value[:step], _with_zone(value[step], rest, zone), *value[step + 1 :]]
-        return value._make(items) if hasattr(value, "_make") else tuple(items)
-    if isinstance(value, list | dict):
-        value[step] = _with_zone(value[step], rest, zone)
-        return value
-    changed = _with_zone(getattr(value, step), rest, zone)
-    if isinstance(value, msgspec.Struct):
-        msgspec.structs.force_setattr(value, step, changed)
-    else:
-        object.__setattr__(value, step, changed)  # it may be frozen
-    return value

@@ -1,7 +1,11 @@
 """Store an exception as JSON, and rebuild it in another process, without pickle. Pure."""
 
+from asyncio import CancelledError
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import deepcopy
+from inspect import getattr_static
+from types import BuiltinFunctionType
 from typing import Any, Final
 
 import msgspec
@@ -10,9 +14,21 @@ from raftq.jobs.serialization.arguments import encode_custom
 from raftq.wire.formats import check_nesting
 from raftq.wire.workflows import MAX_ERROR_BYTES, MAX_PAYLOAD_NESTING, StoredError
 from raftq.worker.error_text import format_error
+from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker
 
 NOT_JSON: Final = object()
 MAX_ERROR_FIELDS: Final = 20
+# Raised in a workflow's body, these would steer the interpreter or the worker instead of reporting a failure.
+_CONTROL_FLOW: Final = (
+    StopIteration,
+    GeneratorExit,
+    KeyboardInterrupt,
+    SystemExit,
+    CancelledError,
+    Snooze,
+    StopWorker,
+    FatalWorkerError,
+)
 
 
 def name_of(function: Any) -> str:
@@ -60,23 +76,45 @@ def _small_json(value: object) -> Any:
 
 
 def load_error(stored: StoredError) -> Exception:
-    """Rebuild an exception as the most specific of its classes that is loaded. Imports nothing, runs no ``__init__``."""
+    """Rebuild an exception as the most specific of its classes that is loaded.
+
+    A task chooses the classes and the fields. So this imports nothing, runs no constructor that is written in Python,
+    and sets only fields that hold data.
+    """
     args = deepcopy(stored.args)
-    loaded = _loaded_exceptions({name.rpartition(".")[2] for name in stored.classes})
+    loaded = loaded_exceptions(stored.classes)
     error = Exception()
     for kind in [loaded[name] for name in stored.classes if name in loaded]:
-        with suppress(Exception):  # its ``__new__`` wants other arguments
-            error = kind.__new__(kind, *args)
-            break
+        if issubclass(kind, Exception) and not issubclass(kind, _CONTROL_FLOW):
+            with suppress(Exception):  # its ``__new__`` wants other arguments
+                error = _builtin_constructor(kind)(kind, *args)
+                break
     error.args = tuple(args)
-    vars(error).update(deepcopy(stored.fields))
+    for name, value in deepcopy(stored.fields).items():
+        if _holds_data(type(error), name, value):
+            vars(error)[name] = value
     error.__cause__ = StoredTraceback(stored.text)
     return error
 
 
-def _loaded_exceptions(names: set[str]) -> dict[str, type[Exception]]:
-    """Return the exception classes with these short names, by qualified name. Of equal ones, the newest counts."""
-    classes: list[type[Exception]] = [Exception]
+def _builtin_constructor(kind: type[Exception]) -> Callable[..., Exception]:
+    constructors = (vars(base).get("__new__") for base in kind.__mro__)
+    return next(each for each in constructors if isinstance(each, BuiltinFunctionType))
+
+
+def _holds_data(kind: type[Exception], name: str, value: object) -> bool:
+    """Return False for a field that would hide a method, or that Python itself reads."""
+    if name == "__notes__":
+        return isinstance(value, list) and all(isinstance(note, str) for note in value)
+    hidden = getattr_static(kind, name, None)
+    return not (name.startswith("__") or callable(hidden) or isinstance(hidden, classmethod))
+
+
+def loaded_exceptions(names: Collection[str]) -> dict[str, type[BaseException]]:
+    """Return the loaded exception classes among these qualified names, by name. Of equal ones, the newest counts."""
+    short_names = {name.rpartition(".")[2] for name in names}
+    classes: list[type[BaseException]] = [BaseException]
     for kind in classes:
         classes += type.__subclasses__(kind)
-    return {name_of(kind): kind for kind in classes if kind.__name__ in names}
+    found = {name_of(kind): kind for kind in classes if kind.__name__ in short_names}
+    return {name: kind for name, kind in found.items() if name in names}

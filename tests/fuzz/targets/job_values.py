@@ -1,0 +1,141 @@
+"""The values of jobs and workflows, as any program may write them: a worker treats them as data, and carries on."""
+
+import random
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import datetime, time
+from typing import Any, Final
+from uuid import UUID
+
+import msgspec
+import pydantic
+
+import raftq
+from raftq.jobs.serialization.header import HEADER, Header
+from raftq.jobs.serialization.stored_errors import load_error, name_of, store_error
+from raftq.testing import InMemoryApp
+from raftq.wire.workflows import StoredError
+from tests.fuzz.source import Source
+from tests.fuzz.trees import NUMBERS, ODD, TEXTS
+
+CUTOFF: Final = time(17, 0)
+NOON: Final = "2030-07-01T12:00:00+02:00"
+ARGUMENTS: Final = {
+    "order": {"id": str(UUID(int=1)), "stops": [{"at": NOON}]},
+    "extra": {"at": NOON},
+}
+ZONES: Final = ("Europe/Berlin", "UTC", "Europe", "Moon/Base", "a.b/c", "", "x" * 300)
+PATHS: Final[tuple[list[str | int], ...]] = (
+    ["order", "stops", 0, "at"],
+    ["order", "hours", "closes"],
+    ["order", "total"],
+    ["order", "__init__", "__globals__", "CUTOFF"],
+    ["extra", "at"],
+)
+STEPS: Final = (*sorted({step for path in PATHS for step in path}, key=str), "id", "__class__", -1)
+FIELDS: Final = (*Header.__struct_fields__, "unknown")
+JUNK: Final = tuple(each for each in (*ODD, *NUMBERS, *TEXTS) if not isinstance(each, bytes))
+ERROR_FIELDS: Final = ("code", "args", "add_note", "__notes__", "__cause__", "__class__", "lineno")
+
+touched: list[str] = []  # the code that a value has made run
+
+
+class Stop(pydantic.BaseModel):
+    at: datetime
+
+
+@dataclass(frozen=True)
+class Hours:
+    closes: time = CUTOFF
+
+
+@dataclass
+class Order:
+    id: UUID
+    stops: list[Stop]
+    hours: Hours = Hours()
+
+    @property
+    def total(self) -> int:
+        touched.append("a property")
+        return 0
+
+
+class ConstructedError(Exception):
+    def __init__(self, *args: object) -> None:
+        touched.append("a constructor")
+
+
+def fuzz(data: bytes) -> None:
+    """Run some values as jobs and workflows, and rebuild some exceptions."""
+    source = Source(data)
+    _run([_value(source) for _ in range(1 + source.below(6))])
+    for _ in range(source.below(8)):
+        store_error(load_error(_stored_error(source)))
+    assert not touched
+    assert (CUTOFF.tzinfo, Order.hours.closes.tzinfo) == (None, None)
+
+
+def _run(values: list[dict[str, Any]]) -> None:
+    """A function that was called has succeeded, so its task must finish. No value may stop the worker."""
+    app, calls = raftq.App("/fuzz"), list[int]()
+
+    @app.job(keep="1h", attempts=1)
+    def job(number: int, order: Order, extra: Any = None) -> None:
+        calls.append(number)
+
+    @app.workflow(keep="1h", attempts=1)
+    async def workflow(flow: Any, number: int, order: Order, extra: Any = None) -> None:
+        await flow.step(calls.append, number)
+
+    with InMemoryApp(app) as jobs:
+        inserts = [
+            (each.queue, value) for value in [*values, ARGUMENTS] for each in (job, workflow)
+        ]
+        ids = [
+            app.client.put(queue, value | {"number": number}).id
+            for number, (queue, value) in enumerate(inserts)
+        ]
+        jobs.advance()
+        assert len(calls) == len(set(calls))
+        assert {len(ids) - 2, len(ids) - 1} <= set(calls)
+        for task in app.client.tasks(id=[ids[number] for number in calls]):
+            assert task.queue.endswith("/done/gc=0"), task.err
+
+
+def _value(source: Source) -> dict[str, Any]:
+    header: dict[str, Any] = {}
+    for _ in range(source.below(3)):
+        header[source.pick(FIELDS)] = source.pick(JUNK)
+    for _ in range(source.below(3)):
+        path = source.pick(PATHS)[: 1 + source.below(5)]
+        path += [source.pick(STEPS) for _ in range(source.below(8) // 3)]
+        header["zones"] = {source.pick(ZONES): [path, source.pick(PATHS)]}
+    value = ARGUMENTS | {HEADER: header}
+    if source.below(8) == 7:
+        value[source.pick(sorted(value))] = source.pick(JUNK)
+    return value
+
+
+def _stored_error(source: Source) -> StoredError:
+    kinds = (
+        ConstructedError,
+        SyntaxError,
+        UnicodeDecodeError,
+        OSError,
+        ExceptionGroup,
+        StopIteration,
+    )
+    more = (raftq.Reject, raftq.DependencyError, pydantic.ValidationError, msgspec.ValidationError)
+    return StoredError(
+        [name_of(source.pick((*kinds, *more))) for _ in range(source.below(3))],
+        source.pick(TEXTS),
+        [source.pick(JUNK) for _ in range(source.below(6))],
+        {source.pick(ERROR_FIELDS): source.pick(JUNK) for _ in range(source.below(3))},
+    )
+
+
+def seeds() -> Iterator[bytes]:
+    """Random choices, because every input means something."""
+    for seed in range(8):
+        yield random.Random(seed).randbytes(200)
