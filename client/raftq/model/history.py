@@ -51,11 +51,11 @@ class HistoryRecord(RecordFields, frozen=True, kw_only=True):  # type: ignore[mi
         """Return the insert of a new task with the same queue, value, group, priority and headers.
 
         Raises:
-            InvalidRequest: the value was not recorded completely, or it refers to other jobs, which ``parents`` lists.
+            InvalidRequest: the value or the headers were truncated, or the value refers to other jobs (``parents``).
         """
-        if "value" in self.truncated:
+        if "value" in self.truncated or "headers" in self.truncated:
             raise InvalidRequest(
-                f"{self.id} cannot run again: its arguments were not recorded in full"
+                f"{self.id} cannot run again: its arguments or headers were not recorded in full"
             )
         if self.parents:
             raise InvalidRequest(f"{self.id} cannot run again: its arguments include other jobs")

@@ -128,7 +128,8 @@ class Record(RecordFields, kw_only=True, omit_defaults=True):
     """A task that has ended. A failed task that is requeued gets another record when it ends again.
 
     ``value`` has a job's arguments. If ``truncated`` names ``value`` or ``result``, that field is a string with the
-    start of its JSON text. ``result_omitted`` says why a result could not be recorded. ``by`` is the client that
+    start of its JSON text. If it names ``headers``, the largest are missing.
+    ``result_omitted`` says why a result could not be recorded. ``by`` is the client that
     cancelled the task, and ``reason`` says why. ``attempts`` has at most the last 100, oldest first. ``steps`` and
     ``signals`` have at most the first 500; if there are more, ``truncated`` names ``steps``.
     ``cursor`` is the position after the record.

@@ -1,11 +1,15 @@
 """Delete records on every node, so that neither a peer nor a replayed log can bring them back.
 
 A deletion is a doc in the replicated state. So a node learns of it however it catches up, by log or by snapshot. Before
-a node answers a search, it applies all deletions of the current state to its store, and from then on the store refuses
+a node answers a search, it applies the deletions of the current state to its store, and from then on the store refuses
 the matching rows. The doc is deleted once every record that it could match has expired.
+
+A deletion can take minutes, because it may have to examine every row. So tokens take turns, one transaction each, and a
+search waits only for the deletions in queues that it reads.
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
@@ -16,13 +20,20 @@ from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import DocRow, NotDone, Refused
+from raftq_cluster.core.patterns import matches
 from raftq_cluster.core.queries import Docs
+from raftq_cluster.core.tables.docs import DOC_BYTES, SET_BYTES
 from raftq_cluster.history import store
 from raftq_cluster.history.database import Database
+from raftq_cluster.history.search import Cursor
 
 NAMESPACE: Final = "history deletions"  # clients cannot name it, because of the space
-MAX_DELETIONS: Final = 20_000  # that have not expired; one token gets half of them
-_ALL: Final = Docs(NAMESPACE, (), None, "", "", limit=2 * MAX_DELETIONS, omit_values=False)
+# Of the docs of deletions that have not expired. Every search reads them.
+MAX_DELETION_BYTES: Final = 16 * 2**20
+STORE_DIVISOR: Final = 32  # they also take at most 1/32 of ``max_stored_bytes``
+EVERY_QUEUE: Final = ("*",)
+_DOC_OVERHEAD_BYTES: Final = DOC_BYTES + SET_BYTES
+_ALL: Final = Docs(NAMESPACE, (), None, "", "", MAX_DELETION_BYTES // DOC_BYTES, omit_values=False)
 
 
 class _Order(Struct):
@@ -38,43 +49,80 @@ class Deletions:
     def __init__(self, backend: Backend, database: Database) -> None:
         self._backend = backend
         self._database = database
-        self._applying = asyncio.Lock()
+        self._turns: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by tenant
+        self._cursors: dict[str, Cursor] = {}  # where each unfinished deletion continues, by id
 
     async def current(self, *, stale: bool = False) -> list[DocRow]:
         """Return the docs of all deletions. Unless ``stale`` is set, the node first catches up with the log."""
         docs: list[DocRow] = (await self._backend.read(_ALL, stale=stale)).value
         return docs
 
-    async def add(self, id_: str, selection: Selection, expires: int, tenant: str) -> None:
-        """Replicate a deletion. It bypasses the service, so that a full node accepts it too."""
+    async def add(
+        self, id_: str, selection: Selection, expires: int, tenant: str, max_stored_bytes: int
+    ) -> None:
+        """Replicate a deletion. It bypasses the service, so that a full node accepts it too.
+
+        So deletions have a small part of the store to themselves. A token can use half of what the others leave of it.
+        """
         docs = await self.current()
-        own = sum(doc.secondary_key == tenant for doc in docs)
-        if own >= MAX_DELETIONS - len(docs):  # so each token leaves room for the others
-            detail = f"{len(docs)} deletions are in force, {own} of them yours; retry when the oldest have expired"
+        own = [doc for doc in docs if doc.secondary_key == tenant]
+        free_bytes = min(MAX_DELETION_BYTES, max_stored_bytes // STORE_DIVISOR) - _size_of(docs)
+        if _size_of(own) >= free_bytes:
+            detail = f"{len(docs)} deletions are in force, {len(own)} of them yours; retry when the oldest have expired"
             raise BackendError("too_busy", detail)
         value = json.encode(_Order(selection, expires))
         await self._transact(op.DocParts([op.DocInsert(NAMESPACE, id_, tenant, id_, value=value)]))
 
-    async def apply(self, docs: Sequence[DocRow]) -> None:
-        """Apply the deletions of these docs to the store, unless that has been done."""
-        database = self._database
-        async with self._applying:
-            done = await database.read(store.completed_deletions()) if docs else ()
-            for doc in docs:
-                if doc.id in done or (order := _order_in(doc)) is None:
-                    continue
-                if order.expires <= self._backend.now_ms():  # it has no rows left to delete
-                    continue
+    async def apply(
+        self,
+        docs: Sequence[DocRow],
+        patterns: Sequence[str] = EVERY_QUEUE,
+        max_turns: int | None = None,
+    ) -> None:
+        """Apply the deletions of these docs to the store, if they can match a queue that one of the patterns matches.
+
+        With ``max_turns``, each token gets only that many transactions, and a later call continues.
+        """
+        done = await self._database.read(store.completed_deletions()) if docs else ()
+        by_tenant: dict[str, list[store.Deletion]] = defaultdict(list)
+        for doc in docs:
+            if doc.id in done or (order := _order_in(doc)) is None:
+                continue
+            is_wanted = any(overlap(order.selection.queue or "*", it) for it in patterns)
+            if is_wanted and order.expires > self._backend.now_ms():  # later, it has no rows left
                 deletion = store.Deletion(doc.id, doc.created, order.expires, order.selection)
-                await database.write(store.register(deletion))
-                cursor = await database.write(store.continue_deletion(deletion, None))
-                while cursor is not None:
-                    cursor = await database.write(store.continue_deletion(deletion, cursor))
-                await database.compact()
+                by_tenant[doc.secondary_key].append(deletion)
+        turns = 0
+        while by_tenant and turns != max_turns:
+            turns += 1
+            for tenant, deletions in list(by_tenant.items()):
+                if await self._continue(deletions[-1], tenant):
+                    deletions.pop()
+                if not deletions:
+                    del by_tenant[tenant]
+                else:
+                    await asyncio.sleep(0)  # a database in memory runs on the event loop
+
+    async def _continue(self, deletion: store.Deletion, tenant: str) -> bool:
+        """Run one transaction of a deletion, and return whether it is done."""
+        async with self._turns[tenant]:
+            program = store.continue_deletion(deletion, self._cursors.get(deletion.id))
+            try:
+                cursor = await self._database.write(program)
+            except BackendError:
+                self._cursors.clear()  # the database may have lost its last transactions
+                raise
+            if cursor is not None:
+                self._cursors[deletion.id] = cursor
+                return False
+            self._cursors.pop(deletion.id, None)
+            await self._database.compact()
+            return True
 
     async def remove_expired(self, now_ms: int) -> None:
         """Delete some docs whose deletions have expired. Every node tries this, and the first one succeeds."""
         docs = await self.current(stale=True)
+        self._cursors = {doc.id: self._cursors[doc.id] for doc in docs if doc.id in self._cursors}
         expired = [
             op.DocTarget(NAMESPACE, doc.id, doc.version)
             for doc in docs
@@ -92,6 +140,15 @@ class Deletions:
         _, (outcome,) = await submitted(self._backend.submit, [transact])
         if isinstance(outcome, Refused | NotDone):
             raise BackendError(outcome.code, outcome.detail)
+
+
+def overlap(one: str, other: str) -> bool:
+    """Return whether a queue can match both patterns."""
+    return matches(one, other) or matches(other, one)
+
+
+def _size_of(docs: Sequence[DocRow]) -> int:
+    return sum(_DOC_OVERHEAD_BYTES + len(doc.value) for doc in docs)
 
 
 def _order_in(doc: DocRow) -> _Order | None:

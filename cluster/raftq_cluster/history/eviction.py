@@ -9,6 +9,7 @@ from typing import Final
 
 from raftq_cluster.history import store
 from raftq_cluster.history.database import Program
+from raftq_cluster.history.search import portion
 
 EVICTED_ROWS: Final = 200  # in one transaction
 # ``patterns.prefix_of``, and estimates of the bytes of a row with its index entries. "{0}" is the name of the row.
@@ -39,9 +40,8 @@ SCHEMA: Final = (
     + _triggers("history", _ROW_BYTES, "NEW.position")
     + _triggers("history_stats", _STATS_BYTES, str(2**62))
 )
-_ROWS_OF_PREFIX: Final = (
-    f"FROM raftq.history WHERE {_PREFIX.format('history')} = ? AND position >= ?"
-)
+_OF_PREFIX: Final = f"{_PREFIX.format('history')} = ? AND position >= ?"
+_ROWS_OF_PREFIX: Final = f"FROM raftq.history WHERE {_OF_PREFIX}"
 _DELETE_STATS: Final = (
     "DELETE FROM raftq.history_stats WHERE (queue, hour, outcome, ran_ms) IN (SELECT queue, hour, outcome, ran_ms"  # noqa: S608
     f" FROM raftq.history_stats AS stats WHERE {_PREFIX.format('stats')} = ? LIMIT {EVICTED_ROWS})"
@@ -54,8 +54,9 @@ def evict() -> Program[bool]:
     if not largest:
         return False
     ((prefix, oldest),) = largest
-    sql = f"SELECT position, ended {_ROWS_OF_PREFIX} ORDER BY position LIMIT {EVICTED_ROWS}"
-    if rows := (yield sql, [prefix, oldest]):
+    full = yield from portion([(_OF_PREFIX, [prefix, oldest])], "ORDER BY position", EVICTED_ROWS)
+    sql = f"SELECT position, ended {_ROWS_OF_PREFIX} ORDER BY position LIMIT ?"
+    if rows := (yield sql, [prefix, oldest, full[0] if full else EVICTED_ROWS]):
         position, ended = rows[-1]
         yield f"DELETE {_ROWS_OF_PREFIX} AND position <= ?", [prefix, oldest, position]
         yield "UPDATE raftq.history_usage SET oldest = ? WHERE prefix = ?", [position + 1, prefix]

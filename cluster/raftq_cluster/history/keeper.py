@@ -21,13 +21,14 @@ from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.history import eviction, store
 from raftq_cluster.history.coverage import Span
 from raftq_cluster.history.database import Database, Program, T
-from raftq_cluster.history.deletions import Deletions
+from raftq_cluster.history.deletions import EVERY_QUEUE, Deletions, overlap
 from raftq_cluster.history.recorder import BATCH_BYTES, OMITTED, Entry, Recorder
 from raftq_cluster.history.sqlite import SqliteDatabase
 from raftq_cluster.history.workflows import with_journals
 
 WRITE_INTERVAL_S: Final = 0.5  # a full batch is written at once
 REPAIR_INTERVAL_S: Final = 2.0  # between checks for new deletions and for gaps
+REPAIR_TURNS: Final = 200  # transactions for each token's deletions, before the gaps are filled
 EXPIRY_INTERVAL_S: Final = 60.0
 MAX_MEMORY_BYTES: Final = 64 * 2**20  # the size limit of a history without a disk
 _CALL: Final = "history"
@@ -102,20 +103,26 @@ class History:
 
     # --- for clients --------------------------------------------------------------------------
 
-    async def read(self, program: Program[T]) -> T:
-        """Run a program on a store that reflects every task and deletion that was acknowledged before this call."""
+    async def read(self, program: Program[T], patterns: Sequence[str] = EVERY_QUEUE) -> T:
+        """Run a program on a store that reflects every task and deletion that was acknowledged before this call.
+
+        The program must return no rows of queues that none of the patterns matches: their deletions may be pending.
+        """
         deletions = await self._deletions.current()
         await self.write()
-        await self._deletions.apply(deletions)
+        await self._deletions.apply(deletions, patterns)
         return await self._database.read(program)
 
-    async def delete(self, id_: str, selection: Selection, tenant: str) -> int:
+    async def delete(
+        self, id_: str, selection: Selection, tenant: str, max_stored_bytes: int
+    ) -> int:
         """Delete records on all nodes, under a new unique id. Return how many this node had."""
-        last_expiry = await self.read(store.last_expiry())
-        expires = await self._end_of_retention(last_expiry) + DAY_MS
-        await self._deletions.add(id_, selection, expires, tenant)
+        pattern = selection.queue or "*"
+        last_expiry = await self.read(store.last_expiry(pattern), patterns=())
+        expires = await self._end_of_retention(last_expiry, pattern) + DAY_MS
+        await self._deletions.add(id_, selection, expires, tenant, max_stored_bytes)
         try:
-            return await self.read(store.deleted_records(id_))
+            return await self.read(store.deleted_records(id_), [pattern])
         except BackendError as error:  # ``unavailable`` would say that nothing is deleted
             detail = (
                 f"the deletion is replicated, but this node has not finished it: {error.detail}"
@@ -222,18 +229,20 @@ class History:
         await self._database.compact()
         await self._deletions.remove_expired(now_ms)
 
-    async def _end_of_retention(self, last_expiry: int) -> int:
-        """Estimate when the last record expires that any node has now. ``last_expiry`` is that of this node's rows.
+    async def _end_of_retention(self, last_expiry: int, pattern: str = "*") -> int:
+        """Estimate when the last record of a pattern expires on any node. ``last_expiry`` is that of this node's rows.
 
         The settings count too, because this node may lack rows. But only rows show the retention that functions declare.
         """
         settings = (await self._backend.read(AllSettings(), stale=True)).value
-        longest_ms: int = max([DEFAULT_HISTORY_MS, *[row.history_ms or 0 for row in settings]])
+        retentions = [row.history_ms or 0 for row in settings if overlap(row.pattern, pattern)]
+        longest_ms: int = max([DEFAULT_HISTORY_MS, *retentions])
         return max(last_expiry, self._backend.now_ms() + longest_ms)
 
     async def repair(self, peers: Peers | None) -> None:
         """Apply new deletions, and fill the gaps with what the other members have."""
-        await self._deletions.apply(await self._deletions.current(stale=True))
+        deletions = await self._deletions.current(stale=True)
+        await self._deletions.apply(deletions, max_turns=REPAIR_TURNS)
         status = self._backend.status()
         for member in status.members:
             if peers is not None and member.id != status.node and member.role != "lost":

@@ -10,6 +10,7 @@ this header, and takes the result from it.
 from codecs import getincrementaldecoder
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import accumulate
 from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import DecodeError, Raw, Struct, field, json
@@ -40,6 +41,7 @@ _OUTCOME_OF_EVENT: Final = {
 _MARK_BITS: Final = 20  # a log entry has fewer than 2**20 marks
 _MAX_BINARY_BYTES: Final = (MAX_FIELD_BYTES - 2) // 4 * 3  # fits as a string in Base64
 _MAX_PARENTS: Final = 100
+_MAX_PARENT_CHARS: Final = 64  # the longest id
 _HEADER: Final = "#"
 _members: Final = json.Decoder(dict[str, Raw]).decode
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
@@ -136,7 +138,7 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[str, 
     key = ""
     if task.optional:
         fields = OptionalFields(*task.optional)
-        key, details.headers = fields.key, json.decode(fields.headers or b"{}")
+        key, details.headers = fields.key, _headers(fields.headers, details)
         if fields.cancelled and isinstance(header.error, dict):
             outcome, error = FAILED, str(header.error.get("text"))
         elif fields.cancelled:
@@ -157,6 +159,17 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[str, 
     return outcome, error, (key.replace("\0", " "), text, result, details_text)
 
 
+def _headers(text: bytes, details: Details) -> dict[str, str]:
+    """Return a task's headers. If they are too large, leave out the largest, and note that."""
+    headers: dict[str, str] = json.decode(text or b"{}")
+    if len(text) <= MAX_FIELD_BYTES:
+        return headers
+    details.truncated.append("headers")
+    sizes = sorted((len(json.encode(item)), item[0]) for item in headers.items())
+    totals = zip(accumulate(size for size, _ in sizes), sizes, strict=True)
+    return {name: headers[name] for total, (_, name) in totals if total <= MAX_FIELD_BYTES}
+
+
 def _value_and_header(task: TaskRow, details: Details) -> tuple[bytes, _Header]:
     """Return a task's value as JSON without the header of a job, and that header."""
     value = task.value
@@ -171,7 +184,7 @@ def _value_and_header(task: TaskRow, details: Details) -> tuple[bytes, _Header]:
         except (DecodeError, ValueError, RecursionError):
             return value, _NO_HEADER
         if (header := _header_in(bytes(members.pop(_HEADER, b"")))) is not _NO_HEADER:
-            details.parents = header.jobs[:_MAX_PARENTS]
+            details.parents = [id_[:_MAX_PARENT_CHARS] for id_ in header.jobs[:_MAX_PARENTS]]
             if header.zones:  # they belong to the arguments
                 members[_HEADER] = Raw(b'{"zones":%b}' % bytes(header.zones))
             return json.encode(members), header

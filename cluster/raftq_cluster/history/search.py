@@ -1,14 +1,12 @@
 """The programs that read the history: searches, the attempts of a record, and statistics. See ``database``.
 
 A search walks one index backwards in time, and tests its other filters on each row. It chooses the index itself, and hides
-the other columns from the query planner in expressions such as ``outcome + 0``. So it can limit how many rows one
-statement examines, and return a cursor instead of running for long.
+the other columns from the query planner in expressions such as ``outcome + 0``. So it can limit how many rows and
+characters one statement examines, and return a cursor instead of running for long.
 """
 
 import time
-from bisect import bisect_left
 from collections.abc import Sequence
-from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from msgspec import json
@@ -18,17 +16,22 @@ from raftq.wire.history import SearchRequest, Selection
 from raftq_cluster.history.database import Program
 from raftq_cluster.history.rows import CANCELLED, EXPIRED, FAILED, OUTCOMES, Details, Row
 
-# By one statement. If each has the largest value, PostgreSQL needs a second for a text, and it cancels after five.
-MAX_EXAMINED_ROWS: Final = 5_000
+MAX_EXAMINED_ROWS: Final = 5_000  # by one statement
 SEARCH_S: Final = 0.5  # after this time, a search returns what it has found, and a cursor
-# A page ends with the row that reaches this size, because the event loop decodes it. A row can have megabytes.
+# A page, and the rows that one statement examines, end with the row that reaches this size. A row can have megabytes.
 MAX_PAGE_CHARS: Final = 2 * 2**20
+_SMALL_ROW_CHARS: Final = (
+    2_000  # a search only counts such rows, because adding up sizes costs more than testing them
+)
+# ``LIKE`` takes time in proportion to the product of both lengths. So it gets only this much of each end of a text.
+_LIKE_CHARS: Final = 12
 ROW_CHARS: Final = (
     "200 + length(value) + length(result) + length(error) + length(details) + length(key)"
 )
 MAX_ATTEMPTS: Final = 100  # that a record lists
 COLUMNS: Final = ", ".join(Row._fields)
 _NEWEST_FIRST: Final = "ORDER BY ended DESC, position DESC"
+_AFTER_EVERY_NAME: Final = "\U0010ffff" * 65  # a queue's name has at most 256 bytes
 
 Cursor: TypeAlias = tuple[int, int]  # ``Row.ended`` and ``Row.position``
 Condition: TypeAlias = tuple[str, Sequence[Any]]  # SQL and its parameters
@@ -76,28 +79,42 @@ def in_queues(patterns: Sequence[str]) -> Condition:
     return f"({' OR '.join(tests) or '1 = 0'})", [item.removesuffix("*") for item in patterns]
 
 
+def in_queue_ranges(patterns: Sequence[str]) -> Condition:
+    """Like :func:`in_queues`, but an index on the queue serves it, so the rows of other queues cost nothing."""
+    sql = " OR ".join(["queue BETWEEN ? AND ?"] * len(patterns))
+    ranges = [
+        (it[:-1], it[:-1] + _AFTER_EVERY_NAME) if it.endswith("*") else (it, it) for it in patterns
+    ]
+    return f"({sql or '1 = 0'})", [name for range_ in ranges for name in range_]
+
+
 def _in_json(text: str) -> str:
     return json.encode(text).decode()[1:-1]
 
 
 def _may_have_text(text: str) -> Condition:
-    """Return a condition that also matches inside the encoding of ``details``. :func:`_has_text` decides."""
+    """Return a condition that some rows without the text meet too. :func:`_has_text` decides."""
     tests = [(column, text) for column in ("error", "key")]
     tests += [(column, _in_json(text)) for column in ("value", "result", "details")]
     if _in_json(text) != text:
         tests.append(("details", _in_json(_in_json(text))))  # a step's arguments are JSON in JSON
     sql = " OR ".join(f"{column} LIKE ? ESCAPE '!'" for column, _ in tests)
-    escapes = str.maketrans({character: f"!{character}" for character in "!%_"})
-    patterns = [f"%{item.translate(escapes)}%" for _, item in tests]
+    patterns = [_like_pattern(item) for _, item in tests]
     # An id must match as a whole, because a part of a random one would match by chance.
     return f"({sql} OR id || '' = ?)", [*patterns, text]
 
 
+def _like_pattern(text: str) -> str:
+    start, rest = text[:_LIKE_CHARS], text[_LIKE_CHARS:]
+    escapes = str.maketrans({character: f"!{character}" for character in "!%_"})
+    return f"%{start.translate(escapes)}%{rest[-_LIKE_CHARS:].translate(escapes)}%"
+
+
 def _has_text(row: Row, text: str) -> bool:
     """Return whether a text is in a row's contents. Times and field names would let a deletion hit any workflow."""
-    if not (text and row.details) or row.id == text:
+    if not text or row.id == text:
         return True
-    details = json.decode(row.details, type=Details)
+    details = json.decode(row.details or "{}", type=Details)
     plain = [
         row.error,
         row.key,
@@ -113,10 +130,10 @@ def _has_text(row: Row, text: str) -> bool:
     for signal in details.signals:
         plain += [signal.name, signal.sender]
         encoded.append(signal.value)
+    # No text contains NUL, so none matches across two contents. Bytes ignore the case of ASCII letters only.
     return any(
-        wanted.lower() in content.lower()
+        wanted.encode().lower() in "\0".join(contents).encode().lower()
         for wanted, contents in ((text, plain), (_in_json(text), encoded))
-        for content in contents
     )
 
 
@@ -126,35 +143,55 @@ def _select(columns: str, conditions: Sequence[Condition], rest: str) -> Conditi
     return f"SELECT {columns} FROM raftq.history WHERE {where} {rest}", parameters  # noqa: S608 - no client's text
 
 
+def portion(
+    conditions: Sequence[Condition], order: str, max_rows: int, max_chars: int = 0
+) -> Program[tuple[int, Cursor] | None]:
+    """Return how many rows it takes to reach one of the limits, and the last of them; None if all rows stay below.
+
+    An index must serve ``order``, an ``ORDER BY`` clause. ``max_chars`` defaults to ``MAX_PAGE_CHARS``.
+    """
+    totals = f"ended, position, count(*) OVER w AS number, sum({ROW_CHARS}) OVER w AS chars"
+    rows, parameters = _select(
+        totals, conditions, f"WINDOW w AS ({order} ROWS UNBOUNDED PRECEDING)"
+    )
+    sql = f"SELECT number, ended, position FROM ({rows}) AS totals WHERE number >= ? OR chars >= ? LIMIT 1"  # noqa: S608
+    for number, ended, position in (
+        yield sql, [*parameters, max_rows, max_chars or MAX_PAGE_CHARS]
+    ):
+        return number, (ended, position)
+    return None
+
+
 def find(
     filter_: Filter, before: Cursor | None, limit: int, always: Sequence[Condition] = ()
 ) -> Program[tuple[list[Row], Cursor | None]]:
     """Return up to ``limit`` rows before a cursor, newest first, and the cursor to continue with, or None at the end.
 
-    ``always`` are conditions that nearly all rows meet, so that they alone need no limit on the examined rows.
+    The rows also meet the conditions ``always``.
     """
-    indexed, last = list(filter_.indexed), None
+    indexed = list(filter_.indexed)
     if before is not None:
         indexed.append(("ended <= ? AND (ended < ? OR position < ?)", (before[0], *before)))
-    if filter_.others:
-        rest = f"{_NEWEST_FIRST} LIMIT 1 OFFSET {MAX_EXAMINED_ROWS - 1}"
-        for ended, position in (yield _select("ended, position", indexed, rest)):
-            last = ended, position
-            indexed.append(("ended >= ? AND (ended > ? OR position >= ?)", (ended, *last)))
-    conditions = [*indexed, *filter_.others, *always]
-    found = yield _select(
-        f"position, {ROW_CHARS}", conditions, f"{_NEWEST_FIRST} LIMIT {limit + 1}"
-    )
-    if not found:
-        return [], last
-    fitting = bisect_left(list(accumulate(chars for _, chars in found)), MAX_PAGE_CHARS) + 1
-    positions = [position for position, _ in found[: min(limit, fitting)]]
-    chosen = (f"position IN ({', '.join('?' * len(positions))})", positions)
-    rows = sorted(
-        map(Row._make, (yield _select(COLUMNS, [chosen], ""))), key=_cursor_of, reverse=True
-    )
-    cursor = _cursor_of(rows[-1]) if len(found) > len(rows) else last
+    last = yield from _last_examined(indexed)
+    conditions = [*indexed, *_down_to(last), *filter_.others, *always]
+    found = yield _select(COLUMNS, conditions, f"{_NEWEST_FIRST} LIMIT {limit + 1}")
+    rows = list(map(Row._make, found[:limit]))
+    cursor = _cursor_of(rows[-1]) if len(found) > limit else last
     return [row for row in rows if _has_text(row, filter_.text)], cursor
+
+
+def _last_examined(indexed: Sequence[Condition]) -> Program[Cursor | None]:
+    """Return the oldest row that one statement may examine; None if it may examine all."""
+    rest = f"{_NEWEST_FIRST} LIMIT 1 OFFSET {MAX_EXAMINED_ROWS - 1}"
+    rows = yield _select("ended, position", indexed, rest)
+    last = (rows[0][0], rows[0][1]) if rows else None
+    large = [*indexed, *_down_to(last), (f"{ROW_CHARS} > {_SMALL_ROW_CHARS}", ())]
+    full = yield from portion(large, _NEWEST_FIRST, MAX_EXAMINED_ROWS)
+    return last if full is None else full[1]
+
+
+def _down_to(last: Cursor | None) -> list[Condition]:
+    return [("ended >= ? AND (ended > ? OR position >= ?)", (last[0], *last))] if last else []
 
 
 def _cursor_of(row: Row) -> Cursor:
@@ -217,9 +254,9 @@ def statistics(
     """Return the start of a period, an outcome, a rounded run time or -1, and how many rows have these three."""
     conditions: list[Condition] = [("hour > ? AND expires > ?", [since - HOUR_MS, now_ms])]
     if queue:
-        conditions.append(in_queues([queue]) if queue.endswith("*") else ("queue = ?", [queue]))
+        conditions.append(in_queue_ranges([queue]))
     if readable is not None:
-        conditions.append(in_queues(readable))
+        conditions.append(in_queue_ranges(readable))
     columns = f"hour - hour % {period_ms}, outcome, ran_ms, CAST(sum(tasks) AS BIGINT)"
     sql, parameters = _select(columns, conditions, "GROUP BY 1, 2, 3")
     return (yield sql.replace("raftq.history", "raftq.history_stats"), parameters)

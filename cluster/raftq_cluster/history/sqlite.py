@@ -8,6 +8,7 @@ reason, a damaged file is simply deleted.
 import asyncio
 import logging
 import sqlite3
+import time
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -56,6 +57,9 @@ _USED_BYTES: Final = (
     " FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
 )
 _COMPACT: Final = "PRAGMA incremental_vacuum(20000); PRAGMA wal_checkpoint(TRUNCATE);"
+# As PostgreSQL's statement timeout. Writes have none, because one that was too slow would fail at each retry.
+READ_TIMEOUT_S: Final = 5.0
+_DEADLINE_CHECK_STEPS: Final = 200_000  # instructions of SQLite; each check waits for the GIL
 _DAMAGED: Final = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 _log: Final = logging.getLogger(__name__)
 
@@ -75,7 +79,7 @@ class SqliteDatabase:
     async def read(self, program: Program[T]) -> T:
         if not self._writer.is_open:  # only the writer creates the tables
             await self._call(self._writer, _do_nothing)
-        return await self._call(self._reader, partial(_transaction, program))
+        return await self._call(self._reader, partial(_with_deadline, program))
 
     async def write(self, program: Program[T]) -> T:
         return await self._call(self._writer, partial(_transaction, self._measured(program)))
@@ -155,6 +159,15 @@ class _Session:
 
 def _do_nothing(_connection: sqlite3.Connection) -> None:
     """Leave a connection as it is."""
+
+
+def _with_deadline(program: Program[T], connection: sqlite3.Connection) -> T:
+    deadline_s = time.monotonic() + READ_TIMEOUT_S
+    connection.set_progress_handler(lambda: time.monotonic() > deadline_s, _DEADLINE_CHECK_STEPS)
+    try:
+        return _transaction(program, connection)
+    finally:
+        connection.set_progress_handler(None, 0)
 
 
 def _transaction(program: Program[T], connection: sqlite3.Connection) -> T:

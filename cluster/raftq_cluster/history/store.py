@@ -18,11 +18,20 @@ from raftq_cluster.history.coverage import Coverage, Span
 from raftq_cluster.history.database import Program
 from raftq_cluster.history.recorder import Entry
 from raftq_cluster.history.rows import CANCELLED, EXPIRED, FAILED, FINISHED, RELEASED, Row, rows_of
-from raftq_cluster.history.search import COLUMNS, ROW_CHARS, Cursor, filter_of, find
+from raftq_cluster.history.search import (
+    COLUMNS,
+    Condition,
+    Cursor,
+    filter_of,
+    find,
+    in_queue_ranges,
+    portion,
+)
 
-PORTION_ROWS: Final = 1_000  # rows that one transaction deletes, or sends to a peer
+PORTION_ROWS: Final = 1_000  # the most that one statement deletes, or sends to a peer
 MAX_BATCH_CHARS: Final = 2**19  # of the rows for a peer, apart from the last one
 _MAX_INSERTED_ROWS: Final = 256  # in one statement; a power of two
+_OLDEST_FIRST: Final = "ORDER BY ended, position"
 _SIGNIFICANT_BITS: Final = 4  # of the run times in the statistics
 _ADD_TO_STATS: Final = (
     "ON CONFLICT (queue, hour, outcome, ran_ms) DO UPDATE SET tasks = stats.tasks + excluded.tasks,"
@@ -56,9 +65,14 @@ def _set_coverage(new: Coverage) -> Program[None]:
     yield "UPDATE raftq.history_coverage SET coverage = ?", [json.encode(new).decode()]
 
 
-def last_expiry() -> Program[int]:
-    """Return when the last row expires; 0 if there is none."""
-    ((expires,),) = yield "SELECT max(expires) FROM raftq.history", ()
+def last_expiry(pattern: str = "*") -> Program[int]:
+    """Return when the last row of the queues that a pattern matches expires; 0 if there is none."""
+    if pattern == "*":
+        ((expires,),) = yield "SELECT max(expires) FROM raftq.history", ()
+    else:  # the statistics know it too, and have far fewer rows
+        where, parameters = in_queue_ranges([pattern])
+        sql = f"SELECT max(expires) FROM raftq.history_stats WHERE {where}"  # noqa: S608 - no client's text
+        ((expires,),) = yield sql, parameters
     return expires or 0
 
 
@@ -136,17 +150,10 @@ def batch_for_peer(wanted: Span) -> Program[Batch | None]:
     span = (yield from coverage()).first_part_of(wanted)
     if span is None:
         return None
-    sql = (
-        f"SELECT position, ended, {ROW_CHARS}"  # noqa: S608 - constant
-        " FROM raftq.history WHERE position > ? AND position <= ? ORDER BY position LIMIT ?"
-    )
-    chars = 0
-    sizes = yield sql, [span.after, span.through, PORTION_ROWS]
-    for count, (position, ended, row_chars) in enumerate(sizes, 1):
-        chars += row_chars
-        if chars >= MAX_BATCH_CHARS or count == PORTION_ROWS:
-            span = span._replace(through=position, until=ended)
-            break
+    in_span = ("position > ? AND position <= ?", [span.after, span.through])
+    if full := (yield from portion([in_span], "ORDER BY position", PORTION_ROWS, MAX_BATCH_CHARS)):
+        _, (ended, position) = full
+        span = span._replace(through=position, until=ended)
     sql = f"SELECT {COLUMNS} FROM raftq.history WHERE position > ? AND position <= ? ORDER BY position"  # noqa: S608
     return Batch(span, list(map(Row._make, (yield sql, [span.after, span.through]))))
 
@@ -167,8 +174,13 @@ def completed_deletions() -> Program[set[str]]:
 
 
 def continue_deletion(deletion: Deletion, before: Cursor | None) -> Program[Cursor | None]:
-    """Apply a registered deletion to some rows before a cursor. Return the next cursor, or None when it is done."""
-    cursor = yield from _delete_some(deletion, before, since=0)
+    """Apply a deletion to some rows before a cursor. Return the next cursor, or None when it is done."""
+    state = yield "SELECT is_done FROM raftq.history_deletions WHERE id = ?", [deletion.id]
+    if not state:
+        yield from register(deletion)
+    elif state[0][0]:
+        return None
+    cursor = yield from _delete_some(deletion, before if state else None, since=0)
     if cursor is None:
         yield "UPDATE raftq.history_deletions SET is_done = 1 WHERE id = ?", [deletion.id]
     return cursor
@@ -185,17 +197,32 @@ def _delete_some(deletion: Deletion, before: Cursor | None, since: int) -> Progr
     filter_ = filter_of(deletion.selection)
     filter_.indexed.append(("ended >= ? AND ended <= ?", [since, deletion.until]))
     rows, cursor = yield from find(filter_, before, _MAX_INSERTED_ROWS)
-    of_task = "FROM raftq.history WHERE id = ? AND ended <= ? AND created = ? AND queue || '' = ?"
     records = 0
-    for id_, created, queue in {(row.id, row.created, row.queue) for row in rows}:
-        task = [id_, deletion.until, created, queue]
-        ((count,),) = yield f"SELECT count(*) {of_task} AND outcome + 0 <= {CANCELLED}", task
-        yield f"DELETE {of_task}", task
+    for row in {(row.id, row.created, row.queue): row for row in reversed(rows)}.values():
+        of_task = "id = ? AND ended <= ? AND created = ? AND queue || '' = ?"
+        doomed: Condition = (of_task, [row.id, deletion.until, row.created, row.queue])
+        others = (f"{of_task} AND position <> ?", [*doomed[1], row.position])
+        if full := (yield from portion([others], _OLDEST_FIRST, PORTION_ROWS)):
+            # The task has too many attempts for one statement. The matching row stays, so it is found again.
+            doomed = _first(full[0], others, _OLDEST_FIRST)
+            cursor = (rows[0].ended, rows[0].position + 1)
+        where = f"FROM raftq.history WHERE {doomed[0]}"
+        ((count,),) = yield f"SELECT count(*) {where} AND outcome + 0 <= {CANCELLED}", doomed[1]
+        yield f"DELETE {where}", doomed[1]
         records += count
+        if full:
+            break
     if records:
         sql = "UPDATE raftq.history_deletions SET deleted = deleted + ? WHERE id = ?"
         yield sql, [records, deletion.id]
     return cursor
+
+
+def _first(count: int, condition: Condition, order: str) -> Condition:
+    """Return the condition that only the first rows meet of those that meet another."""
+    where, parameters = condition
+    rows = f"SELECT position FROM raftq.history WHERE {where} {order} LIMIT ?"  # noqa: S608 - no client's text
+    return f"position IN ({rows})", [*parameters, count]
 
 
 # --- retention ------------------------------------------------------------------------------------
@@ -203,10 +230,11 @@ def _delete_some(deletion: Deletion, before: Cursor | None, since: int) -> Progr
 
 def delete_expired_rows(now_ms: int) -> Program[bool]:
     """Delete some rows whose retention has ended. Return whether there may be more."""
-    expired = f"SELECT position FROM raftq.history WHERE expires <= ? ORDER BY expires LIMIT {PORTION_ROWS}"  # noqa: S608
-    ((count,),) = yield f"SELECT count(*) FROM ({expired}) AS expired", [now_ms]  # noqa: S608 - constant
-    yield f"DELETE FROM raftq.history WHERE position IN ({expired})", [now_ms]  # noqa: S608 - constant
-    return bool(count == PORTION_ROWS)
+    expired: Condition = ("expires <= ?", [now_ms])
+    if full := (yield from portion([expired], "ORDER BY expires", PORTION_ROWS)):
+        expired = _first(full[0], expired, "ORDER BY expires")
+    yield f"DELETE FROM raftq.history WHERE {expired[0]}", expired[1]  # noqa: S608 - constant
+    return full is not None
 
 
 def delete_expired_rest(now_ms: int, retention_ms: int) -> Program[None]:

@@ -20,6 +20,7 @@ from raftq_cluster.history.coverage import Coverage
 from raftq_cluster.history.database import Program
 from raftq_cluster.history.keeper import History
 from raftq_cluster.history.rows import OUTCOMES, RELEASED, Details, Row
+from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.workers import release_of
@@ -38,23 +39,28 @@ class HistoryView:
         history: History,
         backend: Backend,
         quotas: Quotas,
+        limits: Limits,
         grants: Grants = _EVERYTHING,
         tenant: str = NO_TOKEN,
     ) -> None:
         self._history = history
         self._backend = backend
         self._quotas = quotas
+        self._limits = limits
         self._grants = grants
         self._tenant = tenant
 
     def restricted(self, grants: Grants, tenant: str) -> "HistoryView":
         """Return the view for a client with these permissions."""
-        return HistoryView(self._history, self._backend, self._quotas, grants, tenant)
+        return HistoryView(self._history, self._backend, self._quotas, self._limits, grants, tenant)
 
     async def search(self, request: wire.SearchRequest, fmt: Format) -> wire.SearchReply:
         """Return a page of records, with their values encoded in ``fmt``."""
-        program = search.records(request, self._readable(request.queue), self._backend.now_ms())
-        (page, cursor), coverage = await self._read(program)
+        readable = self._readable(request.queue)
+        program = search.records(request, readable, self._backend.now_ms())
+        (page, cursor), coverage = await self._read(
+            program, readable or [request.queue or EVERYWHERE]
+        )
         return wire.SearchReply(
             records=[_record(rows, fmt, with_steps=bool(request.id)) for rows in page],
             next="" if cursor is None else _cursor_text(*cursor),
@@ -67,7 +73,7 @@ class HistoryView:
         since = max(request.since, now_ms - now_ms % period_ms - (MAX_PERIODS - 1) * period_ms)
         readable = self._readable(request.queue)
         program = search.statistics(request.queue, readable, since, period_ms, now_ms)
-        rows, coverage = await self._read(program)
+        rows, coverage = await self._read(program, ())  # deletions leave the statistics
         periods = [
             wire.Period(
                 at=at,
@@ -87,8 +93,10 @@ class HistoryView:
                 raise refusal_of(forbidden(permission, pattern))
         if not (request.queue or request.id or request.key or request.text):
             raise Refusal("invalid", "queue, id, key or text must be given", field="queue")
-        deleted = await self._run(partial(self._history.delete, id_, request, self._tenant))
-        return wire.DeleteReply(deleted=deleted)
+        delete = partial(
+            self._history.delete, id_, request, self._tenant, self._limits.max_stored_bytes
+        )
+        return wire.DeleteReply(deleted=await self._run(delete))
 
     def _readable(self, pattern: str) -> list[str] | None:
         """Return the patterns that the client may read, or None if it may read all that a request's pattern matches."""
@@ -98,11 +106,11 @@ class HistoryView:
             raise refusal_of(forbidden(permissions.READ, pattern))
         return [granted for granted, bits in self._grants if bits & permissions.READ]
 
-    async def _read(self, program: Program[T]) -> tuple[T, Coverage]:
+    async def _read(self, program: Program[T], patterns: Sequence[str]) -> tuple[T, Coverage]:
         def with_coverage() -> Program[tuple[T, Coverage]]:
             return (yield from program), (yield from store.coverage())
 
-        return await self._run(partial(self._history.read, with_coverage()))
+        return await self._run(partial(self._history.read, with_coverage(), patterns))
 
     async def _run(self, call: Callable[[], Awaitable[T]]) -> T:
         """Await a call of the history. A tenant has only a few at a time, so that it cannot crowd out the others."""

@@ -318,7 +318,7 @@ class Service:
         """
         if self._stopping:
             raise refusal_of(STOPPING, self._backend.status().index)
-        return HistoryView(self._history, self._backend, self.quotas)
+        return HistoryView(self._history, self._backend, self.quotas, self.limits)
 
     async def _latest_index(self) -> int:
         """Return the current log index. Without a leader, return a huge one, so that no cursor is too new."""

@@ -1,5 +1,6 @@
 """The history's searches use the index that they are meant to, so that their time does not grow with the table."""
 
+import re
 from typing import Any
 
 import pytest
@@ -38,5 +39,10 @@ def plans_of(program: Program[Any]) -> Program[list[str]]:
 async def test_records_walks_one_index_without_sorting(filters: dict[str, Any], index: str) -> None:
     program = search.records(SearchRequest(**filters), ["/shop/*", "/other"], now_ms=0)
     plans = await SqliteDatabase().read(plans_of(program))
+    plans = [
+        it
+        for it in plans
+        if not re.match(r"CO-ROUTINE|SCAN (totals|\(?subquery)", it, re.IGNORECASE)
+    ]
     assert plans
     assert [plan for plan in plans if f"INDEX history_{index}" not in plan] == []

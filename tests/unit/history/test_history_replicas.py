@@ -77,7 +77,7 @@ class Replica:
         self.log = log
         self.database = SqliteDatabase(path)
         self.history = History(log, self.database, max_bytes)
-        self.view = HistoryView(self.history, log, Quotas(Limits()))
+        self.view = HistoryView(self.history, log, Quotas(Limits()), Limits())
         log.followers.append(self.history)
 
     def go_offline(self) -> None:
@@ -91,7 +91,7 @@ class Replica:
         """Restart without a snapshot, on the same tables."""
         self.go_offline()
         self.history = History(self.log, self.database)
-        self.view = HistoryView(self.history, self.log, Quotas(Limits()))
+        self.view = HistoryView(self.history, self.log, Quotas(Limits()), Limits())
         for entry in self.log.entries:
             self.history.marked(*entry)
         self.log.followers.append(self.history)

@@ -92,7 +92,7 @@ class Record extends Page {
   }
 
   view({ record, others }) {
-    const canRun = !record.truncated?.includes('value') && !record.parents
+    const canRun = !record.truncated?.some((name) => name === 'value' || name === 'headers') && !record.parents
     return html`
       ${pageHeader({
         breadcrumb: html`<a href="${historyPage({})}">History</a><span>/</span>
