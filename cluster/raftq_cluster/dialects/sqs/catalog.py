@@ -78,8 +78,11 @@ async def get(call: Call, path: str) -> Queue:
     return queue
 
 
-async def scan(call: Call, prefix: str, after: str) -> AsyncIterator[Queue]:
-    """Yield the SQS queues whose names begin with ``prefix`` and sort after ``after``, in order."""
+async def scan(call: Call, prefix: str, after: str, permissions: int) -> AsyncIterator[Queue]:
+    """Yield the SQS queues whose names begin with ``prefix`` and sort after ``after``, in order.
+
+    The token has one of the permissions on each. A queue whose definition is invalid gets the default one.
+    """
     reader = call.service.with_permissions(READ, NAMESPACE)
     while True:
         # A space and a tilde sort before and after all characters of a name.
@@ -87,7 +90,12 @@ async def scan(call: Call, prefix: str, after: str) -> AsyncIterator[Queue]:
         query = Docs(NAMESPACE, (), None, start, f"{prefix}~", PAGE_DOCS, omit_values=False)
         rows = await calls.read(reader, query)
         for row in rows:
-            yield _queue_of_doc(PREFIX + row.key, row)
+            if await call.service.allows(permissions, path := PREFIX + row.key):
+                try:
+                    queue = _queue_of_doc(path, row)
+                except SqsError:
+                    queue = queue_of(path, Definition())
+                yield queue
         if len(rows) < PAGE_DOCS:
             return
         after = rows[-1].key

@@ -183,7 +183,9 @@ def path_of_name(name: str) -> str:
 def path_of_arn(arn: str) -> str:
     """Return the raftq queue for an ARN, whatever its region and account, or raise ``InvalidParameterValue``."""
     head, _, name = arn.rpartition(":")
-    if not (re.fullmatch(r"arn:[\w-]+:sqs:[\w-]*:\d*", head) and NAME.fullmatch(name)):
+    if not (
+        re.fullmatch(r"arn:[\w-]{1,64}:sqs:[\w-]{0,64}:\d{0,64}", head) and NAME.fullmatch(name)
+    ):
         raise invalid(f"{quoted(arn)} is not the ARN of a queue.")
     return PREFIX + name
 

@@ -162,22 +162,22 @@ async def get_queue_url(call: Call, request: Create) -> Reply:
 
 async def list_queues(call: Call, request: Listing) -> Reply:
     """List the queues on which the token has any permission."""
-    queues = catalog.scan(call, request.queue_name_prefix, request.next_token)
-    urls, more = await _page(call, request, queues, ALL)
+    queues = catalog.scan(call, request.queue_name_prefix, request.next_token, ALL)
+    urls, more = await _page(call, request, queues)
     return {"QueueUrls": urls, **more} if urls else {}
 
 
 async def list_dead_letter_source_queues(call: Call, request: Listing) -> Reply:
     """List the readable queues whose redrive policy names this queue."""
     target = await _current(call, request.queue_url, READ)
-    queues = catalog.scan(call, "", request.next_token)
+    queues = catalog.scan(call, "", request.next_token, READ)
     sources = (queue async for queue in queues if queue.dead_letter_path == target.path)
-    urls, more = await _page(call, request, sources, READ)
+    urls, more = await _page(call, request, sources)
     return {"queueUrls": urls, **more}
 
 
 async def _page(
-    call: Call, request: Listing, queues: AsyncIterator[Queue], permissions: int
+    call: Call, request: Listing, queues: AsyncIterator[Queue]
 ) -> tuple[list[str], Reply]:
     """Return the URLs of one page, and the ``NextToken`` if there is another."""
     limit = MAX_LISTED if request.max_results is None else request.max_results
@@ -191,11 +191,10 @@ async def _page(
     paths: list[str] = []
     more = {}
     async for queue in queues:
-        if await call.service.allows(permissions, queue.path):
-            if len(paths) == limit:
-                more = {"NextToken": paths[-1].removeprefix(PREFIX)}
-                break
-            paths.append(queue.path)
+        if len(paths) == limit:
+            more = {"NextToken": paths[-1].removeprefix(PREFIX)}
+            break
+        paths.append(queue.path)
     return [url_of(path, call.origin) for path in paths], more
 
 
