@@ -42,6 +42,10 @@ from raftq_cluster.shards.connection import ShardConnection
 from raftq_cluster.shards.owners import Owners
 
 _NO_INDEX: Final = 0  # the log index in a response that is not based on the log
+# Replaces an outcome that exceeds a frame. Its operation was done, so it must not be refused.
+_TOO_LARGE: Final = NotDone(
+    "outcome_unknown", "the response is too large to pass between shards: name fewer tasks"
+)
 
 _log = structlog.get_logger(__name__)
 
@@ -199,13 +203,10 @@ class ShardServer:
         packed = [wire.pack_outcome(outcome) for outcome in outcomes]
         if connection.send(number, wire.DONE, (index, packed)):
             return
-        if all(connection.send(number, wire.PART, (index, [outcome])) for outcome in packed):
-            connection.send(number, wire.DONE, (index, ()))
-        else:
-            # A single outcome is too large. Its operation was done, so it must not be refused. Aborting makes all
-            # pending outcomes unknown, and their clients retry. A retried modification gets the outcome that is stored
-            # under its idempotency key. That replay omits the tasks' values, so it fits and causes no second abort.
-            connection.abort()
+        for outcome in packed:
+            if not connection.send(number, wire.PART, (index, [outcome])):
+                connection.send(number, wire.PART, (index, [wire.pack_outcome(_TOO_LARGE)]))
+        connection.send(number, wire.DONE, (index, ()))
 
     async def _respond(
         self, connection: ShardConnection, number: int, kind: str, body: Any

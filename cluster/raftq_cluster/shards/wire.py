@@ -16,6 +16,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core import queries
 from raftq_cluster.core.dialect_operations import SETTLE, Settle
+from raftq_cluster.core.field_types import headers_of, with_fields
 from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.stored_outcomes import OUTCOMES, REFUSED
 from raftq_cluster.core.tables.stored_outcomes import unpack_outcome as unpack_stored_outcome
@@ -56,6 +57,7 @@ LEAVING: Final = "leaving"  # unsolicited: this node is stopping, so use another
 
 # The number of each class of outcomes. ``OUTCOMES`` lacks ``NotDone``, because the state machine never returns that.
 _NUMBERS: Final = {out.NotDone: 0} | {type_: number for number, (type_, _) in OUTCOMES.items()}
+_WITHOUT_VALUES: Final = frozenset({out.Modified, out.Transacted, out.Renewed})
 # The classes of the operations that other shards can submit, by kind.
 _OPERATIONS: Final[Mapping[int, Any]] = {
     op.CLAIM: op.Claim, op.MODIFY: op.Modify, op.RENEW: op.Renew, SETTLE: Settle, op.CONFIGURE: op.Configure,
@@ -99,8 +101,20 @@ def unpack_operations(segment: bytes) -> list[Any]:
 
 
 def pack_outcome(outcome: Any) -> tuple[int, Any]:
-    """Return an outcome as a frame carries it: the number of its class, and its fields."""
-    return _NUMBERS[type(outcome)], outcome
+    """Return an outcome as a frame carries it: the number of its class, and its fields.
+
+    As in a replay, rows lose the values and headers that their response does not show.
+    """
+    number = _NUMBERS[type(outcome)]
+    if type(outcome) in _WITHOUT_VALUES:
+        return number, [list(map(_without_value, rows)) for rows in outcome]
+    return number, outcome
+
+
+def _without_value(row: Any) -> Any:
+    if type(row) is out.TaskRow and headers_of(row.optional):
+        row = row._replace(optional=with_fields(row.optional, headers=b""))
+    return row._replace(value=b"") if getattr(row, "value", b"") else row
 
 
 def _unpack_outcome(number: int, fields: Any) -> Any:

@@ -10,20 +10,22 @@ from tests.support.in_process.node import until
 from tests.support.in_process.shard_pair import (
     LONG_MS,
     claimed,
+    client_of,
     do,
     ids_in,
     joined_shards,
     put,
 )
-from tests.support.state_machine.task_table import claim, configure, modify, renew, target
+from tests.support.state_machine.task_table import change, claim, configure, modify, renew, target
 
+from raftq import Insert
 from raftq.wire.diagnosis import ProblemsRequest
 from raftq.wire.documents import TasksRequest
 from raftq.wire.membership import ClusterRequest, RemoveMemberRequest
 from raftq.wire.queues import QueuesRequest
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.outcomes import Claimed, LostTask, Modified, NotDone
+from raftq_cluster.core.outcomes import Claimed, LostTask, Modified, NotDone, Renewed
 from raftq_cluster.core.permissions import READ
 from raftq_cluster.core.queries import AllSettings
 from raftq_cluster.service.access.authorization import AuthorizedService
@@ -392,3 +394,30 @@ async def test_drain_rejects_new_claims_for_other_shards():
     async with joined_shards(mail="mail") as shards:
         shards["main"].drain()
         assert (await shards["main"].wait_claim(claim("/mail"), LONG_MS))[1] == STOPPING
+
+
+@pytest.mark.parametrize("verb", ["modify", "renew"])
+async def test_forwarding_omits_values_and_headers_that_responses_do_not_show(monkeypatch, verb):
+    monkeypatch.setattr("raftq_cluster.shards.connection.MAX_FRAME_BYTES", 10_000)
+    async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
+        insert = Insert("/mail", "v" * 3_000, headers={"h": "h" * 3_000})
+        for _ in range(4):
+            await client.modify(inserts=[insert])
+        tasks = [await claimed(shards["main"], "/mail") for _ in range(4)]
+        changes = modify(changes=list(map(change, tasks)))
+        outcome = await do(
+            shards["main"], renew(*map(target, tasks)) if verb == "renew" else changes
+        )
+        assert isinstance(outcome, Renewed | Modified)
+
+
+async def test_forwarding_fails_only_the_operation_whose_outcome_exceeds_a_frame(monkeypatch):
+    monkeypatch.setattr("raftq_cluster.shards.connection.MAX_FRAME_BYTES", 10_000)
+    async with joined_shards(mail="mail, shop") as shards:
+        for id_ in "abcd":
+            await do(shards["main"], modify(inserts=[op.Insert("/mail", id_, err="e" * 3_000)]))
+        large = modify(changes=[op.Change(id_, 0, "/mail") for id_ in "abcd"])
+        small = modify(inserts=[op.Insert("/shop", "s", is_new_id=True)])
+        _, (first, second) = await shards["main"].run([large, small])
+        assert isinstance(second, Modified)
+        assert (first.code, "too large" in first.detail) == ("outcome_unknown", True)
