@@ -84,6 +84,7 @@ class RequestGenerator:
         weights = [_WEIGHTS.get(verb, 1) * (0.2 + self._probability(verb)) for verb in WRITE_VERBS]
         (verb,) = chance.choices(WRITE_VERBS, weights)
         document = self._struct(request_type(verb))
+        document.pop("retention_ms", None)  # only SQS queues have it, and none is below ``prefix``
         if verb == "modify":
             self._keep_few_parts(document)
             if not document.get("dry_run") and chance.random() < self._probability("and claim"):

@@ -113,20 +113,20 @@ class SqsClient(Client):
             self.run_of.report(f"different response: a repeated send to {self._url}, after {first}")
 
     async def _consume(self) -> None:
-        for message in (await self._call("ReceiveMessage", MaxNumberOfMessages=2)).get(
-            "Messages", ()
-        ):
-            if message["Body"] not in self._bodies[: 1 if self._is_fifo else None]:
-                raise SurpriseError(
-                    f"{self._url} delivered {message['Body']}, and has {self._bodies}"
-                )
+        messages = (await self._call("ReceiveMessage", MaxNumberOfMessages=2)).get("Messages", ())
+        bodies = [message["Body"] for message in messages]
+        is_in_order = bodies == self._bodies[: len(bodies)] or not self._is_fifo
+        if not (is_in_order and set(bodies) <= set(self._bodies)):
+            raise SurpriseError(f"{self._url} delivered {bodies}, and has {self._bodies}")
+        for message in messages:
             handle = message["ReceiptHandle"]
             if self.chance.random() < 0.3:
                 await self._call(
                     "ChangeMessageVisibility", ReceiptHandle=handle, VisibilityTimeout=2
                 )
-            if (await self._told("DeleteMessage", "", {"ReceiptHandle": handle})).code != "expired":
-                self._bodies.remove(message["Body"])
+            if (await self._told("DeleteMessage", "", {"ReceiptHandle": handle})).code == "expired":
+                return
+            self._bodies.remove(message["Body"])
 
     async def _call(
         self, action: str, invocation_id: str = "", **request: Any

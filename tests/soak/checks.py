@@ -162,14 +162,24 @@ def _schedules(events: Events, evidence: Counter[str]) -> Iterator[str]:
 
 def _order(events: Events, evidence: Counter[str]) -> Iterator[str]:
     latest: dict[int, int] = {}
+    # By group: when its last receive began, and the first number in it. A batch can come again from there on.
+    batches: dict[int, tuple[float, int]] = {}
+    seen: set[int] = set()
     for delivery in events[Delivered]:
         kind, _, digits = delivery.item.partition("/")
         if kind == FIFO:
             number = int(digits)
             evidence["FIFO messages"] += 1
-            if number < (before := latest.get(number % GROUPS, 0)):
+            group = number % GROUPS
+            began_s, first = batches.get(group, (None, 0))
+            is_new_batch = delivery.began_s != began_s
+            is_repeated = is_new_batch and number in seen and number >= first
+            if number < (before := latest.get(group, 0)) and not is_repeated:
                 yield f"out of order: {delivery.item} was delivered after {FIFO}/{before}"
-            latest[number % GROUPS] = number
+            if is_new_batch:
+                batches[group] = (delivery.began_s, number)
+            latest[group] = number
+            seen.add(number)
 
 
 def _steps(events: Events, evidence: Counter[str]) -> Iterator[str]:

@@ -20,6 +20,7 @@ from raftq_cluster.core.tables.settings import SettingsRow
 from tests.swarm import steps
 from tests.swarm.binding import HOLDER, START_MS
 from tests.swarm.episode import LIMITS
+from tests.swarm.guarantees import SQS_QUEUE
 from tests.swarm.invariants import WATCHER_SUFFIX
 from tests.swarm.steps import Entry, Retry, Step
 
@@ -34,10 +35,12 @@ _WRAPPERS: Final = {
 _FAULTS: Final = (steps.Outage, steps.ConcurrentSnapshot, steps.Migrate)
 _SPECIAL_QUEUES: Final = (
     "/a/err", "/a/done/gc=0", "/a/after", "/a/after;gc=0", f"/b/gc={START_MS // 1_000 + 30}",
+    SQS_QUEUE,
 )  # fmt: skip
 _OPTIONAL_FIELDS: Final = (
     "key", "token", "group", "priority", "attempt", "err", "value", "kind", "arrival", "serial", "is_new_id", "optional",
     "queue", "links", "docs", "resets", "queues", "conflicts", "proxy", "batches", "forgery", "task_keys", "cancels",
+    "batches_groups",
 )  # fmt: skip
 _FEATURES: Final = (
     *[kind.__name__ for kind in (*OPERATIONS, Retry, *_FAULTS)], *SETTINGS, *_SPECIAL_QUEUES, *_OPTIONAL_FIELDS,
@@ -52,12 +55,14 @@ _PREREQUISITES: Final = {
     "paused": "optional", "/a/err": "queue err", "/a/done/gc=0": "queue", "/a/after": "links",
     "/a/after;gc=0": "links queue", "Import": "key Forget", "Restricted": "queue", "MovePrefix": "queue key",
     "task_keys": "optional links", "cancels": "optional links",
+    "retention_ms": "/sqs/a queue", "/sqs/a": "retention_ms", "batches_groups": "order group batches max_running",
 }  # fmt: skip
 _RATES: Final = ("1/h", "1/h", "30/m", "2/s", "300/s")
 _SETTING_VALUES: Final[dict[str, tuple[Any, ...]]] = {
     "order": get_args(Order)[1], "paused": (True, True, False), "lease_ms": (500,), "min_lease_ms": (100,),
     "max_lease_ms": (2_000,), "max_running": (1, 2), "rate": _RATES, "max_running_per_group": (1, 2),
     "max_tasks": (2, 4), "max_expired_leases": (1, 2), "rate_per_group": _RATES,
+    "retention_ms": (0, 200, 1_000, 60_000),
 }  # fmt: skip
 _TIME_JUMPS_MS: Final = (1, 7, 200, 500, 1_024, 5_000, 61_000, 301_000, 3_600_000, -3_000)
 _DURATIONS_MS: Final = (1, 150, 1_000, 30_000, 400_000)
@@ -99,6 +104,8 @@ class Generator:
             name: [pick(_SETTING_VALUES[name]) for _ in range(pick((1, 2)))]
             for name in [name for name in SETTINGS if name in enabled] or [pick(SETTINGS)]
         }
+        if "batches_groups" in enabled:  # it has an effect only in this order
+            self._settings["order"].append("strict")
         self._kinds = self._weighted_kinds()
         self._parts: list[Any] = [op.Insert] * pick((0, 2, 2, 2, 3, 3, 5)) + [op.Change] * pick(
             (0, 1, 3)
@@ -313,11 +320,12 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "expires_ms": lambda g, _: g._pick((0, *g._durations_ms * 2)),
     "OptionalFields.key": lambda g, _: g._pick("xxy") if g._uses("task_keys", 2) else "",
     "after_needs": _one_of(*get_args(AfterNeeds)[1]),
-    # The state machine must ignore these four in an insert.
+    # The state machine must ignore these five in an insert.
     "key_queue": _one_of("", "/b"),
     "replaced": _one_of(False, True),
     "cancelled": _one_of("", "forged"),
     "duplicate": _one_of(False, True),
+    "moved_at": _one_of(0, 1),
     "headers": lambda _, earlier: b'{"a":"b"}' * (earlier["keep_ms"] % 3 != 1),
     "keep_ms": lambda g, _: g._pick((0, *g._durations_ms)),
     "lease_ms": lambda g, _: g._pick(g._durations_ms),
@@ -325,6 +333,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "Claim.queues": lambda g, _: g._some(lambda: g._pick(g._queues)),
     "Claim.lease_ms": lambda g, _: g._pick((0, -150) if g._uses("serial") else g._durations_ms),
     "Claim.serial": lambda g, _: g._uses("serial"),
+    "batches_groups": _one_of(True),
     "limit": _one_of(1, 1, 3, 8),
     "targets": lambda g, _: list(g._some(lambda: g._draw(op.Target))),
     "action": _one_of(dialect.ACK, dialect.TOUCH, dialect.NACK),

@@ -7,7 +7,7 @@ rates and dependencies, and use the machine's indexes only to ask whether deferr
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from itertools import starmap, zip_longest
+from itertools import combinations, starmap, zip_longest
 from typing import Any, ClassVar, Final
 
 from raftq_cluster.core import operations as op
@@ -35,6 +35,7 @@ from tests.swarm.binding import NEW_ID
 from tests.swarm.steps import require
 
 Rows = dict[str, TaskRow]
+SQS_QUEUE: Final = "/sqs/a"
 _KEY_WINDOW_MS: Final = 300_000
 _MAX_GRACE_MS: Final = 30_000
 # Not from clients, or from the PostgreSQL backend, which has no shards.
@@ -75,9 +76,11 @@ def deadline_ms(row: TaskRow) -> int | None:
     return row.at + OptionalFields(*row.optional).expires_ms
 
 
-def _is_overdue(row: TaskRow, now_ms: int) -> bool:
-    deadline = deadline_ms(row)
-    return deadline is not None and deadline <= now_ms
+def retention_end_ms(row: TaskRow, retention_ms: int | None) -> int | None:
+    """Return when its queue's retention ends for a task, or None if it has none."""
+    if row.queue != SQS_QUEUE or not retention_ms:
+        return None
+    return (_fields(row).moved_at or row.created) + retention_ms
 
 
 def _is_held(row: TaskRow, now_ms: int) -> bool:
@@ -138,6 +141,16 @@ class GuaranteeChecker:
         is_away = self._machine.prefixes.is_away
         return [task for task in self._machine.tasks.values() if not is_away(task.queue.name)]
 
+    def _is_past_retention(self, row: TaskRow) -> bool:
+        machine = self._machine
+        end_ms = retention_end_ms(row, machine.settings.resolve(row.queue).retention_ms)
+        return end_ms is not None and end_ms <= machine.now_ms
+
+    def _is_overdue(self, row: TaskRow) -> bool:
+        deadline = deadline_ms(row)
+        is_late = deadline is not None and deadline <= self._machine.now_ms
+        return is_late or self._is_past_retention(row)
+
     def _observe(self) -> tuple[Rows, Rows]:
         """Return the tasks as of the previous observation and now, after the checks that hold at all times."""
         machine, before = self._machine, self._rows
@@ -148,6 +161,9 @@ class GuaranteeChecker:
                 if is_new_version and not id_.startswith(NEW_ID):
                     require(row.version > self._versions.get(id_, -1), "a version is reused", row)
                     self._versions[id_] = row.version
+                if row.queue == SQS_QUEUE and (id_ not in before or before[id_].queue != row.queue):
+                    entered_ms = _fields(row).moved_at or row.created
+                    require(entered_ms == machine.now_ms, "a retention starts early", row)
             self._check_dependencies(before, after)
             self._check_marks(before, after)
         self._marks_seen, self._declared = len(self._marks), set(machine.docs.function_queues)
@@ -192,6 +208,7 @@ class GuaranteeChecker:
                 now_ms,
                 max(self._grace[1], now_ms + min(now_ms - last_ms, _MAX_GRACE_MS)),
             )
+        held = [task for task in held if not self._is_past_retention(before[task.id])]
         for task in held:
             row = before[task.id]
             end_ms = max(row.at, self._grace[1] if row.modified < self._grace[0] else 0)
@@ -201,7 +218,7 @@ class GuaranteeChecker:
         for id_, row in before.items():
             has_ended = id_ not in after or (is_finished(after[id_]) and not is_finished(row))
             if has_ended and not _is_stopping(row):
-                require(_is_overdue(row, now_ms), "a task expires that must not", row, now_ms)
+                require(self._is_overdue(row), "a task expires that must not", row, now_ms)
                 is_paused = machine.settings.resolve(row.queue).paused
                 require(not is_paused, "a task expires in a paused queue", row)
         for task in held:
@@ -236,7 +253,7 @@ class GuaranteeChecker:
         for row in after.values():
             is_active = not machine.settings.resolve(row.queue).paused
             require(
-                not (is_active and _is_overdue(row, now_ms)), "an overdue task does not expire", row
+                not (is_active and self._is_overdue(row)), "an overdue task does not expire", row
             )
         due_ms = machine.next_due_ms()
         if due_ms is None or due_ms > now_ms + _WAKE_UP_MS:
@@ -441,7 +458,7 @@ class GuaranteeChecker:
         for row in outcome.tasks:
             old, settings = before[row.id], resolve(row.queue)
             require(old.at <= now_ms and not old.after, "a task is claimed that is not ready", old)
-            require(not _is_overdue(old, now_ms), "an expired task is delivered", old, now_ms)
+            require(not self._is_overdue(old), "an expired task is delivered", old, now_ms)
             require(not _is_stopping(old) or is_finished(old), "a cancelled task is claimed", old)
             if settings.order == "strict" and row.group:
                 same = [
@@ -453,13 +470,16 @@ class GuaranteeChecker:
                 require(not started, "a task overtakes another in strict order", old, started)
             require(not settings.paused, "a task is claimed from a paused queue", old)
             self._spend(row)
+        self._check_batches(claim, outcome)
         ready = [
             row for row in self._rows.values() if row.queue in claim.queues and row.at <= now_ms
         ]
         ready = [row for row in ready if not self._may_be_held_back(row)]
         if is_complete and len(outcome.tasks) < claim.limit:
             require(not ready, "a claim misses a ready task", ready)
-        served = Counter((row.queue, row.group) for row in outcome.tasks)
+        served = Counter(
+            (row.queue, row.group) for row in outcome.tasks if not self._is_batched(claim, row)
+        )
         for row in ready if is_complete else ():
             most = max(
                 [count for (queue, _), count in served.items() if queue == row.queue], default=0
@@ -469,6 +489,26 @@ class GuaranteeChecker:
                 "groups are not served round-robin",
                 outcome,
             )
+
+    def _is_strict(self, row: TaskRow) -> bool:
+        return bool(row.group) and self._machine.settings.resolve(row.queue).order == "strict"
+
+    def _is_batched(self, claim: op.Claim, row: TaskRow) -> bool:
+        return claim.batches_groups and self._is_strict(row)
+
+    def _check_batches(self, claim: op.Claim, outcome: Claimed) -> None:
+        """Check that in strict order a claim takes one task of a group, or else its next ones without a gap."""
+        tasks = self._machine.tasks
+        for earlier, row in combinations(outcome.tasks, 2):
+            if self._is_strict(row) and (earlier.queue, earlier.group) == (row.queue, row.group):
+                require(claim.batches_groups, "a claim takes two tasks in strict order", outcome)
+                task = tasks[row.id]
+                skipped = [
+                    one.id
+                    for one in task.queue.ready
+                    if one.traits.group == row.group and one.seq < task.seq
+                ]
+                require(not skipped, "a batch skips a task", outcome, skipped)
 
     def _may_be_held_back(self, row: TaskRow) -> bool:
         settings = self._machine.settings.resolve(row.queue)

@@ -17,7 +17,7 @@ from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
 from raftq_cluster.core.tables.queue import BUCKET_SHIFT, Queue, Task
 from raftq_cluster.core.tables.task_lists import WAITING
-from tests.swarm.guarantees import deadline_ms
+from tests.swarm.guarantees import SQS_QUEUE, deadline_ms, retention_end_ms
 from tests.swarm.steps import require
 
 WATCHER_SUFFIX: Final = "w"  # of the query ``AwaitedFailures``; some generated ids end with it
@@ -88,6 +88,10 @@ def _check_tasks(machine: Machine, tasks: list[Task]) -> None:
         for task, row in zip(tasks, rows, strict=True)
         if task.pos >= 0
     ]
+    deadlines += [
+        (task.queue, retention_end_ms(row, task.queue.effective.retention_ms))
+        for task, row in zip(tasks, rows, strict=True)
+    ]
     earliest: dict[str, tuple[int, int]] = {}
     for queue, ms in deadlines:
         if ms is not None and not queue.paused:
@@ -114,6 +118,8 @@ def _check_queue(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
     _equal("retrying tasks", queue.retrying, {it.id for it in delayed if it.traits.err} - blocked)
     _equal("ready tasks", Counter(queue.ready), Counter(ready))
     _equal("waiting tasks", Counter(queue.waiting), Counter(set(tasks) - set(ready)))
+    aged = tasks if queue.name == SQS_QUEUE else []
+    _equal("tasks by age", Counter(queue.by_age or ()), Counter(aged))
     _equal("ages", queue.ages, Counter(task.at >> BUCKET_SHIFT for task in ready))
     claimed = {task.serial: task for task in tasks if task.serial and task.work.claims}
     _equal(

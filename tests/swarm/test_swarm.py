@@ -10,7 +10,7 @@ import pytest
 
 from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers import idempotency, leases
+from raftq_cluster.core.handlers import idempotency, leases, modification
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.snapshots.snapshot import RECORDS
 from raftq_cluster.core.state import State
@@ -89,28 +89,42 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "    self._buckets.remove(",
         "    if queue.rate is not None: self._buckets.remove(",
         "recount differs: empty queues",
-        184,
+        3149,
     ),
     "the fast path of a claim ignores throttled groups": (
         leases.claim,
         "is None or not queue.claimable_count(state.now_ms)",
         "is None or queue.paused or not queue.ready or (queue.deadlines and not queue.claimable_count(state.now_ms))",
         "_next_group raises ValueError",
-        127,
+        2679,
     ),
     "an import forgets refusals by blocks": (
         IdempotencyTable.forget_refusals,
         "in self._blocks]",
         "in list(self._blocks)[: MAX_EXPIRED // BLOCK_RECORDS]]",
         "a restored machine has",
-        433,
+        2384,
     ),
     "a claim ignores deadlines": (
         Queue.claimable_count,
         "self.has_overdue_task(now_ms)",
         "False",
         "an expired task is delivered",
-        2445,
+        2757,
+    ),
+    "a move does not restart the retention": (
+        modification._with_time_of_move,
+        "moved_at=now_ms",
+        "moved_at=0",
+        "a retention starts early",
+        85,
+    ),
+    "a batch ignores max_running": (
+        Queue.can_extend_batch,
+        "self.free_slots()",
+        "1",
+        "too many tasks are held",
+        1190,
     ),
     "max_running is off by one": (
         Queue.free_slots,
@@ -124,14 +138,14 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "self.rate is not None",
         "False",
         "a claim exceeds a rate",
-        80,
+        222,
     ),
     "an outage extends no lease": (
         State._has_grace,
         "return ",
         "return False and ",
         "a lease expires early",
-        393,
+        477,
     ),
     "a retry runs again": (
         idempotency.run_once,

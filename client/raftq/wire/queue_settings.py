@@ -64,6 +64,9 @@ class Settings(Document, forbid_unknown_fields=False):  # a newer node may have 
     min_lease_ms: Annotated[_Lease, _doc("shortest lease; others are extended to it")] = UNSET
     max_lease_ms: Annotated[_Lease, _doc("longest lease; others are shortened to it")] = UNSET
     history_ms: Annotated[_Retention, _doc("retention of the job history; 0 turns it off")] = UNSET
+    retention_ms: Annotated[
+        _Retention, _doc("how long an SQS queue keeps a message; 0 is forever")
+    ] = UNSET
 
 
 class Changes(TypedDict, total=False):
@@ -81,6 +84,7 @@ class Changes(TypedDict, total=False):
     min_lease: Duration | None
     max_lease: Duration | None
     history: Duration | None
+    retention: Duration | None
 
 
 SETTING_NAMES = Settings.__struct_fields__[1:]  # all but ``pattern``
@@ -108,6 +112,7 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
     - ``min_lease_ms`` is 1 ms by default (1 second for EntroQ clients), and ``max_lease_ms`` 7 days. These two can
       change the lease that a client asks for, so read its end from the field ``at`` of the claimed task.
     - ``history_ms`` applies to the tasks that end from now on. Existing records keep their expiry.
+    - ``retention_ms`` is SQS's ``MessageRetentionPeriod``. It is valid only for ``/sqs/NAME`` and ``/sqs/PREFIX*``.
     - ``claimant`` is not a setting, but the name that events show for this change. Default: the name of the token.
     """
 

@@ -1,9 +1,11 @@
-"""Operations and values that only the dialects need: TaskQ's integer ids, EntroQ's holds, SQS's deduplication.
+"""Operations and values that only the dialects need: TaskQ's integer ids, EntroQ's holds, SQS's FIFO rules.
 
 A *dialect* is the protocol of another task queue that a node also speaks. Some fields and arrival modes in
 ``operations`` also apply only to dialects:
 
 - ``serial`` of Insert and Claim: the task gets the next integer id of its queue (1, 2, 3, …). No id is used twice.
+- ``batches_groups`` of Claim: in the order ``strict``, the claim takes as many tasks of a group as it can before it turns
+  to the next group. The group is free again when none of them is held (SQS).
 - ``lease_ms`` of Claim is 0: the lease comes from the queue's settings (TaskQ).
 - ``lease_ms`` of Claim is negative: the lease is the absolute value, but at least one second unless the queue's
   settings have another minimum (EntroQ).

@@ -50,12 +50,14 @@ class OptionalFields(NamedTuple):
     replaced: bool = False  # whether a later task has taken its key
     cancelled: str = ""  # why the task was cancelled; see ``handlers/cancellation``
     duplicate: bool = False  # in an outcome: the row stands for an insert whose key was in use
+    moved_at: Moment = 0  # when the task was last moved into an SQS queue; see ``handlers/expiry``
 
 
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
 """The optional fields of a task, or (). Once decoded, they are a plain tuple that may be shorter."""
 _HEADERS: Final = OptionalFields._fields.index("headers")
 _KEY: Final = OptionalFields._fields.index("key")
+_MOVED_AT: Final = OptionalFields._fields.index("moved_at")
 _SET_BY_MACHINE: Final = OptionalFields._fields.index("key_queue")
 
 
@@ -67,6 +69,11 @@ def headers_of(optional: Sequence[Any]) -> bytes:
 def key_of(optional: Sequence[Any]) -> str:
     """Return the key among the optional fields of a task; "" if it has none."""
     return optional[_KEY] if len(optional) > _KEY else ""
+
+
+def moved_at_of(optional: Sequence[Any]) -> int:
+    """Return ``moved_at`` among the optional fields of a task; 0 if it has none."""
+    return optional[_MOVED_AT] if len(optional) > _MOVED_AT else 0
 
 
 def optional_bytes(optional: Sequence[Any]) -> int:

@@ -358,7 +358,7 @@ class Machine(State):
         return (
             bool(self.links.ended or self.pending_patterns or self.rate_limits.rate_changed)
             or self.timers.is_due(now_ms)  # a task arrives, or a lease ends
-            or self.expiring.is_due(now_ms)  # a task was not claimed in time
+            or self.expiring.is_due(now_ms)  # a task expires
             or self.rate_limits.throttled.is_due(now_ms)  # a group's rate allows the next claim
         )
 
@@ -379,13 +379,12 @@ class Machine(State):
         """Return when a node with waiting claims must log an entry to wake them, or None.
 
         That is when a task arrives, a lease ends, or the rate of a queue (``waiting``) or a group (``throttled``)
-        allows the next claim. ``expiring`` is left to the next entry or query, because an expired task cannot be
-        claimed.
+        allows the next claim. It is also when a task expires, because a held one may have kept its group waiting.
         """
         if self.import_progress is not None:
             return None
-        limits = self.rate_limits
-        times = (self.timers.next_due_ms(), limits.waiting.next_ms(), limits.throttled.next_ms())
+        deadlines = (self.rate_limits.waiting, self.rate_limits.throttled, self.expiring)
+        times = [self.timers.next_due_ms(), *[one.next_ms() for one in deadlines]]
         return min([ms for ms in times if ms is not None], default=None)
 
     # --- reads -----------------------------------------------------------------------------------

@@ -133,7 +133,8 @@ class Target(NamedTuple):
 class Claim(NamedTuple):
     """Claim up to ``limit`` ready tasks from any of ``queues``; fewer if their values are large.
 
-    The queue's settings can limit ``lease_ms``. For ``serial``, and a lease of 0 or less, see ``dialect_operations``.
+    The queue's settings can limit ``lease_ms``. For ``serial``, ``batches_groups``, and a lease of 0 or less, see
+    ``dialect_operations``.
     """
 
     kind: Annotated[int, CLAIM]
@@ -144,6 +145,7 @@ class Claim(NamedTuple):
     lease_ms: Number
     limit: Number
     serial: bool
+    batches_groups: bool = False
 
 
 class Modify(NamedTuple):
@@ -196,6 +198,7 @@ class Configure(NamedTuple):
     max_expired_leases: Positive | None = None
     rate_per_group: Rate | None = None
     history_ms: Count | None = None
+    retention_ms: Count | None = None
     claimant: str = ""  # the client that makes the change; it appears in the event
 
 

@@ -12,12 +12,18 @@ FINISHED_SUFFIX: Final = "/done/gc=0"
 FUNCTIONS_SUFFIX: Final = "/raftq-history"
 # The queues with the bookkeeping of workflows. Listings, events and metrics omit them unless they are named exactly.
 INTERNAL_SUFFIXES: Final = ("/raftq-chores", "/raftq-slots")
+SQS_PREFIX: Final = "/sqs/"  # the same as in ``raftq.wire.queues``
 _MAX_QUEUE_BYTES: Final = 256  # the maximum length of a queue's name in UTF-8
 
 
 def companion_queue(queue: str, suffix: str) -> str:
     """Return the name of a companion queue such as ``QUEUE/err``, truncating ``queue`` if it is too long."""
     return queue.encode()[: _MAX_QUEUE_BYTES - len(suffix)].decode(errors="ignore") + suffix
+
+
+def is_sqs_queue(name: str) -> bool:
+    """Return whether a name has the form ``/sqs/NAME``. Only such queues obey the setting ``retention_ms``."""
+    return name.startswith(SQS_PREFIX) and "/" not in name[len(SQS_PREFIX) :]
 
 
 def prefix_of(name: str) -> str:

@@ -108,6 +108,13 @@ class AllSettings(NamedTuple):
     """All settings, sorted by pattern. Result: ``list[SettingsRow]``."""
 
 
+class QueueSettings(NamedTuple):
+    """The effective settings of a queue, which need not have tasks. Result: a list with one ``SettingsRow``."""
+
+    queue: str
+    limit: int = 1
+
+
 class Time(NamedTuple):
     """The time of the log, in ms. Result: ``int``."""
 
@@ -194,6 +201,7 @@ Query: TypeAlias = (
     | Docs
     | Namespaces
     | AllSettings
+    | QueueSettings
     | Time
     | DryRun
     | Failures

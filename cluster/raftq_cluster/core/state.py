@@ -56,6 +56,7 @@ MAX_ARRIVALS: Final = 5_000  # tasks that one entry makes ready at most (about 8
 MAX_MOVED: Final = 600
 MAX_SORTED: Final = 2_000  # tasks that one entry sorts at most after a queue's order has changed
 EXPIRY_REASON: Final = "no worker started it in time"  # the field ``cancelled`` of an expired task
+RETENTION_REASON: Final = "its retention period has ended"  # likewise
 
 
 class MachineError(Exception):
@@ -232,7 +233,7 @@ class State:
 
     # --- tasks -----------------------------------------------------------------------------------
 
-    def insert(self, insert: Insert, claimant: str) -> Task:
+    def insert(self, insert: Insert, claimant: str) -> Task:  # noqa: C901 - inlined for speed
         """Create a task and add it to its queue. The caller has checked that the id and the key are unused.
 
         ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
@@ -277,6 +278,8 @@ class State:
                 self.retried_failures.add(task)
         else:
             task.traits = PLAIN[kind]
+        if queue.can_expire:
+            queue.start_retention(task)
         if at <= now_ms:
             self.events.append((INSERTED, queue.name, id_, version, claimant))
             self._make_ready(task)
@@ -285,17 +288,19 @@ class State:
             self.timers.add(task)
         return task
 
-    def lease(self, queue: Queue, claimant: str, lease_ms: int, needs_serial: bool) -> Task:  # noqa: C901 - inlined for speed
-        """Claim the next ready task of a queue, which must have a claimable one.
+    def lease(  # noqa: C901 - inlined for speed
+        self, queue: Queue, claimant: str, lease_ms: int, needs_serial: bool, group: str = ""
+    ) -> Task:
+        """Claim the next ready task of a queue, which must have a claimable one, or else the next one of ``group``.
 
         A ``lease_ms`` of 0 asks for the queue's default. EntroQ's leases are negated, because they have another
         minimum; ``clamp_lease_ms`` makes them positive.
         """
         if self.copies is not None:
             self.save_queue(queue)
-        if not queue.is_sorted and self.sorts_left:
+        if not queue.is_sorted and self.sorts_left and not group:
             self.sorts_left -= queue.sort_some(self.sorts_left)
-        task = queue.take_ready(self.prng)
+        task = queue.take_of_group(group, self.prng) if group else queue.take_ready(self.prng)
         self.touched.append(task.seq)
         if self.copies is not None:
             self.save(task)
@@ -490,7 +495,7 @@ class State:
         """Describe the end of a task that has not succeeded."""
         fields = OptionalFields(*task.traits.optional)
         how = "was deleted"
-        if fields.cancelled == EXPIRY_REASON:
+        if fields.cancelled in (EXPIRY_REASON, RETENTION_REASON):
             how = "has expired"
         elif fields.replaced:
             how = "was replaced"
@@ -621,7 +626,7 @@ class State:
         return queue
 
     def enter_queue(self, task: Task, name: str) -> None:
-        """Add a task that has left its queue to another queue. The caller clears the task's serial."""
+        """Add a task that has left its queue to another queue. The task must already have its new fields."""
         queue = self.queue_for(name)
         self.save_queue(queue)
         queue.size += 1
@@ -635,6 +640,7 @@ class State:
         task.queue = queue
         if task.work.claims:
             queue.count_claims(0, task.work.claims)
+        queue.start_retention(task)
 
     def leave_queue(self, task: Task) -> None:
         """Remove a task that was taken out from its queue's counts, and delete the queue if it is now empty."""
@@ -648,6 +654,11 @@ class State:
             queue.serials.pop(task.serial, None)
         queue.size -= 1
         queue.usage.tasks -= 1
+        if queue.by_age is not None:
+            was_blocked = queue.has_overdue_task(self.now_ms)
+            queue.end_retention(task)
+            if was_blocked:
+                self.notify_waiters(queue)
         if not queue.size:
             self._delete_queue(queue)
 

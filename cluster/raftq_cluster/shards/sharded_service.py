@@ -134,6 +134,8 @@ class ShardedService(Service):
         ids: Sequence[str] = ()
         if isinstance(query, queries.Tasks):
             shards, ids = [owners.of(query.queue)] if query.queue else owners.file.shards, query.ids
+        elif isinstance(query, queries.QueueSettings):
+            shards = [owners.of(query.queue)]
         elif isinstance(query, queries.Docs):
             shards = [owners.of(query.namespace)]
         elif isinstance(query, queries.Queues | queries.Namespaces):

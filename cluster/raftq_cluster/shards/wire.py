@@ -18,6 +18,7 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.dialect_operations import SETTLE, Settle
 from raftq_cluster.core.field_types import headers_of, with_fields
 from raftq_cluster.core.tables.prefixes import PrefixRow
+from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.stored_outcomes import OUTCOMES, REFUSED
 from raftq_cluster.core.tables.stored_outcomes import unpack_outcome as unpack_stored_outcome
 from raftq_cluster.service.refusals import Refusal, refusal_of
@@ -70,6 +71,7 @@ ROWS: Final[Mapping[type, Any]] = {
     queries.Queues: out.QueueStats,
     queries.Docs: out.DocRow,
     queries.Namespaces: out.NamespaceStats,
+    queries.QueueSettings: SettingsRow,
 }
 QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in (*ROWS, queries.Time)}
 # The verbs that another shard may forward. None changes the membership; "modify" is for dry runs.

@@ -180,7 +180,9 @@ def respect_bounds(body: dict[str, Any]) -> None:
 
 
 def respect_only(body: dict[str, Any]) -> None:
-    """Send no setting that ``only`` does not name."""
+    """Send no setting that ``only`` does not name, and a retention only for an SQS queue."""
+    if "retention_ms" in body and isinstance(body.get("pattern"), str):
+        body["pattern"] = "/sqs/a"
     only = body.get("only")
     if isinstance(only, list) and only:
         for name in body.keys() & SETTINGS:

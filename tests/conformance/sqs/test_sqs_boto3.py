@@ -11,7 +11,8 @@ from uuid import UUID
 import boto3
 import pytest
 
-from raftq import AsyncClient
+from raftq import AsyncClient, RaftqError
+from raftq_cluster.dialects.sqs import catalog
 
 pytestmark = pytest.mark.asyncio
 
@@ -119,9 +120,8 @@ async def test_receipt_handle_outlives_visibility_changes(sqs):
     assert await sqs.bodies(url) == []
 
 
-async def test_long_poll_delay_and_retention(sqs):
-    url = await sqs.create("jobs", MessageRetentionPeriod="60")
-    await sqs.send_message(QueueUrl=url, MessageBody="expires")
+async def test_long_poll_and_delay(sqs):
+    url = await sqs.create("jobs")
     await sqs.send_message(QueueUrl=url, MessageBody="delayed", DelaySeconds=100)
     sqs.node.pass_time(60_000)
     assert await sqs.bodies(url) == []
@@ -131,6 +131,86 @@ async def test_long_poll_delay_and_retention(sqs):
     await sqs.node.until_waiting()
     await sqs.send_message(QueueUrl=url, MessageBody="awaited")
     assert [message["Body"] for message in await waiting] == ["awaited"]
+
+
+async def retention_of(sqs, url):
+    names = ["MessageRetentionPeriod"]
+    return (await sqs.get_queue_attributes(QueueUrl=url, AttributeNames=names))["Attributes"][
+        names[0]
+    ]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "kept"), [("60", "1209600", ["a"]), ("1209600", "60", []), ("", "60", [])]
+)
+async def test_retention_change_applies_to_waiting_message(sqs, before, after, kept):
+    """Source: SetQueueAttributes in the API reference of botocore 1.45.8."""
+    url = await sqs.create("jobs", **{"MessageRetentionPeriod": before} if before else {})
+    await sqs.send_message(QueueUrl=url, MessageBody="a")
+    sqs.node.pass_time(30_000)
+    await sqs.set_queue_attributes(QueueUrl=url, Attributes={"MessageRetentionPeriod": after})
+    sqs.node.pass_time(36_000)
+    assert (await sqs.bodies(url), await retention_of(sqs, url)) == (kept, after)
+
+
+async def test_retention_ends_fifo_message_in_flight_and_frees_its_group(sqs):
+    url = await sqs.create("j.fifo", MessageRetentionPeriod="60", ContentBasedDeduplication="true")
+    await sqs.send_message(QueueUrl=url, MessageBody="poison", MessageGroupId="g")
+    (poison,) = await sqs.receive(url, VisibilityTimeout=600)
+    sqs.node.pass_time(30_000)
+    await sqs.send_message(QueueUrl=url, MessageBody="good", MessageGroupId="g")
+    sqs.node.pass_time(30_000)
+    assert await sqs.bodies(url) == ["good"]
+    await sqs.delete_message(QueueUrl=url, ReceiptHandle=poison["ReceiptHandle"])
+
+
+async def test_retention_of_dead_letter_queue_starts_at_the_move(sqs):
+    dead = await sqs.create("dead", MessageRetentionPeriod="60", VisibilityTimeout="1")
+    policy = json.dumps({"deadLetterTargetArn": f"{ARN}dead", "maxReceiveCount": "1"})
+    url = await sqs.create("jobs", RedrivePolicy=policy)
+    await sqs.send_message(QueueUrl=url, MessageBody="a")
+    assert await sqs.bodies(url) == ["a"]
+    sqs.node.pass_time(30 * 86_400_000)  # a queue without a period keeps its messages
+    assert await sqs.bodies(url) == []
+    for expected in (["a"], []):
+        sqs.node.pass_time(40_000)
+        assert await sqs.bodies(dead) == expected
+
+
+async def test_retention_is_a_queue_setting_that_ends_with_its_queue(sqs):
+    url = await sqs.create("jobs", MessageRetentionPeriod="60")
+    async with AsyncClient(sqs.origin) as client:
+        await client.configure("/sqs/jobs", retention="1h")
+        assert await retention_of(sqs, url) == "3600"
+        with pytest.raises(RaftqError, match="only SQS queues"):
+            await client.configure("/shop/*", retention="1h")
+        await sqs.delete_queue(QueueUrl=url)
+        assert await client.settings() == []
+
+
+async def test_create_queue_that_loses_a_race_leaves_the_retention_of_the_winner(sqs, monkeypatch):
+    url = await sqs.create("jobs", MessageRetentionPeriod="1209600")
+    find = catalog.find
+
+    async def find_nothing_once(*_):
+        monkeypatch.setattr(catalog, "find", find)
+
+    monkeypatch.setattr(catalog, "find", find_nothing_once)
+    late = {"QueueName": "jobs", "Attributes": {"MessageRetentionPeriod": "60"}}
+    assert await sqs.error_of("create_queue", **late) == "QueueAlreadyExists"
+    assert await retention_of(sqs, url) == "1209600"
+
+
+async def test_fifo_receive_fills_its_batch_group_by_group(sqs):
+    """Source: LocalStack's tests of group ordering and visibility, validated against AWS (2025-11)."""
+    url = await sqs.create("jobs.fifo", ContentBasedDeduplication="true")
+    for body in ("a1", "b1", "a2", "a3", "b2", "c1"):
+        await sqs.send_message(QueueUrl=url, MessageBody=body, MessageGroupId=body[0])
+    first = await sqs.receive(url, MaxNumberOfMessages=2)
+    assert [message["Body"] for message in first] == ["a1", "a2"]
+    for message, expected in zip(first, (["b1", "b2", "c1"], ["a3"]), strict=True):
+        await sqs.delete_message(QueueUrl=url, ReceiptHandle=message["ReceiptHandle"])
+        assert await sqs.bodies(url) == expected
 
 
 async def test_fair_queue_serves_groups_round_robin(sqs):
@@ -153,15 +233,15 @@ async def test_fifo_queue_deduplicates_and_keeps_order(sqs):
         await sqs.send_message(
             QueueUrl=url, MessageBody=body, MessageGroupId="h", MessageDeduplicationId="7"
         )
-    stale, other = await sqs.receive(url)
+    (stale,), (other,) = [await sqs.receive(url, MaxNumberOfMessages=1) for _ in range(2)]
     assert (
         stale["Attributes"]["SequenceNumber"],
         other["Attributes"]["MessageDeduplicationId"],
     ) == (a[1], "7")
     await sqs.delete_message(QueueUrl=url, ReceiptHandle=other["ReceiptHandle"])
     sqs.node.pass_time(30_000)
-    (current,) = await sqs.receive(url, ReceiveRequestAttemptId="r")
-    (repeated,) = await sqs.receive(url, ReceiveRequestAttemptId="r")
+    (current,) = await sqs.receive(url, ReceiveRequestAttemptId="r", MaxNumberOfMessages=1)
+    (repeated,) = await sqs.receive(url, ReceiveRequestAttemptId="r", MaxNumberOfMessages=1)
     assert (current["Body"], current["ReceiptHandle"]) == ("a", repeated["ReceiptHandle"])
     handles = [
         {"Id": str(n), "ReceiptHandle": it["ReceiptHandle"]}
@@ -251,7 +331,8 @@ async def test_fifo_queue_keeps_its_order_when_its_settings_are_replaced(sqs):
         settings = {"pattern": "/sqs/jobs.fifo", "rate": "100/s"}
         assert (await peer.ask("PUT", "/v1/settings", document=settings)).status == 200
     await sqs.send_message_batch(QueueUrl=url, Entries=entries("a", "b", MessageGroupId="g"))
-    assert await sqs.bodies(url) == ["a"]
+    assert [it["Body"] for it in await sqs.receive(url, MaxNumberOfMessages=1)] == ["a"]
+    assert await sqs.bodies(url) == []
 
 
 async def test_purge_cancels_a_message_in_flight(sqs):

@@ -167,7 +167,7 @@ def seeds() -> Iterator[bytes]:
     """Segments as nodes make them, and scripts of several kinds of operations."""
     insert = _insert("c")
     operations: list[Any] = [
-        (op.CLAIM, "k1", b"m", "w1", ("/q", "a"), 1_000, 2, True),
+        (op.CLAIM, "k1", b"m", "w1", ("/q", "a"), 1_000, 2, True, True),
         (
             op.MODIFY,
             "",

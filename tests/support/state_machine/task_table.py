@@ -143,9 +143,11 @@ class TaskTable:
 
 def claim(
     *queues: str, claimant: str = "w1", lease_ms: int = LEASE_MS, limit: int = 1, serial: bool = False,
-    key: str = "", fingerprint: bytes = b"",
+    key: str = "", fingerprint: bytes = b"", batches_groups: bool = False,
 ) -> op.Claim:  # fmt: skip
-    return op.Claim(op.CLAIM, key, fingerprint, claimant, queues, lease_ms, limit, serial)
+    return op.Claim(
+        op.CLAIM, key, fingerprint, claimant, queues, lease_ms, limit, serial, batches_groups
+    )
 
 
 def modify(

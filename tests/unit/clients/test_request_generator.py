@@ -68,6 +68,7 @@ async def test_request_generator_uses_every_field_in_an_accepted_request() -> No
     unused |= {f"configure.order={order}" for order in ("random", "fifo", "priority")}
     unused |= {"modify_and_claim.modify.deletes", "modify_and_claim.claim.idempotency_key"}
     assert {"modify.inserts.keep_ms", "configure.rate_per_group"} <= unused
+    unused.remove("configure.retention_ms")  # the generator has no SQS queue
     requests, refusals = 0, Counter[str]()
     while unused and requests < MAX_REQUESTS:
         requests += 1

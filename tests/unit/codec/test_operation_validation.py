@@ -102,8 +102,8 @@ def test_check_segment_accepts_every_operation_kind(operation):
 @pytest.mark.parametrize(
     "bad",
     [
-        7, (), ("1",), (99,), (op.TICK, 1), (op.VERIFY, 1), (op.FORGET, (1,)), (op.CLAIM, "", b"", "", (1,), 1, 1, False),
-        (op.CLAIM, "", b"", "", ("/q",), MAX_NUMBER + 1, 1, False),
+        7, (), ("1",), (99,), (op.TICK, 1), (op.VERIFY, 1), (op.FORGET, (1,)), (op.CLAIM, "", b"", "", (1,), 1, 1, False, False),
+        (op.CLAIM, "", b"", "", ("/q",), MAX_NUMBER + 1, 1, False, False),
         (op.MODIFY, "", b"", "", (("/q", "a"),), (), (), ()),
         (op.MODIFY, "", b"", "", (("/q", "a", 9, 0, b"", 0, 0, 0, "", False),), (), (), ()),
         (op.MODIFY, "", b"", "", (7,), (), (), ()),
@@ -112,13 +112,13 @@ def test_check_segment_accepts_every_operation_kind(operation):
         (op.CONFIGURE, "", b"", "/q", None, None, None), (op.COLLECT, "/q"), (op.COLLECT, "/q", -1), (op.COLLECT_DOCS, "/ns", 1, 2),
         (op.RENEW, "", b"", "", (("a", -MAX_NUMBER - 1),), 1),
         (op.MODIFY, "", b"", "", (("/q", "a", 0, 0, "aGk=", 0, 0, 0, "", False),), (), (), ()),
-        (op.CLAIM, "", "", "", ("/q",), 1, 1, False),
-        (op.CLAIM, "", b"", "", "/q", 1, 1, False),
-        (op.CLAIM, "", b"", "", ("/q",), 1.0, 1, False),
-        (op.CLAIM, "", b"", "", ("/q",), True, 1, False),
-        (op.CLAIM, "", b"", "", ("/q",), 1, 1, 0),
+        (op.CLAIM, "", "", "", ("/q",), 1, 1, False, False),
+        (op.CLAIM, "", b"", "", "/q", 1, 1, False, False),
+        (op.CLAIM, "", b"", "", ("/q",), 1.0, 1, False, False),
+        (op.CLAIM, "", b"", "", ("/q",), True, 1, False, False),
+        (op.CLAIM, "", b"", "", ("/q",), 1, 1, 0, False),
         (dialect.SETTLE, "", b"", dialect.ACK, "/q", 1, 0, 0),
-        (float(op.TICK),), (True, "", b"", "", ("/q",), 1, 1, False), {op.TICK: 0},
+        (float(op.TICK),), (True, "", b"", "", ("/q",), 1, 1, False, False), {op.TICK: 0},
     ],
 )  # fmt: skip
 def test_check_segment_rejects_malformed_operation(bad):

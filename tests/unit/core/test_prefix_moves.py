@@ -168,6 +168,21 @@ def test_move_keeps_keys_of_tasks_and_strict_order():
     assert [row.id for row in new.claim("/ns", limit=2)] == ["x"]
 
 
+def test_move_keeps_retention_and_ages():
+    old, new = DocTable(), DocTable()
+    old.do(change_settings("/sqs/*", retention_ms=1_000))
+    old.insert("/sqs/a", "first")
+    old.pass_ms(400)
+    old.insert("/sqs/a", "second")
+    new.pass_ms(400)
+    assert step(old, "fence", prefix="sqs") == step(new, "begin", prefix="sqs") == Done()
+    records = [record for batch in prefix_records(old.machine, "sqs") for record in batch]
+    assert step(new, "part", prefix="sqs", records=records) == Done()
+    assert step(new, "seal", prefix="sqs", number=1) == step(new, "open", prefix="sqs") == Done()
+    new.pass_ms(600)
+    assert [row.id for row in new.tasks("/sqs/a")] == ["second"]
+
+
 def test_move_extends_leases_until_workers_can_renew():
     old, new = DocTable(), DocTable()
     old.insert("/ns")

@@ -121,6 +121,22 @@ def test_check_finds_the_violation_in_a_doctored_run(kind: str, events: list[Eve
     assert {finding.partition(":")[0] for finding in findings} == {kind}
 
 
+@pytest.mark.parametrize(
+    ("batches", "is_ordered"),
+    [(((6, 9), (6, 9)), True), (((6,), (9,), (6,)), False), (((6, 12), (9,)), False)],
+)
+def test_check_lets_only_a_fifo_batch_be_delivered_again(
+    batches: tuple[tuple[int, ...], ...], is_ordered: bool
+) -> None:
+    deliveries = [
+        e.Delivered(f"fifo/{number}", f"task {number}", began_s, at_s=began_s)
+        for began_s, batch in enumerate(batches, 20)
+        for number in batch
+    ]
+    findings, _ = check(Events([*CORRECT, *deliveries]))
+    assert any(finding.startswith("out of order") for finding in findings) != is_ordered
+
+
 def test_doctored_runs_violate_every_guarantee() -> None:
     assert {guarantee_of(f"{kind}:", GUARANTEES) for kind, _ in DOCTORED} == set(GUARANTEES)
 

@@ -1,8 +1,14 @@
-"""Expire tasks that no worker has claimed within their ``expires_ms``.
+"""Expire tasks whose deadline has passed.
 
-Each queue has the deadlines of its ready tasks, and ``State.expiring`` has the earliest deadline of each queue that is
-not paused. One entry expires a limited number of tasks. The others cannot be delivered meanwhile, because a queue with
-an overdue task refuses claims (``Queue.claimable_count``).
+A deadline has one of two causes:
+
+- No worker has claimed a ready task within its ``expires_ms``.
+- A task has been in an SQS queue for the queue's ``retention_ms``, since its insertion or its move (``moved_at``). That
+  applies in every state. If a held task were spared, those behind it in a FIFO queue would expire before their turn.
+
+``State.expiring`` has the earliest deadline of each queue that is not paused. One entry expires a limited number of
+tasks. The others cannot be delivered meanwhile, because a queue with an overdue task refuses claims
+(``Queue.claimable_count``).
 """
 
 from collections.abc import Sequence
@@ -13,10 +19,11 @@ from raftq_cluster.core.events import Event
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import modification
 from raftq_cluster.core.patterns import FINISHED_SUFFIX, companion_queue
-from raftq_cluster.core.state import EXPIRY_REASON, State
+from raftq_cluster.core.state import EXPIRY_REASON, RETENTION_REASON, State
 from raftq_cluster.core.tables.queue import Task
 
 MAX_EXPIRED_TASKS: Final = 600  # per entry without inserts (a few milliseconds of work)
+_ON_BEHALF: Final = " "  # two empty names, so that no holder counts as having done the task
 
 
 def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
@@ -31,20 +38,24 @@ def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
     for queue in queues:
         if state.pending_patterns:  # a pause may not have reached the queue yet
             state.update_settings(queue)
-        if queue.deadlines is not None and not queue.paused:
-            for id_ in queue.deadlines.due(state.now_ms, limit // len(queues)):
-                _expire(state, state.tasks[id_])
+        share = 0 if queue.paused else limit // len(queues)
+        too_old = queue.past_retention(state.now_ms, share)
+        for task in too_old:
+            _expire(state, task, RETENTION_REASON)
+        if queue.deadlines is not None:
+            for id_ in queue.deadlines.due(state.now_ms, share - len(too_old)):
+                _expire(state, state.tasks[id_], EXPIRY_REASON)
 
 
-def _expire(state: State, task: Task) -> None:
+def _expire(state: State, task: Task, reason: str) -> None:
     """Delete a task, or move it to ``QUEUE/done/gc=0`` with a delay of ``keep_ms``, where ``queue_gc`` deletes it."""
     keep_ms = OptionalFields(*task.traits.optional).keep_ms
-    state.set_fields(task, cancelled=EXPIRY_REASON)
+    state.set_fields(task, cancelled=reason)
     if keep_ms:
         finished_queue = companion_queue(task.queue.name, FINISHED_SUFFIX)
         change = op.Change(task.id, task.version, finished_queue, op.DELAY, keep_ms)
         modification.commit_change(state, change, claimant="")
     else:
-        state.delete(task, "")
+        state.delete(task, _ON_BEHALF)
     # Both branches have appended one event. Give it the reason, and name no client.
-    state.events[-1] = Event(*state.events[-1])._replace(by="", error=EXPIRY_REASON)
+    state.events[-1] = Event(*state.events[-1])._replace(by="", error=reason)

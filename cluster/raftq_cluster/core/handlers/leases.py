@@ -36,7 +36,7 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 def claim(state: State, operation: op.Claim) -> Outcome:
     """Take ready tasks of some queues and hold them for the claimant."""
-    _, _, _, claimant, names, lease_ms, limit, serial = operation
+    _, _, _, claimant, names, lease_ms, limit, serial, batches_groups = operation
     claimant = claimant or ANONYMOUS
     if len(names) == 1 and limit == 1:  # fast path for the most common claim
         queue = state.queues.get(names[0])
@@ -48,16 +48,23 @@ def claim(state: State, operation: op.Claim) -> Outcome:
     queues = _claimable_queues(state, names)
     taken: list[TaskRow] = []
     bytes_left = MAX_CLAIM_BYTES
+    position = batched = 0  # the current queue; how many tasks of its current group are taken
+    group = ""  # the group to continue with, if any
     while queues and len(taken) < limit and bytes_left > 0:
-        # Choose uniformly among the queues, not among their tasks, so that a long queue does not starve a short one.
-        queue = queues[0] if len(queues) == 1 else queues[state.prng.below(len(queues))]
-        row = state.lease(queue, claimant, lease_ms, serial).row()
+        if not group:
+            # Choose uniformly among the queues, not among their tasks, so that a long queue does not starve a short one.
+            position, batched = 0 if len(queues) == 1 else state.prng.below(len(queues)), 0
+        queue = queues[position]
+        row = state.lease(queue, claimant, lease_ms, serial, group).row()
         taken.append(row)
         if queue.is_limited:
             queue.consume_token(state.now_ms)
             group_rates.consume(state, queue, row.group)
         bytes_left -= len(row.value) + len(row.err) + len(headers_of(row.optional))
-        if not queue.claimable_count(state.now_ms):
+        batched += 1
+        continues = batches_groups and queue.can_extend_batch(row.group, batched, state.now_ms)
+        group = row.group if continues else ""
+        if not (group or queue.claimable_count(state.now_ms)):
             queues.remove(queue)
     return Claimed(tuple(taken)) if taken else NOTHING
 

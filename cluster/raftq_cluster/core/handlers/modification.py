@@ -36,7 +36,7 @@ from raftq_cluster.core.events import (
     Raw,
     first_line,
 )
-from raftq_cluster.core.field_types import OptionalFields, as_inserted, key_of
+from raftq_cluster.core.field_types import OptionalFields, as_inserted, key_of, with_fields
 from raftq_cluster.core.handlers import cancellation, queue_limits
 from raftq_cluster.core.handlers.named_ids import can_use_id
 from raftq_cluster.core.operations import ANONYMOUS
@@ -56,6 +56,7 @@ from raftq_cluster.core.outcomes import (
     Refused,
     TaskRow,
 )
+from raftq_cluster.core.patterns import is_sqs_queue
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
 from raftq_cluster.core.tables.queue import Task
@@ -320,11 +321,12 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
     # Write the new fields.
     if is_moved:
         state.leave_queue(task)
-        state.enter_queue(task, row.queue)
     has_new_value = row.value is not task.value
     _overwrite(task, row)
 
     # Enter the tables.
+    if is_moved:
+        state.enter_queue(task, row.queue)
     state.count_contents(task)
     if has_new_value:
         state.offer_value(task)
@@ -414,7 +416,15 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
         group=row.group,
         optional=row.optional,
     )
-    return cancellation.adjusted(row, changed, now_ms) if row.optional else changed
+    changed = cancellation.adjusted(row, changed, now_ms) if row.optional else changed
+    return changed if changed.queue == row.queue else _with_time_of_move(changed, now_ms)
+
+
+def _with_time_of_move(row: TaskRow, now_ms: int) -> TaskRow:
+    """Return the row of a moved task, with ``moved_at`` if it needs that for the retention of its new queue."""
+    if not is_sqs_queue(row.queue):
+        return row
+    return row._replace(optional=with_fields(row.optional, moved_at=now_ms))
 
 
 def _overwrite(task: Task, row: TaskRow) -> None:

@@ -346,6 +346,10 @@ def _settings(state: State, _query: queries.AllSettings, _: int) -> list[Setting
     return [row for row in state.settings.rows() if not state.prefixes.is_away(row.pattern)]
 
 
+def _queue_settings(state: State, query: queries.QueueSettings, _: int) -> list[SettingsRow]:
+    return [state.settings.resolve(query.queue)]
+
+
 def _time(state: State, _query: queries.Time, now_ms: int) -> int:
     return max(state.now_ms, now_ms)
 
@@ -364,6 +368,7 @@ _HANDLERS: Final[dict[type, Callable[[State, Any, int], Any]]] = {
     queries.Docs: _docs,
     queries.Namespaces: _namespaces,
     queries.AllSettings: _settings,
+    queries.QueueSettings: _queue_settings,
     queries.Time: _time,
     queries.DryRun: dry_run,
     queries.Collectable: collectable,

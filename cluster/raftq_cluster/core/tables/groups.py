@@ -158,7 +158,18 @@ class GroupedReady(Generic[T]):
 
     def take(self, prng: Prng) -> T:
         """Remove and return the next task of the next group. A task must be claimable. The caller sets its ``pos``."""
-        group = self._next_group()
+        return self._take(self._next_group(), prng)
+
+    def has_next(self, name: str) -> bool:
+        """Return whether an existing group has ready tasks, all of them sorted, and is not throttled."""
+        group = self._groups[name]
+        return group.is_scheduled and group.ready.sorted_count() == len(group.ready)
+
+    def take_of(self, name: str, prng: Prng) -> T:
+        """Like ``take``, for a group that ``has_next``, whatever its limit."""
+        return self._take(self._groups[name], prng)
+
+    def _take(self, group: Group[T], prng: Prng) -> T:
         task = group.ready.take(prng)
         self._ready_total -= 1
         self._reposition(group, is_taken=True)

@@ -11,20 +11,21 @@ The counts are updated with every change, so statistics do not have to read the 
 """
 
 from collections.abc import Iterable
+from itertools import islice
 from sys import maxsize
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.compiler_hints import mypyc_attr
-from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.field_types import OptionalFields, moved_at_of
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, is_sqs_queue
 from raftq_cluster.core.stored_value import Value
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.groups import GroupedReady
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.rates import Rate, parse_rate
 from raftq_cluster.core.tables.settings import SettingsRow
-from raftq_cluster.core.tables.sorted_list import Deadlines
+from raftq_cluster.core.tables.sorted_list import Deadlines, SortedList
 from raftq_cluster.core.tables.task_fields import Work, traits_of, work_of
 from raftq_cluster.core.tables.task_lists import (
     FIFO,
@@ -139,6 +140,11 @@ class Task(Item):
         return "retrying" if self.traits.err else "scheduled"
 
 
+def _entry_order(task: Task) -> tuple[int, str]:
+    """Return when a task entered its queue, and its id. Unlike ``seq``, neither changes while it is in the queue."""
+    return moved_at_of(task.traits.optional) or task.created, task.id
+
+
 def make_task(row: TaskRow, queue: "Queue", seq: int, epoch: int) -> Task:
     """Create a task from a row. The caller adds it to the ready list or the timers."""
     task = Task()
@@ -182,6 +188,8 @@ class Queue(Owner):
         "_expiring",
         "ages",
         "blocked",
+        "by_age",
+        "can_expire",
         "claimed_once",
         "deadlines",
         "deletable_from_ms",
@@ -249,6 +257,10 @@ class Queue(Owner):
         self.groups: GroupedReady[Task] | None = None
         self.waiting = WaitingTasks[Task]()
         self.deadlines: Deadlines | None = None  # of the ready tasks that expire, by id
+        # All tasks of an SQS queue, the oldest first. It needs them even without a retention, because sorting them
+        # when one is set would stall the node.
+        self.by_age = SortedList[Task](_entry_order) if is_sqs_queue(name) else None
+        self.can_expire = self.by_age is not None  # whether the queue has one of these two indexes
         self._expiring = Deadlines() if expiring is None else expiring  # see ``State.expiring``
 
         # Counts of the tasks.
@@ -333,18 +345,69 @@ class Queue(Owner):
         self._uncount_ready(task)
         return task
 
+    def take_of_group(self, group: str, prng: Prng) -> Task:
+        """Like ``take_ready``, for a group that ``can_extend_batch`` has accepted."""
+        task = self.use_groups().take_of(group, prng)
+        self._uncount_ready(task)
+        return task
+
+    def can_extend_batch(self, group: str, count: int, now_ms: int) -> bool:
+        """Return whether a claim that has just taken ``count`` tasks of a group in strict order may take its next one.
+
+        The limit of 1 that the order implies does not apply, but all limits that are set do.
+        """
+        return (
+            self.order == STRICT
+            and group != ""
+            and self.use_groups().has_next(group)
+            and count < (self.effective.max_running_per_group or maxsize)
+            and min(self.free_slots(), self.tokens(now_ms)) > 0
+        )
+
     def _schedule_expiry(self, task: Task) -> None:
         """Set the deadline of a ready task with ``expires_ms``, unless it was claimed, finished or dead-lettered."""
         expires_ms = OptionalFields(*task.traits.optional).expires_ms
         if expires_ms and not (task.work.claims or task.is_dead_lettered() or task.has_ended()):
             if self.deadlines is None:
-                self.deadlines = Deadlines()
+                self.deadlines, self.can_expire = Deadlines(), True
             self.deadlines.put(task.id, task.at + expires_ms)
-            self._update_expiring(self.deadlines)
+            self._update_expiring()
 
-    def _update_expiring(self, deadlines: Deadlines) -> None:
+    def start_retention(self, task: Task) -> None:
+        """Add a task that has entered the queue to ``by_age``, if the queue has that index."""
+        if self.by_age is not None:
+            self.by_age.add(task)
+            self._update_expiring()
+
+    def end_retention(self, task: Task) -> None:
+        """Undo ``start_retention``."""
+        assert self.by_age is not None
+        self.by_age.remove(task)
+        self._update_expiring()
+
+    def _next_deadline_ms(self) -> int | None:
+        """Return when the first task expires, by its own ``expires_ms`` or by the queue's retention."""
+        own_ms = None if self.deadlines is None else self.deadlines.next_ms()
+        by_age, retention_ms = self.by_age, self.effective.retention_ms
+        if by_age is None or not by_age.size or not retention_ms:
+            return own_ms
+        end_ms = _entry_order(by_age.first())[0] + retention_ms
+        return end_ms if own_ms is None else min(own_ms, end_ms)
+
+    def past_retention(self, now_ms: int, limit: int) -> list[Task]:
+        """Return up to ``limit`` tasks whose retention has ended, the oldest first."""
+        retention_ms = self.effective.retention_ms
+        tasks: list[Task] = []
+        if self.by_age is not None and retention_ms:
+            for task in islice(self.by_age, limit):
+                if _entry_order(task)[0] + retention_ms > now_ms:
+                    break
+                tasks.append(task)
+        return tasks
+
+    def _update_expiring(self) -> None:
         """Put the queue's earliest deadline into ``State.expiring``. Nothing expires while the queue is paused."""
-        earliest_ms = deadlines.next_ms()
+        earliest_ms = self._next_deadline_ms()
         if earliest_ms is None or self.paused:
             self._expiring.remove(self.name)
         else:
@@ -354,7 +417,7 @@ class Queue(Owner):
         """Undo the bookkeeping of ``add_ready``: cancel the task's expiry, and remove the task from ``ages``."""
         if self.deadlines is not None:
             self.deadlines.remove(task.id)
-            self._update_expiring(self.deadlines)
+            self._update_expiring()
         ages, age = self.ages, task.at >> BUCKET_SHIFT
         if (count := ages[age]) > 1:
             ages[age] = count - 1
@@ -387,8 +450,8 @@ class Queue(Owner):
         """Store the queue's settings. After a change of order, later claims sort the ready tasks (``sort_some``)."""
         self.effective = effective
         self.paused = bool(effective.paused)
-        if self.deadlines is not None:
-            self._update_expiring(self.deadlines)
+        if self.can_expire:
+            self._update_expiring()
         self.has_lease_bounds = effective.has_bounds
         self.history_ms = effective.history_ms or 0
         self.max_running = effective.max_running
@@ -434,15 +497,16 @@ class Queue(Owner):
             self.empty_at_us = self.rate.consume(self.empty_at_us, now_ms)
 
     def has_overdue_task(self, now_ms: int) -> bool:
-        """Return whether a ready task has passed its ``expires_ms``."""
-        return self.deadlines is not None and self.deadlines.is_due(now_ms)
+        """Return whether a ready task has passed its ``expires_ms``, or any task the queue's retention."""
+        deadline_ms = self._next_deadline_ms() if self.can_expire else None
+        return deadline_ms is not None and deadline_ms <= now_ms
 
     def claimable_count(self, now_ms: int) -> int:
         """Return how many tasks can be claimed now. Every claim calls this method first.
 
         While the queue has an overdue task that ``handlers/expiry`` has not removed yet, none can be claimed.
         """
-        if self.paused or (self.deadlines is not None and self.has_overdue_task(now_ms)):
+        if self.paused or (self.can_expire and self.has_overdue_task(now_ms)):
             return 0
         free = len(self.ready) if self.groups is None else self.groups.claimable_total
         return (
@@ -452,6 +516,7 @@ class Queue(Owner):
     def clear(self) -> None:
         """Drop all references to tasks, without changing the tasks. The queue is unusable afterwards."""
         self.serials.clear()
+        self.by_age = None
         self.waiting = WaitingTasks()
         self.ready, self.groups = ReadyTasks(self), None
 

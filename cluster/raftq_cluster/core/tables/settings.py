@@ -42,6 +42,7 @@ class SettingsRow(NamedTuple):
     max_expired_leases: Positive | None = None  # consecutive; see ``handlers/dead_lettering``
     rate_per_group: Rate | None = None
     history_ms: Count | None = None  # 0 turns off what a less specific pattern has turned on
+    retention_ms: Count | None = None  # likewise; see ``handlers/expiry``
 
     @classmethod
     def of(cls, configure: Any) -> "SettingsRow":

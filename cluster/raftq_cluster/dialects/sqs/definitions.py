@@ -24,6 +24,8 @@ MAX_MESSAGE_BYTES: Final = 2**20
 MAX_DELAY_S: Final = 900
 MAX_WAIT_S: Final = 20
 MAX_VISIBILITY_S: Final = 43_200
+RETENTION: Final = "MessageRetentionPeriod"
+DEFAULT_RETENTION_S: Final = 345_600  # only reported, so that no default deletes a message
 CACHE_S: Final = 1.0  # how long a change can take to reach another node; Amazon allows a minute
 MAX_CACHED: Final = 1_000
 
@@ -39,7 +41,7 @@ _NUMBERS: Final = {
     "DelaySeconds": (0, 0, MAX_DELAY_S),
     "KmsDataKeyReusePeriodSeconds": (300, 60, 86_400),
     "MaximumMessageSize": (MAX_MESSAGE_BYTES, 1_024, MAX_MESSAGE_BYTES),
-    "MessageRetentionPeriod": (345_600, 60, 1_209_600),
+    RETENTION: (DEFAULT_RETENTION_S, 60, 1_209_600),
     "ReceiveMessageWaitTimeSeconds": (0, 0, MAX_WAIT_S),
     "VisibilityTimeout": (30, 0, MAX_VISIBILITY_S),
 }
@@ -83,7 +85,6 @@ class Queue:
     version: int
     attributes: dict[str, str]  # including the defaults
     is_fifo: bool
-    retention_ms: int  # 0 unless a client has set the period, so that no default deletes a message
     dead_letter_path: str  # "" without a redrive policy
     max_receive_count: int
 
@@ -105,7 +106,6 @@ def queue_of(path: str, definition: Definition, version: int = 0) -> Queue:
         version=version,
         attributes=defaults | {name: value for name, value in given.items() if value},
         is_fifo=is_fifo,
-        retention_ms=int(given.get("MessageRetentionPeriod", 0)) * 1_000,
         dead_letter_path=path_of_arn(policy.dead_letter_target_arn) if policy else "",
         max_receive_count=policy.max_receive_count if policy else 0,
     )

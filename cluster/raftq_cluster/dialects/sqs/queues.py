@@ -1,22 +1,27 @@
-"""The actions on queues: create, delete, purge and list them, change attributes and tags, and redrive dead letters."""
+"""The actions on queues: create, delete, purge and list them, change attributes and tags, and redrive dead letters.
+
+The state machine enforces the order and the retention, so these two are queue settings. The retention is also reported
+from its setting, because a definition cannot change atomically with it.
+"""
 
 import time
-from collections.abc import AsyncIterator, Callable
-from typing import Final
+from collections.abc import AsyncIterator, Callable, Container
+from typing import Any, Final
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from raftq.wire.documents import Order
 from raftq.wire.queue_settings import ConfigureRequest
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Done, Modified, Transacted
 from raftq_cluster.core.permissions import ADMIN, ALL, CHANGE, DELETE, INSERT, READ
-from raftq_cluster.core.queries import Queues, Tasks
+from raftq_cluster.core.queries import Queues, QueueSettings, Tasks
 from raftq_cluster.dialects.sqs import calls, catalog, definitions
 from raftq_cluster.dialects.sqs.calls import Call
 from raftq_cluster.dialects.sqs.definitions import (
+    DEFAULT_RETENTION_S,
     PREFIX,
+    RETENTION,
     Definition,
     Queue,
     arn_of,
@@ -83,12 +88,18 @@ async def create_queue(call: Call, request: Create) -> Reply:
     _check_tags(request.tags)
     queue = await catalog.find(call, path)
     if queue is None:
-        # The order comes first, so that a FIFO queue never exists without it.
-        await _configure(call, path, "strict" if is_fifo else "fifo")
+        # The settings come first, so that a queue never exists without them.
+        order = "strict" if is_fifo else "fifo"
+        await _configure(call, path, order=order, retention_ms=_retention_ms(attributes))
         await catalog.create(call, path, Definition(_now_ms(), _now_ms(), attributes, request.tags))
-        queue = await catalog.get(call, path)  # another client may have been first
+        queue = await catalog.get(call, path)
+        stored = queue.definition.attributes
+        if stored.get(RETENTION) != attributes.get(RETENTION):
+            # Another client was first, and its period applies.
+            await _configure(call, path, retention_ms=_retention_ms(stored))
+    current = await _attributes_of(call, queue, attributes)
     for attribute, value in attributes.items():
-        if queue.attributes.get(attribute) != value:
+        if current.get(attribute) != value:
             raise SqsError(
                 "QueueNameExists", f"A queue with this name has another value for {attribute}."
             )
@@ -100,15 +111,29 @@ async def delete_queue(call: Call, request: QueueRequest) -> Reply:
     queue = await _administered(call, request.queue_url)
     await purge_queue(call, request)
     await catalog.delete(call, queue.path)
-    await _configure(call, queue.path, UNSET)
+    await _configure(call, queue.path, order=UNSET, retention_ms=UNSET)
     return {}
 
 
-async def _configure(call: Call, path: str, order: Order | UnsetType) -> None:
-    """Set or remove a queue's order. An operator's other settings, such as a rate, stay."""
-    request = ConfigureRequest(pattern=path, only=["order"], order=order)
+async def _configure(call: Call, path: str, **settings: Any) -> None:
+    """Set or remove some settings of a queue. An operator's other settings, such as a rate, stay."""
+    request = ConfigureRequest(pattern=path, only=list(settings), **settings)
     index, (outcome,) = await call.run([configure_of(call.service, request, "json")])
     checked(outcome, index, Done)
+
+
+def _retention_ms(attributes: dict[str, str]) -> int | UnsetType:
+    return int(attributes[RETENTION]) * 1_000 if RETENTION in attributes else UNSET
+
+
+async def _attributes_of(call: Call, queue: Queue, names: Container[str]) -> dict[str, str]:
+    """Return a queue's attributes. The retention period is current only if ``names`` asks for it."""
+    if RETENTION not in names and "All" not in names:
+        return queue.attributes
+    reader = call.service.with_permissions(READ, queue.path)
+    (settings,) = await calls.read(reader, QueueSettings(queue.path))
+    retention_s = (settings.retention_ms or DEFAULT_RETENTION_S * 1_000) // 1_000
+    return queue.attributes | {RETENTION: str(retention_s)}
 
 
 async def purge_queue(call: Call, request: QueueRequest) -> Reply:
@@ -205,7 +230,7 @@ async def get_queue_attributes(call: Call, request: QueueProperties) -> Reply:
     """Return the named attributes. The counts of messages are exact."""
     queue = await _current(call, request.queue_url, READ)
     stats = await calls.read(call.service, Queues((), (queue.path,), 1))
-    attributes = queue.attributes | {
+    attributes = await _attributes_of(call, queue, request.attribute_names) | {
         "ApproximateNumberOfMessages": str(sum(row.ready for row in stats)),
         "ApproximateNumberOfMessagesNotVisible": str(sum(row.claimed for row in stats)),
         "ApproximateNumberOfMessagesDelayed": str(sum(row.delayed for row in stats)),
@@ -232,6 +257,8 @@ async def set_queue_attributes(call: Call, request: QueueProperties) -> Reply:
             old, attributes=_without_empty(old.attributes | given), modified_ms=_now_ms()
         )
 
+    if RETENTION in given:
+        await _configure(call, queue.path, retention_ms=_retention_ms(given))
     await catalog.update(call, queue.path, change)
     return {}
 

@@ -98,10 +98,9 @@ def _message_of(queue: Queue, entry: Send, limits: Limits) -> _Message:
     check_value(body, limits)
     group, deduplication_id = _ids_of(queue, entry, headers)
     encoded = encode_headers(headers, limits) if headers else b""
-    has_optional = encoded or queue.retention_ms
     insert = op.Insert(
         queue.path, "", op.DELAY, _delay_s(queue, entry) * 1_000, body, fmt.kind_of(body), group=group,
-        optional=OptionalFields(expires_ms=queue.retention_ms, headers=encoded) if has_optional else (),
+        optional=OptionalFields(headers=encoded) if encoded else (),
     )  # fmt: skip
     return _Message(insert, reply, size_bytes, deduplication_id)
 

@@ -343,7 +343,7 @@ class AuthorizedService:
         match query:
             case queries.Docs():
                 self._require(permissions.READ, query.namespace)
-            case queries.GroupUse():
+            case queries.GroupUse() | queries.QueueSettings():
                 self._require(permissions.READ, query.queue)
             case queries.AwaitedFailures():
                 self._require(permissions.READ, EVERYWHERE)

@@ -331,7 +331,7 @@ def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requir
         case queries.Tasks(key=key) if key:  # the latest use may have failed or finished
             for suffix in ("", DEAD_LETTER_SUFFIX, FINISHED_SUFFIX):
                 yield Requirement(READ, query.queue + suffix)
-        case queries.Tasks() | queries.GroupUse():
+        case queries.Tasks() | queries.GroupUse() | queries.QueueSettings():
             yield Requirement(READ, query.queue)
         case queries.Docs():
             yield Requirement(READ, query.namespace, is_namespace=True)

@@ -54,7 +54,7 @@ def deq(queue: str) -> op.Claim:
     """Build a claim of one task, with the lease from the queue's settings. Refuses an invalid queue name."""
     check_queue(queue)
     lease_ms, limit, by_serial = 0, 1, True
-    return _new(op.Claim, (op.CLAIM, "", b"", op.ANONYMOUS, (queue,), lease_ms, limit, by_serial))
+    return op.Claim(op.CLAIM, "", b"", op.ANONYMOUS, (queue,), lease_ms, limit, by_serial)
 
 
 def settle(action: str, queue: str, serial: int, delay_ms: int = 0) -> dialect.Settle:

@@ -21,9 +21,9 @@ from raftq.wire import docs
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, MalformedError, value_to_json
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN, RATES, ConfigureRequest
-from raftq.wire.queues import SQS_PREFIX
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import OptionalFields, OptionalTuple
+from raftq_cluster.core.patterns import is_sqs_queue
 from raftq_cluster.core.tables.settings import SettingsRow, contradiction_in
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import (
@@ -295,7 +295,10 @@ def configure_of(
         rate = getattr(row, field)
         if rate is not None and not re.match(RATE_PATTERN, rate):
             raise Refusal("invalid", INVALID_RATE_MESSAGE, field=field)
-    if not fields and row.pattern.startswith(SQS_PREFIX) and row.pattern.endswith(".fifo"):
+    if row.retention_ms is not None and not is_sqs_queue(row.pattern):
+        detail = "only SQS queues (/sqs/NAME) have a retention; give other tasks expires_ms"
+        raise Refusal("invalid", detail, field="retention_ms")
+    if not fields and is_sqs_queue(row.pattern) and row.pattern.endswith(".fifo"):
         row = row._replace(order=row.order or "strict")  # this setting makes it a FIFO queue
     configure = row.operation(document.claimant, key)
     if not fields:
