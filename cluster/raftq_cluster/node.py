@@ -238,6 +238,7 @@ class Node:
                     min_bytes_between=settings.snapshot_bytes,
                     min_disk_free_bytes=settings.min_disk_free_bytes,
                 ),
+                max_memory_bytes=settings.max_stored_bytes,
                 network=self._network,
                 plan=_bootstrap_plan(settings),
                 max_clock_skew_ms=settings.max_clock_skew_ms,

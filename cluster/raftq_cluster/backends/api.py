@@ -78,6 +78,16 @@ class ReadResult:
 # --- status -----------------------------------------------------------------------------------
 
 
+class NodeLimit(NamedTuple):
+    """A limit on what the cluster can store, and the node from which it comes."""
+
+    size_bytes: int
+    node: str
+
+
+NO_LIMIT: Final = NodeLimit(sys.maxsize, "")
+
+
 class Load(NamedTuple):
     """How full the state is. Reading it costs almost nothing."""
 
@@ -85,11 +95,14 @@ class Load(NamedTuple):
     value_bytes: int  # of values and error texts
     keys: int  # idempotency records held
     key_bytes: int
-    # Disk space left for new tasks, updated once a second. Unlimited for a backend without a local disk.
+    # This node's disk space for new tasks, updated once a second. Unlimited for a backend without a local disk.
     disk_free_bytes: int = sys.maxsize
     stored_bytes: int = 0  # the part of ``value_bytes`` that is on disk and not in memory
     value_file_bytes: int = 0  # the files that hold that part, including their unused space
     key_bytes_by_token: Mapping[bytes, int] = MappingProxyType({})  # without the operators' tokens
+    # What new tasks may still take above ``min_disk_free_bytes``, on the disks that a write needs. May be negative.
+    disk_room: NodeLimit = NO_LIMIT
+    max_memory: NodeLimit = NO_LIMIT  # the lowest ``max_stored_bytes`` of the other replicas
 
     @property
     def memory_bytes(self) -> int:
@@ -129,7 +142,7 @@ class MemberStatus(NamedTuple):
     verified: int = 0
     workers: Sequence[WorkerStatus] = ()  # the workers that the member last reported
     up_ms: int | None = None  # uptime; None if unknown
-    is_full: bool = False  # its disk is full, so it refuses new tasks
+    is_full: bool = False  # its disk has no room for new tasks
     disk_stalled: bool = False  # a disk write has been pending for too long
     # Time since ``is_full`` or ``disk_stalled`` last changed; None if this node has seen no change.
     disk_ms: int | None = None
@@ -142,6 +155,10 @@ class MemberStatus(NamedTuple):
     # Its ``Load.memory_bytes`` and ``Load.value_file_bytes``; None if unknown.
     memory_bytes: int | None = None
     value_file_bytes: int | None = None
+    max_memory_bytes: int | None = None  # its ``max_stored_bytes``
+    # The disk space that its tasks take or reserve, and what new tasks may still take; None if unknown or unlimited.
+    disk_used_bytes: int | None = None
+    disk_room_bytes: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -526,8 +526,9 @@ class Service:
         return AbandonReply()
 
     def _check_disk(self) -> None:
-        """Raise the ``Refusal`` ``store_full`` if the disk is nearly full."""
-        if self._backend.load().disk_free_bytes < self.limits.min_disk_free_bytes:
+        """Raise the ``Refusal`` ``store_full`` if this node's disk, or one that a write needs, is nearly full."""
+        load = self._backend.load()
+        if load.disk_free_bytes < self.limits.min_disk_free_bytes or load.disk_room.size_bytes < 0:
             raise refusal_of(store_full("min_disk_free_bytes", self.limits.min_disk_free_bytes))
 
     def _check_capacity(self) -> None:
@@ -552,10 +553,14 @@ class Service:
         return self._refusal_if_full() is not None
 
     def _refusal_if_full(self, headroom_bytes: int = 0) -> Refused | None:
-        """Return the refusal for new tasks if a storage limit is reached; None if there is capacity."""
+        """Return the refusal for new tasks if a storage limit of the replicas is reached; None if there is capacity."""
         load, limits = self._backend.load(), self.limits
         if load.memory_bytes >= limits.max_stored_bytes + headroom_bytes:
             return store_full("max_stored_bytes", limits.max_stored_bytes)
+        # Each replica holds the same tasks in memory, and cannot refuse a committed one.
+        max_bytes, node = load.max_memory
+        if load.memory_bytes >= max_bytes + min(headroom_bytes, max_bytes // HEADROOM_DIVISOR):
+            return store_full("max_stored_bytes", max_bytes, f" on {node}")
         # The state machine's limit for keys is the same on all nodes, and too high for one with little memory.
         if load.key_bytes >= self.storage.max_key_bytes:
             return store_full(
@@ -563,9 +568,10 @@ class Service:
                 limits.max_stored_bytes,
                 ", and idempotency keys have reached it",
             )
-        if load.disk_free_bytes < limits.min_disk_free_bytes:
+        room_bytes, node = load.disk_room
+        if room_bytes < 0:
             full = store_full("min_disk_free_bytes", limits.min_disk_free_bytes)
-            return full._replace(detail=f"the disk is nearly full: {full.detail}")
+            return full._replace(detail=f"the disk of {node} is nearly full: {full.detail}")
         return None
 
     def _submit_within_limits(
@@ -596,7 +602,14 @@ class Service:
             return full
         if self._refusal_if_full(self.limits.max_stored_bytes // HEADROOM_DIVISOR) is None:
             return operation
+        # Error texts may grow in a full store, but not into the half of the reserve that draining needs.
+        room_bytes = self._backend.load().disk_room.size_bytes
+        if room_bytes < -self.limits.min_disk_free_bytes // 2 and self._adds_bytes(operation):
+            return full
         return forbid_growth(operation, (full.limit_name, full.limit))
+
+    def _adds_bytes(self, operation: Operation) -> bool:
+        return any(growth.added.size_bytes for growth in self._backend.growth(operation))
 
     def _log_refusal(self, refused: Refused) -> None:
         now_s = asyncio.get_running_loop().time()

@@ -206,7 +206,8 @@ class StorageQuotas:
 
     def _resources(self, load: Load) -> tuple[tuple[str, int, int, int], ...]:
         """Return for memory and disk: the limit's name and value, the bytes in use, and those free for teams."""
-        maximum, min_free = self._limits.max_stored_bytes, self._limits.min_disk_free_bytes
+        maximum = min(self._limits.max_stored_bytes, load.max_memory.size_bytes)
+        min_free = self._limits.min_disk_free_bytes
         in_memory = load.memory_bytes
         total = in_memory + load.stored_bytes
         return (
@@ -217,7 +218,7 @@ class StorageQuotas:
                 maximum - maximum // RESERVE_DIVISOR - in_memory,
             ),
             # The operators' reserve on the disk is as large as ``min_disk_free_bytes``.
-            ("min_disk_free_bytes", min_free, total, load.disk_free_bytes - 2 * min_free),
+            ("min_disk_free_bytes", min_free, total, load.disk_room.size_bytes - min_free),
         )
 
 

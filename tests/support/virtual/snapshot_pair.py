@@ -26,6 +26,7 @@ from tests.support.virtual.raft_operations import put
 
 DIRECTORY = Path("/node")
 TERM = 7
+SEGMENT_BYTES = 8_192
 MEMBERS = (Member("n1", "h:1", True), Member("n2", "h:2", True))
 
 
@@ -52,7 +53,7 @@ class Follower:
     def __init__(self, disk: VirtualDisk, *, min_bytes_between: int = 1 << 20) -> None:
         self.disk = disk
         disk.make_directory(DIRECTORY)
-        self.store = Store.open(disk, DIRECTORY, b"n2", segment_bytes=8_192)
+        self.store = Store.open(disk, DIRECTORY, b"n2", segment_bytes=SEGMENT_BYTES)
         recovered = recover(self.store, MEMBERS[1:])
         self.applier = recovered.applier
         for index in range(self.applier.index + 1, self.store.journal.memory.last_index + 1):

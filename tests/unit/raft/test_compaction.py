@@ -16,6 +16,7 @@ from raftq_cluster.backends.raft.gc_scheduler import MAX_YOUNG_TASKS, YoungColle
 from raftq_cluster.backends.raft.log_entries import Member, proposals_command
 from raftq_cluster.backends.raft.snapshots.compaction import (
     CONSIDER_EVERY,
+    DRAIN_BYTES,
     CompactionLimits,
     Compactor,
 )
@@ -24,6 +25,7 @@ from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES
 from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.codec.entries import encode_entry, encode_segment
+from raftq_cluster.core import operations as op
 from raftq_cluster.core.tables.queue import Task
 
 pytestmark = pytest.mark.asyncio
@@ -326,6 +328,26 @@ async def test_snapshot_starts_early_on_nearly_full_disk():
     assert log.store.journal.memory.first_index == 2
 
 
+async def test_exhausted_disk_frees_a_segment_however_large_the_snapshot_is():
+    log = Log(VirtualDisk(), bounds=EARLY._replace(entries_kept=1_000))
+    log.add(200_000)
+    log.upkeep.request_snapshot()
+    await early(log, 0, 1 << 30)
+    for _ in range(10):  # more than a segment, and less than an eighth of the snapshot
+        log.do(op.Modify(op.MODIFY, "", b"", "w", (), (), (op.Target("x" * 1_000, 0),), ()))
+    for _ in range(3):
+        await early(log, 0, 200_000)
+    assert log.snapshots()[0].startswith(f"{log.applier.index:020d}")
+    assert log.store.journal.oldest_segment_end() is None
+
+
+async def test_nearly_full_disk_keeps_little_log_for_a_lagging_follower():
+    log = Log(VirtualDisk(), bounds=EARLY._replace(entries_kept=0, bytes_kept=0))
+    log.needed = 1
+    assert await early(log, 6, 20_000)
+    assert log.store.journal.memory.data_bytes <= EARLY.min_disk_free_bytes // 4
+
+
 async def test_early_snapshot_requires_space_for_itself():
     log = Log(VirtualDisk(), bounds=EARLY._replace(min_disk_free_bytes=0))
     assert await early(log, 6, 5_000)  # six values of a thousand bytes need more
@@ -336,9 +358,8 @@ async def test_room_for_tasks_reserves_space_for_next_snapshot():
     assert log.upkeep.task_capacity_bytes(100_000) == 100_000
     for _ in range(50):
         log.add()  # a thousand bytes of value
-    assert (
-        100_000 - 60_000 < log.upkeep.task_capacity_bytes(100_000) < 100_000 - 50_000 + 10_000 // 4
-    )
+    left_bytes = log.upkeep.task_capacity_bytes(100_000) + 50 * DRAIN_BYTES
+    assert 100_000 - 60_000 < left_bytes < 100_000 - 50_000 + 10_000 // 4
     assert log.upkeep.task_capacity_bytes(40_000) < 0
 
 

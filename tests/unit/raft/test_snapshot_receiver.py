@@ -6,11 +6,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.virtual.disk import Fault, Loss, PowerCut, VirtualDisk
-from tests.support.virtual.snapshot_pair import MEMBERS, TERM, Follower, machine_with, snapshot_of
+from tests.support.virtual.snapshot_pair import (
+    MEMBERS,
+    SEGMENT_BYTES,
+    TERM,
+    Follower,
+    machine_with,
+    snapshot_of,
+)
 
 from raftq_cluster.backends.raft.log_entries import encode_snapshot_meta
 from raftq_cluster.backends.raft.snapshots.receiver import PAUSE_S, SILENT_S
-from raftq_cluster.backends.raft.storage.snapshots import LOG_RESERVE_BYTES
 from raftq_cluster.backends.raft.transport.api import PeerError
 from raftq_cluster.codec.snapshots import encode_chunk
 from raftq_cluster.core.machine import Machine
@@ -302,9 +308,10 @@ async def test_receiver_stops_node_on_other_snapshot_version(disk):
 
 async def test_receiver_postpones_snapshot_without_space(disk, caplog):
     follower = Follower(disk)
-    disk.room_bytes = LOG_RESERVE_BYTES + SIZE - 1
+    disk.room_bytes = SEGMENT_BYTES + SIZE - 1
     assert follower.give(RAW, 0, 1_000) is None
     assert "no space for the leader's snapshot" in caplog.text
+    assert follower.receiver.is_disk_full
     disk.room_bytes += 1
     assert follower.give(RAW, 0, 1_000) is None
     follower.seconds += PAUSE_S
@@ -316,7 +323,7 @@ async def test_receiver_retries_within_five_seconds_of_regaining_space(disk):
     follower = Follower(disk)
     disk.room_bytes = 0
     assert follower.give(RAW, 0, 1_000) is None
-    disk.room_bytes = LOG_RESERVE_BYTES + SIZE
+    disk.room_bytes = SEGMENT_BYTES + SIZE
     follower.seconds += 5.0
     await follower.take_all(RAW)
     assert follower.ids() == IDS

@@ -8,13 +8,14 @@ import pytest
 from tests.support.in_process.held_backend import HeldBackend
 from tests.support.state_machine.task_table import claim, modify
 
-from raftq_cluster.backends.api import Load
+from raftq_cluster.backends.api import NO_LIMIT, Load, NodeLimit
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import rules
 from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone, Outcome, Refused
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
@@ -68,9 +69,13 @@ async def test_full_store_allows_claim_and_delete_then_accepts_inserts():
     assert isinstance(inserted, Modified)
 
 
-class NearlyFullDisk(HeldBackend):
+class Replicated(HeldBackend):
+    """A backend whose other replicas have limits."""
+
+    disk_room = max_memory = NO_LIMIT
+
     def load(self) -> Load:
-        return super().load()._replace(disk_free_bytes=99)
+        return super().load()._replace(disk_room=self.disk_room, max_memory=self.max_memory)
 
 
 async def test_keys_above_memory_limit_reject_inserts(monkeypatch):
@@ -83,14 +88,45 @@ async def test_keys_above_memory_limit_reject_inserts(monkeypatch):
 
 
 async def test_low_disk_rejects_inserts_and_allows_claims():
-    service = Service(NearlyFullDisk(), Limits(min_disk_free_bytes=100))
+    backend = Replicated()
+    backend.disk_room = NodeLimit(-1, "n2")
+    service = Service(backend)
     _, (inserted, claimed) = await service.run([insert("x"), claim("/a")])
     assert isinstance(inserted, Refused)
     assert (inserted.code, inserted.limit_name) == ("store_full", "min_disk_free_bytes")
     assert claimed == Claimed(())
-    roomy = Service(NearlyFullDisk(), Limits(min_disk_free_bytes=99))
-    _, (inserted,) = await roomy.run([insert("x")])
+    assert inserted.detail.startswith("the disk of n2 is nearly full")
+    backend.disk_room = NodeLimit(0, "n2")
+    _, (inserted,) = await service.run([insert("x")])
     assert isinstance(inserted, Modified)
+
+
+async def test_memory_limit_of_another_replica_rejects_inserts():
+    backend = Replicated()
+    backend.max_memory = NodeLimit(TASK_BYTES, "n3")
+    service = Service(backend)
+    await service.run([insert("x")])
+    _, (inserted,) = await service.run([insert("y")])
+    assert inserted.detail == f"the limit max_stored_bytes is {TASK_BYTES} on n3"
+
+
+@pytest.mark.parametrize("limit", ["disk_room", "max_memory"])
+async def test_import_state_stops_at_the_limit_of_another_replica(limit: str):
+    source, backend = await full(), Replicated()
+    setattr(backend, limit, NodeLimit(-1, "n2"))
+    with pytest.raises(Refusal, match="n2"):
+        await Service(backend).import_state(source.export())
+    assert backend.load().tasks == 0
+
+
+async def test_import_state_replaces_nothing_if_the_disk_of_another_replica_is_full():
+    source, backend = await full(), Replicated()
+    service = Service(backend)
+    await service.run([insert("old")])
+    backend.disk_room = NodeLimit(-1, "n2")
+    with pytest.raises(Refusal, match="min_disk_free_bytes"):
+        await service.import_state(source.export(), replaces=True)
+    assert backend.find_task("old") is not None
 
 
 async def test_run_keeps_outcome_order_with_rejections():

@@ -14,6 +14,7 @@ from tests.support.in_process.shard_pair import joined_shards
 from raftq.wire.formats import decode, encode
 from raftq_cluster.auth.store import TokensError, TokenStore
 from raftq_cluster.auth.tokens import Cap
+from raftq_cluster.backends.api import NodeLimit
 from raftq_cluster.core import queries
 from raftq_cluster.core.tables.settings import MAX_PATTERNS
 from raftq_cluster.service import storage_quotas
@@ -126,7 +127,8 @@ async def test_share_applies_to_disk(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
         def on_small_disk() -> Any:
             value_bytes = load().value_bytes
-            return load()._replace(stored_bytes=value_bytes, disk_free_bytes=2**20 - value_bytes)
+            room = NodeLimit(2**20 - 100_000 - value_bytes, "n2")
+            return load()._replace(stored_bytes=value_bytes, disk_room=room)
 
         monkeypatch.setattr(team.node.backend, "load", on_small_disk)
         await fill(team.blog, "/blog/a")

@@ -77,14 +77,13 @@ class DiskWatch:
         last_s, running_s = self._disk.last_sync_s, self._disk.sync_s()
         self._statuses.sync_times = SyncTimes(int(last_s * 1_000), int(running_s * 1_000))
 
-    def tick(self, *, is_full: bool, is_started: bool) -> None:
+    def tick(self, *, is_started: bool) -> None:
         """Check the disk and act on its state. A node that has not started yet has no clients to reject."""
         self._record_sync_times()
         # Only completed syncs extend the timeouts, so that requests still fail in time if all disks stall.
         majority_s = self._statuses.majority_sync_s(with_running=False)
         self._engine.disk_allowance_s = min(int(ALLOWANCE_SYNCS * majority_s), MAX_ALLOWANCE_S)
         sync_s = self._disk.sync_s()
-        self._statuses.is_full = is_full
         self._report_slow_disks(majority_s)
         self._report_stall(sync_s, majority_s)
         is_long = sync_s > SYNC_STALL_S
@@ -95,7 +94,7 @@ class DiskWatch:
         if is_started and is_persistent and is_outlier and self._is_follower():
             self._engine.on_disk_stall("the disk of this node is stalled")
         # One check is enough here, because a needless transfer to a fast disk is cheap.
-        if is_full or (is_long and is_outlier):
+        if self._statuses.is_full or (is_long and is_outlier):
             self._transfer_leadership(is_stalled=is_long)
 
     def _report_slow_disks(self, majority_s: float) -> None:

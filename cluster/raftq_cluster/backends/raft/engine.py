@@ -129,12 +129,21 @@ class Engine:
         if self._forwarding.submit(proposal, reason or self._disk_stall_reason):
             self._wake()
 
+    @property
+    def pending_bytes(self) -> int:
+        """The size of the submitted proposals that are not applied yet."""
+        return self._forwarding.pending_bytes
+
     def on_disk_stall(self, reason: str) -> None:
-        """Fail waiting and new requests until the stalled sync completes, so that clients try another node."""
+        """Fail waiting and new requests until the next sync completes, so that clients try another node."""
         self._disk_stall_reason = reason
         self._forwarding.stop(reason)  # this only fails what is pending, and needs no restart
         self.consensus.reads.fail(StoppedError(reason))
         self.claims.fail_all(reason)  # the node stays up, so they would keep waiting here
+
+    def on_disk_recovered(self) -> None:
+        """Accept requests again after ``on_disk_stall``, although no sync has completed."""
+        self._disk_stall_reason = ""
 
     @property
     def is_serving(self) -> bool:

@@ -41,10 +41,13 @@ class SyncTimes(NamedTuple):
 
 
 class StorageUse(NamedTuple):
-    """The bytes that a member's tasks take; None if unknown."""
+    """How full a member is; None if unknown. ``MemberStatus`` has the same fields."""
 
     memory_bytes: int | None = None
     value_file_bytes: int | None = None
+    max_memory_bytes: int | None = None
+    disk_used_bytes: int | None = None
+    disk_room_bytes: int | None = None
 
 
 class PeerStatus(NamedTuple):
@@ -115,6 +118,7 @@ class MemberStatuses:
         self._relayed_by: dict[str, dict[str, PeerStatus]] = {}  # the reports within each report
         self._disk_states: dict[str, _DiskState] = {}
         self._disk_changed_s: dict[str, float] = {}  # no item until the state has changed once
+        self.on_report: Callable[[str, PeerStatus], None] = lambda _peer, _report: None
         engine.on(StatusUpdate, self._on_status)
 
     def advertise(self, http: str, text: str, workers: WorkersOf, warnings: WarningsOf) -> None:
@@ -156,11 +160,11 @@ class MemberStatuses:
         )
 
     def _unreachable(self) -> tuple[str, ...]:
-        return tuple(filter(self._is_lost, self._engine.consensus.peers()))
+        return tuple(filter(self.is_lost, self._engine.consensus.peers()))
 
     def _reachable_with_report(self) -> list[str]:
         peers = self._engine.consensus.peers()
-        return [id_ for id_ in peers if id_ in self._reports and not self._is_lost(id_)]
+        return [id_ for id_ in peers if id_ in self._reports and not self.is_lost(id_)]
 
     def _reports_to_relay(self) -> dict[str, dict[str, Any]]:
         """Return the reports of the members that this node reaches and another one does not. Usually there are none."""
@@ -179,6 +183,7 @@ class MemberStatuses:
     def _on_status(self, peer: str, update: StatusUpdate) -> None:
         fields = update.fields
         self._reports[peer] = self._parse_report(fields)
+        self.on_report(peer, self._reports[peer])
         self._report_fields[peer] = {**fields, "relayed": {}}  # a report is relayed only once
         relayed = _field(fields, "relayed", dict[str, dict[str, Any]], {})
         self._relayed_by[peer] = {id_: self._parse_report(one) for id_, one in relayed.items()}
@@ -212,6 +217,10 @@ class MemberStatuses:
         """Return False if the member's last report says that its disk is full."""
         report = self._reports.get(peer)
         return report is None or not report.is_full
+
+    def report_of(self, peer: str) -> PeerStatus:
+        """Return another member's last report, however old; an empty one if there is none."""
+        return self._reports.get(peer, _NO_REPORT)
 
     def majority_sync_s(self, *, with_running: bool) -> float:
         """Return the seconds within which a majority of the voters completes a sync, according to their last syncs.
@@ -279,8 +288,7 @@ class MemberStatuses:
             unreachable=report.unreachable,
             warnings=report.warnings,
             is_relayed=relayed is not None,
-            memory_bytes=report.storage.memory_bytes,
-            value_file_bytes=report.storage.value_file_bytes,
+            **report.storage._asdict(),
         )
 
     def _own_report(self) -> PeerStatus:
@@ -298,9 +306,11 @@ class MemberStatuses:
             commit_index=self._engine.core.commit_index,
             leader=self._engine.consensus.leader,
             unreachable=self._unreachable(),
+            storage=self.storage,
         )
 
-    def _is_lost(self, peer: str) -> bool:
+    def is_lost(self, peer: str) -> bool:
+        """Return whether another member has sent no report for too long."""
         # Count the silence only from this node's start. Otherwise all members would be lost until their first report.
         heard_s = max(self._reports.get(peer, _NO_REPORT).at_s, self._started_s)
         limit_s = LOST_S if self._engine.is_connected(peer) else LOST_DISCONNECTED_S
@@ -308,7 +318,7 @@ class MemberStatuses:
 
     def _role_of(self, member: Member) -> str:
         is_me = member.id == self._me
-        if not is_me and self._is_lost(member.id):
+        if not is_me and self.is_lost(member.id):
             return "lost"
         if not member.voter:
             return "learner"

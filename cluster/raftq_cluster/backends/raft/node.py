@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from raftq_cluster.backends.api import Load
+from raftq_cluster.backends.api import NO_LIMIT, Load, NodeLimit
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.digest_check import DigestCheck
 from raftq_cluster.backends.raft.checks.divergence import (
@@ -26,6 +26,7 @@ from raftq_cluster.backends.raft.checks.rollback_detector import RollbackDetecto
 from raftq_cluster.backends.raft.consensus import pysyncobj_overrides
 from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.consensus.library_check import verify_library
+from raftq_cluster.backends.raft.disk_space import DiskSpace, reserve_bytes
 from raftq_cluster.backends.raft.disk_watch import DiskWatch
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.engine_api import StoppedError
@@ -99,6 +100,7 @@ class RaftNode:
     digests: DigestCheck
     _rollback_detector: RollbackDetector
     disk_watch: DiskWatch
+    _disk_space: DiskSpace
     _status_log: StatusLog
     # ``_set_up_membership``: change the members, and find them.
     membership: MembershipChanges
@@ -129,13 +131,15 @@ class RaftNode:
         self._last_write_number = files.store.last_number  # as of the last ``_tick``
         self._young_collector = YoungCollector(self.applier.machine.seq)
 
-        # Disk space, updated once a second by ``_check_disk_space``.
+        # Disk space, updated at least once a second by ``_check_disk_space``.
         self._disk_free_bytes = sys.maxsize
         self.disk_left_bytes = sys.maxsize  # the part of the free space that new tasks may use
-        # With less than this left, the disk counts as full: new tasks are refused, or a new log segment would not fit.
-        self._min_disk_left_bytes = max(
+        # With less than this left, the disk counts as full.
+        self._min_disk_left_bytes = reserve_bytes(
             env.compaction_limits.min_disk_free_bytes, env.segment_bytes
         )
+        self._max_memory_bytes = env.max_memory_bytes
+        self._others_max_memory = NO_LIMIT
 
         self._set_up_engine(files, env)
         self._set_up_values(files, env)
@@ -174,6 +178,7 @@ class RaftNode:
             monotonic=env.monotonic,
             timing=env.timing,
             may_lead=self._clocks.may_lead,
+            may_append=self._may_append,
             is_eligible=self._is_eligible,
             formats=env.formats,
             new_log_format=min(env.new_log_format, max(env.formats)),
@@ -222,6 +227,14 @@ class RaftNode:
             env.monotonic,
         )
         self.disk_watch = DiskWatch(self._disk, self.engine, self.statuses, self._is_eligible)
+        self._disk_space = DiskSpace(
+            self.engine,
+            self.statuses,
+            self._journal.memory,
+            reserve=self._min_disk_left_bytes,
+            segment_bytes=env.segment_bytes,
+        )
+        self.statuses.on_report = self._disk_space.on_report
         me, engine, applier = self.identity.node_id, self.engine, self.applier
         self.hash_check = HashCheck(me, engine, applier, env.monotonic, self._on_diverged)
         self.digests = DigestCheck(
@@ -247,7 +260,7 @@ class RaftNode:
             self.applier,
             self.engine.fail,
             last_bytes=files.recovered.snapshot_bytes,
-            limits=env.compaction_limits,
+            limits=env.compaction_limits._replace(min_disk_free_bytes=self._min_disk_left_bytes),
             in_thread=env.in_thread,
             needed_from=self._needed_from,
         )
@@ -258,6 +271,7 @@ class RaftNode:
             self.applier,
             in_thread=env.in_thread,
             monotonic=env.monotonic,
+            reserve_bytes=self._min_disk_left_bytes,
         )
 
     # --- starting and stopping -----------------------------------------------------------------
@@ -314,6 +328,7 @@ class RaftNode:
             raise StartError(self._fatal_message(str(error))) from error
         except TimeoutError:
             _log.warning("no leader is known yet; the node keeps looking for one")
+        self._check_disk_space()  # the entries that were just replayed no longer count as growth
         self._compactor.is_replaying = False
         self._is_started = True
 
@@ -345,6 +360,9 @@ class RaftNode:
         """Collect garbage and take a snapshot if they are due, and compare the applied hash with other members."""
         self._journal.note_applied(self.applier.index)
         self._spiller.consider()
+        if self._journal.memory.appended_bytes >= self._disk_space.measure_at_bytes:
+            self._check_disk_space()
+            self.statuses.tick()
         if self.applier.index >= self._compactor.next_index:  # every few entries
             self._young_collector.consider(self.applier.machine.seq)
             self._compactor.consider()
@@ -401,6 +419,9 @@ class RaftNode:
         """Return whether a voter is eligible for leadership: its clock is not off and its disk is not full."""
         return self._clocks.is_eligible(voter) and self.statuses.has_disk_space(voter)
 
+    def _may_append(self) -> bool:
+        return self._disk_space.may_append()
+
     async def _request(self, address: str, request: bytes, timeout_s: float) -> bytes:
         return await self._network.ask(address, request, timeout_s=timeout_s)
 
@@ -452,10 +473,8 @@ class RaftNode:
         self._receiver.tick()
         self.value_reader.tick()
         self.membership.tick()
-        is_full = self.disk_left_bytes < self._min_disk_left_bytes
-        self.disk_watch.tick(is_full=is_full, is_started=self._is_started)
-        load = self.load()
-        self.statuses.storage = StorageUse(load.memory_bytes, load.value_file_bytes)
+        self.disk_watch.tick(is_started=self._is_started)
+        self._check_other_members()
         self.statuses.tick()
         self._clocks.tick()
         self.hash_check.tick()
@@ -476,7 +495,28 @@ class RaftNode:
         """Return how much memory and disk the state takes, and how much disk is left."""
         machine, file_bytes = self.applier.machine, self._files.store.inventory.total_bytes
         disk = self.disk_left_bytes, machine.stored_bytes, file_bytes
-        return Load(*machine.usage(), *disk, machine.keys.bytes_by_token)
+        limits = self._disk_space.room(), self._others_max_memory
+        return Load(*machine.usage(), *disk, machine.keys.bytes_by_token, *limits)
+
+    def _check_other_members(self) -> None:
+        """Find the voter with the least memory, and help the followers that lag because their disks are full."""
+        consensus, statuses = self.engine.consensus, self.statuses
+        limits = [
+            NodeLimit(max_bytes, voter)
+            for voter in consensus.voters
+            if (max_bytes := statuses.report_of(voter).storage.max_memory_bytes) is not None
+        ]
+        self._others_max_memory = min(limits, default=NO_LIMIT)
+        for peer in consensus.peers():
+            progress = consensus.replication.of(peer)  # None unless this node is the leader
+            if progress is not None and progress.is_up and not statuses.has_disk_space(peer):
+                member, load = statuses.report_of(peer), self.load()
+                its_bytes = (member.storage.memory_bytes or 0) + (
+                    member.storage.value_file_bytes or 0
+                )
+                has_shrunk = 2 * (load.memory_bytes + load.stored_bytes) <= its_bytes
+                if has_shrunk and member.applied < member.commit_index:
+                    self._compactor.serve_full_follower(member.applied)
 
     def _mark_idle_log(self) -> None:
         """Let the log record how far it is synced, if nothing was written since the last ``_tick``."""
@@ -494,8 +534,21 @@ class RaftNode:
         self.disk_left_bytes = self._compactor.task_capacity_bytes(self._disk_free_bytes)
         # Emptying sparse files frees more than it takes, so it may use half of the reserve of a full disk.
         self._spiller.tick(self.disk_left_bytes - self._min_disk_left_bytes // 2)
-        if self._spiller.is_disk_full:
+        lacks_snapshot = self._receiver.is_disk_full
+        if self._spiller.is_disk_full or lacks_snapshot:
             self.disk_left_bytes = min(self.disk_left_bytes, 0)
+        room_bytes, load = self.disk_left_bytes - self._min_disk_left_bytes, self.load()
+        self._disk_space.note_measured(
+            room_bytes, self.applier.index, lacks_snapshot=lacks_snapshot
+        )
+        self.statuses.is_full = room_bytes < 0
+        self.statuses.storage = StorageUse(
+            load.memory_bytes,
+            load.value_file_bytes,
+            self._max_memory_bytes,
+            self._compactor.used_bytes(),
+            room_bytes,
+        )
 
     # --- a data directory that cannot be used any more -----------------------------------------
 

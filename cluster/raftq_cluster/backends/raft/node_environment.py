@@ -1,6 +1,7 @@
 """What a node gets from outside: disk, threads, time, random numbers, network and limits, with their defaults."""
 
 import asyncio
+import sys
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -61,6 +62,7 @@ class NodeEnvironment:
     paging_limits: PagingLimits = PagingLimits()  # noqa: RUF009 - an immutable tuple
     spill_limits: SpillLimits = SpillLimits()  # noqa: RUF009 - an immutable tuple
     segment_bytes: int = SEGMENT_BYTES
+    max_memory_bytes: int = sys.maxsize  # ``max_stored_bytes``, which the other members must know
     formats: Formats = field(default_factory=lambda: FORMATS)  # the log formats that it can read
     new_log_format: int = NEWEST  # the log format that a new cluster starts with
     events: EventListener | None = None  # gets the events of applied entries

@@ -11,7 +11,7 @@ from raftq_cluster.codec.formats import FORMATS, Formats
 from raftq_cluster.core.rules import FIRST
 
 
-def _always_may_lead() -> bool:
+def _always() -> bool:
     return True
 
 
@@ -22,7 +22,7 @@ def always_eligible(_voter: str) -> bool:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Environment:
-    """Clocks, random numbers, timeouts, log formats, and two predicates that decide which nodes may be the leader.
+    """Clocks, random numbers, timeouts, log formats, and predicates that decide which nodes may lead and follow.
 
     ``random`` generates the seeds of log entries and the election timeouts.
     """
@@ -32,7 +32,9 @@ class Environment:
     monotonic: Callable[[], float] = time.monotonic  # seconds
     timing: Timing = field(default_factory=Timing)
     # Whether this node may campaign. It may not if its clock is off.
-    may_lead: Callable[[], bool] = _always_may_lead
+    may_lead: Callable[[], bool] = _always
+    # Whether this node, as a follower, takes new entries. It does not if it must save its disk space.
+    may_append: Callable[[], bool] = _always
     formats: Formats = field(default_factory=lambda: FORMATS)
     new_log_format: int = FIRST  # the log format that a new cluster starts with
     # Whether another voter has a correct clock and free disk space. A leadership transfer prefers such voters.

@@ -59,6 +59,7 @@ class Consensus:
         self._monotonic = environment.monotonic
         self._timing = environment.timing
         self._is_eligible = environment.is_eligible
+        self._may_append = environment.may_append
         self._new_log_format = environment.new_log_format
         self.core = RaftCore(
             me,
@@ -357,9 +358,12 @@ class Consensus:
         verified, retry_from, prev_index, rows = check_append(
             self._log.memory, core.commit_index, append
         )
-        if rows and not (self._may_truncate(append.term, prev_index) and self._try_reserve(rows)):
-            # The term is not on disk yet, or the disk is full. Drop the rows: the next heartbeat finds the gap.
+        # If the term is not on disk yet, or the disk is full, drop the rows: the next heartbeat finds the gap.
+        if rows and not self._may_truncate(append.term, prev_index):
             rows, verified = (), 0
+        elif rows and not (self._may_append() and self._try_reserve(rows)):
+            # After an acknowledgement, the leader would send them again at once, and so in a busy loop.
+            rows, verified, append = (), 0, append._replace(wants_ack=False)
         core.receive_append(leader, append.term, prev_index, rows)
         self.update_leadership()
         self._leader_seen_s = self._monotonic()

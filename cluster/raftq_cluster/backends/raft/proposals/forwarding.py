@@ -91,6 +91,11 @@ class ProposalForwarding:
         """Whether no proposal of this node's clients is pending."""
         return self._local_proposals.is_empty
 
+    @property
+    def pending_bytes(self) -> int:
+        """The size of the pending proposals of this node's clients."""
+        return self._local_proposals.size_bytes
+
     def has_requests(self) -> bool:
         """Return whether a client of this node has a proposal or a read in progress."""
         reads = self._consensus.reads

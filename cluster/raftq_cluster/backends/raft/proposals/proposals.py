@@ -235,6 +235,10 @@ class LocalProposals:
         return bool(self._waiting)
 
     @property
+    def size_bytes(self) -> int:
+        return self._bytes
+
+    @property
     def is_full(self) -> bool:
         return self._bytes >= MAX_PENDING_BYTES
 

@@ -9,6 +9,7 @@ The compactor also estimates the size of the next snapshot, so that new tasks le
 
 import asyncio
 import logging
+import sys
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import accumulate
@@ -24,6 +25,7 @@ from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.backends.raft.storage.value_inventory import Usage
 from raftq_cluster.backends.raft.values import references
 from raftq_cluster.core.snapshots.snapshot import Record, Snapshot
+from raftq_cluster.core.tables.idempotency import MAX_KEY_BYTES
 
 _log: Final = logging.getLogger(__name__)
 
@@ -50,6 +52,9 @@ RETRY_S: Final = 30.0
 # key in a snapshot relative to its size in memory.
 TASK_BYTES: Final = 100
 KEY_SHARE: Final = 0.5
+# Finishing a task adds the idempotency keys of a claim and a modify to the last and the next snapshot, long before its
+# value file can be deleted. So each task reserves this much disk space, up to the limit of all keys.
+DRAIN_BYTES: Final = 400
 # A snapshot that is estimated at this size or more corrects later estimates. A smaller one says little about them.
 MIN_CALIBRATION_BYTES: Final = 1 << 20
 
@@ -115,6 +120,7 @@ class Compactor:
         self._last_bytes = last_bytes  # the size of its file
         # The bytes of task values that it holds. After a restart they are unknown, so assume the whole size.
         self._last_value_bytes = last_bytes
+        self._last_estimate_bytes = sys.maxsize  # its ``_transfer_bytes``; unknown after a restart
         # The size of the entries that it covers and that are still in the log.
         log = store.journal.memory
         self._kept_bytes = sum(log.sizes(log.first_index, applier.index + 1))
@@ -127,6 +133,7 @@ class Compactor:
         """While set, a long log causes no snapshot, which would delay the start and cover only a part of that log."""
         self._not_before_s = 0.0  # no snapshot begins earlier; set when one finds the disk full
         self._is_disk_low = False  # as of the last ``tick``
+        self._is_disk_exhausted = False  # likewise: half of the reserve is used up
         self._is_requested = False
         self._is_paused = False
         self._is_closing = False
@@ -146,19 +153,32 @@ class Compactor:
         self._is_requested = True
 
     def tick(self, disk_free_bytes: int) -> None:
-        """Begin a due snapshot, even on an idle node, and delete unneeded files. Called once a second."""
-        self._is_disk_low = (
-            self.task_capacity_bytes(disk_free_bytes) < 2 * self._limits.min_disk_free_bytes
-        )
+        """Begin a due snapshot, even on an idle node, and delete unneeded files. Called at least once a second."""
+        left_bytes = self.task_capacity_bytes(disk_free_bytes)
+        self._is_disk_low = left_bytes < 2 * self._limits.min_disk_free_bytes
+        self._is_disk_exhausted = left_bytes < self._limits.min_disk_free_bytes // 2
         self.consider()
         if self._task is None and not self._is_suspended and self._is_kept_log_unneeded():
             self._trim_log(self._last_index)
         if self._task is None and not self._is_closing:
             self._start_deleting()
 
+    def serve_full_follower(self, applied: int) -> None:
+        """Make a snapshot of the shrunk state the only way to catch up for a follower whose log ends at ``applied``.
+
+        The entries after that would lead through the backlog that its disk cannot hold.
+        """
+        is_outdated = 5 * self._transfer_bytes() < 4 * self._last_estimate_bytes
+        if is_outdated or self._last_index <= applied:
+            self.request_snapshot()
+        elif self._task is None and not self._is_suspended:
+            self._trim_log(self._last_index, lowest=applied + 2)
+
     def _is_kept_log_unneeded(self) -> bool:
         """Return whether a long log was kept for a follower that has caught up or left, or the space is needed."""
-        if self._kept_bytes <= max(self._limits.bytes_kept, self._limits.bytes_lagging):
+        if self._is_segment_needed_back(self._last_index):
+            return True
+        if self._kept_bytes <= max(self._limits.bytes_kept, self._bytes_lagging()):
             return False
         needed = self._needed_from()
         return self._is_disk_low or needed is None or needed > self._last_index
@@ -190,6 +210,7 @@ class Compactor:
     def note_installed(self, index: int, size: int) -> None:
         """Record that a durable snapshot from the leader has replaced the state, and compact the log."""
         self._record_snapshot(index, size, self._value_bytes())
+        self._last_estimate_bytes = self._transfer_bytes()
         self._trim_log(index)
 
     async def close(self) -> None:
@@ -243,7 +264,22 @@ class Compactor:
         """Return whether the disk is nearly full, and an early snapshot would free enough log to be worth writing."""
         # A large snapshot is not written again for a log of less than an eighth of its size.
         min_bytes = max(self._limits.min_early_bytes, self._last_bytes // 8)
-        return self._is_disk_low and self._log_bytes() >= min_bytes
+        if self._is_disk_low and self._log_bytes() >= min_bytes:
+            return True
+        needed_back = self._is_segment_needed_back
+        return needed_back(self._applier.index) and not needed_back(self._last_index)
+
+    def _is_segment_needed_back(self, index: int) -> bool:
+        """Return whether the log is about to take the next snapshot's space, and has a full segment up to ``index``."""
+        end = self._journal.oldest_segment_end() if self._is_disk_exhausted else None
+        return end is not None and end <= index
+
+    def _bytes_lagging(self) -> int:
+        """Return how much log is kept for a lagging follower in any case. On a nearly full disk it must fit into the reserve."""
+        limits = self._limits
+        if self._is_disk_low:
+            return min(limits.bytes_lagging, limits.min_disk_free_bytes // 4)
+        return limits.bytes_lagging
 
     def _log_bytes(self) -> int:
         """Return the size of the log entries since the last snapshot."""
@@ -266,7 +302,16 @@ class Compactor:
         # New tasks are refused once the result is below ``min_disk_free_bytes``, so that much stays free anyway. The
         # snapshot may use a quarter of it; the rest is for the log.
         reserved_anyway_bytes = self._limits.min_disk_free_bytes // 4
-        return disk_free_bytes - max(0, unwritten_bytes - reserved_anyway_bytes)
+        drain_bytes = min(len(self._applier.machine.tasks) * DRAIN_BYTES, MAX_KEY_BYTES)
+        return disk_free_bytes - max(0, unwritten_bytes + drain_bytes - reserved_anyway_bytes)
+
+    def used_bytes(self) -> int:
+        """Return about how much disk space the tasks take or reserve, without the log."""
+        return self._last_bytes + self._store.inventory.total_bytes - self.task_capacity_bytes(0)
+
+    def _transfer_bytes(self) -> int:
+        """Estimate the size of a snapshot of the current state, with the values on disk."""
+        return self._raw_estimate_bytes() + self._applier.machine.stored_bytes
 
     def _raw_estimate_bytes(self) -> int:
         """Estimate the size of a snapshot from the state alone, without the correction by ``_estimate_factor``."""
@@ -300,6 +345,7 @@ class Compactor:
         started_s = _now_s()
         index, term = applier.index, self._journal.memory.term_at(applier.index)
         value_bytes, estimated_bytes = self._value_bytes(), self._raw_estimate_bytes()
+        transfer_bytes = self._transfer_bytes()
         meta = encode_snapshot_meta(applier.members, applier.machine.rules)
         encode_chunk = applier.formats[applier.machine.rules].encode_local_chunk
         usage, self._is_requested = self._store.inventory.begin_snapshot(index), False
@@ -318,6 +364,7 @@ class Compactor:
         if is_complete:
             self._store.inventory.end_snapshot(usage)
             self._record_snapshot(index, writer.size, value_bytes)
+            self._last_estimate_bytes = transfer_bytes
             if estimated_bytes >= MIN_CALIBRATION_BYTES:
                 self._estimate_factor = writer.size / estimated_bytes
             seconds = _now_s() - started_s
@@ -355,19 +402,23 @@ class Compactor:
         self._last_bytes = size
         self._last_value_bytes = value_bytes
 
-    def _trim_log(self, index: int) -> None:
-        """Delete the log entries up to ``index``, except the newest ones and those that lagging followers need."""
+    def _trim_log(self, index: int, lowest: int = 0) -> None:
+        """Delete the entries up to ``index``, except the newest and those that lagging followers need, from ``lowest`` on."""
         journal, limits = self._journal, self._limits
+        if self._is_segment_needed_back(index):
+            lowest = max(lowest, (journal.oldest_segment_end() or 0) + 1)
         needed = self._needed_from()
         # How many of the entries up to ``index`` the slowest follower still needs.
         lagging = 0 if needed is None else min(max(0, index + 1 - needed), MAX_ENTRIES_LAGGING)
         # The lowest log index that could be kept, if there were no limits on bytes.
-        lowest = max(journal.memory.first_index, index + 1 - max(limits.entries_kept, lagging))
+        lowest = max(
+            lowest, journal.memory.first_index, index + 1 - max(limits.entries_kept, lagging)
+        )
         # ``totals[n]`` is the size of the newest n + 1 entries.
         totals = list(accumulate(reversed(journal.memory.sizes(lowest, index + 1))))
         stored_bytes = self._applier.machine.stored_bytes
         state_bytes = 0 if self._is_disk_low else self._last_bytes + stored_bytes
-        bytes_lagging = max(limits.bytes_lagging, limits.lagging_ratio * state_bytes)
+        bytes_lagging = max(self._bytes_lagging(), limits.lagging_ratio * state_bytes)
         # ``bisect_right`` gives the number of newest entries that fit into a byte limit. Keep the usual number of
         # entries or those for the follower, whichever is more, each within its own byte limit.
         kept = max(

@@ -111,6 +111,7 @@ class SnapshotReceiver:
         syncing       set         ``_sync``       written, and acknowledged after the sync
         installing    set         ``_install``    dropped
         deleting      None        ``_abort``      dropped
+        clearing      None        ``_clear``      dropped
 
     A chunk of another snapshot or leader is dropped too. In the state "receiving" it also deletes the file.
     """
@@ -124,7 +125,9 @@ class SnapshotReceiver:
         *,
         in_thread: InThread,
         monotonic: Callable[[], float],
+        reserve_bytes: int = 0,
     ) -> None:
+        self._reserve_bytes = reserve_bytes  # the disk is full with less free space
         self._store = store
         self._snapshots = store.snapshots
         self._node = node
@@ -143,7 +146,13 @@ class SnapshotReceiver:
         self._is_installing = False
         # Reasons to ignore all chunks.
         self._not_before_s = -float("inf")  # the end of a pause; see ``PAUSE_S``
+        self._full_until_s = -float("inf")  # see ``is_disk_full``
         self._is_stopped = False  # after closing, or a fatal error
+
+    @property
+    def is_disk_full(self) -> bool:
+        """Whether this node needs a snapshot for which it has no space."""
+        return self._monotonic() < self._full_until_s
 
     def on_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         """Store a chunk from the current leader, and acknowledge the offset from which it should continue.
@@ -176,7 +185,31 @@ class SnapshotReceiver:
         if self._partial is not None and source != self._source:
             self._discard_partial()  # the new snapshot is accepted once the old file is deleted
             return False
+        if self._partial is None and self._are_files_in_the_way(source.size):
+            self._start(self._clear())
+            return False
         return True
+
+    def _are_files_in_the_way(self, size: int) -> bool:
+        """Return whether a snapshot of this size fits only in the place of this node's value files.
+
+        They can be given up. The snapshot's last entry was committed without this node, so a majority of other nodes
+        has everything that this one has, and this one cannot become the leader before it has caught up.
+        """
+        inventory, receivable_bytes = self._store.inventory, self._snapshots.receivable_bytes()
+        afterwards_bytes = receivable_bytes + inventory.total_bytes - self._reserve_bytes
+        is_helpful = receivable_bytes < size <= afterwards_bytes
+        return is_helpful and bool(inventory.clearable(self._applier.index))
+
+    async def _clear(self) -> None:
+        _log.warning("the leader's snapshot needs the space of this node's outdated value files")
+        await self._taker.pause()  # it may be deleting some of them
+        try:
+            numbers = self._store.inventory.clearable(self._applier.index)
+            await self._in_thread(lambda: self._store.values.clear(numbers))
+            self._store.inventory.note_cleared(numbers)
+        finally:
+            self._taker.resume()
 
     def _write_chunk(self, source: _Source, chunk: SnapshotChunk) -> None:
         self._last_chunk_s = self._monotonic()
@@ -196,6 +229,7 @@ class SnapshotReceiver:
     def _postpone(self, error: StorageFullError) -> None:
         """Begin a pause because the disk is full."""
         self._not_before_s = self._monotonic() + PAUSE_S
+        self._full_until_s = self._not_before_s + PAUSE_S  # the next attempt comes before
         _log.warning(
             "no space for the leader's snapshot; the next attempt is in %d s: %s", PAUSE_S, error
         )
@@ -310,7 +344,7 @@ class SnapshotReceiver:
                 self._taker.note_installed(info.index, source.size - usage.value_bytes)
                 self._ack(source, source.size)
                 _log.info("installed the snapshot of entry %d of %s", info.index, source.peer)
-                unused_machine = old_machine
+                unused_machine, self._full_until_s = old_machine, -float("inf")
             await self._in_thread(unused_machine.free_memory)
             await self._in_thread(self._snapshots.prune)
         finally:

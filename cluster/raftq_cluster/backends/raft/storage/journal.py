@@ -200,6 +200,11 @@ class Journal:
             self._obsolete_segments.append(segments.pop(0).number)
         self._writer.raise_floor(segments[0].number)
 
+    def oldest_segment_end(self) -> int | None:
+        """Return the last index in the oldest segment, which compaction must pass to free it; None if it is the only one."""
+        segments = self._contents.segments
+        return segments[0].top_index if len(segments) > 1 else None
+
     def collect(self) -> Callable[[], None] | None:
         """Return a job that deletes the segments that a synced MARK declares obsolete, or None if there are none.
 

@@ -39,9 +39,11 @@ def _ignore_miss(_index: int) -> None:
 class MemoryLog:
     """Consecutive entries after a base. Reading an index that is not held raises ``IndexError``."""
 
-    __slots__ = ("_entries", "base_index", "base_term", "data_bytes", "last_index", "on_miss")
+    __slots__ = ("_entries", "appended_bytes", "base_index", "base_term", "data_bytes", "last_index", "on_miss")  # fmt: skip
 
     def __init__(self) -> None:
+        self.appended_bytes = 0
+        """The size of all entries that were ever appended; it never decreases."""
         self.base_index = 0
         self.base_term = 0
         self.last_index = 0
@@ -154,6 +156,7 @@ class MemoryLog:
         """Append an entry and return its index."""
         self._entries.append((term, data))
         self.data_bytes += len(data)
+        self.appended_bytes += len(data)
         self.last_index += 1
         return self.last_index
 

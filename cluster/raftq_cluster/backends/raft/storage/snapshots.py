@@ -25,14 +25,15 @@ from raftq_cluster.backends.raft.storage.errors import (
     UnsupportedFormatError,
 )
 from raftq_cluster.backends.raft.storage.files import File, Files, publish
+from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES
 
 VERSION: Final = 1
 MAX_CHUNK_BYTES: Final = 64 << 20
 """Size limit of a chunk. It is large enough for a whole batch of records with the largest values."""
 MAX_CONFIG_BYTES: Final = 1 << 20
 """Size limit of the config in a snapshot's header."""
-LOG_RESERVE_BYTES: Final = 64 << 20
-"""Disk space that a received snapshot must leave free, so that the log can still grow by a few segments."""
+LOG_RESERVE_BYTES: Final = SEGMENT_BYTES
+"""Disk space that a received snapshot must leave free, so that the log can continue in a new segment."""
 
 _SUFFIX: Final = ".snap"
 _TEMPORARY: Final = ".new"
@@ -370,9 +371,12 @@ class ReceivedSnapshot:
 class SnapshotStore:
     """The snapshots in one directory, which must exist. Unfinished files of an earlier process are deleted at once."""
 
-    def __init__(self, files: Files, directory: Path) -> None:
+    def __init__(
+        self, files: Files, directory: Path, log_reserve_bytes: int = LOG_RESERVE_BYTES
+    ) -> None:
         self._files = files
         self._directory = directory
+        self._log_reserve_bytes = log_reserve_bytes
         self._received_count = 0
         for name in files.names(directory):
             if name.endswith(_TEMPORARY):
@@ -392,6 +396,10 @@ class SnapshotStore:
         path = self._directory / (_file_name(info) + _TEMPORARY)
         return SnapshotWriter(self._files, path, info, config)
 
+    def receivable_bytes(self) -> int:
+        """Return the size of the largest snapshot that ``receive`` accepts now; may be negative."""
+        return self._files.free_bytes(self._directory) - self._log_reserve_bytes
+
     def receive(self, info: SnapshotInfo, size: int, attachments: Attachments) -> ReceivedSnapshot:
         """Start receiving a snapshot of ``size`` bytes, with its values, from another node.
 
@@ -399,8 +407,7 @@ class SnapshotStore:
             StorageFullError: there is not enough space for both the snapshot and the log; nothing has changed.
             StorageFailedError: the disk has failed.
         """
-        needed_bytes = self._files.free_bytes(self._directory) - LOG_RESERVE_BYTES
-        if size > needed_bytes:
+        if size > self.receivable_bytes():
             raise StorageFullError(self._directory, f"there is no space for {size} bytes")
         self._received_count += 1
         path = self._directory / f"{_file_name(info)}.{self._received_count}{_TEMPORARY}"

@@ -109,7 +109,7 @@ class Store:
             segment_bytes=segment_bytes,
             paging=paging,
         )
-        snapshots = SnapshotStore(files, directory / SNAPSHOT_DIRECTORY)
+        snapshots = SnapshotStore(files, directory / SNAPSHOT_DIRECTORY, segment_bytes)
         store = cls(
             files, hard_state, journal, snapshots, ValueFiles(files, directory / VALUE_DIRECTORY)
         )

@@ -139,6 +139,12 @@ class ValueFiles:
         for number in sorted(set(numbers).intersection(self.numbers())):
             self._files.unlink(self.path(number))
 
+    def clear(self, numbers: Iterable[int]) -> None:
+        """Truncate files to 0 bytes. Their values then count as damaged, whereas a missing file would prevent a start."""
+        for number in numbers:
+            with closing(self._files.open(self.path(number))) as file:
+                file.truncate(0)
+
     # --- reading --------------------------------------------------------------------------------
 
     def read(self, references: Sequence[Stored]) -> list[bytes | StorageError]:

@@ -89,6 +89,17 @@ class ValueInventory:
         """Record that no task refers to a file any more, so that the next snapshot frees all of it."""
         self._total_unused_bytes -= self._unused_bytes.pop(number, 0)
 
+    def clearable(self, index: int) -> list[int]:
+        """Return the files of the state as of entry ``index``; none if a restart would load a newer state."""
+        return [] if index < self._newest_index else list(self._sizes)
+
+    def note_cleared(self, numbers: list[int]) -> None:
+        """Record that these files are empty, although tasks still refer to them."""
+        for number in self._sizes.keys() & numbers:
+            self.total_bytes -= self._sizes[number]
+            self._sizes[number] = 0
+            self.note_emptied(number)
+
     def reclaimable_bytes(self, index: int, stored_bytes: int) -> int:
         """Return how much a snapshot of entry ``index`` might free, if tasks refer to ``stored_bytes`` of the files."""
         if index < self._newest_index:
