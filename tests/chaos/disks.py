@@ -97,6 +97,16 @@ class Disk:
     def _kept(self, suffix: str = "") -> Path:
         return self.data_dir.with_name(f"{self.data_dir.name}-data{suffix}")
 
+    def usage(self) -> tuple[int, int]:
+        """Return the used and the free bytes."""
+        _, used, free = shutil.disk_usage(self._mount)
+        return used, free
+
+    def resize(self, size_bytes: int) -> None:
+        """Change the size of the mounted disk, to no less than what it holds."""
+        command = ["mount", "-o", f"remount,size={size_bytes}", str(self._mount)]
+        subprocess.run(command, check=True, capture_output=True)
+
     def fill(self, left_bytes: int = 0) -> None:
         """Leave so much free, or less: what was free is the ballast's."""
         free = shutil.disk_usage(self._mount).free - left_bytes

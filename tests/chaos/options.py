@@ -33,6 +33,7 @@ FAULT_GROUPS: Final = {
     },
     "disks": {
         "disk_full": "fill a node's disk (needs root, to mount a tmpfs)",
+        "backlog": "end the round by filling unequal disks with tasks, and draining them",
         "disk_hangs": "block every fsync of a node for 12 seconds",
         "disk_slow": "delay each fsync of a node by up to a second",
         "all_disks_slow": "delay each fsync of all nodes by 0.7 s, and kill the leader",
@@ -78,7 +79,7 @@ and a verdict.
 
 You need Linux. As root, each node runs in its own network namespace, and
 missing tools (iproute2, nftables) are installed with apt. Otherwise, faults of
-the network are injected by TCP proxies on loopback, and disk_full is left out.
+the network are injected by TCP proxies on loopback, and no disk is filled.
 
 With --backend postgres, the nodes use a PostgreSQL primary with a synchronous
 standby, partly through PgBouncer, and further clients insert by SQL. Faults

@@ -11,6 +11,7 @@ from typing import Final
 from tests.chaos import records
 from tests.chaos.aftermath import Aftermath
 from tests.chaos.availability import Gap, Span, gaps
+from tests.chaos.backlog import fill_and_drain
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.disaster import restore_under_clients
 from tests.chaos.faults.context import FaultContext, NoTargetError
@@ -110,6 +111,8 @@ class Round:
             await self._after.work(self._load.prefix + "probe")
             counts["recoveries"] = int(bool(self.result.faults) and not self.result.broken)
         await self._load.finish()
+        if self._context.backlog is not None and not self.result.broken:
+            await fill_and_drain(self._cluster, self._context.backlog, self._note, self.report)
         if self._context.ends_in_disaster and not self.result.broken:
             self._note("deleting all disks, and restoring a backup")
             backup = self._folder / f"round-{self.result.number}.export"

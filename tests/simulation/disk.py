@@ -29,6 +29,16 @@ class SimDisk(VirtualDisk):
         self.on_call: Callable[[str], None] = lambda _call: None
         self.cut_in = ""  # the next call of this name is where the power fails
         self.has_descriptors = True  # False: no file can be opened
+        self._size_bytes: int | None = None
+
+    def resize(self, size_bytes: int) -> None:
+        """Limit the disk's size. Unlike with ``capacity_bytes`` alone, the node sees how much is free."""
+        self.capacity_bytes = self._size_bytes = size_bytes
+
+    def free_bytes(self, path: Path) -> int:
+        if self._size_bytes is None:
+            return super().free_bytes(path)
+        return self._size_bytes - self.used_bytes()
 
     def call(self, call: str, path: Path, *, sized: int = 0) -> OSError | None:
         if call not in self._READING:

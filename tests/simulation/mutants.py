@@ -23,6 +23,7 @@ from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.consensus.elections import Elections
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.consensus.read_index import ReadIndex
+from raftq_cluster.backends.raft.disk_space import DiskSpace
 from raftq_cluster.backends.raft.disk_watch import DiskWatch
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
@@ -33,6 +34,8 @@ from raftq_cluster.backends.raft.proposals import forwarding
 from raftq_cluster.backends.raft.proposals.claim_sharing import ClaimSharing
 from raftq_cluster.backends.raft.proposals.proposals import ForwardedProposals, LocalProposals
 from raftq_cluster.backends.raft.snapshots import compaction, receiver, recovery
+from raftq_cluster.backends.raft.snapshots.compaction import Compactor
+from raftq_cluster.backends.raft.snapshots.receiver import SnapshotReceiver
 from raftq_cluster.backends.raft.storage import errors
 from raftq_cluster.backends.raft.storage.journal import Journal
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
@@ -323,6 +326,30 @@ def refuse_all_work_when_full(patch: Any) -> None:
     patch(service, "starts_work", lambda operation: True)
 
 
+def admit_by_the_own_disk(patch: Any) -> None:
+    patch(DiskSpace, "on_report", lambda self, peer, report: None)
+
+
+def admit_without_counting_proposals(patch: Any) -> None:
+    patch(Engine, "pending_bytes", 0)
+
+
+def let_errors_fill_the_disk(patch: Any) -> None:
+    patch(service.Service, "_adds_bytes", lambda self, operation: False)
+
+
+def follow_until_the_disk_is_full(patch: Any) -> None:
+    patch(DiskSpace, "_must_stop", lambda self: False)
+
+
+def keep_outdated_value_files(patch: Any) -> None:
+    patch(SnapshotReceiver, "_are_files_in_the_way", lambda self, size: False)
+
+
+def send_the_log_to_a_full_follower(patch: Any) -> None:
+    patch(Compactor, "serve_full_follower", lambda self, applied: None)
+
+
 def leave_what_is_due(patch: Any) -> None:
     patch(RaftNode, "_continue_due_work", lambda self: None)
 
@@ -466,6 +493,18 @@ _ROWS: Final[tuple[tuple[str, Callable[[Any], None], Options | Script], ...]] = 
      let_tasks_end_workers_again_and_again, situations.a_task_ends_its_worker),
     ("a full store refuses what would empty it", refuse_all_work_when_full,
      situations.the_store_is_full),
+    ("a node accepts the tasks that fit on its own disk", admit_by_the_own_disk,
+     situations.the_followers_have_smaller_disks),
+    ("tasks in flight take no disk space", admit_without_counting_proposals,
+     situations.many_producers_fill_all_disks),
+    ("error texts may take the whole reserve of the disk", let_errors_fill_the_disk,
+     situations.all_tasks_of_a_full_disk_fail),
+    ("a follower keeps no space for a snapshot", follow_until_the_disk_is_full,
+     situations.small_values_fill_one_follower),
+    ("a follower needs space for two copies of the values", keep_outdated_value_files,
+     situations.large_values_fill_one_follower),
+    ("a full follower must replay the backlog", send_the_log_to_a_full_follower,
+     situations.the_leader_keeps_the_log_of_a_full_follower),
     ("what does not arrive with one entry waits for the next request", leave_what_is_due,
      situations.many_tasks_are_due_together),
     ("a lack of descriptors counts as a failed disk", take_few_descriptors_for_a_failed_disk,

@@ -188,7 +188,12 @@ class Probe:
 
             setattr(files, method, counted)
 
-        files.read = watched_read
+        def watched_clear(numbers: list[int]) -> None:
+            self.node.has_rot = True  # on purpose, until the leader's snapshot is installed
+            clear(numbers)
+
+        clear, files.read, files.clear = files.clear, watched_read, watched_clear
+        count("clear", "value files given up for a snapshot")
         count("read", "reads of value files")
         count("write", "value files written")
         count("records", "value files emptied")

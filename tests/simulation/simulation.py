@@ -1,7 +1,8 @@
 """One run: form a cluster, let clients and faults loose, heal everything, demand progress, and check the history.
 
 Safety phase: anything may fail, nothing acknowledged may be lost. Liveness phase: all is well again, and within bounds
-of virtual time every node must serve, every caller must be told, and all states must be equal.
+of virtual time every node must serve, every caller must be told, and all states must be equal. Then a backlog
+fills the disks, and must drain.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ from tests.checkers import tasks
 from tests.checkers.history import DONE
 from tests.checkers.violations import violations
 from tests.clients.client import Client
+from tests.simulation.backlog import Backlog, random_shape
 from tests.simulation.clients import client_pool
 from tests.simulation.cluster import Cluster
 from tests.simulation.coverage import Coverage
@@ -49,6 +51,9 @@ MAX_LISTINGS: Final = 20  # times, until nothing was applied meanwhile
 LISTING_MS: Final = 600  # what it takes
 SETTLE_S: Final = 10.0  # for what becomes due after all has ended
 MAX_CLOSES: Final = 20
+BACKLOG_FROM_S: Final = (
+    30.0  # shorter runs end without a backlog, which would take most of their time
+)
 
 
 @dataclass
@@ -97,6 +102,8 @@ class Simulation:
         self.begin()
         self.until(self.options.seconds)
         self.finish()
+        if self.options.seconds >= BACKLOG_FROM_S:
+            Backlog(self.cluster, random_shape(self.cluster)).run()
         return self._result()
 
     def begin(self) -> None:

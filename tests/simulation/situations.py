@@ -13,6 +13,7 @@ from unittest import mock
 from raftq.wire import documents as wire
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import BackendError, RaiseFormat
+from raftq_cluster.backends.raft.values.spiller import SpillLimits
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import leases
 from raftq_cluster.core.machine import Machine
@@ -25,6 +26,7 @@ from tests.checkers.history import DONE
 from tests.clients.kinds import LIMITED
 from tests.clients.speaking import Told
 from tests.simulation import cluster
+from tests.simulation.backlog import Backlog, Shape
 from tests.simulation.cluster import Cluster
 from tests.simulation.faults.clock import HOURS_MS, start_with_clock
 from tests.simulation.faults.disk import few_descriptors
@@ -68,6 +70,49 @@ def a_queue_has_a_limit() -> str:
 def the_store_is_full() -> str:
     """Workers go on while the store holds as much as it may."""
     return _run(lambda simulation: full_store(simulation.context, Random(1)))
+
+
+def backlog(shape: Shape, **compaction_limits: int) -> str:
+    """A backlog fills the disks of a cluster that has no other clients."""
+    with undisturbed():
+        simulation = Simulation(Options(1, len(shape.free_bytes), 2.0, faults=(), clients=()))
+        simulation.cluster.bounds = simulation.cluster.bounds._replace(**compaction_limits)
+        simulation.cluster.spill_limits = SpillLimits(young_bytes=16 << 10, batch_bytes=8 << 10)
+        simulation.begin()
+        simulation.until(2.0)
+        Backlog(simulation.cluster, shape).run()
+        return " ".join(simulation.cluster.checker.violations)
+
+
+def the_followers_have_smaller_disks() -> str:
+    """The leader has space left when a backlog has filled the other disks."""
+    return backlog(Shape((1_600 << 10, 400 << 10, 400 << 10), value_bytes=4_000, restarts=True))
+
+
+def large_values_fill_one_follower() -> str:
+    """One disk is too small for the value files of a backlog that the others can hold."""
+    return backlog(Shape((1_000 << 10, 1_000 << 10, 600 << 10), 4_000, kept_share=0.15))
+
+
+def small_values_fill_one_follower() -> str:
+    """One disk is too small for the snapshots of a backlog that the others can hold."""
+    return backlog(Shape((1_400 << 10, 1_400 << 10, 300 << 10), value_bytes=400))
+
+
+def the_leader_keeps_the_log_of_a_full_follower() -> str:
+    """The leader still has all entries that a full follower lacks, but they lead through the backlog."""
+    shape = Shape((900 << 10, 900 << 10, 400 << 10), value_bytes=4_000)
+    return backlog(shape, entries_kept=1_000, bytes_kept=4 << 20, min_bytes_between=64 << 10)
+
+
+def many_producers_fill_all_disks() -> str:
+    """More is in flight than the reserve of the disks could take."""
+    return backlog(Shape((400 << 10,) * 3, value_bytes=4_000, producers=100))
+
+
+def all_tasks_of_a_full_disk_fail() -> str:
+    """The errors of a backlog need more space than its values."""
+    return backlog(Shape((400 << 10,), value_bytes=40, error_bytes=400))
 
 
 def no_file_can_be_opened() -> str:

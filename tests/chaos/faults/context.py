@@ -27,6 +27,7 @@ class FaultContext:
         self.note = note
         self.is_over = asyncio.Event()
         self.ends_in_disaster = False
+        self.backlog: Random | None = None  # if set, the round ends with a backlog
         self._cuts: Counter[Link] = Counter()
         self._slow: dict[str, Slow] = {}
 

@@ -84,6 +84,11 @@ async def all_disks_slow(context: FaultContext, chance: Random) -> None:
             await context.bring_back(node)
 
 
+async def backlog(context: FaultContext, chance: Random) -> None:
+    """A backlog fills disks of different sizes at the end of the round: ``tests/chaos/backlog.py``."""
+    context.backlog = chance
+
+
 async def restore(context: FaultContext, _chance: Random) -> None:
     """All disks are lost at the end of the round, and a backup is restored: ``tests/chaos/disaster.py``."""
     context.ends_in_disaster = True

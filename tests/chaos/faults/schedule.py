@@ -29,6 +29,7 @@ FAULTS: Final[dict[str, Strike]] = {
     "restart_all": process.restart_all,
     "rolling_restart": process.rolling_restart,
     "disk_full": disk.disk_full,
+    "backlog": disk.backlog,
     "disk_hangs": disk.disk_hangs,
     "disk_slow": disk.disk_slow,
     "all_disks_slow": disk.all_disks_slow,
@@ -41,7 +42,7 @@ FAULTS: Final[dict[str, Strike]] = {
     "transfer": membership.transfer,
     "replace": membership.replace,
 }
-NEEDS_DISKS: Final = frozenset({"disk_full"})
+NEEDS_DISKS: Final = frozenset({"disk_full", "backlog"})
 FIRST_S: Final = 1.5  # of a round are quiet
 EVERY_S: Final = (1.5, 5.0)  # between two faults: most overlap with the one before
 

@@ -1,0 +1,84 @@
+"""Fill disks of different sizes with a backlog, and check that it can be drained and that every node recovers.
+
+This ends a round, when all faults are healed and the other clients have finished. Nobody frees disk space meanwhile.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from random import Random
+from typing import Final
+
+from tests.chaos.cluster import ChaosCluster
+from tests.chaos.disks import DISK_BYTES, MIN_FREE_BYTES
+
+_QUEUE: Final = "/backlog"
+_BATCH: Final = {"inserts": [{"queue": _QUEUE, "value": "." * (64 << 10)}] * 25}
+# The free space of a small and of a large disk. The difference exceeds the reserve, so a large one cannot stand for both.
+_SMALL_BYTES: Final = MIN_FREE_BYTES + (64 << 20)
+_LARGE_BYTES: Final = MIN_FREE_BYTES + (192 << 20)
+_REFUSALS: Final = 3  # in a row, a second apart, mean that the disks are full
+_PHASE_S: Final = 120.0
+
+
+async def fill_and_drain(
+    cluster: ChaosCluster,
+    chance: Random,
+    note: Callable[[str], None],
+    report: Callable[[str], None],
+) -> None:
+    """Give the leader a large disk, and either a majority or one follower a small one. ``report`` gets violations."""
+    leader = await cluster.leader()
+    followers = [id_ for id_ in cluster.nodes if id_ != leader]
+    small = followers if chance.random() < 0.5 else followers[:1]
+    note(f"filling the disks with a backlog; small disks: {', '.join(small) or 'none'}")
+    try:
+        for id_, node in cluster.nodes.items():
+            free_bytes = _SMALL_BYTES if id_ in small else _LARGE_BYTES
+            await asyncio.to_thread(node.disk.resize, node.disk.usage()[0] + free_bytes)
+        await _fill(cluster)
+        free = sorted(node.disk.usage()[1] for node in cluster.nodes.values())
+        note(f"inserts are refused; free MiB: {[one >> 20 for one in free]}")
+        if free[(len(free) - 1) // 2] < MIN_FREE_BYTES // 4:
+            report(f"no progress: inserts have used up the reserve of a majority: {free}")
+        elif not await _until(lambda: _drain(cluster)):
+            report("no progress: the backlog that has filled the disks cannot be drained")
+        elif not await _until(lambda: _has_recovered(cluster)):
+            report("no progress: a node has not recovered from its full disk")
+    finally:
+        for node in cluster.nodes.values():
+            await asyncio.to_thread(node.disk.resize, node.disk.usage()[0] + DISK_BYTES)
+
+
+async def _fill(cluster: ChaosCluster) -> None:
+    refusals = 0
+    while refusals < _REFUSALS:
+        if await cluster.order("POST", "/v1/modify", _BATCH) is None:
+            refusals += 1
+            await asyncio.sleep(1.0)
+        else:
+            refusals = 0
+
+
+async def _drain(cluster: ChaosCluster) -> bool:
+    """Finish tasks for as long as that succeeds, and return whether none is left."""
+    claim = {"queues": [_QUEUE], "claimant": "backlog", "limit": 25, "lease_ms": 5_000}
+    while (claimed := await cluster.order("POST", "/v1/claim", claim)) and claimed["tasks"]:
+        deletes = [{"id": task["id"], "version": task["version"]} for task in claimed["tasks"]]
+        await cluster.order("POST", "/v1/modify", {"claimant": "backlog", "deletes": deletes})
+    listed = await cluster.order("GET", f"/v1/queues?prefix={_QUEUE}")
+    return listed is not None and not listed["queues"]
+
+
+async def _has_recovered(cluster: ChaosCluster) -> bool:
+    status = await cluster.order("GET", "/v1/cluster")
+    return status is not None and not any(one["lag"] or one["is_full"] for one in status["members"])
+
+
+async def _until(is_done: Callable[[], Awaitable[bool]]) -> bool:
+    deadline_s = time.monotonic() + _PHASE_S
+    while not await is_done():
+        if time.monotonic() > deadline_s:
+            return False
+        await asyncio.sleep(0.5)
+    return True

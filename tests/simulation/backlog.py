@@ -1,0 +1,186 @@
+"""Fill disks of different sizes with a backlog, and check that it can be drained and that every node recovers.
+
+This is the last phase of a run. The nodes restart with small disks, and with a reserve that is scaled down like their
+log segments. Producers insert until they are refused. Nobody frees disk space or replaces a node.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from typing import Final, NamedTuple
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import Claimed, Modified, Outcome, Refused
+from tests.simulation.cluster import Cluster
+from tests.simulation.node import DIRECTORY, SimNode
+from tests.support.state_machine.task_table import change, claim, modify, target
+
+QUEUE: Final = "/backlog"
+MIN_FREE_BYTES: Final = 128 << 10
+SEGMENT_BYTES: Final = MIN_FREE_BYTES // 4
+FREE_BYTES: Final = (400 << 10, 500 << 10, 800 << 10, 1_600 << 10)  # of a disk, at the start
+BATCH_BYTES: Final = 4 << 10  # of the values in one request
+REFUSED_S: Final = 3.0  # the disks are full when all inserts have been refused for this long
+PHASE_S: Final = 60.0  # for each of filling, draining and recovering
+PAUSE_S: Final = 0.2  # after a request that achieved nothing
+LEASE_MS: Final = 2_000
+
+
+class Shape(NamedTuple):
+    """What differs between backlogs."""
+
+    free_bytes: Sequence[int]  # of each member's disk
+    value_bytes: int
+    producers: int = 1
+    error_bytes: int = 0  # if not 0, workers fail each task once with an error of this size
+    restarts: bool = False  # all nodes are killed when the disks are full
+    kept_share: float = 0.0  # of the backlog, which is not drained
+
+
+def random_shape(cluster: Cluster) -> Shape:
+    chance = cluster.world.random("backlog")
+    return Shape(
+        free_bytes=[chance.choice(FREE_BYTES) for _ in cluster.member_ids()],
+        value_bytes=chance.choice((40, 400, 4_000)),
+        producers=chance.choice((1, 3, 12)),
+        error_bytes=chance.choice((0, 0, 200)),
+        restarts=chance.random() < 0.3,
+        kept_share=chance.choice((0.0, 0.0, 0.05)),
+    )
+
+
+class Backlog:
+    """Fills and drains a healthy cluster, and reports what fails to its checker."""
+
+    def __init__(self, cluster: Cluster, shape: Shape) -> None:
+        self._cluster = cluster
+        self._shape = shape
+        self._nodes = [cluster.nodes[name] for name in cluster.member_ids()]
+        self._chance = cluster.world.random("backlog requests")
+        self._ids = count()
+        self._left: set[str] = set()  # the acknowledged tasks that no worker has deleted
+        self._accepted_s = 0.0  # when an insert was last accepted
+
+    def run(self) -> None:
+        steps = (
+            (self._shrink_disks, "the nodes do not start with small disks"),
+            (self._fill, "inserts are neither accepted nor refused"),
+            (self._drain, "the backlog cannot be drained"),
+            (self._recover, "a node has not recovered from its full disk"),
+        )
+        for step, failure in steps:
+            if not self._cluster.checker.is_broken and not self._completes(step):
+                free = {node.name: node.disk.free_bytes(DIRECTORY) for node in self._nodes}
+                self._cluster.checker.report(f"no progress: {failure}; {self._shape}, free: {free}")
+
+    def _completes(self, step: Callable[[], Awaitable[None]]) -> bool:
+        world, checker, done = self._cluster.world, self._cluster.checker, []
+
+        async def run() -> None:
+            await step()
+            done.append(True)
+
+        world.note(f"backlog: {step.__name__}")
+        self._cluster.order(run)
+        world.run_until(world.now_s + PHASE_S, lambda: done or checker.is_broken)
+        return bool(done) or checker.is_broken
+
+    async def _shrink_disks(self) -> None:
+        cluster = self._cluster
+        cluster.segment_bytes = SEGMENT_BYTES
+        cluster.limits = replace(cluster.limits, min_disk_free_bytes=MIN_FREE_BYTES)
+        cluster.bounds = cluster.bounds._replace(
+            min_disk_free_bytes=MIN_FREE_BYTES, min_early_bytes=SEGMENT_BYTES
+        )
+        sizes = dict(zip(self._nodes, self._shape.free_bytes, strict=True))
+        for node, free_bytes in sizes.items():
+            node.disk.resize(node.disk.used_bytes() + free_bytes)
+        await self._restart()
+        await cluster.transfer(max(sizes, key=sizes.__getitem__).name)
+
+    async def _restart(self) -> None:
+        for node in self._nodes:
+            self._cluster.world.after_s(0.0, partial(node.kill, "killed with all others"))
+            node.start_later(0.1)
+        await asyncio.sleep(PAUSE_S)
+        while not (self._cluster.leader and all(node.is_serving for node in self._nodes)):
+            await asyncio.sleep(PAUSE_S)
+
+    async def _fill(self) -> None:
+        self._accepted_s = self._cluster.world.now_s
+        await asyncio.gather(*(self._produce() for _ in range(self._shape.producers)))
+        self._cluster.coverage.counts["tasks in backlogs that filled the disks"] += len(self._left)
+        if not self._left:
+            self._cluster.checker.report("no insert was accepted on disks that have space")
+        free = sorted(node.disk.free_bytes(DIRECTORY) for node in self._nodes)
+        if free[(len(free) - 1) // 2] < MIN_FREE_BYTES // 2:
+            self._cluster.checker.report(f"inserts have used up the reserve of a majority: {free}")
+        if self._shape.restarts:
+            await self._restart()
+
+    async def _produce(self) -> None:
+        world, is_refused = self._cluster.world, False
+        while not is_refused or world.now_s < self._accepted_s + REFUSED_S:
+            outcome = await self._insert(self._chance.choice(self._nodes))
+            is_refused = isinstance(outcome, Refused) and outcome.code == "store_full"
+            if isinstance(outcome, Modified):
+                self._accepted_s = world.now_s
+                self._left.update(row.id for row in outcome.inserted)
+            else:
+                await asyncio.sleep(PAUSE_S)
+
+    async def _insert(self, node: SimNode) -> Outcome | None:
+        size = self._shape.value_bytes
+        ids = [f"backlog{next(self._ids)}" for _ in range(BATCH_BYTES // (size + 60))]
+        inserts = [op.Insert(QUEUE, id_, value=bytes(size), kind=op.BYTES) for id_ in ids]
+        return await self._request(node, modify(inserts=inserts))
+
+    async def _drain(self) -> None:
+        error, limit = "e" * self._shape.error_bytes, 10
+        kept = len(self._left) * self._shape.kept_share
+        while len(self._left) > kept:
+            node = self._chance.choice(self._nodes)
+            claimed = await self._request(node, claim(QUEUE, limit=limit, lease_ms=LEASE_MS))
+            if not (isinstance(claimed, Claimed) and claimed.tasks):
+                await asyncio.sleep(PAUSE_S)
+                continue
+            # A task whose error is refused stays leased, and is deleted at its next claim.
+            failed = [row for row in claimed.tasks if error and row.claims == 1]
+            done = [row for row in claimed.tasks if row not in failed]
+            if failed:
+                await self._request(
+                    node, modify(changes=[change(row, err=error) for row in failed])
+                )
+            deletion = modify(deletes=[target(row) for row in done])
+            while done and not isinstance(await self._request(node, deletion), Modified | Refused):
+                node = self._chance.choice(self._nodes)
+                await asyncio.sleep(PAUSE_S)
+            leader = self._cluster.leader
+            if leader is not None:
+                self._left &= leader.running.applier.machine.tasks.keys()
+
+    async def _recover(self) -> None:
+        """Wait, without any request, until all nodes are at the same entry. Then each must accept tasks."""
+        while len({node.running and node.running.applier.index for node in self._nodes}) > 1:
+            await asyncio.sleep(1.0)
+        for node in self._nodes:
+            while not isinstance(await self._insert(node), Modified):
+                await asyncio.sleep(1.0)
+
+    async def _request(self, node: SimNode, operation: op.Operation) -> Outcome | None:
+        """Return the outcome of an operation; None if the node does not respond."""
+        if not node.is_serving:
+            return None
+        cluster, service = self._cluster, node.service
+        answer: asyncio.Future[Outcome] = cluster.operator.create_future()
+
+        def sink(_index: int, outcomes: Sequence[Outcome]) -> None:
+            deliver = partial(cluster.operator.deliver, lambda: answer.set_result(outcomes[0]))
+            cluster.world.after_s(0.001, deliver)
+
+        submit = partial(node.process.deliver, lambda: service.submit([operation], sink))
+        cluster.world.after_s(0.001, submit)
+        await asyncio.wait([answer], timeout=10.0)
+        return answer.result() if answer.done() else None
