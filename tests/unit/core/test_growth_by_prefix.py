@@ -113,3 +113,15 @@ def test_amount_adds_and_subtracts_each_field() -> None:
 @pytest.mark.parametrize(("key", "expected"), [("k *ops", True), ("k shop", False), ("*k", False)])
 def test_is_unlimited_reads_the_token_and_not_the_key(key: str, expected: bool) -> None:
     assert op.is_unlimited(key) is expected
+
+
+def test_growth_gives_no_credit_for_another_version() -> None:
+    table = TaskTable()
+    table.insert("/a/x", "t", value=b"12345")
+    shrink = op.Change("t", 1, "/a/y", value=b"12")
+    assert added(table, modify(changes=[shrink._replace(version=0)])) == {}
+    assert added(table, modify(changes=[shrink])) == {"a": Amount(0, 2)}
+    moved = modify(changes=[shrink._replace(queue="/b")])
+    assert added(table, moved) == {"b": Amount(1, TASK_BYTES + 7)}
+    replaced = modify(inserts=[op.Insert("/a/x", "new")], deletes=[op.Target("t", 1)])
+    assert added(table, replaced) == {"a": Amount(1, TASK_BYTES)}

@@ -274,3 +274,26 @@ def test_quota_keeps_reserve_for_operators() -> None:
     admitted = [quota.acquire(f"tenant-{number}") is None for number in range(640)]
     assert sum(admitted) == 630
     assert quota.acquire("*ops") is None
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("kind", ["task", "doc"])
+async def test_cap_credits_shrinking_to_only_one_request_in_flight(
+    tmp_path: Path, kind: str
+) -> None:
+    names = {"queue": "/blog/a"} if kind == "task" else {"namespace": "/blog/a"}
+    inserts, changes = ("inserts", "changes") if kind == "task" else ("doc_inserts", "doc_changes")
+    with stored_in(RAFT):
+        async with teams(tmp_path, "max_stored_bytes = 50_000") as team:
+            large = names | {"id": "a", "value": LARGE + "x" * 1_000}
+            await ask(
+                team.blog, "modify", **{inserts: [large | ({"key": "k"} if kind == "doc" else {})]}
+            )
+
+            def shrink_and_insert(version: int) -> Any:
+                change = names | {"id": "a", "version": version, "value": 0}
+                insert = {"queue": "/blog/b", "value": LARGE}
+                return ask(team.blog, "modify", inserts=[insert], **{changes: [change]})
+
+            answers = await asyncio.gather(*map(shrink_and_insert, range(30)))
+            assert 1 <= answers.count("ok") <= 8  # with the headroom of work in progress

@@ -13,7 +13,7 @@ from raftq_cluster.core.field_types import optional_bytes
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.permissions import CHANGE, DELETE, INSERT, allows
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.docs import DOC_BYTES
+from raftq_cluster.core.tables.docs import DOC_BYTES, Doc
 from raftq_cluster.core.tables.job_links import LINK_BYTES
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.settings import MAX_PATTERNS, SettingsRow
@@ -41,11 +41,20 @@ def growth_bytes(state: State, operation: Any) -> int:
 
     The error texts of changed tasks do not count, so that a failed task can be dead-lettered in a full store.
     """
-    return sum([part.size_bytes - part.exempt_bytes for part in _parts(state, operation)])
+    return sum(
+        [
+            part.size_bytes - part.exempt_bytes
+            for part in _parts(state, operation, is_prediction=False)
+        ]
+    )
 
 
 def growth_by_prefix(state: State, operation: Any) -> list[Growth]:
-    """Return how any operation would make prefixes grow. Amounts that would shrink are given as 0."""
+    """Return how any operation would make prefixes grow. Amounts that would shrink are given as 0.
+
+    The operation may be applied after others that are in flight. So it gets no credit for replacing or deleting what
+    has another version than it names: otherwise many requests could each be credited with the same bytes.
+    """
     inner = op.unwrap(operation)
     if inner[0] in (op.CONFIGURE, op.CHANGE_SETTINGS):
         # Position 4 is ChangeSettings.settings.
@@ -57,7 +66,7 @@ def growth_by_prefix(state: State, operation: Any) -> list[Growth]:
     outer = operation[4] if operation[0] == op.WHEN_FULL else operation
     grants = outer[3] if outer[0] == op.RESTRICTED else None  # Restricted.grants
     sums: dict[str, tuple[int, int]] = {}
-    for name, tasks, size_bytes, _ in _parts(state, inner):
+    for name, tasks, size_bytes, _ in _parts(state, inner, is_prediction=True):
         # A part that the token may not write would fail. It must neither use nor reveal another team's quota.
         if name and grants is not None and not allows(grants, INSERT | CHANGE | DELETE, name):
             continue
@@ -86,22 +95,26 @@ def _settings_growth(state: State, row: SettingsRow) -> list[Growth]:
     return [Growth(prefix, stored, Amount(0, 0, 1), MAX_PATTERNS - len(rows))]
 
 
-def _parts(state: State, operation: Any) -> Iterator[_Part]:
+def _parts(state: State, operation: Any, *, is_prediction: bool) -> Iterator[_Part]:
     inserts, changes, deletes = operation[4:7]  # the same positions in both operations
     for insert in starmap(op.Insert, inserts):
         size_bytes = len(insert.value) + len(insert.err) + optional_bytes(insert.optional)
         yield _Part(insert.queue, 1, TASK_BYTES + size_bytes)
     for change in starmap(op.Change, changes):
-        yield from _change_parts(state.tasks.get(change.id), change)
-    for id_, _ in deletes:
+        task = state.tasks.get(change.id)
+        if is_prediction and task is not None and task.version != change.version:
+            yield _change_without_credit(task, change)
+        else:
+            yield from _change_parts(task, change)
+    for id_, version in deletes:
         task = state.tasks.get(id_)
-        if task is not None:
+        if task is not None and not (is_prediction and task.version != version):
             yield _Part(task.queue.name, -1, -_size_bytes(task))
     if operation[0] == op.TRANSACT:
         transact = op.Transact(*operation)
         for position, ids in transact.links:
             yield _Part(_linked_queue(state, transact, position), 0, LINK_BYTES * len(ids))
-        yield from _doc_parts(state, transact.docs)
+        yield from _doc_parts(state, transact.docs, is_prediction=is_prediction)
 
 
 def _size_bytes(task: Task) -> int:
@@ -134,20 +147,36 @@ def _change_parts(task: Task | None, change: op.Change) -> Iterator[_Part]:
         yield _Part(name, 0, err_bytes, err_bytes)
 
 
-def _doc_parts(state: State, parts: op.DocParts) -> Iterator[_Part]:
+def _change_without_credit(task: Task, change: op.Change) -> _Part:
+    name = task.queue.name if change.queue is None else change.queue
+    size_bytes = len(change.value or b"") + len(change.err or "")
+    if prefix_of(name) == prefix_of(task.queue.name):
+        return _Part(name, 0, size_bytes)
+    return _Part(name, 1, size_bytes + _size_bytes(task))
+
+
+def _doc_at(state: State, namespace: str, id_: str, version: int | None) -> Doc | None:
+    """Return a doc, unless its set has another version than the given one."""
+    doc = state.docs.find(namespace, id_)
+    doc_set = None if doc is None else state.docs.set_of(namespace, doc.key)
+    return doc if doc_set is not None and version in (None, doc_set.lock.version) else None
+
+
+def _doc_parts(state: State, parts: op.DocParts, *, is_prediction: bool) -> Iterator[_Part]:
     inserts, changes, deletes, _, _ = parts
     for insert in starmap(op.DocInsert, inserts):
         size_bytes = DOC_BYTES + len(insert.value) + len(insert.id) + len(insert.secondary_key)
         yield _Part(insert.namespace, 0, size_bytes)
     for change in starmap(op.DocChange, changes):
         if change.value is not None:
-            doc, size_bytes = state.docs.find(change.namespace, change.id), len(change.value)
+            version, size_bytes = change.version if is_prediction else None, len(change.value)
+            doc = _doc_at(state, change.namespace, change.id, version)
             if doc is None:
                 yield _Part(change.namespace, 0, size_bytes, size_bytes)
             else:
                 yield _value_part(change.namespace, len(doc.value), size_bytes)
     for target in starmap(op.DocTarget, deletes):
-        doc = state.docs.find(target.namespace, target.id)
+        doc = _doc_at(state, target.namespace, target.id, target.version if is_prediction else None)
         if doc is not None:
             yield _Part(target.namespace, 0, -doc.size_bytes())
 
