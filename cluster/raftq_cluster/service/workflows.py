@@ -24,11 +24,13 @@ from raftq_cluster.core.operations import UNLIMITED, Operation
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX, companion_queue
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
+from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.protocol.workflows import (
     add_timeline,
+    for_msgpack,
     fork_insert,
     forked_journal,
     function_of,
@@ -49,6 +51,7 @@ _Mail: TypeAlias = workflows.Signal | workflows.Cancel
 MAX_TRIES: Final = 20  # of a delivery to a workflow that keeps changing
 MAX_PAGES: Final = 20  # of tasks that one list request examines
 MAX_NAMESPACES: Final = 100_000  # in which a list looks for workflow functions
+_MAX_PREFIXES: Final = 100  # in one listing of namespaces
 _FORK_ENTRIES: Final = 8  # in one modification; each has at most 1 MiB
 _ID_BYTES: Final = 10
 # The cluster deletes these tasks when they are due, and listings omit their queue.
@@ -383,20 +386,22 @@ async def _copy_and_start(
 
 
 async def read(
-    call: Call, client: ServiceApi, document: api.WorkflowsRequest, _: Format
+    call: Call, client: ServiceApi, document: api.WorkflowsRequest, fmt: Format
 ) -> tuple[int, api.WorkflowsReply]:
     """Return one workflow with its timeline, or a page of a list."""
     store = _Store(call, client)
-    if not (document.id or document.key):
-        reply = await _list(store, document)
-        return store.index, reply
-    if document.state or document.signal or document.cursor:
+    reply = await (_one if document.id or document.key else _list)(store, document)
+    return store.index, for_msgpack(reply) if fmt == "msgpack" else reply
+
+
+async def _one(store: _Store, request: api.WorkflowsRequest) -> api.WorkflowsReply:
+    if request.state or request.signal or request.cursor:
         raise Refusal("invalid", "id and key cannot be combined with state, signal or cursor")
-    task = await store.find(document, permissions.READ)
+    task = await store.find(request, permissions.READ)
     found = [] if task is None else await _documents(store, [task])
     if task is not None:
         add_timeline(found[0], *await store.journal(task))
-    return store.index, api.WorkflowsReply(workflows=found)
+    return api.WorkflowsReply(workflows=found)
 
 
 async def _documents(store: _Store, tasks: Sequence[wire.Task]) -> list[api.WorkflowReport]:
@@ -414,9 +419,10 @@ async def _functions(store: _Store, name: str) -> list[str]:
         await store.require(permissions.READ, name)
         return [name]
     suffix = workflows.journal_namespace("")
-    listed = (await store.ask("namespaces", NamespacesRequest(limit=MAX_NAMESPACES))).namespaces
+    request = NamespacesRequest(prefix=_readable_prefixes(store.client), limit=MAX_NAMESPACES)
+    listed = (await store.ask("namespaces", request)).namespaces
     if len(listed) == MAX_NAMESPACES:
-        detail = f"the cluster has {MAX_NAMESPACES:,} namespaces or more: name a workflow function"
+        detail = f"there are {MAX_NAMESPACES:,} namespaces or more: name a workflow function"
         raise Refusal("too_large", detail, field="workflow")
     names = [item.name.removesuffix(suffix) for item in listed if item.name.endswith(suffix)]
     return [
@@ -425,6 +431,17 @@ async def _functions(store: _Store, name: str) -> list[str]:
         if 0 < len(name.encode()) <= api.MAX_WORKFLOW_BYTES
         and await store.allows(permissions.READ, name)
     ]
+
+
+def _readable_prefixes(client: ServiceApi) -> list[str]:
+    """Return prefixes of all functions that a client may read, so that other teams' namespaces do not count; [] for all."""
+    if (
+        type(client) is not AuthorizedService
+    ):  # it has all permissions, or a policy agent may grant more
+        return []
+    grants = client.principal.grants
+    prefixes = [pattern.removesuffix("*") for pattern, bits in grants if bits & permissions.READ]
+    return prefixes if all(prefixes) and len(prefixes) <= _MAX_PREFIXES else []
 
 
 async def _list(store: _Store, request: api.WorkflowsRequest) -> api.WorkflowsReply:

@@ -52,3 +52,16 @@ async def test_errors_do_not_reveal_hidden_task_in_another_shard(dry_run):
                 )
             errors.append(str(raised.value).replace(id_, "ID"))
         assert errors[0] == errors[1]
+
+
+@pytest.mark.parametrize("grant", ["read:/mail/*", "read:/mail/letter"])
+async def test_workflow_list_ignores_namespaces_of_other_teams(monkeypatch, grant):
+    monkeypatch.setattr("raftq_cluster.service.workflows.MAX_NAMESPACES", 2)
+    async with joined_shards(mail="mail") as shards:
+        names = ["/blog/a", "/blog/b", "/mail/letter/journal"]
+        operator = client_of(shards["main"])
+        for name in names:
+            await operator.modify(doc_inserts=[raftq.DocInsert(name, "k")])
+        task = await operator.put("/mail/letter", {"#": {"workflow": True}})
+        listed = await client_of(with_token(shards["main"], grant)).workflows()
+        assert [workflow.id for workflow in listed] == [task.id]

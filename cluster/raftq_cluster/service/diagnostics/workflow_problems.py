@@ -93,7 +93,7 @@ async def _stuck_in(node: ServiceApi, queue: str, rows: Sequence[Failure]) -> li
             since = row.first if found else await _incompatible_since(node, task)
             reason = workflows.StuckReason("code_changed", task.err.rpartition("; ")[0], since)
         if reason is not None:
-            reason.since = min(reason.since, row.first)
+            reason.since = max(0, min(reason.since, row.first))  # a client has written it
             found.append(_Stuck(reason, row.tasks, task.id in reasons))
     return found
 

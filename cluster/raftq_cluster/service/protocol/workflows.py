@@ -6,12 +6,14 @@ Tasks and docs must have their values in JSON. Clients can store anything, so wh
 from collections.abc import Sequence
 from typing import Any, Final
 
-from msgspec import UNSET, MsgspecError, Raw, json
+from msgspec import UNSET, MsgspecError, Raw, Struct, json
 from msgspec.structs import replace
 
 from raftq.wire import documents as wire
 from raftq.wire import workflows
+from raftq.wire.formats import value_from_json
 from raftq.wire.workflow_api import WorkflowReport
+from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 from raftq_cluster.service.protocol.jobs import state_of
 from raftq_cluster.service.refusals import Refusal
@@ -19,6 +21,7 @@ from raftq_cluster.service.refusals import Refusal
 _HEADER: Final = "#"
 _FORK_MS: Final = 3_600_000  # how long a fork may take; an unfinished one is deleted then
 _FORKED_FIELDS: Final = ("keep_ms", "zones")  # of the header
+_JSON_FIELDS: Final = ("arguments", "result", "value")  # of a workflow, a step and a signal
 _decode_object: Final = json.Decoder(dict[str, Any]).decode
 
 
@@ -181,6 +184,25 @@ def workflow_document(
         error=error,
         waits=waits if task.claims and state != "running" else None,  # otherwise it is outdated
     )
+
+
+def for_msgpack(item: Any) -> Any:
+    """Return a copy of a document that MessagePack can encode, although clients have stored integers of any size.
+
+    In arguments and results they become floats, as in a task's value. A time or a count becomes the nearest that fits.
+    """
+    if isinstance(item, Struct):
+        fields = {name: getattr(item, name) for name in item.__struct_fields__}
+        converted = {
+            name: value_from_json(json.encode(value), "msgpack")
+            if name in _JSON_FIELDS and value
+            else for_msgpack(value)
+            for name, value in fields.items()
+        }
+        return replace(item, **converted)
+    if isinstance(item, list):
+        return list(map(for_msgpack, item))
+    return max(-MAX_NUMBER, min(item, MAX_NUMBER)) if type(item) is int else item
 
 
 def add_timeline(

@@ -1,0 +1,97 @@
+"""Documents in which one field has an extreme value, derived from the documents' types."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from msgspec import Raw, inspect
+
+_JSON_TEXTS: Final = (
+    b"1" + b"0" * 30,
+    b'{"n": [-1%b, 1e999]}' % (b"0" * 400),
+    b"[" * 99 + b"]" * 99,
+    b"[" * 199 + b"]" * 199,
+    b'"\\u0000\\uffff"',
+    b"null",
+)
+_ODD_TEXTS: Final = ("", "\0\n\x1b", '\u2028"\\%s{}*')
+_UNBOUNDED_CHARS: Final = 10_000
+
+Path = tuple[str, ...]
+
+
+def _bare(type_: inspect.Type) -> list[Any]:
+    """Return the alternatives of a type, without their annotations."""
+    if isinstance(type_, inspect.Metadata):
+        return _bare(type_.type)
+    if isinstance(type_, inspect.UnionType):
+        return [one for member in type_.types for one in _bare(member)]
+    return [type_]
+
+
+def plain(type_: inspect.Type, known: Mapping[str, Any]) -> Any:
+    """Return an ordinary value. ``known`` has the values of fields, by "Class.field", or by name if they are required."""
+    match _bare(type_)[0]:
+        case inspect.StructType(cls=cls, fields=fields):
+            values = {
+                it.name: known[it.name] if it.name in known else plain(it.type, known)
+                for it in fields
+                if it.required
+            }
+            names = {it.name: f"{cls.__name__}.{it.name}" for it in fields}
+            return cls(**values | {name: known[it] for name, it in names.items() if it in known})
+        case inspect.ListType(item_type=item):
+            return [plain(item, known)]
+        case inspect.LiteralType(values=values):
+            return values[0]
+        case inspect.StrType():
+            return "a"
+        case _:
+            return Raw(b"1")
+
+
+def extremes(
+    type_: inspect.Type, known: Mapping[str, Any], usual: Any = None
+) -> Iterator[tuple[Path, Any]]:
+    """Yield values of a type that are extreme in one place, each with the path of that place.
+
+    Values are not validated, so they may exceed the limits of the type. A long text begins with ``usual``.
+    """
+    for one in _bare(type_):
+        if isinstance(one, inspect.StructType):
+            for field in one.fields:
+                base = plain(one, known)
+                usual = getattr(base, field.name) or known.get(field.name)
+                for path, value in extremes(field.type, known, usual):
+                    fields = {it.name: getattr(base, it.name) for it in one.fields}
+                    yield (
+                        (one.cls.__name__, field.name, *path),
+                        one.cls(**fields | {field.name: value}),
+                    )
+        elif isinstance(one, inspect.ListType):
+            first = usual[0] if usual else None
+            yield from ((path, [it]) for path, it in extremes(one.item_type, known, first))
+        elif isinstance(one, inspect.DictType):
+            yield from ((path, {"a": it}) for path, it in extremes(one.value_type, known))
+            yield from (((), {text: "a"}) for text in _ODD_TEXTS)
+        else:
+            yield from (((), value) for value in _scalars(one, usual))
+
+
+def _scalars(type_: Any, usual: Any) -> list[Any]:
+    match type_:
+        case inspect.IntType(ge=low, le=high):
+            return [-(10**30) if low is None else low, 10**30 if high is None else high]
+        case inspect.StrType(max_length=limit):
+            start = usual if isinstance(usual, str) else ""
+            room = (limit or _UNBOUNDED_CHARS) - len(start)
+            longest = [start + "x" * room, start + "\U0010ffff" * (room // 4)]
+            return [*longest, *(start + text for text in _ODD_TEXTS)]
+        case inspect.BytesType():
+            return [b"", b"\xff\0"]
+        case inspect.BoolType() | inspect.LiteralType():
+            return list(getattr(type_, "values", [True]))
+        case inspect.RawType() | inspect.AnyType():
+            return list(map(Raw, _JSON_TEXTS))
+        case inspect.NoneType():
+            return []
+    raise NotImplementedError(f"add extreme values for {type_}")
