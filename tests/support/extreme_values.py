@@ -94,4 +94,4 @@ def _scalars(type_: Any, usual: Any) -> list[Any]:
             return list(map(Raw, _JSON_TEXTS))
         case inspect.NoneType():
             return []
-    raise NotImplementedError(f"add extreme values for {type_}")
+    raise TypeError(f"add extreme values for {type_}")

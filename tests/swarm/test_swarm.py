@@ -86,8 +86,8 @@ def test_swarm_sample_passes_and_exercises_every_declaration() -> None:
 MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     "a new queue without a rate leaves its old tokens behind": (
         RateLimits.resume_queue,
-        "    self._buckets.remove(",
-        "    if queue.rate is not None: self._buckets.remove(",
+        "    self._remove_bucket(",
+        "    if queue.rate is not None: self._remove_bucket(",
         "recount differs: empty queues",
         3149,
     ),

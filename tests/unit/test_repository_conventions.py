@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import pytest
+from tests.support import shared_limits as shared
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 SOURCE_ROOTS: Final = ("client", "cluster", "scripts", "tests")
@@ -370,6 +371,17 @@ def test_security_policy_names_only_existing_tests() -> None:
     )
     assert len(named) > 40
     assert named - set(re.findall(r"def (test_\w+)", source)) == set()
+
+
+def test_every_shared_limit_is_listed() -> None:
+    listed = {*shared.WITH_SHARE, *shared.WITHOUT_SHARE, *shared.CACHES, *shared.NOT_SHARED}
+    assert shared.constants() == listed, "update the tables in tests/support/shared_limits.py"
+
+
+def test_security_policy_has_test_or_limitation_of_every_shared_limit() -> None:
+    policy = " ".join((ROOT / ".github/SECURITY.md").read_text("utf-8").split())
+    promised = [*shared.WITH_SHARE.values(), *shared.WITHOUT_SHARE.values()]
+    assert [words for words in promised if words not in policy] == []
 
 
 def test_docstrings_reference_only_existing_names() -> None:

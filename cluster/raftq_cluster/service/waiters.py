@@ -177,7 +177,9 @@ class Waiters:
         With ``only_watches``, only tasks that become ready from now on end the wait. Check for earlier ones yourself.
         """
         self._last_order += 1
-        wait = self.workers.begin(claim.claimant, claim.queues, is_busy=not claim.limit)
+        wait = self.workers.begin(
+            claim.claimant, claim.queues, is_busy=not claim.limit, tenant=tenant
+        )
         if not claim.limit:
             claim = claim._replace(queues=(NO_QUEUE,))
         waiter = _Waiter(claim, sink, self._last_order, tenant, wait)
@@ -236,7 +238,7 @@ class Waiters:
         for key in keys:
             for waiter in list(self._by_key.get(key, ())):
                 may_be_handed_tasks = not (waiter.in_flight or waiter.only_watches)
-                self.workers.note_cancelled(waiter.claim.claimant, waiter.wait)
+                self.workers.note_cancelled(waiter.claim.claimant, waiter.wait, waiter.tenant)
                 self._end_wait(waiter)
                 if may_be_handed_tasks:
                     self._backend.submit([op.Withdraw(op.WITHDRAW, key)], discard_outcomes)
@@ -348,7 +350,7 @@ class Waiters:
         waiter.sink = None
         waiter.is_ending = True
         if is_gone:
-            self.workers.note_cancelled(waiter.claim.claimant, waiter.wait)
+            self.workers.note_cancelled(waiter.claim.claimant, waiter.wait, waiter.tenant)
         if not waiter.in_flight:
             self._remove(waiter)
 

@@ -10,6 +10,9 @@ make no claims, so only the tasks that they hold show that they are alive.
 Nodes exchange their lists of workers. Each node also relays the ended workers of the other nodes, because a node
 loses its own list when it restarts.
 
+A token that fills the table loses its own oldest workers. The list that nodes exchange has no tokens, so it is shared
+out by prefix.
+
 A client's name gives its host, process id and release: "vm-1.4711.0123abcd" or, with a release,
 "vm-1.4711.0123abcd+2.4.1". The ``raftq`` command calls itself "ada@vm-1".
 """
@@ -21,8 +24,11 @@ from typing import Final
 
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.operations import ANONYMOUS
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.service.fair_lru import FairLru
 
-MAX_WORKERS: Final = 1_000  # with more workers, the least recently active one is forgotten
+MAX_WORKERS: Final = 1_000
+_NAMES_PER_WORKER: Final = 200  # a worker whose claims name more queues counts as several
 QUIET_MS: Final = 3_600_000  # a worker that has made no claim for an hour is not listed
 ENDED_MS: Final = 86_400_000  # a worker that has ended is listed for a day
 EXCHANGE_INTERVAL_MS: Final = 1_000  # how often nodes exchange their lists of workers
@@ -65,26 +71,30 @@ class Workers:
     ) -> None:
         self._now_ms = now_ms
         self._remote_workers = remote_workers
-        self._known: dict[str, _Worker] = {}  # least recently active first
+        self._known: dict[
+            tuple[str, str], _Worker
+        ] = {}  # by tenant and name; least recently active first
+        self._shares = FairLru[tuple[str, str]](MAX_WORKERS * _NAMES_PER_WORKER)
         self._since_elsewhere: dict[str, int] = {}  # cached start times that other nodes report
         self._refreshed_ms = 0  # when that cache was refreshed
 
-    def begin(self, name: str, queues: tuple[str, ...], *, is_busy: bool) -> Wait:
+    def begin(self, name: str, queues: tuple[str, ...], *, is_busy: bool, tenant: str) -> Wait:
         """Record that a worker begins to wait. Set ``closed_ms`` of the result when the wait closes.
 
         The new wait replaces an earlier one for the same queues, even an open one, which may be left over from a dead
         connection. A claim for 0 tasks and a real claim do not replace each other, so both must close to end the
         worker.
         """
-        worker = self._known.pop(name, None)
+        worker = self._known.pop((tenant, name), None)
         if worker is None or worker.ended_ms:
             worker = _Worker(self._first_seen_ms(name, worker))
         wait = Wait(queues, is_busy=is_busy)
         others = [old for old in worker.waits if old.queues != queues or old.is_busy != is_busy]
         worker.waits = [wait, *others[: MAX_CLAIMS - 1]]
-        self._known[name] = worker
-        if len(self._known) > MAX_WORKERS:
-            del self._known[next(iter(self._known))]
+        self._known[tenant, name] = worker
+        names = max(_NAMES_PER_WORKER, sum([len(each.queues) for each in worker.waits]))
+        for key in self._shares.use(tenant, (tenant, name), names):
+            del self._known[key]
         return wait
 
     def _first_seen_ms(self, name: str, previous: _Worker | None) -> int:
@@ -99,9 +109,9 @@ class Workers:
         since_here_ms = previous.since_ms if previous else now_ms
         return min(now_ms, since_here_ms, self._since_elsewhere.get(name, now_ms))
 
-    def note_cancelled(self, name: str, wait: Wait) -> None:
+    def note_cancelled(self, name: str, wait: Wait, tenant: str) -> None:
         """Close a wait that its worker has cancelled. If the worker has no other open wait, it has ended."""
-        worker = self._known.get(name)
+        worker = self._known.get((tenant, name))
         if worker is None or wait not in worker.waits:
             return
         now_ms = self._now_ms()
@@ -113,20 +123,19 @@ class Workers:
         """Return this node's workers, most recently active first, followed by the ended workers of other nodes."""
         cutoff_ms = self._now_ms() - ENDED_MS
         ended = [status for status in self._remote_workers() if status.ended_at > cutoff_ms]
-        listed = []
-        queue_names = 0
         # Other nodes relay each other's ended workers, and those of this node.
-        without_duplicates = dict.fromkeys([*self._local_statuses(), *ended])
-        for status in without_duplicates:
-            queue_names += len(status.queues)
-            if queue_names > MAX_NAMES:
-                break
-            listed.append(status)
-        return listed
+        listed = dict.fromkeys([*self._local_statuses(), *ended])
+        if sum([len(status.queues) for status in listed]) > MAX_NAMES:
+            shares = FairLru[WorkerStatus](MAX_NAMES)
+            for status in list(reversed(listed)):
+                prefix = prefix_of(min(status.queues, default=""))
+                for dropped in shares.use(prefix, status, len(status.queues)):
+                    del listed[dropped]
+        return list(listed)
 
     def _local_statuses(self) -> Iterator[WorkerStatus]:
         now_ms = self._now_ms()
-        for name, worker in reversed(self._known.items()):
+        for (_, name), worker in reversed(self._known.items()):
             cutoff_ms = now_ms - (ENDED_MS if worker.ended_ms else QUIET_MS)
             recent = [wait for wait in worker.waits if (wait.closed_ms or now_ms) >= cutoff_ms]
             if recent:

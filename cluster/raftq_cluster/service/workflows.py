@@ -435,9 +435,8 @@ async def _functions(store: _Store, name: str) -> list[str]:
 
 def _readable_prefixes(client: ServiceApi) -> list[str]:
     """Return prefixes of all functions that a client may read, so that other teams' namespaces do not count; [] for all."""
-    if (
-        type(client) is not AuthorizedService
-    ):  # it has all permissions, or a policy agent may grant more
+    # Any other client has all permissions, or a policy agent that may grant more.
+    if type(client) is not AuthorizedService:
         return []
     grants = client.principal.grants
     prefixes = [pattern.removesuffix("*") for pattern, bits in grants if bits & permissions.READ]

@@ -180,3 +180,15 @@ def test_stats_report_rate_and_next_claim_at() -> None:
     assert (table.stats("/a").rate, table.stats("/a").next_claim_at) == ("1/m", None)
     take(table)
     assert table.stats("/a").next_claim_at == table.now_ms + 60_000
+
+
+def test_rate_state_of_large_prefix_is_dropped_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rate_tokens, "MAX_KEPT", 3)
+    table = TaskTable()
+    set_rate(table, "1/m", "*")
+    for name in ("/shop/a", "/blog/a", "/blog/b", "/blog/c", "/blog/d"):
+        table.insert(name)
+        table.delete(table.claim_one(name))
+        table.pass_ms(1)
+    kept = [name for name, *_ in table.machine.rate_limits.items()]
+    assert kept == ["/shop/a", "/blog/c", "/blog/d"]

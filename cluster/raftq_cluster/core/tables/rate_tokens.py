@@ -13,6 +13,7 @@ not follow from ``empty_at_us`` and the log time. Snapshots therefore store all 
 from collections.abc import Iterator
 from typing import Final
 
+from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.rates import Rate, parse_rate
 from raftq_cluster.core.tables.settings import SettingsTable
@@ -22,6 +23,7 @@ from raftq_cluster.core.tables.sorted_list import Deadlines
 # advance the time.
 WAKE_MS: Final = 10
 MAX_KEPT: Final = 100_000  # empty queues and groups whose used tokens are remembered at most
+_LARGE_DIVISOR: Final = 100  # a prefix with more than 1/100 of them loses its own first
 _MAX_STEPS: Final = 1_000  # due items that one entry takes from each table (about 1 ms of work)
 
 
@@ -33,6 +35,14 @@ def group_key(queue: str, group: str) -> str:
 def is_group_key(name: str) -> bool:
     """Return whether ``name`` is the key of a group, and not the name of a queue."""
     return " " in name
+
+
+def _prefix_of(name: str) -> str:
+    return prefix_of(name.partition(" ")[0])
+
+
+def _is_large(buckets: Deadlines) -> bool:
+    return len(buckets) > max(1, MAX_KEPT // _LARGE_DIVISOR)
 
 
 def wake_ms(rate: Rate, empty_at_us: int) -> int:
@@ -51,12 +61,15 @@ def rate_of(settings: SettingsTable, name: str) -> Rate | None:
 class RateLimits:
     """The rate limit state that is not stored in the queues themselves."""
 
-    __slots__ = ("_buckets", "rate_changed", "throttled", "waiting")
+    __slots__ = ("_buckets", "_by_prefix", "_large", "rate_changed", "throttled", "waiting")
 
     def __init__(self) -> None:
         # Empty queue or group -> the time at which its bucket is full again. Its ``empty_at_us`` is the extra number of
         # ``Deadlines``, which the other two tables do not use.
         self._buckets = Deadlines()
+        # Derived from it: the same times by prefix, and an ordered set of the prefixes that have many.
+        self._by_prefix: dict[str, Deadlines] = {}
+        self._large: dict[str, None] = {}
         # Queue with ready tasks but no token -> time of its next token. See ``update_waiting``.
         self.waiting = Deadlines()
 
@@ -87,12 +100,15 @@ class RateLimits:
             if not (is_overfull or buckets.is_due(now_ms)):
                 break
             name = buckets.first()
+            if self._large and not buckets.is_due(now_ms):
+                _, prefix = max([(len(self._by_prefix[it]), it) for it in self._large])
+                name = self._by_prefix[prefix].first()
             rate, empty_at_us = rate_of(settings, name), buckets.number_of(name)
             if not is_overfull and rate is not None and rate.full_ms(empty_at_us) > now_ms:
                 # The rate was lowered meanwhile.
-                buckets.put(name, rate.full_ms(empty_at_us), empty_at_us)
+                self.store_bucket(name, empty_at_us, rate.full_ms(empty_at_us))
                 continue
-            buckets.remove(name)
+            self._remove_bucket(name)
             if is_overfull and name in self.throttled:  # it has all its tokens now
                 self.throttled.put(name, now_ms)
         return self.waiting.take_due(now_ms, _MAX_STEPS)
@@ -106,6 +122,24 @@ class RateLimits:
     def store_bucket(self, name: str, empty_at_us: int, full_ms: int) -> None:
         """Store the ``empty_at_us`` of an empty queue or a group until ``full_ms``, when its tokens have refilled."""
         self._buckets.put(name, full_ms, empty_at_us)
+        prefix = _prefix_of(name)
+        if prefix not in self._by_prefix:
+            self._by_prefix[prefix] = Deadlines()
+        self._by_prefix[prefix].put(name, full_ms)
+        if _is_large(self._by_prefix[prefix]):
+            self._large[prefix] = None
+
+    def _remove_bucket(self, name: str) -> None:
+        if name not in self._buckets:
+            return
+        self._buckets.remove(name)
+        prefix = _prefix_of(name)
+        own = self._by_prefix[prefix]
+        own.remove(name)
+        if not _is_large(own):
+            self._large.pop(prefix, None)
+        if len(own) == 0:
+            del self._by_prefix[prefix]
 
     def empty_at_us(self, name: str) -> int:
         """Return the stored ``empty_at_us`` of an empty queue or a group, or 0."""
@@ -129,7 +163,7 @@ class RateLimits:
         """Move the stored ``empty_at_us`` into a new queue, or drop it if the queue has no rate."""
         if queue.rate is not None:
             queue.empty_at_us = self._buckets.number_of(queue.name)
-        self._buckets.remove(queue.name)
+        self._remove_bucket(queue.name)
 
     def items(self) -> Iterator[tuple[str, int, int]]:
         """Return a copy of all remembered tokens for a snapshot, as arguments for ``store_bucket``."""

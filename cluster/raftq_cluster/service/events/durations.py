@@ -19,8 +19,10 @@ from math import ceil
 from typing import Final, NamedTuple
 
 from raftq.wire.events import OTHERS, Percentiles, QueueDurations
+from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.observability.time_histogram import TimeHistogram
 from raftq_cluster.service.events.tally import MAX_QUEUES, QueueTally
+from raftq_cluster.service.fair_lru import FairLru
 
 QUARTER_MS: Final = 900_000
 QUARTERS: Final = 4
@@ -41,7 +43,8 @@ class Durations:
     """The waiting times and run times of the tasks of all queues."""
 
     def __init__(self) -> None:
-        self._queues: dict[str, deque[_Quarter]] = {}  # least recently used first
+        self._shares = FairLru[str](MAX_QUEUES)
+        self._queues: dict[str, deque[_Quarter]] = {}
         # Histograms of waiting times and of run times since the node started. ``OTHERS`` sums up the queues that are
         # not in ``_queues``: those that ``tally`` did not admit, and those that ``_track`` has evicted.
         self._waited: defaultdict[str, TimeHistogram] = defaultdict(TimeHistogram)
@@ -63,10 +66,9 @@ class Durations:
 
     def _track(self, queue: str) -> deque[_Quarter]:
         """Return the quarters of a queue, and mark it as recently used. If there are too many queues, forget one."""
-        quarters = self._queues.pop(queue, None) or deque(maxlen=QUARTERS)
-        self._queues[queue] = quarters
-        if len(self._queues) > MAX_QUEUES:
-            self._forget(next(iter(self._queues)))
+        quarters = self._queues[queue] = self._queues.get(queue) or deque(maxlen=QUARTERS)
+        for evicted in self._shares.use(prefix_of(queue), queue):
+            self._forget(evicted)
         return quarters
 
     def _forget(self, queue: str) -> None:

@@ -22,11 +22,13 @@ from typing import Final, NamedTuple
 
 from raftq.wire.events import OTHERS, Counts
 from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED, Raw
+from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.service.events.durations import Durations, sum_of_arrays
 from raftq_cluster.service.events.failure_runs import FailureRun
 from raftq_cluster.service.events.releases import Period, update_periods
 from raftq_cluster.service.events.tally import MAX_QUEUES, QueueTally, Tally
 from raftq_cluster.service.events.window import Cursor
+from raftq_cluster.service.fair_lru import FairLru
 
 STEP_MS: Final = 15_000
 STEPS: Final = 240  # steps in a series, which makes one hour
@@ -136,7 +138,8 @@ class WorkRates:
     def __init__(self) -> None:
         # The statistics.
         self.seconds: deque[Second] = deque(maxlen=MAX_SECONDS)
-        # By queue, least recently used first. ``tally`` shares this dict, to see which queues have statistics already.
+        self._shares = FairLru[str](MAX_QUEUES)
+        # By queue. ``tally`` shares this dict, to see which queues have statistics already.
         self.histories: dict[str, QueueHistory] = {}
         self._series_of_all = Series(0)
         self._totals: dict[str, list[int]] = {}  # a row for each queue, since the node started
@@ -242,12 +245,10 @@ class WorkRates:
         self._totals[queue] = list(map(operator.add, self._totals.get(queue, _ZERO_COUNTS), row))
         if queue == OTHERS:
             return
-        # Remove and insert again, so that this queue becomes the most recently used.
-        history = self.histories.pop(queue, None) or QueueHistory(at // STEP_MS)
-        self.histories[queue] = history
+        history = self.histories[queue] = self.histories.get(queue) or QueueHistory(at // STEP_MS)
         history.add(at, row, workers)
-        if len(self.histories) > MAX_QUEUES:
-            del self.histories[next(iter(self.histories))]
+        for evicted in self._shares.use(prefix_of(queue), queue):
+            del self.histories[evicted]
 
 
 def _counts_of_busiest(rows: dict[str, list[int]]) -> dict[str, Counts]:

@@ -1,0 +1,52 @@
+"""A team that fills one of the node's tables evicts only its own entries."""
+
+from raftq_cluster.backends.api import WorkerStatus
+from raftq_cluster.core import events as ev
+from raftq_cluster.service.events.rates import WorkRates
+from raftq_cluster.service.events.tally import MAX_QUEUES
+from raftq_cluster.service.workers import MAX_NAMES, MAX_WORKERS, Workers
+
+NOW_MS = 1_700_000_000_000
+
+
+def workers_with_shop(*elsewhere: WorkerStatus) -> Workers:
+    workers = Workers(lambda: NOW_MS, lambda: elsewhere)
+    workers.begin("mailer", ("/shop/mail",), is_busy=False, tenant="shop")
+    return workers
+
+
+def of_shop(workers: Workers) -> list[tuple[str, ...]]:
+    return [it.queues for it in workers.statuses() if it.queues[0].startswith("/shop/")]
+
+
+def test_workers_lists_other_team_beside_claims_with_many_queues() -> None:
+    workers = workers_with_shop(WorkerStatus("ended", 0, 0, ("/shop/sms",), NOW_MS))
+    for number in range(6):
+        queues = tuple(f"/blog/{number}/{name}" for name in range(1_000))
+        workers.begin(f"blog-{number}", queues, is_busy=False, tenant="blog")
+    assert of_shop(workers) == [("/shop/mail",), ("/shop/sms",)]
+    assert sum(len(it.queues) for it in workers.statuses()) <= MAX_NAMES
+
+
+def test_workers_keeps_other_team_beside_many_names() -> None:
+    workers = workers_with_shop()
+    for number in range(MAX_WORKERS + 5):
+        workers.begin(f"blog-{number}", ("/blog/a",), is_busy=False, tenant="blog")
+    assert (of_shop(workers), len(workers.statuses())) == ([("/shop/mail",)], MAX_WORKERS)
+
+
+def test_workers_keeps_worker_whose_name_another_token_uses() -> None:
+    workers = workers_with_shop()
+    for number in range(20):
+        workers.begin("mailer", (f"/blog/{number}",), is_busy=False, tenant="blog")
+    assert of_shop(workers) == [("/shop/mail",)]
+
+
+def test_statistics_keep_queue_of_quiet_prefix() -> None:
+    work = WorkRates()
+    names = ["/shop/mail", *(f"/blog/{number}" for number in range(MAX_QUEUES + 5))]
+    for index, name in enumerate(names, 1):
+        work.add(NOW_MS + index * 20, [(ev.CLAIMED, name, "id", 1, "worker", 5)], (index, 0))
+    durations = work.durations((len(names), 1))
+    assert len(durations.report(NOW_MS, "/shop/mail".__eq__, 1)) == 1
+    assert ("/shop/mail" in work.histories, len(work.histories)) == (True, MAX_QUEUES)
