@@ -235,6 +235,7 @@ _BY_CODE: Final[dict[str, type[RaftqError]]] = {
     "store_full": Overloaded,
     "too_busy": Overloaded,
     "outcome_unknown": OutcomeUnknown,
+    "value_damaged": InternalError,
     "internal": InternalError,
 }
 

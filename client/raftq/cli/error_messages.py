@@ -76,6 +76,9 @@ _ADVICE: Final[dict[str, Advice]] = {
     "too_busy": Advice(ERROR, _TRY_AGAIN),
     "request_timeout": Advice(ERROR, _TRY_AGAIN),
     "unavailable": Advice(UNAVAILABLE, "look at the nodes: raftq cluster"),
+    "value_damaged": Advice(
+        ERROR, 'delete the task or change its value: see "A value is damaged" in docs/operations.md'
+    ),
     "connection_lost": _NO_NODE_REACHABLE,
 }
 

@@ -7,12 +7,13 @@ module opens no file: the caller reads and writes the bytes.
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from raftq.errors import ConnectionLost, RaftqError, Unavailable
+from raftq.errors import ConnectionLost, RaftqError, Unavailable, error_of
 from raftq.transport.credentials import Credentials
 from raftq.transport.http import HttpChannel
 from raftq.transport.urls import Address, parse_urls, split_secret
 from raftq.wire.export_file import (
     AbandonReply,
+    ExportFailedError,
     ExportFileError,
     Footer,
     Header,
@@ -69,7 +70,7 @@ async def export(
     Raises:
         RaftqError: the node refused the request, or the download was interrupted. The written file is incomplete.
     """
-    path = f"{BACKUP_PATH}?stale" if stale else BACKUP_PATH
+    path = f"{BACKUP_PATH}?error_frame{'&stale' if stale else ''}"
     has_written = False
     for number, address in enumerate(addresses, 1):
         channel = HttpChannel(address, credentials)
@@ -84,6 +85,8 @@ async def export(
             # Try the next node only if nothing is written yet, because written bytes cannot be taken back.
             if has_written or number == len(addresses):
                 raise
+        except ExportFailedError as error:
+            raise error_of(error.problem) from None
         except ExportFileError as error:
             raise ConnectionLost(
                 f"the export was interrupted: {error}", maybe_applied=True

@@ -49,6 +49,9 @@ _ALL: Final = (
     # Unknown outcome: retry with the same idempotency key to find out.
     Code("outcome_unknown", 504, True, "The request may or may not have been applied"),
     # Node errors.
+    Code(
+        "value_damaged", 500, False, "A task's value is damaged, and no reachable node has a copy"
+    ),
     Code("internal", 500, False, "The node has an internal error"),
 )
 

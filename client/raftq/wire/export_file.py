@@ -10,6 +10,8 @@ for users.
 
 Numbers are little-endian. Payloads are MessagePack: a :class:`Header`, arrays of records, and a :class:`Footer`, which
 contains a BLAKE2b hash of everything in the section before its frame. A file has one section for each shard.
+
+An export that fails midway can end with ``frame(ERROR)``, a problem document, in place of any frame or section.
 """
 
 from collections.abc import Iterator
@@ -20,7 +22,7 @@ from zlib import crc32
 
 import msgspec
 
-from raftq.wire.documents import TopLevelReply
+from raftq.wire.documents import ProblemDetails, TopLevelReply
 
 MAGIC: Final = b"\x89raftq\r\n"  # as in PNG, these bytes reveal a transfer in text mode
 FORMAT: Final = 2
@@ -29,7 +31,7 @@ MEDIA_TYPE: Final = "application/octet-stream"
 # The largest payload of one frame; several times the size of the largest operation.
 MAX_PAYLOAD_BYTES: Final = 64 * 2**20
 _CHECKSUM_BYTES: Final = 16
-_HEADER, _PART, _FOOTER = 1, 2, 3
+_HEADER, _PART, _FOOTER, _ERROR = 1, 2, 3, 4
 _KIND_AND_LENGTH: Final = Packing("<BI")
 _CRC: Final = Packing("<I")
 _HEAD_BYTES: Final = _KIND_AND_LENGTH.size + _CRC.size  # everything before a frame's payload
@@ -38,6 +40,14 @@ _encode = msgspec.msgpack.Encoder().encode
 
 class ExportFileError(ValueError):
     """This is not an export file, it is incomplete or damaged, or this version cannot read it."""
+
+
+class ExportFailedError(ExportFileError):
+    """The file ends with the error that has ended the export."""
+
+    def __init__(self, problem: ProblemDetails) -> None:
+        super().__init__(f"the file is incomplete, because its export failed: {problem.detail}")
+        self.problem = problem
 
 
 class Header(msgspec.Struct, kw_only=True):
@@ -131,6 +141,11 @@ class Writer:
         return data
 
 
+def error_frame(problem: ProblemDetails) -> bytes:
+    """Return the frame that ends the file of a failed export."""
+    return _encode_frame(_ERROR, _encode(problem))
+
+
 class Reader:
     """An incremental parser that verifies a file. It buffers at most one frame and the last chunk."""
 
@@ -176,6 +191,8 @@ class Reader:
 
     def _read_magic(self) -> bool:
         prefix = bytes(self._buffer[: len(MAGIC)])
+        if self.sections and prefix.startswith(bytes([_ERROR])):
+            return True  # the export has failed between two sections
         if not MAGIC.startswith(prefix):
             raise ExportFileError(_wrong_file_message(len(prefix)))
         if len(prefix) == len(MAGIC):
@@ -207,12 +224,14 @@ class Reader:
     def _decode_frame(self, kind: int, payload: bytes) -> Frame:
         """Decode a frame's payload, and check that the frame may appear at this position."""
         allowed_kinds = (_HEADER,) if self.header is None else (_PART, _FOOTER)
-        if kind not in allowed_kinds:
+        if kind not in (*allowed_kinds, _ERROR):
             raise self._damage_error()
         if kind == _PART:
             self._parts += 1
             return Part(self._parts - 1, payload)
         try:
+            if kind == _ERROR:
+                raise ExportFailedError(msgspec.msgpack.decode(payload, type=ProblemDetails))
             if kind == _HEADER:
                 self.header = _decode_header(payload)
                 return self.header

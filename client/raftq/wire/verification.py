@@ -25,11 +25,12 @@ class MemberDigest(Reply):
     - ``different``: the digest differs from that one. The node stops itself.
     - ``pending``: the node is still calculating.
     - ``silent``: the node does not respond.
+    - ``damaged``: the node has a damaged value, and no reachable node has a copy.
     - ``none``: the node has no digest for this entry, because it was restarted or is busy with other verifications.
     """
 
     id: str
-    state: Literal["same", "different", "pending", "silent", "none"]
+    state: Literal["same", "different", "pending", "silent", "damaged", "none"]
     digest: str
 
 

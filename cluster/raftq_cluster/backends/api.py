@@ -225,6 +225,7 @@ SAME: Final = "same"
 DIFFERENT: Final = "different"  # from the majority, or from the leader if there is no majority
 PENDING: Final = "pending"  # the member is still computing its digest
 SILENT: Final = "silent"  # the member is unreachable
+DAMAGED: Final = "damaged"  # the member has no digest, because one of its values is damaged
 NONE: Final = "none"  # the member has no digest for this entry and will not compute one
 
 
@@ -232,7 +233,7 @@ class MemberDigest(NamedTuple):
     """One member's digest of its whole state: 32 hexadecimal digits, "" while there is none."""
 
     id: str
-    state: str  # SAME, DIFFERENT, PENDING, SILENT or NONE
+    state: str  # SAME, DIFFERENT, PENDING, SILENT, DAMAGED or NONE
     digest: str
 
 
@@ -305,6 +306,7 @@ MemberChange: TypeAlias = (
 
 # --- errors -----------------------------------------------------------------------------------
 
+VALUE_DAMAGED: Final = "value_damaged"  # a read needs a value of which no reachable node has a copy
 UNAVAILABLE: Final = "unavailable"  # the operation was certainly not done
 UNKNOWN: Final = "outcome_unknown"  # the operation may have been done
 
@@ -416,8 +418,8 @@ class Backend(Protocol):
         """Run a query. The read is linearizable, unless ``stale`` allows a read from this node's own state.
 
         Raises:
-            BackendError: ``unavailable``: no leader could confirm that the result is current, or a value in it is
-                damaged. ``too_large``: more than ``MAX_LISTING_BYTES`` of its values are on disk.
+            BackendError: ``unavailable``: no leader could confirm that the result is current. ``value_damaged``.
+                ``too_large``: more than ``MAX_LISTING_BYTES`` of its values are on disk.
         """
         ...
 
@@ -508,7 +510,8 @@ class Backend(Protocol):
         With ``prefix``, yield the records of that fenced prefix instead; see ``core.snapshots.prefix_copy``.
 
         Raises:
-            BackendError: ``unavailable``; ``change_refused``: the prefix cannot be separated from the others.
+            BackendError: ``unavailable``; ``value_damaged``; ``change_refused``: the prefix cannot be separated from the
+                others.
         """
         ...
 

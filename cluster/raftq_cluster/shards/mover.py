@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import structlog
 
+from raftq.wire.codes import CODES
 from raftq.wire.membership import MovePrefixReply, MovePrefixRequest
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
@@ -33,6 +34,8 @@ ROUND_S: Final = (
 SLICE_S: Final = 0.003  # how long the search for the records of a prefix may block the event loop
 ORPHAN_CHECK_S: Final = 60.0  # between two searches for orphaned data
 MAX_NAMES: Final = 10_000  # the most queues, and the most namespaces, that one search reads
+# The clients of a fenced prefix wait, so only a failure that ends by itself is retried.
+_RETRIED_CODES: Final = {code.name for code in CODES.values() if code.retryable} - {STORE_FULL}
 _STATES: Final[dict[str, Any]] = {
     prefixes.FENCED: "copying", prefixes.RELEASED: "handing_over", prefixes.DROPPING: "cleaning_up",
 }  # fmt: skip
@@ -133,7 +136,7 @@ class Mover:
         try:
             await self._advance(row)
         except Refusal as refusal:
-            if row.phase == prefixes.FENCED and refusal.code in (IMPOSSIBLE, STORE_FULL):
+            if row.phase == prefixes.FENCED and refusal.code not in _RETRIED_CODES:
                 _log.warning("a move is cancelled", prefix=row.prefix, why=refusal.detail)
                 with suppress(Refusal):
                     await self._step(row.owner, "cancel", row, reason=refusal.detail)

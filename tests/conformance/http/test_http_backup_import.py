@@ -2,11 +2,13 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import pytest
+from aiohttp import web
 from tests.support.auth.tokens import Tokens, all_but, secret_of
 from tests.support.in_process.http_node import Answer, Node, Peer, request, serving
 from tests.support.state_machine import moves
@@ -235,6 +237,42 @@ async def test_backup_disconnects_stalled_reader() -> None:
                 peer.stop_reading()
                 await node.until_served(0)
         assert len(frames(await backup(node))) > 10
+
+
+@pytest.mark.parametrize("ending", ["complete", "refusal", "closed socket"])
+async def test_backup_over_http_1_0_resets_the_connection_unless_it_is_complete(
+    ending: str,
+) -> None:
+    """HTTP/1.0 has no chunks, so a client takes an orderly close for the end of the body (RFC 9112, section 8)."""
+    has_head = asyncio.Event()
+
+    async def export(**_: object) -> AsyncIterator[bytes]:
+        yield b"first"
+        await has_head.wait()
+        if ending == "refusal":
+            raise Refusal("unavailable", "no leader")
+        if ending == "closed socket":  # as the kernel does when the process is killed
+            transports[0].abort()
+        yield b"last"
+
+    async def prepare(response: web.StreamResponse, request: web.BaseRequest) -> Any:
+        transports.append(request.transport)
+        return await real_prepare(response, request)
+
+    transports: list[Any] = []
+    real_prepare = web.StreamResponse.prepare
+    async with serving() as node:
+        reader, writer = await asyncio.open_connection(*node.server.address)
+        with (
+            closing(writer),
+            patch("raftq_cluster.service.backup.export_file", lambda *_, **__: export()),
+            patch.object(web.StreamResponse, "prepare", prepare),
+        ):
+            writer.write(b"GET /v1/backup HTTP/1.0\r\nHost: node\r\n\r\n")
+            await reader.readuntil(b"first")
+            has_head.set()
+            (rest,) = await asyncio.gather(reader.read(), return_exceptions=True)
+    assert isinstance(rest, bytes if ending == "complete" else ConnectionResetError)
 
 
 async def test_import_times_out_on_stalled_sender() -> None:

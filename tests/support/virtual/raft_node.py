@@ -137,6 +137,12 @@ class RaftNode:
         """Hash all that is stored, but not how many entries it took: a slow node may need another one for arrivals."""
         return Cut([list(records) async for records in self.backend.export()]).said
 
+    def damage_value(self, id_: str) -> None:
+        """Flip a bit of a task's value, which must be on disk."""
+        running: Any = self.backend._node
+        number, offset, _, _ = running.applier.machine.tasks[id_].value.location()
+        self.disk.flip(running._files.store.values.path(number), 8 * offset)
+
     async def restarted(self, **changes: Any) -> "RaftNode":
         """The next process, after a clean stop."""
         await self.backend.stop()

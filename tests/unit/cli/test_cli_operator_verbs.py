@@ -145,6 +145,7 @@ def digests(**states):
     [
         ({"n1": "same", "n2": "same"}, 0, "all nodes have the same data at log index 42"),
         ({"n1": "same", "n2": "different"}, 1, "nodes with different data at log index 42: n2"),
+        ({"n1": "damaged", "n2": "same"}, 1, "nodes with damaged values: n1"),
         ({"n1": "same", "n2": "silent"}, 5, "nodes that could not be checked: n2"),
         ({"n1": "none", "n2": "same"}, 5, "nodes that could not be checked: n1"),
         ({"n1": "silent", "n2": "different"}, 1, "nodes that could not be checked: n1"),

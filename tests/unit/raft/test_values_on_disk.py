@@ -16,7 +16,7 @@ from tests.support.virtual.disk import Fault, Loss, VirtualDisk
 from tests.support.virtual.raft_node import DIRECTORY, SPILL_ALL, RaftNode
 from tests.support.virtual.raft_operations import drop, put, take
 
-from raftq_cluster.backends.api import NONE, SAME, BackendError
+from raftq_cluster.backends.api import DAMAGED, SAME, BackendError
 from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
 from raftq_cluster.backends.raft.storage import value_files
 from raftq_cluster.backends.raft.storage.value_inventory import ValueInventory
@@ -79,11 +79,6 @@ async def values_of(node: RaftNode) -> dict[str, bytes]:
 
 async def delete(node: RaftNode, ids: list[str]) -> None:
     await node.do(*[drop(id_, 0) for id_ in ids])
-
-
-def damage(node: RaftNode, id_: str) -> None:
-    number, offset, _, _ = running(node).applier.machine.tasks[id_].value.location()
-    node.disk.flip(running(node)._files.store.values.path(number), 8 * offset)
 
 
 @pytest_asyncio.fixture
@@ -365,7 +360,7 @@ async def test_waiter_that_leaves_during_the_read_releases_its_task() -> None:
 @pytest.mark.asyncio
 async def test_load_values_reads_rows_of_deleted_tasks(node: RaftNode) -> None:
     rows = [running(node).applier.machine.tasks[id_].row() for id_ in IDS[:2]]
-    damage(node, "t1")
+    node.damage_value("t1")
     loaded = node.backend.load_values(rows)
     await delete(node, IDS)
     assert await loaded == [rows[0]._replace(value=value_of("t0")), None]
@@ -390,15 +385,15 @@ async def test_load_values_works_while_the_start_replays_the_log(node: RaftNode)
 
 @pytest.mark.asyncio
 async def test_claim_omits_damaged_value_and_node_reports_it(node: RaftNode) -> None:
-    damage(node, "t1")
+    node.damage_value("t1")
     ((_, (outcome,)),) = (await node.do(take(limit=3))).calls
     assert [(row.id, row.data) for row in outcome.tasks] == [
         (id_, value_of(id_)) for id_ in ("t0", "t2")
     ]
     assert (node.backend.status().damaged_tasks, node.fatal) == (("t1",), [])
-    with pytest.raises(BackendError, match="the value of task t1 cannot be read"):
+    with pytest.raises(BackendError, match="the value of task t1 is damaged"):
         await values_of(node)
-    with pytest.raises(BackendError, match="the value of task t1 cannot be read"):
+    with pytest.raises(BackendError, match="the value of task t1 is damaged"):
         await node.digest()
     await node.do(drop("t1")._replace(claimant=take().claimant))
     await settle(node)
@@ -411,7 +406,7 @@ async def test_waiter_gets_next_task_after_a_damaged_one() -> None:
     service = Service(node.backend, Limits(), id_source("x"))
     await service.start()
     await fill(node)
-    damage(node, "t0")
+    node.damage_value("t0")
     _, outcome = await service.wait_claim(take(), 60_000)
     assert [row.id for row in outcome.tasks] == ["t1"]  # type: ignore[union-attr]
     assert "the values of 1 task(s) are damaged: t0" in service.cluster().warnings[0]
@@ -422,6 +417,18 @@ async def test_waiter_gets_next_task_after_a_damaged_one() -> None:
 async def test_verify_finds_all_damaged_values(node: RaftNode) -> None:
     assert (await node.backend.verify(0)).members[0].state == SAME
     for id_ in ("t3", "t17"):
-        damage(node, id_)
-    assert (await node.backend.verify(0)).members[0].state == NONE
+        node.damage_value(id_)
+    assert (await node.backend.verify(0)).members[0].state == DAMAGED
     assert sorted(node.backend.status().damaged_tasks) == ["t17", "t3"]
+
+
+@pytest.mark.asyncio
+async def test_export_may_be_retried_if_the_damaged_task_is_gone(node: RaftNode) -> None:
+    node.damage_value("t1")
+    export = node.backend.export()
+    await anext(export)
+    await delete(node, ["t1"])
+    with pytest.raises(BackendError, match="t1 cannot be read") as raised:
+        _ = [batch async for batch in export]
+    assert raised.value.code == "unavailable"
+    assert await node.digest()

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftq.wire import export_file
+from raftq.wire.documents import ProblemDetails
 from raftq.wire.export_file import (
     ExportFileError,
     Footer,
@@ -141,3 +142,21 @@ def test_reader_ignores_unknown_header_fields() -> None:
     (header,) = Reader().feed(export_file.MAGIC + framed)
     assert isinstance(header, Header)
     assert header.id == "x"
+
+
+@pytest.mark.parametrize("is_between_sections", [False, True])
+def test_reader_raises_the_error_that_ends_a_file(is_between_sections: bool) -> None:
+    writer = Writer()
+    data = writer.header(Header(format=export_file.FORMAT, shard="a", shards=["a", "b"]))
+    if is_between_sections:
+        data += writer.footer(RecordCounts(), "")
+    problem = ProblemDetails(
+        type="", title="", status=503, detail="no leader", code="unavailable", retryable=True
+    )
+    reader = Reader()
+    *head, last = data + export_file.error_frame(problem)
+    for byte in head:
+        list(reader.feed(bytes([byte])))
+    with pytest.raises(export_file.ExportFailedError, match="failed: no leader") as raised:
+        list(reader.feed(bytes([last])))
+    assert raised.value.problem == problem

@@ -40,6 +40,7 @@ def test_error_codes_keep_status_and_retryability() -> None:
         "too_busy": (429, True),
         "unavailable": (503, True),
         "outcome_unknown": (504, True),
+        "value_damaged": (500, False),
         "internal": (500, False),
     }
 

@@ -26,8 +26,8 @@ TIMEOUT_S: Final = 300.0
 def verify(invocation: Invocation) -> int:
     """Check that all nodes store the same data.
 
-    The cluster stays online. The exit code is 1 if a node differs (it then shuts itself down), and 5 if a node could
-    not be checked.
+    The cluster stays online. The exit code is 1 if a node differs (it then shuts itself down) or has a damaged
+    value, and 5 if a node could not be checked.
     """
     with invocation.client() as client:
         deadline_s = time.monotonic() + TIMEOUT_S
@@ -36,7 +36,7 @@ def verify(invocation: Invocation) -> int:
         while _nodes_in_state(result, "pending") and time.monotonic() < deadline_s:
             result = client.verify(result.entry)
     _show(invocation, result)
-    if _nodes_in_state(result, "different"):
+    if _nodes_in_state(result, "different", "damaged"):
         return ERROR
     return UNAVAILABLE if _nodes_in_state(result, *_UNCHECKED_STATES) else OK
 
@@ -59,9 +59,13 @@ def _show(invocation: Invocation, result: "VerifyReply") -> None:
     if different:
         names = ", ".join(different)
         invocation.say(f"nodes with different data at log index {result.entry}: {names}")
+    if damaged := _nodes_in_state(result, "damaged"):
+        invocation.say(
+            f"nodes with damaged values: {', '.join(damaged)}; raftq check names the tasks"
+        )
     if unchecked:
         invocation.say(f"nodes that could not be checked: {', '.join(unchecked)}")
-    if not different and not unchecked:
+    if not (different or damaged or unchecked):
         invocation.say(
             about_shard(result, f"all nodes have the same data at log index {result.entry}")
         )

@@ -230,7 +230,7 @@ class AppliedHashRequest(NamedTuple):
 
 
 class StateDigest(NamedTuple):
-    """The digest of the sender's whole state as of ``entry``; "" if it has none."""
+    """The digest of the sender's whole state as of ``entry``; "" or "damaged" if it has none."""
 
     entry: int
     digest: str

@@ -57,6 +57,7 @@ _CODES: Final = {
     "too_busy": Code(8, 429, "resource_exhausted"),
     "dependency": Code(10, 409, "aborted"),
     "unavailable": Code(14, 503, "unavailable"),
+    "value_damaged": Code(15, 500, "data_loss"),
     "unauthenticated": Code(16, 401, "unauthenticated"),
 }
 # EntroQ's name for each kind of part.

@@ -131,7 +131,8 @@ async def _with_stored_values(
         stored_rows = await _read_visible(call, missing)
     except Refusal as refusal:
         detail = f"the modification was applied, but its tasks cannot be read: {refusal.detail}"
-        raise Refusal("outcome_unknown", detail) from refusal
+        code = refusal.code if refusal.code == "value_damaged" else "outcome_unknown"
+        raise Refusal(code, detail) from refusal
     stored = {row.id: row for row in stored_rows}
     return [
         row._replace(value=stored[row.id].value, kind=stored[row.id].kind)

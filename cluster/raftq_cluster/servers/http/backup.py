@@ -1,18 +1,21 @@
 """Export and import over HTTP: the full state is streamed, with one chunk at a time in memory.
 
 A client may be slow, but it is disconnected if it makes no progress within a timeout. An error in the middle of an
-export can no longer change the status of the response. The client notices such an error because the end of the file is
-missing.
+export can no longer change the status of the response. So the node aborts the response, or ends the file with the error if
+the client has asked for that. Either way the file has no footer, and cannot be imported.
 """
 
 import asyncio
 import logging
+import socket
+import struct
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Final
 
-from aiohttp import web
+from aiohttp import HttpVersion11, web
 
-from raftq.wire.export_file import MEDIA_TYPE
+from raftq.wire.export_file import MEDIA_TYPE, error_frame
 from raftq_cluster.servers.http.connection import abort_response
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.servers.http.requests import require_response_format
@@ -34,17 +37,33 @@ async def backup(
         await response.prepare(request)
         if request.method == "HEAD":
             return response
+        _reset_on_close(request, is_on=True)
         await _write(context, request, response, first)
         try:
             async for chunk in chunks:
                 await _write(context, request, response, chunk)
         except Refusal as refusal:
             _LOG.warning("a backup was aborted: %s", refusal.detail)
-            raise abort_response(request) from refusal
+            if "error_frame" not in flags:
+                raise abort_response(request) from refusal
+            await _write(context, request, response, error_frame(refusal.problem()))
         await response.write_eof()
+        _reset_on_close(request, is_on=False)
     finally:
         await chunks.aclose()  # type: ignore[attr-defined] # it is a generator
     return response
+
+
+def _reset_on_close(request: web.BaseRequest, *, is_on: bool) -> None:
+    """Make the kernel reset an HTTP/1.0 connection when its socket is closed, also if the node is killed.
+
+    That version, which some proxies use, has no chunks. Its clients take an orderly close for the end of the body.
+    """
+    if request.version < HttpVersion11 and request.transport is not None:
+        linger = struct.pack("ii", is_on, 0)
+        with suppress(OSError):  # the client has gone
+            connection = request.transport.get_extra_info("socket")
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
 
 
 async def _write(

@@ -33,6 +33,7 @@ _DELIVERY_ERRORS: Final = (
     "store_full",
     "unavailable",
     "outcome_unknown",
+    "value_damaged",
 )
 _MEMBER_ERRORS: Final = ("member_not_found", "change_refused", "unavailable", "outcome_unknown")
 
@@ -123,11 +124,16 @@ VERB_ROUTES: Final = (
         summary="Delete idempotency keys whose responses have been received",
     ),
     VerbRoute(path="/v1/queues", verb="queues", summary="Count the tasks in queues"),
-    VerbRoute(path="/v1/tasks", verb="tasks", summary="List tasks by queue or id"),
+    VerbRoute(
+        path="/v1/tasks",
+        verb="tasks",
+        errors=(*_REQUEST_ERRORS, "unavailable", "value_damaged"),
+        summary="List tasks by queue or id",
+    ),
     VerbRoute(
         path="/v1/tasks/{id}",
         verb="task",
-        errors=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
+        errors=(*_REQUEST_ERRORS, "task_not_found", "unavailable", "value_damaged"),
         summary="Get one task, or wait until it changes",
     ),
     VerbRoute(path="/v1/tasks/{id}/history", verb="history", summary="List the events of one task"),
@@ -140,7 +146,7 @@ VERB_ROUTES: Final = (
     VerbRoute(
         path="/v1/jobs/{id}",
         verb="job",
-        errors=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
+        errors=(*_REQUEST_ERRORS, "task_not_found", "unavailable", "value_damaged"),
         summary="Get the state and the result of a job, or wait until it ends",
     ),
     VerbRoute(
@@ -314,6 +320,10 @@ OPERATOR_ROUTES: Final = (
         needs_token=True,
         parameters=(
             ("stale", "Export this node's local state, which may be stale, and no other shard."),
+            (
+                "error_frame",
+                "If the export fails midway, end the file with the error, instead of aborting the response.",
+            ),
         ),
         media_types=(MEDIA_TYPE,),
         errors=_EXPORT_AND_IMPORT_ERRORS,

@@ -95,12 +95,12 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
 
 
 async def _read_tasks(service: ServiceApi, queue: str, ids: tuple[str, ...] = ()) -> list[TaskRow]:
-    """Read tasks of a queue, skipping those with large values. Return [] if the caller may not read the queue."""
+    """Read tasks of a queue, skipping those with large values. Return [] if they are forbidden or damaged."""
     query = Tasks(queue, claimant="", ids=ids, limit=len(ids) or MAX_OTHERS, omit_values=False)
     try:
         rows: list[TaskRow] = (await service.read(query, stale=True)).value
     except Refusal as refusal:
-        if refusal.code != "forbidden":
+        if refusal.code not in ("forbidden", "value_damaged"):
             raise
         return []
     return [row for row in rows if len(row.value) <= MAX_VALUE_BYTES]

@@ -21,6 +21,7 @@ from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, READ
 from raftq_cluster.core.queries import AwaitedFailures, Docs, Failures, Tasks
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
 
 STUCK_MS: Final = 20_000  # during a rolling deploy, a worker with matching code turns up sooner
@@ -110,6 +111,10 @@ async def _incompatible_since(node: ServiceApi, task: TaskRow) -> int:
         (row,) = await _read(node, Tasks(task.queue, "", (task.id,), 1, omit_values=False))
         return json.decode(row.data, type=_JobValue).header.incompatible_since or task.modified
     except (MsgspecError, ValueError, RecursionError):  # it is gone, or it is no job
+        return task.modified
+    except Refusal as refusal:
+        if refusal.code != "value_damaged":  # which is a problem of its own
+            raise
         return task.modified
 
 

@@ -3,7 +3,7 @@
 A ``Verify`` operation is logged. When a node applies it, the node starts to calculate a digest of its state as of
 exactly this entry, a few hundred records at a time, and continues to serve requests. Then all members exchange digests:
 
-    StateDigest(entry, digest)       the sender's digest; "" if it has none for this entry and never will
+    StateDigest(entry, digest)       the sender's digest; "" or DAMAGED if it has none for this entry and never will
     StateDigestRequest(entry)        asks for the receiver's digest; ignored while it is being calculated
 
 A node whose digest is wrong stops itself. This finds differences that ``hash_check`` cannot see: tasks that are stored
@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftq_cluster.backends.api import (
+    DAMAGED,
     DIFFERENT,
     NONE,
     PENDING,
@@ -55,14 +56,16 @@ class _Comparison:
     """The digests that are known for one log entry."""
 
     def __init__(self, now_s: float) -> None:
-        self.reported: dict[str, str] = {}  # member id -> digest; "" if the member has none
+        self.reported: dict[str, str] = {}  # member id -> digest; "" or DAMAGED if it has none
         self.machine: Machine | None = None  # the state machine that this node digested
         self.since_s = now_s
         self.is_decided = False
 
     @property
     def digests(self) -> dict[str, str]:
-        return {node: digest for node, digest in self.reported.items() if digest}
+        return {
+            node: digest for node, digest in self.reported.items() if digest not in ("", DAMAGED)
+        }
 
 
 class DigestCheck:
@@ -128,11 +131,11 @@ class DigestCheck:
                     await self._digest_arrived.wait()
         except TimeoutError:
             pass
-        reported = self._comparison_at(index).reported
+        digests = self._comparison_at(index).digests
         states = self._statuses(index, reachable)
         return Verification(
             index,
-            tuple(MemberDigest(node, states[node], reported.get(node, "")) for node in states),
+            tuple(MemberDigest(node, states[node], digests.get(node, "")) for node in states),
         )
 
     def _request_digest(self, peer: str, index: int) -> bool:
@@ -150,7 +153,7 @@ class DigestCheck:
             if node in digests:
                 states[node] = self._status_by_digests(node, digests)
             elif node in comparison.reported:
-                states[node] = NONE
+                states[node] = DAMAGED if comparison.reported[node] == DAMAGED else NONE
             elif node == self._me:
                 is_expected = index in self._running or index > self._applier.index
                 states[node] = PENDING if is_expected else NONE
@@ -173,14 +176,17 @@ class DigestCheck:
     async def _calculate(self, index: int, machine: Machine, digest: IncrementalDigest) -> None:
         try:
             # If an installed snapshot replaces the state, the result is "".
-            await self._values.complete(digest, lambda: self._applier.machine is machine)
+            is_damaged = await self._values.complete(
+                digest, lambda: self._applier.machine is machine
+            )
         finally:
             digest.close()
             del self._running[index]
         self._comparison_at(index).machine = machine
+        result = DAMAGED if is_damaged else digest.result
         # Send the digest first, because the comparison below may stop this node.
-        self._engine.consensus.broadcast(StateDigest(index, digest.result))
-        self._record_digest(self._me, index, digest.result)
+        self._engine.consensus.broadcast(StateDigest(index, result))
+        self._record_digest(self._me, index, result)
 
     def _comparison_at(self, index: int) -> _Comparison:
         comparison = self._comparisons.get(index)

@@ -12,6 +12,7 @@ from raftq_cluster.backends.api import (
     MAX_LISTING_BYTES,
     UNAVAILABLE,
     UNKNOWN,
+    VALUE_DAMAGED,
     BackendError,
     ReadRequest,
     Sink,
@@ -91,7 +92,7 @@ class ValueLoader:
         """Await the result of a query, and return it with its values, except those above ``Tasks.max_value_bytes``.
 
         Raises:
-            BackendError: ``too_large``: the values exceed ``MAX_LISTING_BYTES``; ``unavailable``: one is damaged.
+            BackendError: ``too_large``: the values exceed ``MAX_LISTING_BYTES``; ``value_damaged``; ``unavailable``.
         """
         # A listing collects its rows from the changing state.
         with self._inventory.held(includes_future=True):
@@ -134,7 +135,7 @@ class ValueLoader:
         it fails with ``unavailable`` if a later file is deleted between two of its records.
 
         Raises:
-            BackendError: ``unavailable``: a value is damaged.
+            BackendError: ``value_damaged``; ``unavailable``.
         """
         with self._inventory.held():
             waiting: list[Record] = []
@@ -152,10 +153,10 @@ class ValueLoader:
             for loaded in await self._load_records(waiting):
                 yield [loaded]
 
-    async def complete(self, digest: IncrementalDigest, is_wanted: Callable[[], bool]) -> None:
+    async def complete(self, digest: IncrementalDigest, is_wanted: Callable[[], bool]) -> bool:
         """Run a digest to its end, or until it is no longer wanted. This reads every value, and so finds all damage.
 
-        If a value is damaged beyond repair, ``digest.result`` stays "".
+        If a value cannot be read, ``digest.result`` stays "". Return whether this node has damaged values.
         """
         with self._inventory.held():
             is_intact = True
@@ -168,6 +169,7 @@ class ValueLoader:
                 await asyncio.sleep(0)
             if not is_intact:
                 digest.result = ""
+        return not is_intact and bool(self._reader.damaged)
 
     async def _load_records(self, records: list[Record]) -> list[Record]:
         wanted = references.in_records(records)
@@ -177,9 +179,13 @@ class ValueLoader:
 
     async def _read_all(self, wanted: Sequence[Reference]) -> Loaded:
         loaded = await self._reader.read(wanted)
-        for id_, stored in wanted:
-            if stored not in loaded:
-                raise BackendError(UNAVAILABLE, _unreadable(id_))
+        missing = [(id_, stored) for id_, stored in wanted if stored not in loaded]
+        for id_, stored in missing:
+            if self._reader.is_damaged(id_, stored):
+                detail = f"the value of task {id_} is damaged, and no reachable node has a copy"
+                raise BackendError(VALUE_DAMAGED, detail)
+        if missing:  # the task has changed since, or the process has no file descriptor
+            raise BackendError(UNAVAILABLE, _unreadable(missing[0][0]))
         return loaded
 
 

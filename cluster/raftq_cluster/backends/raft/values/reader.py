@@ -140,6 +140,11 @@ class ValueReader:
         value = None if task is None else task.value
         return isinstance(value, Stored) and value.packed == stored.packed
 
+    def is_damaged(self, id_: str, stored: Stored) -> bool:
+        """Return whether a value that ``read`` has not returned is damaged, and its task still has it."""
+        is_listed = id_ in self.damaged or len(self.damaged) >= MAX_DAMAGED
+        return is_listed and self.is_current(id_, stored)
+
     def _note_damaged(self, id_: str, stored: Stored, error: StorageError) -> None:
         is_new = id_ not in self.damaged and len(self.damaged) < MAX_DAMAGED
         if is_new and self.is_current(id_, stored):
