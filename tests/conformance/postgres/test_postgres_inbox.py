@@ -208,6 +208,57 @@ async def test_take_skips_the_rows_that_another_node_has_taken(database, person)
     assert await count(person, database, "rejected") == 0
 
 
+@pytest.mark.parametrize(
+    ("lock", "passes"),
+    [
+        ("SELECT FROM {0}.inbox WHERE task LIKE '%\"t1\"%' FOR UPDATE", ["t2"]),
+        ("SELECT FROM {0}.inbox WHERE task LIKE '%\"t1\"%' FOR KEY SHARE", ["t2"]),
+        ("DELETE FROM {0}.inbox WHERE task LIKE '%\"t1\"%'", ["t2"]),
+        ("SELECT FROM {0}.inbox WHERE task LIKE '%invalid%' FOR UPDATE", ["t1", "t2"]),
+        ("LOCK TABLE {0}.inbox IN SHARE MODE", []),
+        ("DELETE FROM {0}.rejected", ["t1", "t2"]),
+        ("TRUNCATE {0}.rejected", ["t1", "t2"]),
+        ("INSERT INTO {0}.rejected SELECT key, now(), '', role, task, value FROM {0}.inbox", ["t1", "t2"]),
+    ],
+)  # fmt: skip
+async def test_lock_of_another_transaction_delays_only_the_tasks_that_it_covers(
+    database, person, monkeypatch, lock, passes
+):
+    name = database.schema
+    await person.execute(
+        f"""INSERT INTO {name}.rejected (key, reason, role, task, value)
+        SELECT int8send(n), '', current_user, '', '' FROM generate_series(1, 10000) n"""
+    )
+    async with node_over(database) as node, person_at(database) as locker:
+        with monkeypatch.context() as patch:
+            patch.setattr(node.backend, "_accepts_inbox", lambda: False)
+            await node.do(op.Tick())  # a pass that has begun is over
+            await person.execute(INSERT_MANY.format(name), b"", 3)
+            await person.execute(
+                f"UPDATE {name}.inbox SET task = 'invalid' WHERE task LIKE '%\"t3\"%'"
+            )
+            await locker.execute(f"BEGIN; {lock.format(name)}")
+        assert isinstance(await node.do(modify(inserts=[op.Insert("/a", "api")])), Modified)
+        assert ids_of(node) == [*passes, "api"]
+        await locker.execute("ROLLBACK")
+        assert [batch async for batch in node.backend.export()]
+        assert sorted(ids_of(node)) == ["api", "t1", "t2"]
+    assert await count(person, database, "rejected WHERE task = 'invalid'") == 1
+
+
+async def test_export_refuses_to_omit_a_locked_row_and_has_it_after_the_unlock(
+    database, person, monkeypatch
+):
+    monkeypatch.setattr(inbox, "SWEEP_S", 3_600.0)
+    await person.execute(INSERT_MANY.format(database.schema), b"value", 1)
+    await person.execute(f"BEGIN; SELECT FROM {database.schema}.inbox FOR UPDATE")
+    async with node_over(database) as node:
+        with pytest.raises(BackendError, match="a lock"):
+            await anext(node.backend.export())
+        await person.execute("COMMIT")
+        assert "b'value'" in repr([batch async for batch in node.backend.export()])
+
+
 async def test_append_takes_no_tasks_for_a_node_that_has_not_seen_an_import(database, person):
     table = TaskTable()
     table.insert("/a", "imported")

@@ -78,8 +78,8 @@ _OUTAGE_RETRY_DELAY_S: Final = 0.5  # the same after callers have timed out
 _TIMEOUT_CHECK_S: Final = 0.25  # interval of the check for callers that have timed out
 _NOT_RUNNING: Final = "the node is not running"
 _EXPORT_INCOMPLETE: Final = (
-    "the export would omit SQL inserts that wait for capacity: raise the limit that 'raftq check' names,"
-    " use pg_dump, or accept that with --stale"
+    "the export would omit SQL inserts that wait for capacity or for a lock: raise the limit that 'raftq check'"
+    " names, end the transaction that locks the inbox, use pg_dump, or accept that with --stale"
 )
 
 _log = structlog.get_logger(__name__)
@@ -262,26 +262,29 @@ class PostgresBackend(LogBackend):
         self, *, stale: bool = False, prefix: str = ""
     ) -> AsyncIterator[Sequence[Record]]:
         if not stale:
-            await self._drain_inbox()
+            await self._log_all_inserts()
         batches = super().export(stale=stale, prefix=prefix)
         async with aclosing(batches):  # type: ignore[type-var] # it is a generator
             async for records in batches:
                 yield records
 
-    async def _drain_inbox(self) -> None:
+    async def _log_all_inserts(self) -> None:
         """Log all SQL inserts that were committed before this call. Raises ``BackendError`` if some must wait."""
-        passes = self._inbox.passes + 2  # the current pass may have begun too early
-        await self.read(Time())
-        while self._inbox.may_have_tasks and self._inbox.passes < passes and self._accepts_inbox():
-            await self.read(Time())
-        if not (self._is_full() or self._inbox.held_prefixes):
-            return
         try:
-            is_incomplete = await log_connection.has_inbox_rows(self._database)
+            is_incomplete = await log_connection.has_inbox_rows_after(
+                self._database, self._drain_inbox
+            )
         except (*FAILURES, StartError, TimeoutError) as error:
             raise BackendError(UNAVAILABLE, error_message(error)) from error
         if is_incomplete:
             raise BackendError(UNAVAILABLE, _EXPORT_INCOMPLETE)
+
+    async def _drain_inbox(self) -> None:
+        passes = self._inbox.passes + 2  # the current pass may have begun too early
+        self._inbox.request_sweep()
+        await self.read(Time())
+        while self._inbox.is_due() and self._inbox.passes < passes and self._accepts_inbox():
+            await self.read(Time())
 
     # --- the log ------------------------------------------------------------------------------
 

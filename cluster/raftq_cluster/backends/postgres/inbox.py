@@ -8,6 +8,7 @@ A *pass* reads all rows that were committed before it began, oldest first. While
 cannot remove the deleted rows, and a pass over the whole table must step over them. So most passes read only the rows
 of transactions that have committed since the previous pass. That uses transaction ids, which mean nothing on another
 server. Therefore a pass over the whole table, a *sweep*, follows each new connection and repeats every few seconds.
+A sweep also finds the rows that ``append`` has skipped, because another transaction had locked them.
 
 A task whose prefix is over its storage quota stays in the inbox with all later tasks of that prefix, until a
 sweep finds room for them. Meanwhile ``insert`` refuses the prefix, so that the inbox does not grow.
@@ -81,9 +82,13 @@ class Inbox:
         """Begin a sweep, because the server may be another one."""
         self._cursor, self.may_have_tasks = Cursor(), True
 
+    def request_sweep(self) -> None:
+        """Make the next pass a sweep."""
+        self._next_sweep_s = 0.0
+
     def is_due(self) -> bool:
         """Return whether to read a portion now."""
-        return self.may_have_tasks or time.monotonic() >= self._next_pass_s
+        return self.may_have_tasks or time.monotonic() >= min(self._next_pass_s, self._next_sweep_s)
 
     async def read(self, peek: Callable[..., Awaitable[Any]], load: Load) -> Portion | None:
         """Return the next portion, or None if there are no tasks. It is read again unless you call ``advance``.
@@ -115,7 +120,7 @@ class Inbox:
         return None
 
     def advance(self, portion: Portion) -> None:
-        """Move past a portion whose rows ``append`` has deleted."""
+        """Move past a portion whose rows ``append`` has deleted or skipped."""
         self._move_to(portion.next_cursor)
         if reasons := [reason for reason in portion.reasons if reason is not None]:
             _log.warning("SQL inserts were rejected", count=len(reasons), reason=reasons[0])

@@ -5,7 +5,7 @@ append first logs the marker entry ``AFTER_GAP``, which gives the leases a grace
 """
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
@@ -45,6 +45,11 @@ SELECT current_setting('transaction_isolation'),
 _STUCK_PROCESS: Final = """
 SELECT a.pid, coalesce(a.wait_event, a.state) FROM {schema}.lock k JOIN pg_stat_activity a ON a.backend_xid = k.xmax
 WHERE k.name = 'log' AND a.xact_start < clock_timestamp() - $1 * interval '1 ms'
+"""
+# A row that was committed before a snapshot, or that has a transaction id of another server.
+_OLDER_INBOX_ROW: Final = """
+SELECT FROM {schema}.inbox
+WHERE pg_visible_in_snapshot(xid, $1::text::pg_snapshot) OR xid >= pg_snapshot_xmax(pg_current_snapshot()) LIMIT 1
 """
 _IDLE_S: Final = 5  # how long a paused node can hold the lock of the log behind a pooler
 
@@ -97,12 +102,17 @@ async def read_store_info(database: Database) -> StoreInfo:
     return StoreInfo(cluster_id, f"postgres (synchronous_commit = {commit})")
 
 
-async def has_inbox_rows(database: Database) -> bool:
-    """Return whether any committed SQL insert is not in the log yet. Uses a connection of its own."""
-    sql = f"SELECT FROM {database.schema}.inbox LIMIT 1"
+async def has_inbox_rows_after(database: Database, drain: Callable[[], Awaitable[None]]) -> bool:
+    """Call ``drain``, and return whether any SQL insert that was committed before is still not in the log.
+
+    Uses a connection of its own.
+    """
     connection = await connect(database)
     try:
-        return bool(await fetch(connection, database, sql))
+        ((before,),) = await fetch(connection, database, "SELECT pg_current_snapshot()::text")
+        await drain()
+        sql = _OLDER_INBOX_ROW.format(schema=database.schema)
+        return bool(await fetch(connection, database, sql, before))
     finally:
         connection.terminate()
 

@@ -244,34 +244,61 @@ BEGIN
         FROM (SELECT) one LEFT JOIN raftq.inbox i ON i.key = ANY (v_keys[:v_count]) ORDER BY i.key;
 END $$;
 
+-- Takes the table lock that "take" needs, and returns whether it could. CREATE INDEX, for example, prevents that. The
+-- timeout is long enough for autovacuum to give up its lock.
+CREATE FUNCTION raftq.try_lock_inbox() RETURNS boolean LANGUAGE plpgsql VOLATILE SET lock_timeout = '500ms' AS $$
+BEGIN
+    LOCK TABLE raftq.inbox IN ROW EXCLUSIVE MODE;
+    RETURN true;
+EXCEPTION WHEN lock_not_available THEN
+    RETURN false;
+END $$;
+
+-- Moves the rows of the inbox that have a reason to the table "rejected", which keeps the newest 10,000 rows and 64 MiB
+-- of each role. They stay in the inbox while another transaction has locked them, or that table.
+CREATE FUNCTION raftq.reject(keys bytea[], reasons text[]) RETURNS void
+LANGUAGE plpgsql VOLATILE SET lock_timeout = '20ms' AS $$
+DECLARE
+    given record;
+BEGIN
+    FOR given IN SELECT * FROM unnest(keys, reasons) AS u (key, reason) WHERE u.reason IS NOT NULL LOOP
+        WITH taken AS (
+            DELETE FROM raftq.inbox i
+            WHERE i.key = (SELECT l.key FROM raftq.inbox l WHERE l.key = given.key FOR UPDATE SKIP LOCKED) RETURNING *)
+        INSERT INTO raftq.rejected (key, reason, role, task, value)
+            SELECT t.key, given.reason, t.role, t.task, t.value FROM taken t ON CONFLICT DO NOTHING;
+    END LOOP;
+    DELETE FROM raftq.rejected r WHERE r.key = ANY (ARRAY(
+        SELECT l.key FROM raftq.rejected l WHERE l.key = ANY (ARRAY(
+            SELECT n.key FROM (
+                SELECT j.key, count(*) OVER newer AS tasks,
+                    sum(octet_length(j.reason) + octet_length(j.task) + octet_length(j.value)) OVER newer AS bytes
+                FROM raftq.rejected j
+                WINDOW newer AS (PARTITION BY j.role ORDER BY j.key DESC)) n
+            WHERE n.tasks > 10000 OR n.bytes > 67108864))
+        FOR UPDATE SKIP LOCKED));
+EXCEPTION WHEN lock_not_available THEN
+    NULL;
+END $$;
+
 -- Deletes rows of the inbox, and returns the concatenated "segments" of those that were still there, or NULL if there
--- are none. A row with a reason is moved to the table "rejected" instead, which keeps the newest 10,000 rows and
--- 64 MiB of each role. The caller has locked the log.
+-- are none. A row with a reason is rejected instead. The caller has locked the log, so all nodes would wait with it:
+-- a row that another transaction has locked is skipped, and a later sweep finds it again.
 CREATE FUNCTION raftq.take(keys bytea[], segments bytea[], reasons text[]) RETURNS bytea
 LANGUAGE plpgsql VOLATILE AS $$
 DECLARE
     given record;
     v_taken bytea[];
 BEGIN
-    FOR given IN SELECT * FROM unnest(keys, segments, reasons) AS u (key, segment, reason) LOOP
-        IF given.reason IS NOT NULL THEN
-            INSERT INTO raftq.rejected (key, reason, role, task, value)
-                SELECT i.key, given.reason, i.role, i.task, i.value FROM raftq.inbox i WHERE i.key = given.key
-                ON CONFLICT DO NOTHING;
-        END IF;
-        DELETE FROM raftq.inbox i WHERE i.key = given.key;
-        IF FOUND AND given.reason IS NULL THEN
+    FOR given IN SELECT * FROM unnest(keys, segments, reasons) AS u (key, segment, reason) WHERE u.reason IS NULL LOOP
+        DELETE FROM raftq.inbox i
+            WHERE i.key = (SELECT l.key FROM raftq.inbox l WHERE l.key = given.key FOR UPDATE SKIP LOCKED);
+        IF FOUND THEN
             v_taken := array_append(v_taken, given.segment);
         END IF;
     END LOOP;
     IF cardinality(array_remove(reasons, NULL)) > 0 THEN
-        DELETE FROM raftq.rejected r WHERE r.key = ANY (ARRAY(
-            SELECT n.key FROM (
-                SELECT j.key, count(*) OVER newer AS tasks,
-                    sum(octet_length(j.reason) + octet_length(j.task) + octet_length(j.value)) OVER newer AS bytes
-                FROM raftq.rejected j
-                WINDOW newer AS (PARTITION BY j.role ORDER BY j.key DESC)) n
-            WHERE n.tasks > 10000 OR n.bytes > 67108864));
+        PERFORM raftq.reject(keys, reasons);
     END IF;
     RETURN (SELECT string_agg(u.segment, '' ORDER BY u.n) FROM unnest(v_taken) WITH ORDINALITY AS u (segment, n));
 END $$;
@@ -325,6 +352,9 @@ BEGIN
     IF inbox_seen IS NOT NULL AND EXISTS (SELECT FROM raftq.committed_since(inbox_seen::pg_snapshot)) THEN
         RETURN QUERY SELECT after, after_id, 0::bigint, 0::bigint, 3::smallint, 0::smallint, ''::bytea;
         RETURN;
+    END IF;
+    IF task_keys IS NOT NULL AND NOT raftq.try_lock_inbox() THEN
+        task_keys := NULL;
     END IF;
     PERFORM raftq.lock_log();
     SELECT l.index, l.id, l.server, l.epoch, l.format INTO last FROM raftq.log l ORDER BY l.index DESC LIMIT 1;
