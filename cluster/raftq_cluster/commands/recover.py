@@ -1,4 +1,4 @@
-"""``raftqd recover``: get a stopped cluster past a poison entry, or export its state offline.
+"""``raftqd recover``: get a stopped cluster past a poison entry, or export its state offline, even if damaged.
 
 ``backends/poison_entry`` explains the replay. This module checks that no node runs, reports what the replay left out,
 asks for confirmation, and has the backend store the result. Nothing is written before that.
@@ -11,6 +11,7 @@ import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, closing
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 from random import SystemRandom
 from typing import Final, get_args, get_type_hints
@@ -21,9 +22,8 @@ from raftq_cluster.backends.api import Status
 from raftq_cluster.backends.memory import MemoryBackend, wall_clock_ms
 from raftq_cluster.backends.poison_entry import Recovery
 from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
+from raftq_cluster.backends.raft.salvage import Damage, salvage
 from raftq_cluster.backends.raft.storage.files import DiskFiles
-from raftq_cluster.backends.raft.values.loading import ValueLoader
-from raftq_cluster.backends.raft.values.reader import ValueReader
 from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.backends.state_import import LoadRecords, in_memory
 from raftq_cluster.codec.errors import CodecError
@@ -39,6 +39,7 @@ from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 
 _MAX_DESCRIPTION_CHARS: Final = 500
+_MAX_LISTED_OPERATIONS: Final = 1_000  # of those after the damage
 _OPERATION_CLASSES: Final = {
     get_type_hints(cls, include_extras=True)["kind"].__metadata__[0]: cls
     for cls in get_args(Operation)
@@ -46,20 +47,30 @@ _OPERATION_CLASSES: Final = {
 
 
 def recover(
-    settings: Settings, index: int, new_dir: Path | None, export: Path | None, *, assume_yes: bool
+    settings: Settings,
+    index: int | None,
+    new_dir: Path | None,
+    export: Path | None,
+    *,
+    assume_yes: bool,
 ) -> None:
     """Replay the log past the poison entry ``index``, and write the result.
 
     The result goes to the file ``export`` if there is one. Otherwise it goes to ``new_dir`` (Raft), or replaces the log
-    in the database (PostgreSQL).
+    in the database (PostgreSQL). Only the export of a data directory works without ``index``, and despite damage.
 
     Raises:
         StartError: nothing was changed; the message says why.
     """
     if export is not None and export.exists():
         raise StartError(f"--export: {export} exists already")
-    if settings.backend == "raft" and (new_dir is None) != (export is None):
-        _recover_raft(settings, index, new_dir, export, assume_yes=assume_yes)
+    if settings.backend == "raft" and export is not None and new_dir is None:
+        _export_raft(Path(settings.data_dir), index, export)
+    elif index is None:
+        missing = "pass the poison ENTRY, or --export FILE for a damaged data directory"
+        raise StartError(missing, exit_code=EXIT_USAGE)
+    elif settings.backend == "raft" and export is None and new_dir is not None:
+        _recover_raft(settings, index, new_dir, assume_yes=assume_yes)
     elif settings.backend == "postgres" and new_dir is None:
         asyncio.run(_recover_postgres(settings, index, export, assume_yes=assume_yes))
     else:
@@ -71,23 +82,42 @@ def recover(
         raise StartError(usage[settings.backend], exit_code=EXIT_USAGE)
 
 
-def _recover_raft(
-    settings: Settings, index: int, new_dir: Path | None, export: Path | None, *, assume_yes: bool
-) -> None:
+def _export_raft(directory: Path, index: int | None, export: Path) -> None:
+    recovery = None if index is None else Recovery(index, builds_rows=False)
+    salvaged = salvage(DiskFiles(), directory, recovery)
+    machine = salvaged.state.machine
+    with closing(salvaged.values):
+        if salvaged.damage is not None:
+            _report_damage(salvaged.damage, salvaged.state.index, machine.now_ms)
+        for row in salvaged.delete_damaged_tasks():
+            click.echo(f"NOT EXPORTED: task {row.id} in {row.queue}, because its value is damaged.")
+        if recovery is None:
+            click.echo(f"Recovered tasks: {len(machine.tasks)}.")
+        else:
+            _report(recovery, machine)
+        asyncio.run(_export(_Offline(machine, "raft", salvaged.cluster_id, salvaged.load), export))
+
+
+def _report_damage(damage: Damage, index: int, now_ms: int) -> None:
+    when = f", written at {datetime.fromtimestamp(now_ms / 1000, UTC):%F %T} UTC" if now_ms else ""
+    lost = f"entries {index + 1} to {damage.last_index}, and " if damage.last_index else ""
+    click.echo(
+        f"{damage.error}.\nThe export ends with log entry {index}{when}.\n"
+        f"NOT EXPORTED: {lost}any later entries. Tasks that they inserted are missing, and tasks that they finished"
+        " will run again."
+    )
+    for later_index, operation in damage.operations[:_MAX_LISTED_OPERATIONS]:
+        click.echo(f"Entry {later_index}: {_describe(operation)}")
+    if (more := len(damage.operations) - _MAX_LISTED_OPERATIONS) > 0:
+        click.echo(f"{more} more operations are not listed.")
+
+
+def _recover_raft(settings: Settings, index: int, new_dir: Path, *, assume_yes: bool) -> None:
     files, old_dir = DiskFiles(), Path(settings.data_dir)
     recovery = Recovery(index, builds_rows=False)
     survivor = read_survivor(files, old_dir, recovery)
     machine, node_id = survivor.state.machine, survivor.identity.node_id
     _report(recovery, machine)
-    if export is not None:
-        reader = ValueReader(survivor.store, lambda: machine, asyncio.to_thread)
-        load = ValueLoader(reader, on_omitted=lambda: None).records
-        with closing(survivor.store.values):
-            asyncio.run(
-                _export(_Offline(machine, "raft", survivor.identity.cluster_id, load), export)
-            )
-        return
-    assert new_dir is not None
     _refuse_if_running([member.id for member in reachable_members(survivor.others)])
     recovery.check_can_resume(machine, wall_clock_ms())
     click.echo(

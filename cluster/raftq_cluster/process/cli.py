@@ -210,7 +210,7 @@ def force_new_cluster(ctx: click.Context, /, *, new_dir: str, yes: bool, **optio
 
 
 @raftqd.command("recover")
-@click.argument("entry", metavar="ENTRY", type=click.IntRange(min=1))
+@click.argument("entry", metavar="[ENTRY]", type=click.IntRange(min=1), required=False)
 @click.option(
     "--new-data-dir",
     metavar="DIR",
@@ -227,7 +227,7 @@ def recover(
     ctx: click.Context,
     /,
     *,
-    entry: int,
+    entry: int | None,
     new_data_dir: Path | None,
     export: Path | None,
     yes: bool,
@@ -238,6 +238,9 @@ def recover(
     The command replays the log, skips the operations that raise, and lists them. With Raft it writes a new
     data directory and keeps the old one. With PostgreSQL it replaces the log in the database. Follow
     "Recover from a poison entry" in docs/operations.md.
+
+    With Raft, --export needs no ENTRY. It saves what is intact in a damaged data directory, and lists what it
+    leaves out.
     """
     from raftq_cluster.commands import recover as command  # noqa: PLC0415 - only for this command
 

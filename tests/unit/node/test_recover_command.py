@@ -8,6 +8,8 @@ from click.testing import CliRunner
 from tests.support.processes.poisoned_raftqd import raise_before_operations, raise_on_poison_tasks
 from tests.support.state_machine.doc_table import transact
 from tests.support.state_machine.task_table import configure
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.raft_node import DIRECTORY, SPILL_ALL, RaftNode
 from tests.support.virtual.raft_operations import drop, put
 
 from free_ports import free_address
@@ -93,6 +95,12 @@ def test_recover_lists_skipped_operations_without_their_values(run, tmp_path):
         (("two", *IN_PLACE), 2, "'two' is not a valid integer"),
         (("2", "--new-data-dir", "new"), 2, "stdin is not a terminal; pass --yes"),
         (("2",), 2, "pass either --new-data-dir DIR or --export FILE"),
+        (IN_PLACE, 2, "pass the poison ENTRY"),
+        (
+            ("--backend", "postgres", "--postgres-dsn", "postgresql:///x", "--export", "file"),
+            2,
+            "pass the poison ENTRY",
+        ),
         (("2", *IN_PLACE, "--export", "file"), 2, "pass either"),
         (("2", "--new-data-dir", "old", "-y"), 1, "is the data directory of a node already"),
         (("2", "--export", "old/node.toml"), 1, "exists already"),
@@ -147,3 +155,96 @@ def test_recover_exports_a_state_whose_deferred_unblocking_raises(run, tmp_path,
     machine = imported(tmp_path / "file")
     machine.apply(machine.index + 1, machine.now_ms, 0, [])
     assert machine.queues["/q"].claimable_count(machine.now_ms) == len(inserts)
+
+
+# --- a damaged directory ---------------------------------------------------------------------------
+
+
+def flip(directory, text):
+    """Change the first byte of a text in the file that has it."""
+    (path,) = [one for one in directory.iterdir() if text in one.read_bytes()]
+    path.write_bytes(path.read_bytes().replace(text, b"?" + text[1:], 1))
+
+
+def contents(directory):
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def test_recover_exports_the_log_before_the_damage_and_lists_the_rest(run, tmp_path):
+    log = [[put(f"t{number}", value=b"secret %d" % number)] for number in range(1, 6)]
+    write_log(tmp_path, *log, [drop("t1", 0)])
+    flip(tmp_path / "old/journal", b"secret 3")
+    before = contents(tmp_path / "old")
+    result = run("--export", "file")
+    assert result.exit_code == 0, result.output
+    assert set(imported(tmp_path / "file").tasks) == {"t1", "t2"}
+    assert "0001.log: corrupt at byte" in result.stdout
+    assert "ends with log entry 2, written at 2023-11-14 22:13:20 UTC" in result.stdout
+    assert "NOT EXPORTED: entries 3 to 6" in result.stdout
+    assert "Entry 4: Modify(inserts=[['/q', 't4', <8 bytes>" in result.stdout
+    assert "Entry 6: Modify(deletes=[['t1']])" in result.stdout
+    assert contents(tmp_path / "old") == before
+
+
+def test_recover_exports_past_a_poison_entry_up_to_the_damage(run, tmp_path):
+    write_log(tmp_path, [put("a")], [POISON], [put("b")], [put("c", value=b"last")])
+    flip(tmp_path / "old/journal", b"last")
+    assert "use raftqd recover 2 instead" in run("--export", "file").stderr
+    assert "NOT EXPORTED: any later entries" in run("2", "--export", "file").stdout
+    assert set(imported(tmp_path / "file").tasks) == {"a", "b"}
+
+
+def test_commands_that_need_an_intact_log_name_the_export(run, tmp_path):
+    write_log(tmp_path, [put("a", value=b"first")], [POISON])
+    flip(tmp_path / "old/journal", b"first")
+    force = ("force-new-cluster", "new", "--data-dir", "old", "--yes")
+    for result in (run("2", *IN_PLACE), CliRunner().invoke(raftqd, force)):
+        assert "raftqd recover --data-dir old --export FILE" in result.stderr
+
+
+async def write_node_with_value_files(directory):
+    """Write the tasks a, b and c, and d, which waits for b. Their values are on disk, in the last snapshot."""
+    node = await RaftNode(VirtualDisk(), spill=SPILL_ALL).start()
+    running = node.backend._node
+    await node.do(put("a", value=b"value a"))
+    await node.do(put("b", value=b"value b"))
+    await node.do(transact(inserts=[Insert("/q", "d")], links=[(0, ("b",))]))
+    await node.do(put("c", value=b"value c"))
+    await node.until(lambda: running._spiller._task is None)
+    running._compactor.request_snapshot()
+    running._run_periodic_checks()
+    await node.until(lambda: running._compactor._task is None)
+    await node.do(put("late"))
+    await node.backend.stop()
+    for path in node.disk.paths():
+        copy = directory / path.relative_to(DIRECTORY)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_bytes(node.disk.content(path))
+
+
+@pytest.mark.parametrize("damage", ["bit", "missing file"])
+def test_recover_exports_all_tasks_but_those_with_damaged_values(run, tmp_path, damage):
+    asyncio.run(write_node_with_value_files(tmp_path / "old"))
+    flip(tmp_path / "old/values", b"value b")
+    if damage == "missing file":
+        next(one for one, data in contents(tmp_path / "old").items() if b"?alue" in data).unlink()
+    result = run("--export", "file")
+    assert "NOT EXPORTED: task b in /q, because its value is damaged" in result.stdout
+    machine = imported(tmp_path / "file")
+    values = {id_: task.value for id_, task in machine.tasks.items() if id_ in "abc"}
+    assert (values, "late" in machine.tasks) == ({"a": b"value a", "c": b"value c"}, True)
+
+
+def test_recover_exports_everything_if_the_snapshot_covers_the_damaged_entry(run, tmp_path):
+    asyncio.run(write_node_with_value_files(tmp_path / "old"))
+    flip(tmp_path / "old/journal", b"value b")
+    assert run("--export", "file").exit_code == 0
+    assert set(imported(tmp_path / "file").tasks) == {*"abcd", "late"}
+
+
+def test_recover_refuses_a_damaged_snapshot(run, tmp_path):
+    asyncio.run(write_node_with_value_files(tmp_path / "old"))
+    flip(tmp_path / "old/snapshots", b"/q")
+    result = run("--export", "file")
+    assert (result.exit_code, "restore a backup" in result.stderr) == (1, True)
+    assert not (tmp_path / "file").exists()

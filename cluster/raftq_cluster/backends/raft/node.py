@@ -59,7 +59,7 @@ from raftq_cluster.backends.raft.storage.data_dir import (
     DIVERGED_REPORT_NAME,
     OLDER_COPY_REPORT_NAME,
 )
-from raftq_cluster.backends.raft.storage.errors import StorageError
+from raftq_cluster.backends.raft.storage.errors import CorruptError, StorageError
 from raftq_cluster.backends.raft.storage.store import DurableLog
 from raftq_cluster.backends.raft.transport import api
 from raftq_cluster.backends.raft.value_repair import fetch_values, serve_values
@@ -296,6 +296,8 @@ class RaftNode:
         peer_handler = PeerHandler(max(env.formats))
         try:
             files = await open_files(directory, node_id, env, peer_handler)
+        except CorruptError as error:
+            raise StartError(error.with_remedy(directory)) from error
         except StorageError as error:
             raise StartError(str(error)) from error
         node = cls(files, env, peer_handler, on_fatal)

@@ -21,8 +21,8 @@ from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, READ
 from raftq_cluster.core.queries import AwaitedFailures, Docs, Failures, Tasks
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
+from raftq_cluster.service.refusals import Refusal
 
 STUCK_MS: Final = 20_000  # during a rolling deploy, a worker with matching code turns up sooner
 MAX_ERRORS: Final = 1_000  # distinct errors examined, the most frequent first

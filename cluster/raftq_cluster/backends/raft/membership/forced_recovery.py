@@ -5,7 +5,7 @@ cluster id. So members of the old and the new cluster refuse each other. The old
 must make sure that the other members are really lost.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from random import Random
@@ -25,7 +25,7 @@ from raftq_cluster.backends.raft.proposals.applier import Applier, ApplyError
 from raftq_cluster.backends.raft.snapshots.compaction import pack_chunks
 from raftq_cluster.backends.raft.snapshots.recovery import recover
 from raftq_cluster.backends.raft.storage.data_dir import IDENTITY_NAME, DataDir, NodeIdentity
-from raftq_cluster.backends.raft.storage.errors import StorageError
+from raftq_cluster.backends.raft.storage.errors import CorruptError, StorageError
 from raftq_cluster.backends.raft.storage.files import Files
 from raftq_cluster.backends.raft.storage.journal import PagingLimits
 from raftq_cluster.backends.raft.storage.store import Store
@@ -78,11 +78,15 @@ def read_survivor(files: Files, directory: Path, recovery: Recovery | None = Non
                 if recovery is None:
                     for index, command in _commands_after(store, state.index):
                         state.apply(index, command)
-                elif not recovery.replay(state.machine, _entries(store, state)):
+                elif not recovery.replay(
+                    state.machine, entries_to_replay(_commands_after(store, state.index), state)
+                ):
                     continue
                 return Survivor(identity, members, store.journal.memory.last_term, state, store)
     except PoisonEntryError as error:
         raise StartError(f"{error}; use raftqd recover {error.index} instead") from error
+    except CorruptError as error:
+        raise StartError(error.with_remedy(directory)) from error
     except (StorageError, ApplyError, CodecError) as error:
         raise StartError(str(error)) from error
 
@@ -93,9 +97,9 @@ def _commands_after(store: Store, after: int) -> Iterator[tuple[int, bytes]]:
         yield index, store.journal.read(index)
 
 
-def _entries(store: Store, state: Applier) -> Iterator[Entry]:
+def entries_to_replay(commands: Iterable[tuple[int, bytes]], state: Applier) -> Iterator[Entry]:
     """Yield the entries with operations for the caller to apply to ``state.machine``, and apply all others."""
-    for index, command in _commands_after(store, state.index):
+    for index, command in commands:
         if command[0] == PROPOSALS:
             now_ms, seed, _, segments = state.decode(command)
             state.index = index

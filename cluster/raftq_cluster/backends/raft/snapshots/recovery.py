@@ -61,7 +61,7 @@ def recover(
         assert reader is not None
     try:
         usage = Usage(reader.info.index, store.values.numbers())
-        applier = _load(reader, formats, usage)
+        applier = load_snapshot(reader, formats, usage)
         _list_value_files(store, usage)
         _pin_config_entries(store)
         members = _current_members(store, applier)
@@ -115,7 +115,8 @@ def read_records(reader: SnapshotReader, codec: Format, usage: Usage) -> Iterato
         yield records
 
 
-def _load(reader: SnapshotReader, formats: Formats, usage: Usage) -> Applier:
+def load_snapshot(reader: SnapshotReader, formats: Formats, usage: Usage) -> Applier:
+    """Return the state in a snapshot of this node, and add its references to ``usage``. Blocks."""
     members, log_format = read_snapshot_meta(reader.config, formats)
     with gc_paused():
         machine = restore(read_records(reader, formats[log_format], usage), log_format)

@@ -4,6 +4,7 @@
 """
 
 import errno
+import shlex
 from pathlib import Path
 from typing import Final
 
@@ -37,6 +38,13 @@ class CorruptError(StorageError):
     def __init__(self, path: Path, offset: int, reason: str) -> None:
         super().__init__(path, f"corrupt at byte {offset}: {reason}")
         self.offset = offset
+
+    def with_remedy(self, directory: Path) -> str:
+        """Return the message for an operator whose command has failed on this data directory."""
+        return (
+            f"{self}. Replace this node. If no other node has its data, export what is intact:"
+            f" raftqd recover --data-dir {shlex.quote(str(directory))} --export FILE"
+        )
 
 
 class LockedError(StorageError):

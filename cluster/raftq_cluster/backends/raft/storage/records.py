@@ -152,6 +152,12 @@ def marks_after(data: bytes, offset: int, seed: int) -> Iterator[Record]:
         match_offset = data.find(_MARK_START, match_offset + 1)
 
 
+def next_record_offset(data: bytes, offset: int) -> int:
+    """Return the first offset after ``offset`` at which a record may start, or the length of ``data``."""
+    found = data.find(MAGIC, offset + _CRC.size + 1)
+    return len(data) if found < 0 else found - _CRC.size
+
+
 def is_torn(data: bytes, damaged: DamagedRange) -> bool:
     """Return whether a torn write (a power cut while writing) explains the damage. If not, it is corruption.
 
