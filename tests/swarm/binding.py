@@ -40,9 +40,9 @@ class Export(NamedTuple):
 class Binder:
     """Binds the operations of one episode to the state of ``machine``."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, other_shard: OtherShard) -> None:
         self._machine = machine
-        self._other_shard = OtherShard(machine)
+        self._other_shard = other_shard
         self._now_ms = 0
         self._new_ids = 0
         self._sent: dict[str, Any] = {}  # by idempotency key

@@ -1,7 +1,8 @@
 """Run the steps of an episode on a primary machine and a replica, and compare the two after every entry.
 
 The primary is never restarted. The replica is restored from the primary's snapshots, or imports its export. Entries,
-snapshots and exports go through the codec and its validation, as they do between nodes.
+snapshots and exports go through the codec and its validation, as they do between nodes. The primary has all values
+in memory, and the replica may have them on disk.
 """
 
 from collections.abc import Iterable, Iterator
@@ -14,7 +15,7 @@ from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.codec.checks import check_snapshot
 from raftq_cluster.codec.entries import decode_segment, encode_segment
-from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
+from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk, encode_local_chunk
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries, state
 from raftq_cluster.core.handlers import expiry, prefix_moves, queue_settings
@@ -34,8 +35,10 @@ from raftq_cluster.core.tables import (
 )
 from tests.swarm import steps
 from tests.swarm.binding import START_MS, Binder, Export
+from tests.swarm.disk import Disk
 from tests.swarm.guarantees import CheckedMachine
-from tests.swarm.invariants import check_invariants
+from tests.swarm.invariants import check_invariants, check_stored_bytes
+from tests.swarm.moves import OtherShard
 from tests.swarm.steps import Step, require
 
 
@@ -73,6 +76,7 @@ LIMITS: Final = {
 # Always lowered: ids collide, and snapshots are quick.
 _SLOTS: Final = _Limit(first_versions, "SLOTS", 8)
 _CHECK_EVERY: Final = 9  # entries between recounts and comparisons of the whole state
+_TAKE_BACK_EVERY: Final = 4  # entries between the returns of values from disk to memory
 _MAX_CATCH_UP_ENTRIES: Final = 100
 
 
@@ -81,6 +85,9 @@ class _PendingSnapshot(NamedTuple):
     expected: list[Any]  # the records of a snapshot that was read at once
     records: list[Any]
     log: list[Any]  # the arguments of the entries since; None for an outage
+    local: list[
+        tuple[Iterator[list[Any]], bytes]
+    ]  # the replica's own snapshot, and what it must contain
 
 
 class Episode:
@@ -93,7 +100,11 @@ class Episode:
         self._replica: Machine | None = None
         self._is_replica_imported = False  # then it has the same contents, but another log
         self._pending: _PendingSnapshot | None = None
-        self._binder = Binder(self.primary)
+        self._disk = Disk()
+        self._spill_period = 0  # in entries; 0: never
+        self._binder = Binder(
+            self.primary, OtherShard(self.primary, self.primary.checker.has_changed_prefix)
+        )
         self._now_ms = START_MS
         self.applied: list[tuple[Any, ApplyResult]] = []  # each entry's segments and result
         self.record_kinds: set[int] = set()  # that replicas were restored from
@@ -158,11 +169,24 @@ class Episode:
             expected,
             applied,
         )
-        is_same = is_remote or applied.outcomes == expected.outcomes
+        is_same = is_remote or self._disk.load(applied.outcomes) == expected.outcomes
         require(is_same, f"{origin} machine has other outcomes", expected, applied)
         if not self._is_replica_imported:
             is_same = replica.applied_hash == self.primary.applied_hash
             require(is_same, "a restored machine has another applied hash", expected, applied)
+        self._move_values(replica)
+
+    def _use_disk(self, step: steps.UseDisk) -> None:
+        self._spill_period = step.period
+        self._restore(steps.Restore())
+
+    def _move_values(self, replica: Machine) -> None:
+        if self._spill_period:
+            if replica.index % self._spill_period == 0:
+                self._disk.spill(replica)
+            if replica.index % _TAKE_BACK_EVERY == 0:
+                self._disk.take_back(replica)
+            check_stored_bytes(replica)
 
     def _outage(self, _: steps.Outage) -> None:
         for machine in filter(None, (self.primary, self._replica)):
@@ -180,13 +204,20 @@ class Episode:
     def _restore_from(self, records: list[Any]) -> Machine:
         check_snapshot(records)
         self.record_kinds.update([record[0] for record in records])
-        self._replica, self._is_replica_imported = restore([records]), False
-        return self._replica
+        replica = restore([self._disk.receive(records) if self._spill_period else records])
+        if self._spill_period:
+            replica.offer_values_from(0)
+            self._move_values(replica)
+        self._replica, self._is_replica_imported = replica, False
+        return replica
 
     def _start_snapshot(self, step: steps.ConcurrentSnapshot) -> None:
         if self._pending is None:
             chunks = self.primary.snapshot(step.records_per_entry)
-            self._pending = _PendingSnapshot(chunks, _read(self.primary.snapshot()), [], [])
+            self._pending = _PendingSnapshot(chunks, _read(self.primary.snapshot()), [], [], [])
+            if self._replica is not None and self._spill_period:
+                expected = _local_bytes(self._replica.snapshot())
+                self._pending.local.append((self._replica.snapshot(), expected))
 
     def _continue_snapshot(self, pending: _PendingSnapshot, arguments: Any) -> None:
         pending.log.append(arguments)
@@ -197,12 +228,18 @@ class Episode:
         self._pending = None
         is_same = pending.records == pending.expected
         require(is_same, "a snapshot changes while it is read", pending.expected, pending.records)
+        for (
+            chunks,
+            expected,
+        ) in pending.local:  # a reader keeps only the files that existed at its start
+            require(_local_bytes(chunks) == expected, "a snapshot names a later file")
         replica = self._restore_from(pending.records)
         for entry in pending.log:
             if entry is None:
                 replica.grace.interrupt()
             else:
                 replica.apply(*entry)
+                self._move_values(replica)
         require(
             replica.applied_hash == self.primary.applied_hash,
             "a restored machine has another applied hash",
@@ -211,11 +248,11 @@ class Episode:
     def _compare_snapshots(self, records: list[Any]) -> None:
         if self._replica is None or self._is_replica_imported:
             return
-        others = _read(self._replica.snapshot())
+        others = _read(map(self._disk.load_records, self._replica.snapshot()))
         if others != records:  # the order of some records is not part of the state
             odd = [one for one in records + others if one not in records or one not in others]
             require(
-                self._replica.digest() == self.primary.digest(),
+                self._disk.digest(self._replica) == self.primary.digest(),
                 "a restored machine has another digest",
                 *odd,
             )
@@ -228,7 +265,8 @@ class Episode:
         self._compare_snapshots(_read(self.primary.snapshot()))
         for query in _queries(self.primary):
             expected, found = (
-                one.query(query, self._now_ms) for one in (self.primary, self._replica)
+                self._disk.load(one.query(query, self._now_ms))
+                for one in (self.primary, self._replica)
             )
             if type(query) is queries.Tasks:  # listings promise no order
                 expected, found = sorted(expected), sorted(found)
@@ -274,6 +312,8 @@ class Episode:
             ((outcome,),) = apply([(op.IMPORT, *step)])
             require(isinstance(outcome, Imported), "a valid export is refused", outcome)
         self._catch_up(replica, apply)
+        if self._spill_period:
+            replica.offer_values_from(0)
         self._replica, self._is_replica_imported = replica, True
         self._check_states()
         # An import sorts all tasks at once, so their positions, and with them the random choices, may differ.
@@ -301,6 +341,7 @@ _STEPS: Final[dict[type, Any]] = {
     steps.ConcurrentSnapshot: Episode._start_snapshot,
     steps.Backup: Episode._backup,
     steps.Migrate: Episode._migrate,
+    steps.UseDisk: Episode._use_disk,
     steps.Limit: lambda episode, step: episode._lower(LIMITS[step.name], step.value),
 }
 
@@ -313,6 +354,10 @@ def _check_unlogged(outcomes: Any, now_ms: int) -> None:
 
 def _read(chunks: Iterable[list[Any]]) -> list[Any]:
     return [record for chunk in chunks for record in decode_chunk(encode_chunk(chunk))]
+
+
+def _local_bytes(chunks: Iterable[list[Any]]) -> bytes:
+    return encode_local_chunk([record for chunk in chunks for record in chunk])
 
 
 def _queries(machine: Machine) -> Iterator[queries.Query]:

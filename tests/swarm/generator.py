@@ -93,6 +93,7 @@ class Generator:
         self._has_history = seed % 2 == 0
         self._declares_history = seed % 4 == 1  # the doc "a" in this namespace declares it for /a
         self._number = b"0" if seed % 8 == 5 else b"1"  # as that doc's value, 0 turns it off
+        self._spill_period = (0, 1, 3)[seed % 3]  # like the history, the disk is no feature to draw
         self._pick: Callable[[Any], Any] = random.choice
         pick = self._pick
         enabled = set(random.sample(_FEATURES, pick((2, 3, 4, 6, 10, 30))))
@@ -142,11 +143,14 @@ class Generator:
         pick = self._pick
         for name in self._random.sample(list(LIMITS), pick((0, len(LIMITS) // 2, len(LIMITS)))):
             yield steps.Limit(name, LIMITS[name].lowest + pick((0, 0, 0, 1, 2)))
+        if self._spill_period:
+            yield steps.UseDisk(self._spill_period)
         for _ in range(ENTRIES):
             is_importing = self._machine.import_progress is not None
             kind = op.Import if is_importing and self._random.random() < 0.8 else pick(self._kinds)
             if self._machine.prefixes.closed and not is_importing and self._random.random() < 0.6:
                 kind = op.MovePrefix
+            yield from () if is_importing else self._rare_entries(kind)
             if kind is op.Import and not is_importing and self._random.random() < 0.4:
                 yield steps.Backup(self._random.randrange(1, 1_000) if self._uses("forgery") else 0)
             elif kind is steps.ConcurrentSnapshot:
@@ -158,6 +162,37 @@ class Generator:
             has_work_left = is_importing or self._machine.is_behind()
             if self._random.random() < (0.5 if has_work_left else self._restore_rate):
                 yield steps.Restore()
+
+    def _rare_entries(self, next_kind: Any) -> Iterator[Entry]:
+        """Yield entries towards situations that need too many steps to arise by chance."""
+        if contest := self._contest_slot():
+            yield contest
+        if next_kind is op.MovePrefix and not self._machine.prefixes.closed and self._uses("key"):
+            yield from self._finish_task()
+
+    def _contest_slot(self) -> Entry | None:
+        """Sometimes take the next step towards a late renewal in a group that has no slot left."""
+        for task in self._machine.tasks.values():
+            queue, group = task.queue, task.traits.group
+            if not (group and queue.max_running_per_group and task.work.claims):
+                continue
+            if self._random.random() < 0.5:
+                return None
+            if task.is_held():  # its lease expires, and the others of its group compete with it
+                rival = op.Insert(queue.name, "", group=group, is_new_id=True)
+                insert = op.Modify(op.MODIFY, "", b"", "", [rival], [], [], [])
+                claim = self._draw(op.Claim, queues=(queue.name,), claimant="w2")
+                return Entry([[insert, claim]], max(0, task.at - self._machine.now_ms))
+            target = op.Target(task.id, 0)
+            return Entry([[self._draw(op.Renew, claimant=HOLDER, targets=[target])]])
+        return None
+
+    def _finish_task(self) -> Iterator[Entry]:
+        """Insert and delete a task. The outcome of the delete names no queue, but a move must copy its key."""
+        insert = self._draw(op.Insert, id=self._task_id(exists=False), is_new_id=False)
+        yield Entry([[op.Modify(op.MODIFY, "", b"", "", [insert], [], [], [])]])
+        delete = op.Target(insert.id, 0)
+        yield Entry([[op.Modify(op.MODIFY, self._key(), b"", HOLDER, [], [], [delete], [])]])
 
     def _entry(self, first: Any) -> Entry:
         kinds = [first, *[self._pick(self._kinds) for _ in range(3) if self._uses("batches", 0.6)]]

@@ -129,6 +129,9 @@ class GuaranteeChecker:
         self._responses: dict[
             str, tuple[bytes, int, Any]
         ] = {}  # key -> fingerprint, time, first outcome
+        self._keys_of_prefix: dict[
+            str, Any
+        ] = {}  # the records of requests that changed tasks of ``moves.PREFIX``
         self._buckets: dict[
             tuple[str, str], tuple[str, int]
         ] = {}  # queue and group -> rate and used tokens
@@ -305,7 +308,7 @@ class GuaranteeChecker:
 
     def run_keyed(self, run: Callable[[Any], Outcome], operation: Any) -> Outcome:
         """Check that a retry is not executed, and gets the first response."""
-        calls, now_ms = self._handler_calls, self._machine.now_ms
+        calls, now_ms, before = self._handler_calls, self._machine.now_ms, self._rows
         outcome = run(operation)
         if isinstance(outcome, Refused) and outcome.code == "unavailable":  # its prefix is moving
             return outcome
@@ -324,11 +327,21 @@ class GuaranteeChecker:
                 require(isinstance(outcome, Refused), "a key is used for two requests", outcome)
         elif calls != self._handler_calls and _is_stored(outcome):
             self._responses[key] = (fingerprint, now_ms, outcome)
+            self._note_changes(key, before)
             if fingerprint == DEDUPLICATE and isinstance(outcome, Modified):
                 self._responses[key] = (fingerprint, now_ms - now_ms % 1_000, Done())
         if self._machine.prefixes.closed and isinstance(outcome, Refused) and misses_tasks(outcome):
             self._responses.pop(key, None)  # the tasks may be in another shard
         return outcome
+
+    def _note_changes(self, key: str, before: Rows) -> None:
+        changed = set(before.values()) ^ set(self._rows.values())
+        if any(moves.is_moved(row.queue) for row in changed):
+            self._keys_of_prefix[key] = self._machine.keys.get(key)
+
+    def has_changed_prefix(self, key: str) -> bool:
+        """Return whether the request that a key is stored for has changed a task of ``moves.PREFIX``."""
+        return self._keys_of_prefix.get(key) == self._machine.keys.get(key)
 
     def _check_replay(self, operation: Any, first: Any, replay: Any) -> None:
         """Compare the response to a retry with the first one. ``docs/guarantees.md`` lists the differences."""

@@ -11,6 +11,7 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import AwaitedFailures, Failures
+from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.docs import SET_BYTES, declared_retention_ms
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
@@ -31,6 +32,7 @@ def check_invariants(machine: Machine) -> None:
     """Raise ``ViolationError`` unless all derived data is right. Call it between entries."""
     tasks = list(machine.tasks.values())
     _check_tasks(machine, tasks)
+    check_stored_bytes(machine)
     for queue in machine.queues.values():
         own = [task for task in tasks if task.queue is queue]
         _check_queue(machine, queue, own)
@@ -61,6 +63,12 @@ def _size_bytes(row: TaskRow) -> int:
     fields = OptionalFields(*row.optional)
     texts = (row.value, row.err, fields.headers, fields.key)
     return sum(map(len, texts)) + LINK_BYTES * len(row.after.split())
+
+
+def check_stored_bytes(machine: Machine) -> None:
+    """Recount the bytes on disk. This is quick enough for every entry."""
+    stored = [task.value for task in machine.tasks.values() if isinstance(task.value, Stored)]
+    _equal("bytes on disk", machine.stored_bytes, sum(map(len, stored)))
 
 
 def _check_tasks(machine: Machine, tasks: list[Task]) -> None:

@@ -4,6 +4,7 @@ The episode's machine takes each step in a log entry, among other operations. Th
 and no time passes there.
 """
 
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftq_cluster.backends.api import BackendError
@@ -55,8 +56,9 @@ def _parts(batches: Any) -> list[Any]:
 class OtherShard:
     """Turns a drawn ``MovePrefix`` into the next step for ``machine``, or into a deviation that it asks for."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, has_changed_prefix: Callable[[str], bool]) -> None:
         self._machine = machine
+        self._has_changed_prefix = has_changed_prefix  # of an idempotency key's request
         self._other = Machine()
         self._attempts = 0
 
@@ -116,7 +118,7 @@ class OtherShard:
             one for chunk in machine.snapshot() for one in chunk if one[0] == snapshot.KEY
         ]:
             stored: Any = machine.keys.get(record[1])
-            if f"queue='/{PREFIX}" in repr(stored.outcome()):
+            if self._has_changed_prefix(record[1]) or f"queue='/{PREFIX}" in repr(stored.outcome()):
                 require(
                     other.keys.get(record[1]) == stored, "an idempotency key is not copied", record
                 )

@@ -44,6 +44,12 @@ class Outage(NamedTuple):
     """Tell the machines that a new leader was elected."""
 
 
+class UseDisk(NamedTuple):
+    """From now on, move the replica's values to disk after every ``period``-th entry, and sometimes back."""
+
+    period: int = 1
+
+
 class Limit(NamedTuple):
     """Lower a limit, so that five tasks reach the code that otherwise needs five thousand."""
 
@@ -51,7 +57,7 @@ class Limit(NamedTuple):
     value: int
 
 
-Step = Entry | Restore | ConcurrentSnapshot | Migrate | Backup | Outage | Limit
+Step = Entry | Restore | ConcurrentSnapshot | Migrate | Backup | Outage | UseDisk | Limit
 
 
 class ViolationError(Exception):

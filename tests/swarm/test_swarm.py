@@ -10,8 +10,9 @@ import pytest
 
 from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers import idempotency, leases, modification
+from raftq_cluster.core.handlers import idempotency, leases, modification, state_import
 from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.core.snapshots import prefix_copy
 from raftq_cluster.core.snapshots.snapshot import RECORDS
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
@@ -124,7 +125,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "self.free_slots()",
         "1",
         "too many tasks are held",
-        1190,
+        1279,
     ),
     "max_running is off by one": (
         Queue.free_slots,
@@ -146,6 +147,34 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "return False and ",
         "a lease expires early",
         477,
+    ),
+    "a late renewal ignores max_running_per_group": (
+        leases._reason_lost,
+        "task.queue.group_free_slots(task.traits.group)",
+        "1",
+        "too many tasks are held",
+        372,
+    ),
+    "a move omits the keys of deletes": (
+        prefix_copy._is_needed,
+        "not isinstance(outcome, Refused | Done)",
+        "False",
+        "an idempotency key is not copied",
+        30,
+    ),
+    "an import keeps the count of bytes on disk": (
+        state_import.discard,
+        " = state.stored_bytes = 0",
+        " = 0",
+        "recount differs: bytes on disk",
+        44,
+    ),
+    "a snapshot sees values that move to disk": (
+        State.swap_value,
+        "save_before_change(self.copies, task)",
+        "pass",
+        "a snapshot names a later file",
+        44,
     ),
     "a retry runs again": (
         idempotency.run_once,
