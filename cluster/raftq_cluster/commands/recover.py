@@ -30,6 +30,7 @@ from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.commands.force_new_cluster import NEXT_STEPS, reachable_members
 from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.settings import Settings
+from raftq_cluster.core.handlers import prefix_moves
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation, unwrap
 from raftq_cluster.core.snapshots.snapshot import Record
@@ -232,7 +233,11 @@ class _Offline(MemoryBackend):
     ) -> None:
         super().__init__()
         self._load = load
-        # A running node refuses to export until this deferred work is done, but here it may be the work that raises. An
+        # A running node refuses to export during a move. The file has its phase, so it continues after the import.
+        while machine.prefixes.dropping:
+            prefix_moves.drop_some(machine)
+        machine.prefixes.moving = ()
+        # It also refuses until this deferred work is done, but here it may be the work that raises. An
         # import derives both again, from the settings and from the dependencies of the tasks.
         machine.pending_patterns.clear()
         machine.links.ended.clear()

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
@@ -21,7 +22,8 @@ from raftq_cluster.backends.raft.storage.data_dir import DataDir, NodeIdentity
 from raftq_cluster.backends.raft.storage.files import DiskFiles
 from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.codec.entries import encode_entry, encode_segment
-from raftq_cluster.core.operations import Insert
+from raftq_cluster.core.handlers import prefix_moves
+from raftq_cluster.core.operations import MOVE_PREFIX, Insert, MovePrefix
 from raftq_cluster.process.cli import raftqd
 from raftq_cluster.service.backup import IncomingFile
 
@@ -60,14 +62,14 @@ def write_log(tmp_path, *log, other_peer=None):
     data_dir.close()
 
 
-def imported(path):
+def imported(path, shard=""):
     """Import an export file into an empty store, and return its state machine."""
 
     async def chunks():
         yield data
 
     async def load():
-        file = IncomingFile(chunks(), lambda: None, is_paused=False, replaces=False)
+        file = IncomingFile(chunks(), lambda: None, is_paused=False, replaces=False, shard=shard)
         await file.open()
         await backend.import_state(file)
 
@@ -192,6 +194,23 @@ def test_recover_exports_past_a_poison_entry_up_to_the_damage(run, tmp_path):
     assert "use raftqd recover 2 instead" in run("--export", "file").stderr
     assert "NOT EXPORTED: any later entries" in run("2", "--export", "file").stdout
     assert set(imported(tmp_path / "file").tasks) == {"a", "b"}
+
+
+@pytest.mark.parametrize(
+    ("steps", "phase", "tasks"),
+    [(1, "fenced", {"n", "s"}), (2, "released", {"n", "s"}), (3, "gone", {"s"})],
+)
+def test_recover_exports_a_log_that_ends_during_a_move(run, tmp_path, steps, phase, tasks):
+    moves = [
+        [MovePrefix(MOVE_PREFIX, step, "news", epoch, "main", "mail")]
+        for step, epoch in (("fence", 1), ("release", 1), ("drop", 2))
+    ]
+    inserts = [put("n", "/news"), put("s", "/shop")]
+    with patch.object(prefix_moves, "MAX_DROPPED", 1):
+        write_log(tmp_path, inserts, *moves[:steps])
+        assert run("--export", "file").exit_code == 0
+    machine = imported(tmp_path / "file", shard="main")
+    assert (machine.prefixes.get("news").phase, set(machine.tasks)) == (phase, tasks)
 
 
 def test_commands_that_need_an_intact_log_name_the_export(run, tmp_path):
