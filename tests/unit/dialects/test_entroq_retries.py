@@ -158,8 +158,11 @@ async def test_modify_retry_of_renewal_returns_task_value() -> None:
     assert [task["value"] for task in changed] == ["v", None]
 
 
+@pytest.mark.parametrize(
+    ("cause", "code"), [("unavailable", "outcome_unknown"), ("value_damaged", "value_damaged")]
+)
 async def test_modify_reports_neither_failure_nor_null_if_value_cannot_be_read(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, cause: str, code: str
 ) -> None:
     """A worker sends the task from this response in its next change, so a null would erase the value."""
     monkeypatch.setattr(retries, "RETRY_TIMEOUT_S", 0.0)
@@ -169,13 +172,13 @@ async def test_modify_reports_neither_failure_nor_null_if_value_cannot_be_read(
     (task,) = (await do(service, caller, "Modify", inserts=inserts))["inserted"]
 
     async def nobody(*_: Any, **__: Any) -> ReadResult:
-        raise Refusal("unavailable", "no leader")
+        raise Refusal(cause, "no value")
 
     monkeypatch.setattr(service, "read", nobody)
     renewal = {"oldId": {"id": task["id"]}, "newData": {"byMs": 9_000}, "mode": "CHANGE_LEASE"}
     with pytest.raises(Refusal, match="was applied") as refused:
         await do(service, caller, "Modify", changes=[renewal])
-    assert refused.value.code == "outcome_unknown"
+    assert refused.value.code == code
 
 
 async def test_claim_and_tasks_survive_leader_change() -> None:

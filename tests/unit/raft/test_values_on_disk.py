@@ -304,6 +304,21 @@ async def test_start_refuses_directory_without_a_named_file(node: RaftNode) -> N
 
 
 @pytest.mark.asyncio
+async def test_start_takes_empty_file_for_damaged_values_whose_tasks_can_be_deleted(
+    node: RaftNode,
+) -> None:
+    await snapshot(node)
+    await node.backend.stop()
+    node.disk.replace(files_of(node)[1], b"")
+    node = await node.next_incarnation().start()
+    await node.backend.verify(0)
+    assert sorted(node.backend.status().damaged_tasks) == IDS[5:10]
+    await delete(node, IDS[5:10])
+    assert await values_of(node) == {id_: value_of(id_) for id_ in IDS[:5] + IDS[10:]}
+    await node.backend.stop()
+
+
+@pytest.mark.asyncio
 async def test_write_new_cluster_copies_value_files(node: RaftNode) -> None:
     await snapshot(node)
     await node.backend.stop()

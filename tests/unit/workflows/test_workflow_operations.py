@@ -3,6 +3,9 @@
 import pytest
 
 import raftq
+from raftq_cluster.core.queries import Tasks
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
 
 
 def problems(app):
@@ -33,6 +36,22 @@ def test_problems_report_code_mismatch_until_rollback(app, jobs):
     release[0] = str
     jobs.advance("1m")
     assert (problems(app), handles[0].status().state) == ([], "finished")
+
+
+def test_problems_do_not_fail_if_a_mismatched_job_has_a_damaged_value(app, jobs, monkeypatch):
+    @app.job
+    def mail(to: str) -> None: ...
+
+    async def read_without_values(service, query, **options):
+        if isinstance(query, Tasks) and not query.omit_values:
+            raise Refusal("value_damaged", "no copy")
+        return await read(service, query, **options)
+
+    app.client.put(mail.queue, {"too": "ada"})
+    jobs.advance("33s")
+    read = Service.read
+    monkeypatch.setattr(Service, "read", read_without_values)
+    assert {problem.queue for problem in problems(app)} <= {mail.queue}
 
 
 def test_problems_report_job_with_misspelled_argument(app, jobs):

@@ -117,8 +117,8 @@ async def _with_stored_values(
     the task still has the version of the row, and that the token may read or claim it.
 
     Raises:
-        Refusal: ``outcome_unknown``: the read has failed. A client would take a missing value for null, and erase the
-            stored one with its next change.
+        Refusal: ``outcome_unknown``, ``value_damaged``: the read has failed. A client would take a missing value for
+            null, and erase the stored one with its next change.
     """
     filled = [
         row if part.value is None else row._replace(value=part.value)
