@@ -347,6 +347,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "kind": _one_of(op.BYTES),
     "attempt": _one_of(1, 2),
     "priority": _one_of(-1, 1, 2),
+    "expired_leases": lambda _generator, values: values["attempt"],  # None, 1 or 2
     "err": _one_of("boom", "boom\ntraceback", "bang", ""),
     "serial": _one_of(True),
     "is_new_id": _one_of(True),

@@ -430,6 +430,7 @@ def change_document(change: Change, max_value_bytes: int) -> documents.Change:
         attempt=UNSET if change.attempt is None else change.attempt,
         priority=UNSET if change.priority is None else change.priority,
         err=UNSET if change.err is None else change.err,
+        expired_leases=UNSET if change.expired_leases is None else change.expired_leases,
         reset_claims=change.reset_claims,
         after=list(change.after),
         cancel=change.cancel,

@@ -137,13 +137,14 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         attempt: int | None = None,
         priority: int | None = None,
         err: str | None = None,
+        expired_leases: int | None = None,
         reset_claims: bool = False,
         after: Sequence[str] = (),
         cancel: str = "",
     ) -> "Change":
         """Return a change of this task, for ``modify(changes=[…])``.
 
-        Fields that you leave out stay as they are.
+        Fields that you leave out stay as they are, except that ``expired_leases`` becomes 0 if you hold the task.
 
         Pass at most one of ``at``, ``delay`` and ``lease``. With ``at`` or ``delay``, the task is no longer claimed,
         and is ready at that time. With ``lease``, you hold it for that long from now. With ``after``, the task is ready
@@ -166,6 +167,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
             attempt=attempt,
             priority=priority,
             err=err,
+            expired_leases=expired_leases,
             reset_claims=reset_claims,
             after=after,
             cancel=cancel,
@@ -173,8 +175,12 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         )
 
     def unclaim(self, *, delay: Duration = 0) -> "Change":
-        """Return a change that releases a task that was never started. A first claim is then not counted."""
-        return self.change(delay=delay, reset_claims=self.claims == 1)
+        """Return a change that releases a task that was never started. A first claim is then not counted.
+
+        The task keeps its ``expired_leases``, because this claim has not shown that it is harmless.
+        """
+        kept = self.expired_leases or None
+        return self.change(delay=delay, expired_leases=kept, reset_claims=self.claims == 1)
 
     def __repr__(self) -> str:
         return f"Task(id={self.id!r}, version={self.version}, queue={self.queue!r}, at={self.at})"
@@ -250,6 +256,7 @@ class Change:
     attempt: int | None = None
     priority: int | None = None
     err: str | None = None
+    expired_leases: int | None = None
     reset_claims: bool = False
     after: Sequence[str] = ()
     cancel: str = ""

@@ -109,7 +109,7 @@ class SupervisedWorker:
 
     def _retire_if_stuck(self, worker: Worker) -> None:
         # A run stops delaying the shutdown when the worker gives up waiting for a handler that it has told to stop.
-        is_stuck = any(not run.delays_shutdown() for run in worker.active_runs)
+        is_stuck = any(not run.is_active() for run in worker.active_runs)
         self._stuck_checks = self._stuck_checks + 1 if is_stuck else 0
         if self._stuck_checks >= MAX_STUCK_CHECKS:
             self._retire(worker, "a handler is still running after it was told to stop")

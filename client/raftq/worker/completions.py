@@ -101,8 +101,10 @@ def postpone(task: Task, snooze: Snooze) -> Completion:
 def release(
     task: Task, *, delay_ms: int = 0, stop_worker: bool = False, was_started: bool = True
 ) -> Completion:
-    """Release a task without counting a failure. One that was not started is ready at once: see ``Task.unclaim``."""
-    change = _release_change(task, delay_ms) if was_started else task.unclaim()
+    """Release a task without counting a failure. For one that was not started, see ``Task.unclaim``."""
+    change = (
+        _release_change(task, delay_ms) if was_started else task.unclaim(delay=delay_ms / 1_000)
+    )
     modification = Modification(changes=[change])
     return Completion(kind="released", modification=modification, stop_worker=stop_worker)
 

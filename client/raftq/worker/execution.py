@@ -2,7 +2,7 @@
 
 A run (:class:`TaskRun`) goes through these phases. It can skip some, for example if its lease is lost.
 
-    unstarted    it waits for a free slot of the worker
+    unstarted    it waits for a free slot of the worker, or to run alone (``isolation``)
     working      the handler runs
     aborting     the lease is lost or the drain is over, and the handler has CANCEL_S to end
     committing   a ``Completion`` is sent; if it fails on another task or a doc, the run is "working" once more, with
@@ -88,7 +88,7 @@ class WorkerServices:
     on_dependency: HandlerFunction | None
     """The user's dependency handler, which is called if a commit fails on another task or a doc."""
     notify: Callable[[], None]
-    """Tells the worker that a run is committing, is finalized, or has got stuck."""
+    """Tells the worker that a run is committing, is finalized, was cancelled, or is blocked."""
     on_stop: Callable[[Exception | None], None]
     """Stops the worker: as a handler has asked, or with an error, which is a FatalWorkerError or a bug in raftq."""
     on_ended: Callable[["TaskRun"], None]
@@ -131,8 +131,18 @@ class TaskRun:
         """Return whether the handler has timed out but the event loop is too blocked to notice. Thread-safe."""
         return self._services.clock.monotonic() > self._deadline_s
 
-    def delays_shutdown(self) -> bool:
-        """Return whether a stopping worker waits for this run: until it is finalized, but not for a stuck handler."""
+    def expired_leases(self) -> int:
+        """Return how many consecutive leases of the task had expired when it was claimed."""
+        return self._config.policy.expired_leases(self.lease.context.task)
+
+    def is_suspect(self) -> bool:
+        """Return whether ``begin`` would start a handler that may crash the process."""
+        if self.phase != "unstarted" or self.lease.end_reason or self._replacement:
+            return False
+        return self._config.policy.is_suspect(self.lease.context.task)
+
+    def is_active(self) -> bool:
+        """Return whether the run is worth waiting for: it is not finalized, and its handler is not blocked."""
         if self.phase == "working" and self.lease.end_reason is None:
             return not self._is_stuck
         return self.phase != "finalized"
@@ -141,9 +151,10 @@ class TaskRun:
         """Start the handler, unless the task is lost, has a replacement, or has failed too often."""
         self._run_step(self._begin)
 
-    def release_unstarted(self) -> None:
-        """Release the task instead of starting its handler."""
-        self._run_step(self._commit, release(self.lease.task, was_started=False))
+    def release_unstarted(self, delay_ms: int = 0) -> None:
+        """Release the task as it was claimed, instead of starting its handler."""
+        completion = release(self.lease.context.task, delay_ms=delay_ms, was_started=False)
+        self._run_step(self._commit, completion)
 
     def abandon(self) -> None:
         """Commit nothing, and free the slot even if the handler still runs. The task's lease then expires."""
@@ -258,6 +269,7 @@ class TaskRun:
         self.lease.is_replaced = self._replacement is not None
         if self._replacement is not None:
             self._interrupt("task_cancelled", FunctionStopped("the task was cancelled"))
+            self._services.notify()  # a suspect no longer has to wait
 
     def _interrupt(self, cause: _Interruption, reason: BaseException) -> None:
         """Interrupt a running handler, but only once: a second exception could abort its ``finally`` block."""

@@ -4,7 +4,7 @@ Every request about a held task must name its current version, and increments it
 use a task at a time:
 
     a renewal   once half of any lease has passed, for all leases of which a third has passed
-    a write     of a value that the running handler has set, such as its progress
+    a write     of a value that the running handler has set, such as its progress, or of ``expired_leases``
     a fallback  a renewal by another thread, while a handler blocks the event loop (:mod:`raftq.worker.blocked_loop`)
     the commit  which first freezes the lease: it waits for the other three, and keeps them from starting
 
@@ -219,6 +219,32 @@ class LeaseRenewer:
         """Resume the renewals of a frozen lease."""
         lease.is_frozen = False
         self._wake_for_idle([lease])
+
+    async def write_expired_leases(self, lease: Lease, count: int) -> None:
+        """Set a task's ``expired_leases``, unless it is lost or cancelled first. The lease must not be frozen."""
+        while lease.task.expired_leases != count and not (lease.end_reason or lease.is_replaced):
+            await self.freeze(lease)
+            self._begin_request([lease])
+            self.unfreeze(lease)
+            # In the background, so that the new version is recorded even if the caller is cancelled.
+            writing = self._spawn(self._write_expired_leases(lease, count))
+            writing.add_done_callback(partial(self._end_request, [lease]))
+            await asyncio.shield(writing)
+
+    async def _write_expired_leases(self, lease: Lease, count: int) -> None:
+        changes = [lease.task.change(expired_leases=count)]
+
+        async def write(key: str) -> Renewed:
+            try:
+                modified = await self._client.modify(changes=changes, idempotency_key=key)
+            except DependencyError as error:
+                return Renewed(renewed=[], lost=_lost_tasks(error))
+            return Renewed(renewed=modified.changed, lost=[])
+
+        try:
+            await self._send([lease], write, is_renewal=False)
+        except PermissionDenied:
+            self._mark_lost(lease, "forbidden")
 
     # --- fallback -------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ Each decision is a ``Completion``, which the caller commits. ``docs/worker.md`` 
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from msgspec import UNSET
 
@@ -20,6 +21,9 @@ from raftq.transport.backoff import Backoff
 from raftq.worker.completions import DONE, Completion, with_lists
 from raftq.worker.error_text import format_error, truncate
 from raftq.worker.exceptions import Reject, RetryError
+
+# After this many consecutive expired leases, a task runs alone. One is normal, for example after a deploy.
+SUSPECT_EXPIRED_LEASES: Final = 2
 
 _log = logging.getLogger("raftq.worker")
 
@@ -110,6 +114,11 @@ class RetryPolicy:
         return Completion(
             kind="retried", modification=modification, stop_worker=stop_worker, error=error
         )
+
+    def is_suspect(self, task: Task) -> bool:
+        """Return whether a task may run, but only alone, because it may crash its workers."""
+        has_crashed = self.expired_leases(task) >= SUSPECT_EXPIRED_LEASES
+        return has_crashed and self.before_work(task) is None
 
     def before_work(self, task: Task) -> Completion | None:
         """Return a move to the dead-letter queue if the task seems to crash its workers, or None if it may run."""

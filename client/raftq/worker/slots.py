@@ -19,14 +19,22 @@ class Slots:
         self._not_started: deque[TaskRun] = deque()  # those of them that wait for a free slot
         self._change: asyncio.Event | None = None  # exists while somebody waits for a change
 
-    def add(self, services: WorkerServices, tasks: list[Task]) -> None:
-        """Create a run for each claimed task, and start as many as there are free slots."""
+    def add(self, services: WorkerServices, tasks: list[Task]) -> list[TaskRun]:
+        """Create a run for each claimed task, and start as many as there are free slots.
+
+        Return the suspects among them, which the caller has to start or release (see ``isolation``).
+        """
         claimed_s = services.clock.monotonic()
+        suspects = []
         for task in tasks:
             run = TaskRun(services, task, claimed_s)
             self.runs.add(run)
-            self._not_started.append(run)
+            if task.expired_leases and run.is_suspect():
+                suspects.append(run)
+            else:
+                self._not_started.append(run)
         self._begin_runs()
+        return suspects
 
     def remove(self, run: TaskRun) -> None:
         """Give the slot of a run that has ended to the next one."""

@@ -34,6 +34,7 @@ from raftq.worker.completions import Replacement
 from raftq.worker.contexts import TaskContexts
 from raftq.worker.execution import TaskRun, WorkerServices
 from raftq.worker.handlers import DependencyHandler, Handler, wrap_handler
+from raftq.worker.isolation import Isolation
 from raftq.worker.leases import LeaseRenewer
 from raftq.worker.logs import DoneLog, abbreviate_queues, logging_to_stderr
 from raftq.worker.queue_config import QueueConfig
@@ -93,7 +94,7 @@ class Worker:
         lease: how long other workers wait for the tasks of a worker that has died.
         attempts: how many times a task can fail before it moves to the dead-letter queue; 0 means no limit.
         max_expired_leases: how many consecutive leases of a task can expire before it moves to the dead-letter queue; 0
-            means no limit.
+            means no limit. After two, the task runs alone in the worker.
         backoff: the maximum delay before the first retry. It doubles with each failure, up to an
             hour.
         dead_letter_queue: the dead-letter queue of a queue, as a dict or a function. Default: ``QUEUE/err``.
@@ -162,7 +163,7 @@ class Worker:
         self._fatal_error: Exception | None = None  # what ``serve`` raises when it has stopped
         # Claims and runs.
         self._slots = Slots(concurrency)
-        self._is_full = asyncio.Event()  # set while the worker has no free slot
+        self._is_full = asyncio.Event()  # set while the worker cannot take another task
         self._has_claimed = self._is_authenticated = False  # see ``_is_fatal``
 
     def handler(self, function: HandlerT) -> HandlerT:
@@ -367,6 +368,7 @@ class Worker:
         failures = 0
         self.state = "running"
         start_hook = self.on_start
+        isolation = Isolation(self._slots, services)
         while True:
             capacity = self._slots.capacity()
             if self._max_tasks:
@@ -375,9 +377,7 @@ class Worker:
                     self.stop_when_done()
                     return
             if capacity <= 0:
-                self._is_full.set()
-                await self._slots.wait_for_change()
-                self._is_full.clear()
+                await self._pause_claims(self._slots.wait_for_change())
                 continue
             try:
                 if start_hook is not None:
@@ -400,7 +400,13 @@ class Worker:
             self.state, self.last_error = "running", None
             self._has_claimed = True
             self.stats.claimed += len(tasks)
-            self._slots.add(services, tasks)
+            if suspects := self._slots.add(services, tasks):
+                await self._pause_claims(isolation.run_one_of(suspects))
+
+    async def _pause_claims(self, until: Awaitable[None]) -> None:
+        self._is_full.set()
+        await until
+        self._is_full.clear()
 
     def _is_fatal(self, error: RaftqError) -> bool:
         """Return whether the node refuses the claim for a reason that a retry cannot fix.
@@ -462,17 +468,15 @@ class Worker:
 
     async def _wait_for_runs(self, *limits: Coroutine[Any, Any, object]) -> None:
         """Wait until each run is finalized or its interrupted handler is stuck, or one of ``limits`` completes."""
-        waits = {
-            asyncio.ensure_future(wait) for wait in (self._until_no_run_delays_shutdown(), *limits)
-        }
+        waits = {asyncio.ensure_future(wait) for wait in (self._until_no_run_is_active(), *limits)}
         try:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for wait in waits:
                 wait.cancel()
 
-    async def _until_no_run_delays_shutdown(self) -> None:
-        while any(run.delays_shutdown() for run in self._slots.runs):
+    async def _until_no_run_is_active(self) -> None:
+        while any(run.is_active() for run in self._slots.runs):
             await self._slots.wait_for_change()
 
     async def _serve_with_signals(self) -> None:

@@ -26,6 +26,8 @@ from raftq.worker.completions import Completion
 from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
 from raftq.worker.handlers import Context, HandlerFunction
+from raftq.worker.retry_policy import SUSPECT_EXPIRED_LEASES
+from raftq.worker.worker import MAX_EXPIRED_LEASES
 from raftq.workflows import chores, store
 from raftq.workflows.attempts import Attempt, StepEnvironment
 from raftq.workflows.endings import Endings
@@ -150,14 +152,32 @@ class Runner:
     def _resume(self, last: wire.Entry) -> None:
         if any(isinstance(event, wire.Redo) and event.is_fork for event in last.events):
             self._events.append(TimedEvent(0, wire.Forked(self._program.needs_slot)))
-        for number, command in self._machine.open.items() if self._task.expired_leases else ():
-            if command.kind != "step" or command.at > self._now_ms():
-                continue
-            if command.crashes + 1 < MAX_CRASHES:
-                self._events.append(TimedEvent(0, wire.Crashed(number)))
-            else:
-                error = RuntimeError(f"{MAX_CRASHES} leases expired during {command.row.name}")
-                self._events.append(TimedEvent(0, wire.Failed(number, store_error(error))))
+        if self._task.expired_leases:
+            self._record_crash()
+
+    def _record_crash(self) -> None:
+        """Count an expired lease against the steps that were running."""
+        now_ms = self._now_ms()
+        steps, suspect = self._due_steps(now_ms), self._suspect_step(now_ms)
+        # If several steps crash one after the other, the worker would dead-letter the workflow without its undos.
+        is_last_chance = self._task.expired_leases >= MAX_EXPIRED_LEASES - 1
+        for command in steps if suspect is None or is_last_chance else [suspect]:
+            crashes = command.crashes + 1
+            event: wire.Event = wire.Crashed(command.number)
+            if crashes >= MAX_CRASHES or (is_last_chance and command.crashes):
+                error = RuntimeError(f"{crashes} leases expired during {command.row.name}")
+                event = wire.Failed(command.number, store_error(error))
+            self._events.append(TimedEvent(0, event))
+
+    def _due_steps(self, now_ms: int) -> list[Command]:
+        return [c for c in self._machine.open.values() if c.kind == "step" and c.at <= now_ms]
+
+    def _suspect_step(self, now_ms: int) -> Command | None:
+        """Return the step that has to run alone because it may crash the worker. Each claim chooses the same one."""
+        suspects = [
+            step for step in self._due_steps(now_ms) if step.crashes >= SUSPECT_EXPIRED_LEASES
+        ]
+        return min(suspects, key=lambda step: (step.at, step.number), default=None)
 
     async def _start_event(self) -> wire.Start:
         program, value = self._program, self._task.value
@@ -182,7 +202,7 @@ class Runner:
             self._wakeup.clear()
             has_appended = await self._append(*await self._collect())
             if self._has_recovered_from_crashes():
-                raise Snooze(0)  # resets the count, so that the next step can also crash and fail
+                raise Snooze(0)  # resets the count, so that the workflow no longer runs alone
             await self._begin_work()
             if self._events or (has_appended and not self._refusal and machine.recordable()):
                 continue
@@ -202,9 +222,9 @@ class Runner:
                 return self._endings.sleep(machine, self._now_ms(), self._refusal)
 
     def _has_recovered_from_crashes(self) -> bool:
-        """Return whether the task has many expired leases, and the steps that caused them have ended."""
+        """Return whether the task is a suspect, and the steps during which its leases expired have ended."""
         return (
-            self._task.expired_leases >= MAX_CRASHES
+            self._task.expired_leases >= SUSPECT_EXPIRED_LEASES
             and not (self._attempts or self._events)
             and not any(command.crashes for command in self._machine.open.values())
         )
@@ -357,15 +377,17 @@ class Runner:
     async def _begin_work(self) -> None:
         """Make the world follow the open commands. This is idempotent, so a new claim needs no other recovery."""
         now_ms = self._now_ms()
+        suspect = self._suspect_step(now_ms)
         for number, command in list(self._machine.open.items()):
             if number in self._handled:
                 continue
             if command.kind in _INSERTING_KINDS:
                 await self._follow_child(command)
             else:
-                self._follow_step_or_timer(command, now_ms)
+                may_start = suspect is None or (command is suspect and not self._attempts)
+                self._follow_step_or_timer(command, now_ms, may_start=may_start)
 
-    def _follow_step_or_timer(self, command: Command, now_ms: int) -> None:
+    def _follow_step_or_timer(self, command: Command, now_ms: int, *, may_start: bool) -> None:
         number = command.number
         if number in self._attempts:
             if command.must_stop and command.undo is None:
@@ -378,7 +400,7 @@ class Runner:
                 self._alarms[number] = self._loop.call_later(delay_s, self._ring, command)
         elif command.kind == "timer":
             self._wakeup.set()
-        elif not self._context.is_worker_stopping:
+        elif may_start and not self._context.is_worker_stopping:
             self._attempts[number] = Attempt(self._environment, command, self._end_command)
 
     async def _follow_child(self, command: Command) -> None:

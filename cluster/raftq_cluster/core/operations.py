@@ -106,7 +106,7 @@ class Insert(NamedTuple):
 
 
 class Change(NamedTuple):
-    """New fields of one task. None leaves a field unchanged.
+    """New fields of one task. None leaves a field unchanged, except that the claimant's change resets ``expired_leases``.
 
     If a change moves the task to another queue and gives an error, the old queue is stored in ``TaskRow.origin``.
     """
@@ -121,6 +121,7 @@ class Change(NamedTuple):
     attempt: Number | None = None
     priority: Number | None = None
     err: str | None = None
+    expired_leases: Count | None = None
 
 
 class Target(NamedTuple):

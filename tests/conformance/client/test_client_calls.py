@@ -236,6 +236,17 @@ async def test_expired_leases_counts_until_holder_changes_task(client, cluster):
 
 
 @pytest.mark.asyncio
+async def test_change_sets_expired_leases_and_unclaim_keeps_them(client):
+    await client.put("q", 1)
+    (task,) = await client.claim("q")
+    (task,) = (await client.modify(changes=[task.change(delay=0, expired_leases=3)])).changed
+    (task,) = await client.claim("q")
+    await client.modify(changes=[task.unclaim()])
+    (task,) = await client.claim("q")
+    assert task.expired_leases == 3
+
+
+@pytest.mark.asyncio
 async def test_dead_letter_records_origin_queue(client):
     task = await client.dead_letter(await client.put("q", 1), "boom")
     assert (task.queue, task.origin, task.err) == ("q/err", "q", "boom")

@@ -32,6 +32,13 @@ async def serving(worker: Worker) -> AsyncIterator["asyncio.Task[None]"]:
         await asyncio.wait({running})
 
 
+def crash(worker: Worker) -> None:
+    """End a worker as the death of its process does: it commits and releases nothing."""
+    for run in worker.active_runs:
+        run.abandon()
+    worker.stop_now()
+
+
 class Held:
     """An async handler whose every call waits until the test releases it."""
 

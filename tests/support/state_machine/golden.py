@@ -64,7 +64,7 @@ def entry_vectors() -> list[EntryVector]:
         "enq": modify(inserts=[op.Insert("q", "id2", value=bytes(range(256)), kind=op.BYTES, serial=True)]),
         "change nothing": modify(changes=[op.Change("id1", 0)]),
         "change everything": modify(changes=[op.Change("id1", 2**31 - 1, "/b", op.LEASE, 1, b"", op.BYTES,
-                                                       0, 0, "")], key=KEY[0], fingerprint=KEY[1]),
+                                                       0, 0, "", 2)], key=KEY[0], fingerprint=KEY[1]),
         "delete and depend": modify(deletes=[op.Target("id1", 3)], depends=[op.Target("id2", 0)]),
         "renew": renew(op.Target("id1", 1), op.Target("id2", 2), lease_ms=604_800_000),
         "ack": dialect.Settle(dialect.SETTLE, "", b"", dialect.ACK, "q", 2**63 - 1, 0),

@@ -271,8 +271,8 @@ class Model:
                  if getattr(change, name) is not None}  # fmt: skip
         if change.value is not None:
             given["kind"] = change.kind
-        if row.claimant == me:
-            given["expired_leases"] = 0
+        if row.claimant == me or change.expired_leases is not None:
+            given["expired_leases"] = change.expired_leases or 0
         if change.queue is not None and change.queue != row.queue:
             self._use_queue(change.queue, fifo=False)
             given |= {"queue": change.queue, "serial": 0, "origin": row.queue if change.err else ""}

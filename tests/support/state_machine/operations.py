@@ -95,7 +95,7 @@ class Maker:
         return op.Change(
             id_, self._version(id_), self.pick((None, None, *QUEUES)), arrival, self._ms(arrival),
             self.pick((None, None, *VALUES)), self.pick((op.JSON, op.BYTES)), self.pick((None, 0, 3)),
-            self.pick((None, 0, 1, -1)), self.pick((None, "", "bang")),
+            self.pick((None, 0, 1, -1)), self.pick((None, "", "bang")), self.pick((None, None, 0, 2)),
         )  # fmt: skip
 
     def _ms(self, arrival: int) -> int:

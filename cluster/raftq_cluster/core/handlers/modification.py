@@ -375,10 +375,11 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
     task's links.
 
     A move clears ``serial``, TaskQ's integer id within the old queue. If the move sets ``err``, ``origin`` becomes the
-    old queue; any other move clears it. A change by the task's claimant resets ``expired_leases``; see
-    ``dead_lettering``.
+    old queue; any other move clears it. For ``expired_leases``, see ``dead_lettering``.
     """
-    _, _, queue, arrival, ms, value, kind, attempt, priority, err = change
+    _, _, queue, arrival, ms, value, kind, attempt, priority, err, expired_leases = change
+    if expired_leases is None:
+        expired_leases = 0 if row.claimant == caller else row.expired_leases
     at = row.at
     holder = row.claimant if row.version else ""
     if row.after and arrival in _ABSOLUTE_ARRIVALS and ms >= BLOCKED_FROM_MS:
@@ -411,7 +412,7 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
         modified=now_ms,
         serial=serial,
         origin=origin,
-        expired_leases=0 if row.claimant == caller else row.expired_leases,
+        expired_leases=expired_leases,
         after=row.after if arrival == op.KEEP else "",
         group=row.group,
         optional=row.optional,

@@ -430,6 +430,7 @@ def _change_of(document: wire.Change, path: str, limits: Limits, fmt: Format) ->
         none_if_unset(document.attempt),
         none_if_unset(document.priority),
         err,
+        none_if_unset(document.expired_leases),
     )
 
 

@@ -1,0 +1,89 @@
+"""Run a suspect alone: a task whose leases have expired twice in a row, and that may crash its workers.
+
+A crash lets the leases of all tasks in the process expire, so it does not show which of them is guilty. A suspect
+therefore starts only when the worker's other runs have ended, and the worker claims nothing until the suspect has ended
+too. A healthy suspect then finishes, and only a guilty one reaches ``max_expired_leases``.
+
+A claim cannot ask for a certain task, so the worker holds the suspect while it waits. What can go wrong meanwhile:
+
+    another task crashes the process    The suspect waits with its count lowered by one, which the crash restores.
+    the claim had further suspects      They are released at once with their counts, for other workers or a later turn.
+    the worker stops                    The suspect is released with its count.
+    a running task does not end         After ``MAX_WAIT_S``, the suspect is released and the worker claims again. It
+                                        waits for no suspect until that task has ended, and then twice as long, so that
+                                        a suspect also gets its turn where all tasks are slow.
+"""
+
+import asyncio
+import logging
+from typing import Final
+
+from raftq.worker.execution import TaskRun, WorkerServices
+from raftq.worker.slots import Slots
+
+MAX_WAIT_S: Final = 60.0  # how long the first suspect waits for the running tasks
+RETRY_DELAY_MS: Final = 10_000  # before a suspect that could not run alone can be claimed again
+
+_log = logging.getLogger("raftq.worker")
+
+
+class Isolation:
+    """Runs the suspects of one worker."""
+
+    def __init__(self, slots: Slots, services: WorkerServices) -> None:
+        self._slots = slots
+        self._services = services
+        self._max_wait_s = MAX_WAIT_S
+        self._slow_runs: set[TaskRun] = set()  # those that have outlasted the last suspect's wait
+
+    async def run_one_of(self, suspects: list[TaskRun]) -> None:
+        """Run one of these unstarted runs alone, and release the others. Claim nothing until this returns."""
+        # The one with the fewest expired leases is the least likely to crash the process.
+        suspect, *others = sorted(suspects, key=TaskRun.expired_leases)
+        for run in others:
+            run.release_unstarted()
+        self._slow_runs &= self._slots.runs
+        try:
+            may_begin = not self._slow_runs and await self._wait_until_alone(suspect)
+        except asyncio.CancelledError:  # the worker stops
+            suspect.release_unstarted()
+            raise
+        if not may_begin:
+            suspect.release_unstarted(RETRY_DELAY_MS)
+            return
+        suspect.begin()
+        while suspect.is_active():
+            await self._slots.wait_for_change()
+
+    async def _wait_until_alone(self, suspect: TaskRun) -> bool:
+        """Return True when the other runs have ended or the suspect is lost or cancelled, or False after a timeout."""
+        lease, leases = suspect.lease, self._services.leases
+        task = lease.task
+        text = "%d consecutive leases of task %s of %s have expired: it runs alone in this process"
+        _log.warning(text, suspect.expired_leases(), task.id, task.queue)
+        if any(run is not suspect and not run.allows_next_claim for run in self._slots.runs):
+            await leases.write_expired_leases(lease, task.expired_leases - 1)
+        if not await self._wait_for_other_runs(suspect):
+            text = "other tasks are still running after %g s, so task %s has to run later"
+            _log.warning(text, self._max_wait_s, task.id)
+            self._slow_runs = self._slots.runs - {suspect}
+            self._max_wait_s *= 2
+            return False
+        if suspect.is_suspect():
+            await leases.write_expired_leases(lease, task.expired_leases)
+            lease.context.task = lease.task  # handlers take ``modified`` for their start time
+        return True
+
+    async def _wait_for_other_runs(self, suspect: TaskRun) -> bool:
+        slots = self._slots
+        timer = asyncio.ensure_future(self._services.clock.sleep(self._max_wait_s))
+        timer.add_done_callback(lambda _timer: slots.notify())
+        suspect.lease.on_end = slots.notify
+        try:
+            while len(slots.runs) > 1 and suspect.is_suspect():
+                if timer.done():
+                    return False
+                await slots.wait_for_change()
+        finally:
+            timer.cancel()
+        return True
