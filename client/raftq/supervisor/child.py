@@ -1,8 +1,10 @@
 """The worker's side of supervision: send a heartbeat once a second, and exit when the worker reaches a limit."""
 
+import atexit
 import faulthandler
 import logging
 import os
+import sys
 import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
@@ -21,8 +23,6 @@ from raftq.worker.signals import install_signal_handlers
 HEARTBEATS: Final = {"new": STARTING, "draining": DRAINING}
 # The heartbeat interval during startup. It is short, because the other workers start only after the first one is up.
 START_CHECK_INTERVAL_S: Final = 0.1
-# The worker is replaced if a handler that should have stopped is still running at this many consecutive checks.
-MAX_STUCK_CHECKS: Final = 10
 _STATM: Final = Path("/proc/self/statm")
 
 _log = logging.getLogger("raftq.worker")
@@ -45,7 +45,7 @@ class SupervisedWorker:
         self._sources = SourceWatcher() if reload else None
         self._worker: Worker | None = None
         self._stopped = threading.Event()
-        self._stuck_checks = 0
+        self._has_blocked_function = False
         self._is_retiring = False
 
     def start(self) -> None:
@@ -63,11 +63,31 @@ class SupervisedWorker:
         install_signal_handlers(
             {SIGUSR1: worker.stop, SIGQUIT: worker.stop_now, SIGUSR2: reopen_log_files_soon}
         )
-        self._worker = worker
+        self.watch(worker)
         try:
             worker.run(loop_factory)
         finally:
             self._stopped.set()  # stops the heartbeats, so a process that fails to exit is killed
+
+    def watch(self, worker: Worker) -> None:
+        """Send the heartbeats for this worker from now on, and retire it if one of its functions is blocked."""
+
+        def on_blocked() -> None:
+            self._has_blocked_function = True
+            self._retire(worker, "a function is blocked")
+
+        worker.on_blocked = on_blocked
+        self._worker = worker
+
+    def exit_if_blocked(self, code: int) -> None:
+        """End the process without waiting for its threads, if a function was blocked.
+
+        Python would wait for a thread pool of that function, which would keep working beside the task's next attempt.
+        """
+        if self._has_blocked_function:
+            atexit._run_exitfuncs()  # noqa: SLF001 - os._exit would skip the exit hooks
+            sys.stdout.flush()
+            os._exit(code)
 
     def wait_for_change(self, error: BaseException) -> None:
         """After a startup error with ``reload``, wait until a loaded source file or one in the traceback changes."""
@@ -105,14 +125,6 @@ class SupervisedWorker:
             worker.stop()
         if self._max_memory_bytes and resident_bytes() > self._max_memory_bytes:
             self._retire(worker, "this process has reached its --max-memory")
-        self._retire_if_stuck(worker)
-
-    def _retire_if_stuck(self, worker: Worker) -> None:
-        # A run stops delaying the shutdown when the worker gives up waiting for a handler that it has told to stop.
-        is_stuck = any(not run.is_active() for run in worker.active_runs)
-        self._stuck_checks = self._stuck_checks + 1 if is_stuck else 0
-        if self._stuck_checks >= MAX_STUCK_CHECKS:
-            self._retire(worker, "a handler is still running after it was told to stop")
 
     def _retire(self, worker: Worker, reason: str) -> None:
         """Let the worker finish its tasks and exit. Its next heartbeat makes the supervisor start a successor."""

@@ -51,7 +51,7 @@ from raftq.worker.threads import DaemonThreads
 MAX_COMMITS: Final = 3
 # How long to wait for a handler to end after its lease is lost or the drain is over.
 CANCEL_S: Final = 1.0
-# How long a handler may keep running after a timeout or a cancellation before it is logged as stuck.
+# How long a handler may keep running after its interruption before it counts as blocked.
 STUCK_S: Final = 10.0
 # The delay before a task runs again if a full queue has refused its commit. Other tasks may free capacity meanwhile.
 FULL_QUEUE_DELAY_MS: Final = 1_000
@@ -91,6 +91,8 @@ class WorkerServices:
     """Tells the worker that a run is committing, is finalized, was cancelled, or is blocked."""
     on_stop: Callable[[Exception | None], None]
     """Stops the worker: as a handler has asked, or with an error, which is a FatalWorkerError or a bug in raftq."""
+    on_blocked: Callable[[str], None]
+    """Reports a function that still runs ``STUCK_S`` after its interruption. Gets its description for the log."""
     on_ended: Callable[["TaskRun"], None]
     """Frees the slot of a run that is finalized, and whose handler has ended or was abandoned. Idempotent."""
     children_ended: asyncio.Event
@@ -118,7 +120,7 @@ class TaskRun:
         self._call: InterruptibleCall | None = None  # interrupts a ``def`` handler in its thread
         self._interrupted_by: _Interruption | None = None
         self._is_stuck = False  # it still runs STUCK_S after its interruption
-        self._timer: asyncio.Future[None] | None = None  # first for the timeout, then for STUCK_S
+        self._timer: asyncio.Future[None] | None = None  # for the timeout
         # What to commit, and the progress of the commit.
         self._replacement: Replacement | None = None
         if self._config.replacement is not None:
@@ -282,23 +284,18 @@ class TaskRun:
         else:
             assert self._call is not None
             self._call.interrupt(reason)
-        if self.phase == "working":
-            # The lease is renewed until the handler has ended, so that two runs of a task never overlap.
-            self._cancel_timer()
-            self._timer = asyncio.ensure_future(self._services.clock.sleep(STUCK_S))
-            self._timer.add_done_callback(self._on_stuck)
+        self._cancel_timer()
+        # Unless it is lost, the lease is renewed until the handler has ended, so that two runs of a task never overlap.
+        if self.lease.end_reason != "drain":
+            timer = asyncio.ensure_future(self._services.clock.sleep(STUCK_S))
+            timer.add_done_callback(self._on_stuck)
+            self._work.add_done_callback(lambda _work: timer.cancel())
 
     def _on_stuck(self, timer: asyncio.Future[None]) -> None:
-        if timer.cancelled():
-            return
-        self._log(
-            logging.WARNING,
-            "the function of task %s is still running after it was interrupted: it catches every exception, waits for"
-            " something outside of Python, or takes long to clean up. Until it ends, the task cannot run again",
-            self.lease.task.id,
-        )
-        self._is_stuck = True
-        self._services.notify()
+        if not timer.cancelled():
+            self._is_stuck = True
+            self._services.on_blocked(f"the function of task {self.lease.task.id}")
+            self._services.notify()
 
     def _on_work_done(self, work: asyncio.Future[Any]) -> None:
         if self.phase == "working":

@@ -114,6 +114,8 @@ class Worker:
     """An optional hook, which is awaited before the first claim and again after each failed claim."""
     background: Callable[[AsyncClient, Clock], Coroutine[Any, Any, None]] | None = None
     """An optional background coroutine, which starts with the worker and is cancelled when it stops."""
+    on_blocked: Callable[[], None] | None = None
+    """A supervisor's hook that replaces this process, because one of its functions cannot be interrupted."""
 
     def __init__(  # noqa: PLR0913 - options with defaults; callers name what they need
         self,
@@ -317,6 +319,7 @@ class Worker:
             on_dependency=self._on_dependency,
             notify=self._slots.notify,
             on_stop=self._stop_after,
+            on_blocked=self._report_blocked,
             on_ended=self._slots.remove,
             children_ended=asyncio.Event(),
         )
@@ -429,6 +432,18 @@ class Worker:
         else:
             self.state = "retrying"
             _log.warning("cannot claim, retrying: %s", error)
+
+    def _report_blocked(self, function: str) -> None:
+        text = (
+            "%s is blocked: it was interrupted, but waits for something outside of Python, catches every exception,"
+            " or takes long to clean up"
+        )
+        if self.on_blocked is None:
+            advice = "Only a restart can end it. With raftq work --processes 1, that is automatic"
+            _log.error("%s. %s", text % function, advice)
+        else:
+            _log.warning(text, function)
+            self.on_blocked()
 
     def _stop_after(self, error: Exception | None) -> None:
         """Stop the worker. ``serve`` then raises the first error that was given here, if any."""

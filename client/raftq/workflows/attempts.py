@@ -22,10 +22,9 @@ from raftq.wire import workflows as wire
 from raftq.worker.contexts import running_task
 from raftq.worker.error_text import headline
 from raftq.worker.exceptions import RetryError, Snooze, only_error
-from raftq.worker.execution import STUCK_S
+from raftq.worker.execution import STUCK_S, WorkerServices
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
-from raftq.worker.threads import DaemonThreads
 from raftq.worker.worker import MAX_RETRY_S, RETRY_S
 from raftq.workflows.machine import Command
 from raftq.workflows.values import to_raw
@@ -95,7 +94,7 @@ class StepEnvironment(NamedTuple):
     function: JobDefinition
     middlewares: Sequence[Middleware]
     context: Context
-    threads: DaemonThreads
+    services: WorkerServices
     run: str
 
 
@@ -122,7 +121,7 @@ class _StepState(RunState):
 class Attempt:
     """Starts at once, and calls ``on_end`` with its outcome when the function has ended or is abandoned.
 
-    A function that ignores its interruption is abandoned after ``STUCK_S``.
+    A function that ignores its interruption is abandoned after ``STUCK_S``, and reported to the worker as blocked.
     """
 
     def __init__(
@@ -136,7 +135,7 @@ class Attempt:
         self._is_stopped = False
         self._interruption: BaseException | None = None
         self._timer: asyncio.TimerHandle | None = None  # for the timeout, then for STUCK_S
-        self._loop = environment.threads.loop
+        self._loop = environment.services.threads.loop
         self.work = self._loop.create_task(self._run())
         self.work.add_done_callback(self._on_work_done)
         if timeout_s := self._step.config.timeout_s:
@@ -154,11 +153,18 @@ class Attempt:
         self._interruption = reason
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_later(STUCK_S, lambda: self._end(self._event_for(reason)))
+        self._timer = self._loop.call_later(STUCK_S, self._abandon, reason)
         if self._call is None:
             self.work.cancel()
         else:
             self._call.interrupt(reason)
+
+    def _abandon(self, reason: BaseException) -> None:
+        task_id = self._environment.context.task.id
+        self._environment.services.on_blocked(
+            f"the step {self._command.row.name} of task {task_id}"
+        )
+        self._end(self._event_for(reason))
 
     def _on_work_done(self, work: asyncio.Task[wire.Event]) -> None:
         is_unstarted = work.cancelled()  # because ``_run`` catches everything
@@ -219,7 +225,7 @@ class Attempt:
             with around(CurrentJob(self.state()), middlewares):
                 return call.run(self._step.call)
 
-        result = await self._environment.threads.start(run, None, self._command.row.name)
+        result = await self._environment.services.threads.start(run, None, self._command.row.name)
         self._call = None
         if not isawaitable(result):
             return result

@@ -79,7 +79,7 @@ class Runner:
         self._journal = Journal(services, task, keep_ms)
         self._endings = Endings(program.function, task, self._journal, keep_ms)
         self._environment = StepEnvironment(
-            program.function, program.middlewares, context, services.threads, self._journal.run
+            program.function, program.middlewares, context, services, self._journal.run
         )
         self._loop = services.threads.loop
         self._wakeup = asyncio.Event()

@@ -20,7 +20,7 @@ import raftq
 
 PATIENCE_S: Final = 120.0
 SHOP: Final = """
-import os, pathlib, signal, time, raftq
+import os, pathlib, signal, threading, time, raftq
 
 app = raftq.App("/shop")
 
@@ -44,6 +44,12 @@ def wait_for(name: str) -> str:
     while not pathlib.Path(name).exists():
         time.sleep(0.01)
     return name
+
+@app.job(keep="1h", timeout="100ms")
+def block() -> None:
+    raftq.worker.execution.STUCK_S = 0.1
+    threading.Thread(target=time.sleep, args=[1_000], daemon=False).start()  # as in a thread pool
+    time.sleep(1_000)
 """
 
 
@@ -112,6 +118,21 @@ def test_work_sigterm_lets_job_finish(shop: Shop) -> None:
         (shop.folder / "go").touch()
         assert supervisor.wait(PATIENCE_S) == 0
     assert job.result(timeout=PATIENCE_S) == "go"
+
+
+def test_work_replaces_process_with_blocked_job_after_its_other_jobs(shop: Shop) -> None:
+    # With this lease, the supervisor would take long to kill a process that fails to exit.
+    with shop.work("--processes", "1", "--concurrency", "3", "--lease", "10m"):
+        healthy = shop.enqueue("wait_for", "go")
+        until((shop.folder / "go is awaited").exists)
+        old_pid = shop.enqueue("pid").result(timeout=PATIENCE_S)
+        blocked = shop.enqueue("block")
+        until(lambda: "claiming no more tasks" in shop.log())
+        assert shop.enqueue("pid").result(timeout=PATIENCE_S) != old_pid
+        (shop.folder / "go").touch()
+        until(lambda: not Path(f"/proc/{old_pid}").exists())
+    assert (healthy.status().state, healthy.status().attempt) == ("finished", 0)
+    assert "timed out" in blocked.status().error
 
 
 def test_killed_supervisor_leaves_no_worker_even_frozen_one(shop: Shop) -> None:

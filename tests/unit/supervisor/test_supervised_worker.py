@@ -5,7 +5,7 @@ import logging
 import os
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,9 +13,9 @@ import pytest
 from tests.support.client.workers import WAIT_TIMEOUT_S, Held, serving, until
 from tests.support.processes.process_end import pidfd_open
 
-from raftq import Worker
+from raftq import App, Worker
 from raftq.supervisor import orphan_guard
-from raftq.supervisor.child import MAX_STUCK_CHECKS, SupervisedWorker
+from raftq.supervisor.child import SupervisedWorker
 from raftq.supervisor.log_files import reopen_log_files
 from raftq.supervisor.processes import WorkerProcess
 from raftq.supervisor.source_changes import SourceWatcher
@@ -83,28 +83,86 @@ async def test_worker_drains_and_exits_over_memory_limit(client, pipe):
     assert worker.stats.done == 1
 
 
-@pytest.mark.asyncio
-async def test_worker_exits_when_thread_outlives_timeout(client, clock, pipe, monkeypatch):
-    monkeypatch.setattr("raftq.testing.clock.THREADS_S", 0.0)  # it waits for this test
+@pytest.fixture
+def hang(monkeypatch) -> Iterator[Callable[[], None]]:
+    """A function that blocks outside of Python code. ``hang.has_begun`` is set when it has."""
+    monkeypatch.setattr("raftq.testing.clock.THREADS_S", 0.0)  # it waits for the test
     monkeypatch.setattr("raftq.worker.execution.CANCEL_S", 0.0)
-    go_on, started = threading.Event(), threading.Event()
+    go_on = threading.Event()
 
-    def hang(_) -> None:
-        started.set()
+    def hang() -> None:
+        hang.has_begun.set()
         go_on.wait(WAIT_TIMEOUT_S)
 
-    await client.put("q")
-    worker = Worker(client, "q", handler=hang, timeout=5.0)
-    supervised = SupervisedWorker(pipe[1])
-    async with serving(worker) as running:
-        await until(started.is_set)
-        await clock.advance(5_000 + round(STUCK_S * 1_000))
-        for _ in range(MAX_STUCK_CHECKS):
-            assert worker.state == "running"
-            supervised.check(worker)
-        await running
-    assert worker.stats.retried == 1
+    hang.has_begun = threading.Event()
+    yield hang
     go_on.set()
+
+
+@pytest.mark.asyncio
+async def test_blocked_job_fails_alone_when_the_others_have_finished(
+    app, client, clock, pipe, hang
+):
+    held = Held()
+
+    @app.job(keep="1h")
+    async def healthy() -> None:
+        await held(None)
+
+    blocked = await app.job(timeout=5)(hang).aenqueue()
+    await healthy.aenqueue()
+    worker = app.worker(client=client, concurrency=2)
+    supervised = SupervisedWorker(pipe[1])
+    supervised.watch(worker)
+    async with serving(worker) as running:
+        await until(hang.has_begun.is_set)
+        await clock.advance(5_000 + round(STUCK_S * 1_000))
+        supervised.check(worker)
+        assert os.read(pipe[0], 10) == DRAINING
+        await clock.advance(60_000)  # longer than the lease and the drain
+        assert (await blocked.astatus()).state == "running"
+        held.go_on.set()
+        await running
+    status = await blocked.astatus()
+    assert (status.attempt, worker.stats.done, held.cancelled) == (1, 1, [])
+    assert "timed out after 5 s" in status.error
+
+
+@pytest.mark.asyncio
+async def test_worker_exits_when_function_of_lost_task_is_blocked(client, clock, pipe, hang):
+    await client.put("q", id="t")
+    worker = Worker(client, "q", handler=lambda _: hang())
+    SupervisedWorker(pipe[1]).watch(worker)
+    async with serving(worker) as running:
+        await until(hang.has_begun.is_set)
+        await client.delete(await client.task("t"))
+        await clock.advance(15_000 + round(STUCK_S * 1_000))
+        assert worker.state != "running"
+        await running
+
+
+@pytest.mark.parametrize("has_supervisor", [False, True])
+@pytest.mark.asyncio
+async def test_blocked_step_is_reported_and_its_process_replaced(
+    app: App, client, pipe, hang, has_supervisor, monkeypatch, caplog
+):
+    monkeypatch.setattr("raftq.workflows.attempts.STUCK_S", 0.0)
+    monkeypatch.setattr("raftq.worker.interrupts.InterruptibleCall.interrupt", lambda *_: None)
+
+    @app.workflow
+    async def order(flow) -> None:
+        await flow.options(attempts=1, timeout="1ms").step(hang)
+
+    handle = await order.aenqueue()
+    worker = app.worker(client=client)
+    if has_supervisor:
+        SupervisedWorker(pipe[1]).watch(worker)
+    async with serving(worker):
+        await until(lambda: worker.stats.moved)
+        assert (worker.state != "running") == has_supervisor
+    assert f"hang of task {handle.id} is blocked" in caplog.text
+    assert ("--processes 1" in caplog.text) != has_supervisor
+    assert "TimeoutError" in (await handle.astatus()).error
 
 
 def test_sources_detect_change_even_in_unimportable_file(tmp_path, monkeypatch):

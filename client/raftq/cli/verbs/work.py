@@ -174,7 +174,9 @@ def command(
             return OK
         _collect_garbage_less_often(options["concurrency"])
         code = _run(invocation, worker, runner, loop_factory)
-    if isinstance(runner, SignalledWorker) and runner.should_restart and code == OK:
+    if not isinstance(runner, SignalledWorker):
+        runner.exit_if_blocked(code)
+    elif runner.should_restart and code == OK:
         runner.restart()
     return code
 
