@@ -19,9 +19,11 @@ from raftq_cluster import dialects
 from raftq_cluster.auth.cluster_secret import ClusterSecret
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.backends.api import Backend
+from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.memory_trimmer import MemoryTrimmer
 from raftq_cluster.backends.raft.backend import RaftBackend
+from raftq_cluster.backends.raft.log_clock import monotonic_ns
 from raftq_cluster.backends.raft.membership.plans import (
     InitialCluster,
     JoinCluster,
@@ -98,6 +100,7 @@ class Node:
         self._settings = settings
         self._stopping = stopping
         self._failure = ""  # the message of the first fatal error
+        self._freezes = FreezeDetector()
         # The components that ``reload`` refreshes. ``run`` creates those that the settings ask for.
         self._tls: ServerTls | None = None  # in ``_read_files``
         self._tokens: TokenStore | None = None
@@ -209,13 +212,15 @@ class Node:
         for watcher in (LoopDelay(metrics.loop_delay), DiskWait(), trimmer):
             watcher.start()
             stack.callback(watcher.stop)
+        self._freezes.start(monotonic_ns)
+        stack.callback(self._freezes.stop)
 
     # --- the backend ---------------------------------------------------------------------------
 
     def _make_backend(self) -> Backend:
         settings = self._settings
         if settings.backend == "memory":
-            return MemoryBackend(node_id=settings.node_id or _MEMORY_NODE_ID)
+            return MemoryBackend(node_id=settings.node_id or _MEMORY_NODE_ID, freezes=self._freezes)
         if settings.backend == "postgres":
             return self._make_postgres_backend()
         return self._make_raft_backend()
@@ -239,6 +244,7 @@ class Node:
                     min_disk_free_bytes=settings.min_disk_free_bytes,
                 ),
                 max_memory_bytes=settings.max_stored_bytes,
+                freezes=self._freezes,
                 network=self._network,
                 plan=_bootstrap_plan(settings),
                 max_clock_skew_ms=settings.max_clock_skew_ms,
@@ -259,7 +265,9 @@ class Node:
             settings.postgres_dsn, settings.postgres_schema, listens=not settings.postgres_poll
         )
         self._inbox = admission = InboxAdmission(_limits(settings))
-        return PostgresBackend(database, admission, node_id=settings.node_id, on_fatal=self.fail)
+        return PostgresBackend(
+            database, admission, node_id=settings.node_id, on_fatal=self.fail, freezes=self._freezes
+        )
 
     def _make_history(self, backend: Backend) -> History:
         settings = self._settings

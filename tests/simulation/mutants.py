@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from raftq_cluster.backends import waiting_claims
+from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.raft.consensus import (
     configuration,
     log_matching,
@@ -405,6 +406,10 @@ def end_leases_in_an_outage(patch: Any) -> None:
     patch(LeaseGrace, "interrupt", lambda self: None)
 
 
+def ignore_freezes(patch: Any) -> None:
+    patch(FreezeDetector, "pop_freeze", lambda self: False)
+
+
 def lead_with_a_hanging_disk(patch: Any) -> None:
     patch(DiskWatch, "tick", lambda self, **_: None)
 
@@ -528,6 +533,10 @@ _ROWS: Final[tuple[tuple[str, Callable[[Any], None], Options | Script], ...]] = 
      situations.a_greedy_token_waits_and_ends),
     ("leases end while nobody can renew them", end_leases_in_an_outage,
      situations.the_cluster_is_away_for_longer_than_a_lease),
+    ("leases end while the only node is frozen", ignore_freezes,
+     situations.the_only_node_is_frozen_for_longer_than_a_lease),
+    ("leases end while all nodes are frozen", end_leases_in_an_outage,
+     situations.the_cluster_is_frozen_for_longer_than_a_lease),
     ("a leader whose disk hangs keeps its office", lead_with_a_hanging_disk,
      situations.the_disk_of_the_leader_hangs),
     ("workers get tasks of an unfinished import", serve_a_part_of_an_import,

@@ -9,6 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
+from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.raft.backend import RaftBackend
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, Plan
@@ -140,6 +141,7 @@ class SimNode:
         process.node = self
         network = SimNetwork(cluster.fabric, process, self.name, self.address)
         self.network = network
+        self.freezes = FreezeDetector()  # a situation starts it
         reads = cluster.new_log_format if self.is_old else LATER
         self.backend = RaftBackend(
             DIRECTORY,
@@ -152,6 +154,7 @@ class SimNode:
                 clock=LogClock(self.clock.wall_ns, self.clock.monotonic_ns),
                 random=chance,
                 monotonic=self.clock.monotonic_s,
+                freezes=self.freezes,
                 network=network,
                 plan=self.plan,
                 compaction_limits=cluster.bounds,

@@ -338,10 +338,12 @@ def two_tokens_use_the_same_key() -> str:
     return "" if inserted == [["a"], ["b"]] * 2 else f"the answers have the tasks {inserted}"
 
 
-def _asks(act: Callable[[Simulation, Callable[..., Any]], Any], seconds: float) -> str:
+def _asks(
+    act: Callable[[Simulation, Callable[..., Any]], Any], seconds: float, nodes: int = 3
+) -> str:
     """Have one client ask ``n1`` again and again, and give what it says at the end."""
     with undisturbed():
-        simulation = Simulation(Options(1, 3, seconds, faults=(), clients=()))
+        simulation = Simulation(Options(1, nodes, seconds, faults=(), clients=()))
         gateway, said = simulation.gateway, list[str]()
 
         async def ask(operation: Any) -> Any:
@@ -387,6 +389,30 @@ def the_cluster_is_away_for_longer_than_a_lease() -> str:
         return "" if (await ask(renew(target(row)))).renewed else "an outage has ended a lease"
 
     return _asks(work, 15.0)
+
+
+def the_only_node_is_frozen_for_longer_than_a_lease() -> str:
+    """A healthy worker has a task, and its node is paused like a VM. No election follows."""
+    return _asks(_renew_after_freeze, 15.0, nodes=1)
+
+
+def the_cluster_is_frozen_for_longer_than_a_lease() -> str:
+    """The same for three nodes, as when their host is paused."""
+    return _asks(_renew_after_freeze, 15.0)
+
+
+async def _renew_after_freeze(simulation: Simulation, ask: Callable[..., Any]) -> str:
+    await ask(modify(inserts=[op.Insert("/a", "t")]))
+    nodes = simulation.cluster.nodes.values()
+    for node in nodes:
+        node.process.deliver(partial(node.freezes.start, node.clock.monotonic_ns))
+    (row,) = (await ask(claim("/a", lease_ms=2_000))).tasks
+    for node in nodes:
+        node.process.pause()
+        simulation.world.after_s(5.0, node.process.resume)
+    if (await ask(claim("/a"))).tasks:
+        return "another worker has got the task"
+    return "" if (await ask(renew(target(row)))).renewed else "a freeze has ended a lease"
 
 
 def the_disk_of_the_leader_hangs() -> str:

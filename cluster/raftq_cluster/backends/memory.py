@@ -16,6 +16,7 @@ from raftq_cluster.backends.api import (
     WarningsOf,
     WorkersOf,
 )
+from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.log_backend import LogBackend
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.version import VERSION
@@ -27,15 +28,17 @@ def wall_clock_ms() -> int:
 
 
 class MemoryBackend(LogBackend):
-    """A ``Backend`` that writes nothing to disk. Its arguments are those of ``LogBackend``."""
+    """A ``Backend`` that writes nothing to disk. ``freezes`` reports outages; see ``LogBackend`` for the rest."""
 
     def __init__(
         self,
         clock: Callable[[], int] = wall_clock_ms,
         node_id: str = "n1",
         seed: int | None = None,
+        freezes: FreezeDetector | None = None,
     ) -> None:
         super().__init__(clock, node_id, seed)
+        self._freezes = freezes or FreezeDetector()
 
     async def start(self) -> None:
         """Do nothing: there is no storage to open."""
@@ -45,6 +48,8 @@ class MemoryBackend(LogBackend):
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         """Apply operations at once."""
+        if self._freezes.pop_freeze():
+            self._machine.grace.interrupt()
         index, now_ms = self._machine.index, self._clock()
         outcomes = self._machine.outcomes_without_entry(operations, now_ms)
         if outcomes is None:

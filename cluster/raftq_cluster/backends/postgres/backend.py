@@ -42,6 +42,7 @@ from raftq_cluster.backends.api import (
     WorkersOf,
     too_old,
 )
+from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.log_backend import LogBackend
 from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.postgres import log_connection, snapshots
@@ -95,6 +96,7 @@ class PostgresBackend(LogBackend):
         on_fatal: called with one sentence when the node cannot continue.
         clock: returns ms since the epoch and replaces the database's clock in tests.
         seed: seeds the random numbers in log entries; the same seed gives the same choices.
+        freezes: reports that this process was frozen, which counts as an outage.
     """
 
     def __init__(
@@ -106,6 +108,7 @@ class PostgresBackend(LogBackend):
         on_fatal: Callable[[str], None] | None = None,
         clock: Callable[[], int] | None = None,
         seed: int | None = None,
+        freezes: FreezeDetector | None = None,
     ) -> None:
         self._reads_format = NEWEST  # the newest log format that this node can read
         self._peers = Peers(database, node_id, NEWEST, self)
@@ -114,7 +117,7 @@ class PostgresBackend(LogBackend):
         self._clock_offset_ms = time.time_ns() // 1_000_000 - _monotonic_ms()
         self._database = database
         self._on_fatal = on_fatal
-        self._connection = LogConnection(database, NEWEST, clock)
+        self._connection = LogConnection(database, NEWEST, clock, freezes)
         self._admission = admission
         self._inbox = Inbox(admission)
         self._snapshots = snapshots.SnapshotWriter(database)

@@ -1,7 +1,8 @@
 """The connection over which a node reads the log and appends to it. The SQL functions are in ``sql/``.
 
-Before a connection is made, and during a slow append, clients may have been unable to renew their leases. So the next
-append first logs the marker entry ``AFTER_GAP``, which gives the leases a grace period (see ``LeaseGrace``).
+Before a connection is made, during a slow append, and while the process is frozen, clients may have been unable to
+renew their leases. So the next append first logs the marker entry ``AFTER_GAP``, which gives the leases a grace period
+(see ``LeaseGrace``).
 """
 
 import time
@@ -11,6 +12,7 @@ from uuid import UUID, uuid4
 
 import asyncpg
 
+from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.postgres import connections, schema
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
@@ -181,17 +183,23 @@ class LogConnection:
         database: the database and the schema.
         reads_format: the newest log format that this node can read.
         test_clock: returns ms since 1970, and replaces the database's clock in tests.
+        freezes: reports that this process was frozen.
     """
 
     def __init__(
-        self, database: Database, reads_format: int, test_clock: Callable[[], int] | None = None
+        self,
+        database: Database,
+        reads_format: int,
+        test_clock: Callable[[], int] | None = None,
+        freezes: FreezeDetector | None = None,
     ) -> None:
+        self._freezes = freezes or FreezeDetector()
         self.database = database
         self.epoch = 0  # the highest in any entry that this node has received
         self._reads_format = reads_format
         self._test_clock = test_clock
         self._connection: asyncpg.Connection | None = None
-        self._needs_marker = True  # the connection is new, or the last append was slow
+        self._needs_marker = True  # there may have been an outage since the last append
         select = f"SELECT * FROM {database.schema}"  # noqa: S608 - validated name
         self._peek_sql = f"{select}.peek($1, $2, $3, $4, $5, $6)"
         self._read_sql = f"{select}.read($1, $2, $3, $4, $5)"
@@ -253,6 +261,7 @@ class LogConnection:
             FAILURES, StartError, TimeoutError: the batch may have been appended; call again.
         """
         earlier: list[Row] = []
+        self._needs_marker |= self._freezes.pop_freeze()
         if self._needs_marker:
             marker = _NewEntry(uuid4(), AFTER_GAP)
             earlier = await self._append(after, marker)

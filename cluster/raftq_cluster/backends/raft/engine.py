@@ -53,6 +53,7 @@ RETRY_S: Final = 0.1  # longest pause between rounds while a reply may have been
 APPLY_S: Final = 0.002  # time for applying entries in one round, before other callbacks get to run
 # If proposals have waited longer than this for a commit, workers could not renew their leases. The leader then logs the
 # entry with which each term begins, a ``NOOP``. The state machine treats that as an outage (``tables/lease_grace``).
+# A leader whose process was frozen does the same.
 STALL_S: Final = 1.0
 
 
@@ -76,7 +77,7 @@ class Engine:
         self._disk = disk
         self._applier = applier
         self._callbacks = callbacks
-        self._clock = environment.clock
+        self._clock, self._freezes = environment.clock, environment.freezes
         self._random = environment.random
         self._monotonic = monotonic = environment.monotonic
         self._network = network
@@ -458,15 +459,17 @@ class Engine:
 
     def _append_entry(self, proposals: list[Proposal]) -> None:
         """Append one entry with these proposals and the waiting claims that can take their tasks."""
-        now_ms, seed = self.now_ms(), self._random.getrandbits(64)
+        was_frozen, now_ms = self._freezes.pop_freeze(), self.now_ms()
+        seed = self._random.getrandbits(64)
         encode_entry = self._formats[self._config_log.log_format].encode_entry
         self._group_commit.note_appended(len(proposals))
         blocked_since_s, self._blocked_since_s = self._blocked_since_s, None
         with_claims = proposals + self.claims.take_claims_for(proposals)
         entry = encode_entry(now_ms, seed, [proposal.data for proposal in with_claims])
         command = proposals_command([proposal.origin for proposal in with_claims], entry)
+        was_stalled = blocked_since_s is not None and self._monotonic() - blocked_since_s > STALL_S
         try:
-            if blocked_since_s is not None and self._monotonic() - blocked_since_s > STALL_S:
+            if was_frozen or was_stalled:
                 self._config_log.append(self.core.term, bytes((NOOP,)))
             index = self._config_log.append(self.core.term, command)
         except StorageFullError as error:

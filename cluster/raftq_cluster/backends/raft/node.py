@@ -176,6 +176,7 @@ class RaftNode:
             clock=env.clock,
             random=env.random,
             monotonic=env.monotonic,
+            freezes=env.freezes,
             timing=env.timing,
             may_lead=self._clocks.may_lead,
             may_append=self._may_append,

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from random import Random, SystemRandom
 
 from raftq_cluster.backends.api import EventListener
+from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.raft.checks.clock_monitor import MAX_SKEW_MS
 from raftq_cluster.backends.raft.consensus.core_api import Timing
 from raftq_cluster.backends.raft.log_clock import LogClock
@@ -54,6 +55,7 @@ class NodeEnvironment:
     max_clock_skew_ms: int = MAX_SKEW_MS
     random: Random = field(default_factory=_random)
     monotonic: Callable[[], float] = time.monotonic
+    freezes: FreezeDetector = field(default_factory=FreezeDetector)  # its creator starts it
     timing: Timing = field(default_factory=Timing)  # of elections and heartbeats
     network: Network = field(default_factory=NullNetwork)
     # How a new node finds its cluster.

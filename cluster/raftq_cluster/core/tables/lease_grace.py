@@ -5,8 +5,8 @@ grace period that is as long as the outage, but at most 30 seconds. That gives w
 a dead worker still become ready soon.
 
 The log shows only that there may have been an outage, not when it began. So the outage is assumed to begin at the
-previous entry. The backend calls ``interrupt`` after a leader change or a stall of the log, and ``State.begin`` extends
-the leases.
+previous entry. The backend calls ``interrupt`` after a leader change, a stall of the log or a freeze of the node, and
+``State.begin`` extends the leases.
 """
 
 from typing import Final

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 
+from raftq_cluster.backends.freezes import FreezeDetector
 from raftq_cluster.backends.raft.consensus.core_api import Timing
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.codec.formats import FORMATS, Formats
@@ -30,6 +31,7 @@ class Environment:
     clock: LogClock
     random: Random
     monotonic: Callable[[], float] = time.monotonic  # seconds
+    freezes: FreezeDetector = field(default_factory=FreezeDetector)
     timing: Timing = field(default_factory=Timing)
     # Whether this node may campaign. It may not if its clock is off.
     may_lead: Callable[[], bool] = _always

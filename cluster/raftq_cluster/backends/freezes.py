@@ -1,0 +1,48 @@
+"""Notice that this process did not run for a while, as in a paused VM, after SIGSTOP, or under heavy swapping.
+
+Workers could not renew their leases meanwhile, but the log shows no sign of it: there was no election, and no slow
+write. So a backend asks the detector before it appends an entry, and then logs an outage (``core.tables.lease_grace``).
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+CHECK_INTERVAL_S: Final = 0.25
+FREEZE_NS: Final = 1_000_000_000  # a longer time between two checks is a freeze
+
+
+class FreezeDetector:
+    """Checks that the event loop keeps running. Until it is started, it reports nothing."""
+
+    def __init__(self) -> None:
+        self._clock_ns: Callable[[], int] | None = None
+        self._checked_ns = 0
+        self._was_frozen = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, clock_ns: Callable[[], int]) -> None:
+        """Start checking. ``clock_ns`` must be monotonic, and include the time for which the machine is suspended."""
+        self._clock_ns, self._checked_ns = clock_ns, clock_ns()
+        self._on_timer()
+
+    def stop(self) -> None:
+        """Stop checking."""
+        self._clock_ns = None
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def pop_freeze(self) -> bool:
+        """Return whether the process was frozen since the last call."""
+        self._check()  # after a freeze, the event loop reads its sockets before it runs its timers
+        was_frozen, self._was_frozen = self._was_frozen, False
+        return was_frozen
+
+    def _on_timer(self) -> None:
+        self._check()
+        self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._on_timer)
+
+    def _check(self) -> None:
+        if self._clock_ns is not None:
+            last_ns, self._checked_ns = self._checked_ns, self._clock_ns()
+            self._was_frozen = self._was_frozen or self._checked_ns - last_ns > FREEZE_NS
