@@ -417,7 +417,11 @@ class App(MigrationHints):
     # --- enqueue and run jobs -------------------------------------------------------------------
 
     def worker(self, *others: "App", **options: Any) -> Worker:
-        """Return a worker for the jobs of this app and of ``others``. ``options`` go to :class:`~raftq.Worker`."""
+        """Return a worker for the jobs of this app and of ``others``.
+
+        ``only=["ocr"]`` limits it to the jobs and workflows with these names or queues. The other ``options`` go to
+        :class:`~raftq.Worker`.
+        """
         if isinstance(client := options.get("client"), Client):
             for app in (self, *others):
                 adopt_client(app, client)

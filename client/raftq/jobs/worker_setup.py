@@ -3,9 +3,12 @@
 The worker claims from the queue of each function, and from each app's queue of schedules, whose tasks become ready when
 a scheduled job is due. It also stores the schedules and limits from ``@app.job`` in the cluster. An external function
 is only declared in its app: a person or another program finishes its jobs, so no worker claims them.
+
+A worker can be limited to some functions (``only``). It then stores schedules and limits only for these and for external
+ones, because the workers of the others may run another release. It still handles all due schedules of their apps.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol, cast
 
@@ -21,6 +24,7 @@ from raftq.jobs.scheduling.deploy_sync import DeploySync
 from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedules_queue
 from raftq.wire.documents import MAX_CLAIM_QUEUES
 from raftq.worker.handlers import Handler
+from raftq.worker.logs import abbreviate_queues
 from raftq.worker.worker import Worker
 
 
@@ -40,22 +44,36 @@ class _Workflow(Protocol):
 
 
 def worker_of(
-    apps: Sequence[WorkerApp], *, client: AsyncClient | Client | str | None = None, **options: Any
+    apps: Sequence[WorkerApp],
+    *,
+    client: AsyncClient | Client | str | None = None,
+    only: Collection[str] | None = None,
+    **options: Any,
 ) -> Worker:
     """Create a worker for the functions of some apps.
 
     Args:
         apps: the apps; at least one of their functions must not be ``external``.
         client: the cluster to claim from. Default: the client of the first app.
+        only: the names or queues of the functions to run. Default: all.
         options: passed to :class:`~raftq.Worker`.
 
     Raises:
-        InvalidRequest: there is no function to run, or there are too many.
+        InvalidRequest: there is no function to run, there are too many, or ``only`` names an unknown one.
         ValueError: two apps have a job with the same queue.
     """
+    client = client or apps[0].client
     all_functions = _functions_of(apps)
-    schedules = ScheduleRunner(all_functions)
     runnable = runnable_functions(apps)
+    if only is not None:
+        selected = _selected_queues(apps, only)
+        runnable = [(app, function) for app, function in runnable if function.queue in selected]
+        apps = [app for app in apps if not selected.isdisjoint(app.functions)]
+    served = {function.queue: function for _, function in runnable}
+    served |= {
+        queue: each for queue, each in _functions_of(apps).items() if each.config.is_external
+    }
+    schedules = ScheduleRunner(all_functions, served)
     queues = [queue for _, each in runnable for queue in (each.queue, *each.related_queues)]
     if not queues:
         raise InvalidRequest(
@@ -67,10 +85,10 @@ def worker_of(
             f"a worker can serve {MAX_CLAIM_QUEUES:,} queues, and needs one for each job and three for each workflow:"
             " split the functions into several apps, with separate workers"
         )
-    worker = Worker(client or apps[0].client, *queues, *schedule_queues, **options)
+    worker = Worker(client, *queues, *schedule_queues, **options)
     for queue in schedule_queues:
         worker.handle(queue, schedules.run_due, attempts=0)  # retry a schedule without limit
-    deploy_sync = DeploySync(all_functions, schedules)
+    deploy_sync = DeploySync(served, schedules)
     worker.on_start = deploy_sync.write
     worker.background = deploy_sync.keep_updated
     for app, function in runnable:
@@ -90,6 +108,30 @@ def runnable_functions(apps: Sequence[WorkerApp]) -> list[tuple[WorkerApp, JobFu
         for function in app.functions.values()
         if not function.config.is_external
     ]
+
+
+def _selected_queues(apps: Sequence[WorkerApp], names: Collection[str]) -> set[str]:
+    """Return the queues of the functions with these names or queues. A name selects its function in each app."""
+    if isinstance(names, str) or not names:
+        raise InvalidRequest("only= takes a list of names, with at least one")
+    functions = [
+        (function.queue.removeprefix(f"{app.path}/"), function)
+        for app in apps
+        for function in app.functions.values()
+    ]
+    selected = set()
+    for wanted in names:
+        matches = [function for name, function in functions if wanted in (name, function.queue)]
+        if not matches:
+            known = tuple(name for name, function in functions if not function.config.is_external)
+            raise InvalidRequest(
+                f"there is no job or workflow {wanted!r}; there are {abbreviate_queues(known)}"
+            )
+        queues = {function.queue for function in matches if not function.config.is_external}
+        if not queues:
+            raise InvalidRequest(f"{wanted} is external, so no worker runs it")
+        selected |= queues
+    return selected
 
 
 def handle_jobs(

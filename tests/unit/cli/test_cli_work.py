@@ -258,7 +258,26 @@ def test_work_translates_celery_arguments(words):
 
 def test_work_explains_alternative_to_queue_option():
     ran = invoke(RecordingClient(), "work", "shop", "-c", "4", "-Q", "slow")
-    assert "in another module, with an App of their own" in ran.err
+    assert "--only" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--only", "ocr,mail", "--only", "orc"], "no job or workflow 'orc'"),
+        (["--only", "ocr", "--exec", "true"], "--only selects jobs"),
+    ],
+)
+def test_work_refuses_wrong_selection(tmp_path, monkeypatch, words, message):
+    code = (
+        "import raftq\napp = raftq.App('/s')\n@app.job\ndef ocr(): ...\n@app.job\ndef mail(): ...\n"
+    )
+    (tmp_path / "selected_shop.py").write_text(code)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(os, "environ", dict(os.environ))  # the command exports its URL
+    ran = invoke(RecordingClient(), "work", "selected_shop", *words)
+    assert ran.code == 2
+    assert message in ran.err
 
 
 def test_load_apps_rejects_module_that_enqueues_on_import(tmp_path, monkeypatch):

@@ -361,7 +361,7 @@ async def test_schedule_catches_up_missed_run_after_option_change() -> None:
 async def test_schedule_update_does_not_recreate_deleted_schedule(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    hourly, runner = Hourly(), ScheduleRunner({})
+    hourly, runner = Hourly(), ScheduleRunner((), ())
     monkeypatch.setattr("raftq.jobs.scheduling.scheduler.RETRY_PAUSE_S", 0)
     async with hourly.queue.async_client() as client:
         await runner.write(client, hourly.app().functions.values(), may_create=True)

@@ -36,6 +36,7 @@ OBJECTS_PER_JOB: Final = 50  # about as many objects as raftq keeps for each run
 class WorkerOptions(TypedDict):
     """The options of the worker, and the number of worker processes."""
 
+    only: tuple[str, ...]
     concurrency: int
     lease: float
     attempts: int
@@ -57,10 +58,7 @@ def _refuse_app(_ctx: click.Context, _option: click.Parameter, module: str | Non
 def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | None) -> None:
     """Reject Celery's option ``-Q``, and say how raftq divides jobs among workers."""
     if queues is not None:
-        raise click.UsageError(
-            "A worker runs all jobs of a module. To give some jobs their own workers, write them in another module, with an"
-            " App of their own."
-        )
+        raise click.UsageError("Each job has its own queue. Select jobs by name: --only NAME,NAME")
 
 
 @click.command(
@@ -69,6 +67,7 @@ def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | 
     examples=(
         "raftq work shop --concurrency 16",
         "raftq work shop --processes 4 --max-memory 500MiB",
+        "raftq work shop --only ocr,thumbnail",
         "raftq work emails --exec ./send.sh",
         "raftq work emails sms --exec 'jq -r .to | xargs ./send.sh' --concurrency 8",
         "raftq work emails --handler app:send",
@@ -77,6 +76,12 @@ def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | 
 @click.argument("names", nargs=-1, required=True, metavar="MODULE... | QUEUE...")
 @click.option("-A", "--app", hidden=True, expose_value=False, is_eager=True, callback=_refuse_app)
 @click.option("-Q", "--queues", hidden=True, expose_value=False, callback=_refuse_queues)
+@click.option(
+    "--only",
+    multiple=True,
+    metavar="NAME,...",
+    help="Run only the jobs and workflows with these names or queues.",
+)
 @click.option("--exec", "shell_command", metavar="COMMAND", help="Run this shell command.")
 @click.option("--handler", metavar="MODULE:FUNCTION", help="Call this Python function.")
 @click.option("-c", "--concurrency", type=click.IntRange(1, 1000), default=1, show_default=True)
@@ -190,6 +195,8 @@ def _check_options(shell_command: str | None, handler: str | None, options: Work
         raise click.UsageError(
             "--attempts and --work-timeout need --exec or --handler. For jobs, set them in @app.job."
         )
+    if options["only"] and not runs_jobs:
+        raise click.UsageError("--only selects jobs. With --exec or --handler, name the queues.")
     if shell_command is None:
         return
     if handler is not None:
@@ -301,8 +308,9 @@ def _make_worker(
         invocation.export_to_environment()  # jobs may enqueue jobs of other apps, which need the same nodes
         apps = load_apps(names)
         client = stack.enter_context(client_for_apps(apps, invocation, **client_options))
+        only = [name.strip() for each in options["only"] for name in each.split(",")] or None
         try:
-            return apps[0].worker(*apps[1:], client=client, **common)
+            return apps[0].worker(*apps[1:], client=client, only=only, **common)
         except (InvalidRequest, ValueError) as error:
             raise click.UsageError(f"{', '.join(names)}: {error}") from error
     return Worker(

@@ -16,7 +16,7 @@ the schedule, it is deleted after a week:
 
 import asyncio
 import secrets
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Container
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -133,10 +133,16 @@ def schedules_queue(path: str) -> str:
 
 
 class ScheduleRunner:
-    """Stores the schedules of a worker's functions, and handles the schedule tasks that become due."""
+    """Stores the schedules of a worker's functions, and handles the schedule tasks that become due.
 
-    def __init__(self, functions: Mapping[str, JobDefinition]) -> None:
-        self._functions = functions  # by queue
+    Args:
+        defined: the queues of the functions that the worker's code has.
+        served: those of them that were not left to other workers with ``--only``.
+    """
+
+    def __init__(self, defined: Container[str], served: Container[str]) -> None:
+        self._defined = defined
+        self._served = served
         # For ``run_due``, because handlers get no client. ``write`` sets it, which a worker calls before its first
         # claim.
         self._client: AsyncClient | None = None
@@ -176,7 +182,7 @@ class ScheduleRunner:
             raise Reject(
                 f"a schedule in {task.queue} enqueues only below {path}/, not in {schedule.queue}"
             )
-        is_orphaned = schedule.in_code and schedule.paused and schedule.queue not in self._functions
+        is_orphaned = schedule.in_code and schedule.paused and schedule.queue not in self._defined
         orphaned_since = (schedule.orphaned_since or task.modified) if is_orphaned else None
         schedule = replace(schedule, orphaned_since=orphaned_since)
         last = await self._last_job(schedule)
@@ -189,14 +195,14 @@ class ScheduleRunner:
     ) -> Modification:
         """Return the modification for a due schedule whose last job, ``last``, has not ended yet."""
         now_ms = task.modified  # the time of the claim
-        if schedule.queue in self._functions:
-            waits_for_retry = has_failed(last) and not is_held(last, last.queue, now_ms)
-            if waits_for_retry:  # retry it now instead of adding a job that would overlap it
-                return _advance(task, schedule, enqueue=False, retry=last)
-        elif not last.claims:
-            # This worker lacks the function, and the others lack it too or are behind. So add no job, even with
-            # ``overlap``.
-            if schedule.in_code and now_ms - last.created > UNUSED_LIFETIME_MS:
+        is_defined = schedule.queue in self._defined
+        if is_defined and has_failed(last) and not is_held(last, last.queue, now_ms):
+            # Retry it now instead of adding a job that would overlap it.
+            return _advance(task, schedule, enqueue=False, retry=last)
+        if schedule.queue not in self._served and not last.claims:
+            # This worker does not run the function, and the others do not either or are behind. So add no job, even
+            # with ``overlap``.
+            if schedule.in_code and not is_defined and now_ms - last.created > UNUSED_LIFETIME_MS:
                 return Modification(deletes=[last])  # the worker adds the delete of ``task``
             return _advance(task, schedule, enqueue=False)
         return _advance(task, schedule, enqueue=schedule.overlap)

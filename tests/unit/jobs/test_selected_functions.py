@@ -1,0 +1,91 @@
+"""Workers that serve only some functions of their apps: ``raftq work --only``."""
+
+import pytest
+from tests.support.client.workers import serving
+
+import raftq
+
+pytestmark = pytest.mark.asyncio
+MINUTE_MS = 60_000
+
+
+@pytest.fixture
+def ran(app) -> list[str]:
+    """Give the app its functions, and return the list of those that have run."""
+    ran: list[str] = []
+
+    @app.job(max_running=2)
+    async def ocr() -> None:
+        ran.append("ocr")
+
+    @app.job(schedule="1m", max_running=1)
+    async def report() -> None:
+        ran.append("report")
+
+    @app.job(external=True, schedule="1h")
+    def review() -> None: ...
+
+    @app.workflow
+    async def process(flow) -> None:
+        await flow.child(ocr)
+        ran.append("process")
+
+    return ran
+
+
+async def test_worker_runs_only_selected_functions(app, client, other, clock, ran):
+    for name in ("ocr", "report", "process"):
+        await app.functions[f"/shop/{name}"].aenqueue()
+    async with serving(app.worker(client=client, only=["/shop/process"])):
+        await clock.advance(0)
+        assert ran == []
+        async with serving(app.worker(client=other, only=["ocr"])):
+            await clock.advance(0)
+    assert ran == ["ocr", "ocr", "process"]
+
+
+@pytest.mark.usefixtures("ran")
+async def test_worker_stores_settings_only_of_selected_and_external_functions(app, client, clock):
+    async with serving(app.worker(client=client, only=["ocr"])):
+        await clock.advance(0)
+    assert [row.pattern for row in await client.settings()] == ["/shop/ocr"]
+    assert [task.value["queue"] for task in await client.tasks("/shop/schedules")] == [
+        "/shop/review"
+    ]
+
+
+@pytest.mark.usefixtures("ran")
+async def test_worker_coalesces_scheduled_runs_of_a_function_that_nobody_serves(app, client, clock):
+    async with serving(app.worker(client=client)):
+        await clock.advance(0)
+    async with serving(app.worker(client=client, only=["ocr"])):
+        await clock.advance(3 * MINUTE_MS)
+        clock.jump(8 * 24 * 60 * MINUTE_MS)  # a removed function would lose its schedule now
+        await clock.advance(0)
+    assert len(await client.tasks("/shop/report")) == 1
+    assert len(await client.tasks("/shop/schedules")) == 2
+
+
+@pytest.mark.usefixtures("ran")
+async def test_worker_ignores_apps_without_a_selected_function(app, client):
+    films = raftq.App("/films")
+    films.job(name="encode")(lambda: None)
+    assert app.worker(films, client=client, only=["encode"]).queues == (
+        "/films/encode",
+        "/films/schedules",
+    )
+
+
+@pytest.mark.parametrize(
+    ("only", "message"),
+    [
+        (["ocr", "orc"], "no job or workflow 'orc'; there are ocr, report, process"),
+        (["review"], "review is external"),
+        ([], "at least one"),
+        ("ocr", "a list of names"),
+    ],
+)
+@pytest.mark.usefixtures("ran")
+async def test_worker_refuses_selection_that_it_cannot_serve(app, client, only, message):
+    with pytest.raises(raftq.InvalidRequest, match=message):
+        app.worker(client=client, only=only)
