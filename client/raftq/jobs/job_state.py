@@ -59,10 +59,8 @@ ERROR: Final = "error"  # the exception of a failed job with a PARENT, which is 
 RESULT_ZONES: Final = "result_zones"  # zone names, because JSON stores only UTC offsets
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
-# The exception is EXPIRED_LEASES, which a run that writes its progress sets again (``base_value``).
-EXPIRED_LEASES: Final = "crashes"  # the count that ``expired_leases`` saves across such writes
 INCOMPATIBLE_SINCE: Final = "incompatible_since"  # in ms since the epoch
-TEMPORARY_FIELDS: Final = (EXPIRED_LEASES, INCOMPATIBLE_SINCE)
+TEMPORARY_FIELDS: Final = (INCOMPATIBLE_SINCE,)
 
 
 # --- the state of a job -------------------------------------------------------------------------
@@ -157,21 +155,7 @@ def without_fields(fields: dict[str, Any], *names: str) -> dict[str, Any]:
 
 def base_value(task: Task) -> dict[str, Any]:
     """Return the value to which a run adds its progress: the claimed value without the temporary fields."""
-    header = without_fields(header_of(task), *TEMPORARY_FIELDS)
-    if count := expired_leases(task):
-        header[EXPIRED_LEASES] = count
-    return {**task.value, HEADER: header}
-
-
-def expired_leases(task: Task) -> int:
-    """Return a job's consecutive expired leases. A high count suggests that it crashes its workers.
-
-    ``task.expired_leases`` is not enough, because the node resets it when a run writes its progress, even if that run
-    then crashes. So each such write saves the count in the header.
-    """
-    if not task.expired_leases:  # the last run ended in time, or the job was requeued since
-        return 0
-    return task.expired_leases + read_header(task.value).crashes
+    return {**task.value, HEADER: without_fields(header_of(task), *TEMPORARY_FIELDS)}
 
 
 def with_result(arguments: Arguments, result: object) -> dict[str, Any]:

@@ -49,7 +49,7 @@ CALL_OPTION_EQUIVALENTS: Final = _split_keys(
         "depends_on": "after=, or the jobs as arguments",
         "link on_success": "current_job().then(…) in the function",
         "link_error on_failure": "@app.middleware",
-        "queue queue_name": "an App of its own for these jobs",
+        "queue queue_name": "a function of its own for these jobs, and raftq work --only",
         "result_ttl result_expires": "keep=",
         "ttl max_age": "expires=",
         "retry retries max_retries attempts": "@app.job(attempts=…)",

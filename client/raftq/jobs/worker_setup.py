@@ -138,7 +138,7 @@ def handle_jobs(
     worker: Worker, function: JobDefinition, handler: Handler, backoff_s: float | None
 ) -> None:
     """Register the handler and the retry policy of a function with a worker."""
-    # The worker calls ``failed_value``, ``expired_leases`` and ``replacement`` with the job's task.
+    # The worker calls ``failed_value`` and ``replacement`` with the job's task.
     worker.handle(
         function.queue,
         handler,
@@ -146,7 +146,6 @@ def handle_jobs(
         backoff=backoff_s,
         retry_on=function.config.retry_on,
         failed_value=job_state.failed_value,
-        expired_leases=job_state.expired_leases,
         replacement=partial(
             cancel_and_rerun.replacement, queue=function.queue, keep_ms=function.config.keep_ms
         ),

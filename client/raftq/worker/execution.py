@@ -133,10 +133,6 @@ class TaskRun:
         """Return whether the handler has timed out but the event loop is too blocked to notice. Thread-safe."""
         return self._services.clock.monotonic() > self._deadline_s
 
-    def expired_leases(self) -> int:
-        """Return how many consecutive leases of the task had expired when it was claimed."""
-        return self._config.policy.expired_leases(self.lease.context.task)
-
     def is_suspect(self) -> bool:
         """Return whether ``begin`` would start a handler that may crash the process."""
         if self.phase != "unstarted" or self.lease.end_reason or self._replacement:

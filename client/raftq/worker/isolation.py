@@ -39,7 +39,7 @@ class Isolation:
     async def run_one_of(self, suspects: list[TaskRun]) -> None:
         """Run one of these unstarted runs alone, and release the others. Claim nothing until this returns."""
         # The one with the fewest expired leases is the least likely to crash the process.
-        suspect, *others = sorted(suspects, key=TaskRun.expired_leases)
+        suspect, *others = sorted(suspects, key=lambda run: run.lease.task.expired_leases)
         for run in others:
             run.release_unstarted()
         self._slow_runs &= self._slots.runs
@@ -60,7 +60,7 @@ class Isolation:
         lease, leases = suspect.lease, self._services.leases
         task = lease.task
         text = "%d consecutive leases of task %s of %s have expired: it runs alone in this process"
-        _log.warning(text, suspect.expired_leases(), task.id, task.queue)
+        _log.warning(text, task.expired_leases, task.id, task.queue)
         if any(run is not suspect and not run.allows_next_claim for run in self._slots.runs):
             await leases.write_expired_leases(lease, task.expired_leases - 1)
         if not await self._wait_for_other_runs(suspect):

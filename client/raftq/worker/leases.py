@@ -521,10 +521,7 @@ class ValueWrites:
     def __init__(self, client: AsyncClient, clock: Clock, batch: list[Lease]) -> None:
         self._client = client
         self._clock = clock
-        self._writes = [
-            _Write(lease, lease.task.change(value=lease.context.value_to_write()))
-            for lease in batch
-        ]
+        self._writes = [_Write(lease, _value_change(lease)) for lease in batch]
         self.needs_splitting = False
         """Whether several values were refused together. The caller writes them one by one, to find the bad one."""
 
@@ -565,6 +562,12 @@ class ValueWrites:
         if error.code != "store_full":
             _log.warning("the new value of task %s was refused: %s", lease.task.id, error)
             lease.written = change.value  # so that it is not sent again
+
+
+def _value_change(lease: Lease) -> Change:
+    # The task keeps its expired leases, because a handler that reports progress can still crash the process.
+    kept = lease.task.expired_leases or None
+    return lease.task.change(value=lease.context.value_to_write(), expired_leases=kept)
 
 
 def _value_bytes(lease: Lease) -> int:

@@ -32,10 +32,6 @@ def _keep_value(_task: Task) -> object:
     return UNSET
 
 
-def _expired_leases(task: Task) -> int:
-    return task.expired_leases
-
-
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RetryPolicy:
     """How often and how soon a task is retried, and where it goes then."""
@@ -48,12 +44,6 @@ class RetryPolicy:
     """The exceptions after which a task is retried. Any other one moves it to the dead-letter queue at once."""
     failed_value: Callable[[Task], object] = _keep_value
     """Returns the value to store at a retry or a move; UNSET keeps it. Jobs update their header with this."""
-    expired_leases: Callable[[Task], int] = _expired_leases
-    """Returns the number of a task's consecutive expired leases.
-
-    Jobs keep this number in their header, because each write of their progress resets the task's own count.
-    """
-
     instead_of_move: Callable[[Task, str, BaseException | None], Change | None] | None = None
     """Gets a task that has failed permanently, its ``err`` and the error. May return a change to commit instead."""
 
@@ -117,12 +107,11 @@ class RetryPolicy:
 
     def is_suspect(self, task: Task) -> bool:
         """Return whether a task may run, but only alone, because it may crash its workers."""
-        has_crashed = self.expired_leases(task) >= SUSPECT_EXPIRED_LEASES
-        return has_crashed and self.before_work(task) is None
+        return task.expired_leases >= SUSPECT_EXPIRED_LEASES and self.before_work(task) is None
 
     def before_work(self, task: Task) -> Completion | None:
         """Return a move to the dead-letter queue if the task seems to crash its workers, or None if it may run."""
-        expired_leases = self.expired_leases(task)
+        expired_leases = task.expired_leases
         if not self.max_expired_leases or expired_leases < self.max_expired_leases:
             return None
         err = (

@@ -183,7 +183,6 @@ class Worker:
         retry_on: tuple[type[BaseException], ...] = (BaseException,),
         timeout: Duration | None = None,
         failed_value: Callable[[Task], object] | None = None,
-        expired_leases: Callable[[Task], int] | None = None,
         replacement: Callable[[Task], Replacement | None] | None = None,
         instead_of_move: Callable[[Task, str, BaseException | None], Change | None] | None = None,
     ) -> None:
@@ -192,8 +191,8 @@ class Worker:
         ``attempts`` and ``backoff`` default to the worker's, but ``timeout`` defaults to no limit. An exception that is
         not in ``retry_on`` moves the task to the dead-letter queue at once.
 
-        The last four arguments are hooks for jobs, which keep their state in the task's value. ``failed_value``
-        returns the value to store in a failed task. ``expired_leases`` returns its count of consecutive expired leases.
+        The last three arguments are hooks for jobs, which keep their state in the task's value. ``failed_value``
+        returns the value to store in a failed task.
         ``replacement`` returns what to commit for a running task that another client has changed, say to cancel it.
         ``instead_of_move`` may return a change that replaces the move to the dead-letter queue.
 
@@ -208,7 +207,6 @@ class Worker:
             "attempts": attempts,
             "backoff": None if backoff is None else Backoff(duration_s(backoff), MAX_RETRY_S),
             "failed_value": failed_value,
-            "expired_leases": expired_leases,
             "instead_of_move": instead_of_move,
         }
         given: dict[str, Any] = {name: new for name, new in overrides.items() if new is not None}

@@ -208,9 +208,7 @@ def test_backend_requires_queue_names() -> None:
 
 
 def test_first_run_note_of_maximum_size_fits_full_store() -> None:
-    job = raftq.Task(
-        id="x", version=1, queue="q", at=0, expired_leases=9, value_json=msgspec.Raw(b'{"a":1}')
-    )
+    job = raftq.Task(id="x", version=1, queue="q", at=0, value_json=msgspec.Raw(b'{"a":1}'))
     run = (10**13 - 1, "w" * MAX_WORKER_CHARS)
     value = base_value(job)
     value["#"] |= {PROGRESS: "x" * (MAX_PROGRESS_BYTES - 2), RUNS: [run]}

@@ -119,7 +119,7 @@ async def test_progress_does_not_prevent_dead_lettering_after_crashes() -> None:
 
 
 def test_progress_of_maximum_size_fits_full_store() -> None:
-    task = Task(id="x", version=1, queue="q", at=0, expired_leases=9, value_json=Raw(b'{"a":1}'))
+    task = Task(id="x", version=1, queue="q", at=0, value_json=Raw(b'{"a":1}'))
     value = base_value(task)
     value["#"][PROGRESS] = "x" * (MAX_PROGRESS_BYTES - 2)
     assert len(msgspec.json.encode(value)) - len(task.value_json) <= CHANGE_BYTES_FREE

@@ -32,7 +32,7 @@ INVALID_HEADERS = [
     {"jobs": "a"},
     {"jobs": [{}]},
     {"zones": {"UTC": [[{}]]}},
-    {"crashes": "x"},
+    {"restarts": "x"},
     {"incompatible_since": "x"},
     {"parent": 7},
     {"runs": [1]},

@@ -39,7 +39,6 @@ class Header(Struct, frozen=True, kw_only=True, gc=False):
     result: Any = None
     result_zones: Zones | None = None
     error: StoredError | None = None
-    crashes: Annotated[int, Meta(ge=0)] = 0
     incompatible_since: TimeMs | None = None
     restarts: Annotated[int, Meta(ge=0)] = 0
     runs: tuple[tuple[TimeMs, str], ...] = ()

@@ -22,7 +22,6 @@ from raftq_cluster.core.permissions import is_worker_queue, may_have_header
 
 WORKER_FIELDS: Final = frozenset(
     (
-        "crashes",
         "error",
         "incompatible_since",
         "parent",
