@@ -55,6 +55,8 @@ MAX_ARRIVALS: Final = 5_000  # tasks that one entry makes ready at most (about 8
 # Replaces MAX_ARRIVALS if a queue has ``max_expired_leases``, because dead-lettering a task is slower.
 MAX_MOVED: Final = 600
 MAX_SORTED: Final = 2_000  # tasks that one entry sorts at most after a queue's order has changed
+# ``expired_leases`` stops at the most that a change can set, so that a worker can always write it back.
+HIGHEST_COUNT: Final = 2**31 - 1
 EXPIRY_REASON: Final = "no worker started it in time"  # the field ``cancelled`` of an expired task
 RETENTION_REASON: Final = "its retention period has ended"  # likewise
 
@@ -313,7 +315,7 @@ class State:
             queue.claimed_once += 1
         else:
             if work.claimant and task.version:  # the previous lease expired without a release
-                work.expired_leases += 1
+                work.expired_leases = min(work.expired_leases + 1, HIGHEST_COUNT)
             work.claims += 1
             queue.count_claims(work.claims - 1, work.claims)
         work.claimant = claimant

@@ -236,14 +236,15 @@ async def test_expired_leases_counts_until_holder_changes_task(client, cluster):
 
 
 @pytest.mark.asyncio
-async def test_change_sets_expired_leases_and_unclaim_keeps_them(client):
+async def test_unclaim_keeps_even_the_highest_expired_leases(client, cluster):
     await client.put("q", 1)
     (task,) = await client.claim("q")
-    (task,) = (await client.modify(changes=[task.change(delay=0, expired_leases=3)])).changed
+    await client.modify(changes=[task.change(lease=0.1, expired_leases=2**31 - 1)])
+    await cluster.pass_time(101)
     (task,) = await client.claim("q")
     await client.modify(changes=[task.unclaim()])
     (task,) = await client.claim("q")
-    assert task.expired_leases == 3
+    assert task.expired_leases == 2**31 - 1
 
 
 @pytest.mark.asyncio
