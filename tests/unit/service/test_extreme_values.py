@@ -63,8 +63,12 @@ class Header(Struct, omit_defaults=True):
     jobs: list[str] = []
 
 
-# Like versions, these fields must match something else, so no extreme value is accepted.
-MUST_MATCH: Final = {("DocDepend", "key"), ("TaskResult", "id")}
+# Like versions, these fields are refused unless they match another field. A retention needs an SQS queue.
+MUST_MATCH: Final = {
+    ("DocDepend", "key"),
+    ("TaskResult", "id"),
+    ("ConfigureRequest", "retention_ms"),
+}
 STORED_FORMS: Final = {"header": Header, "mailbox": workflows.Waits, "journal": workflows.Entry}
 
 
@@ -159,7 +163,12 @@ async def write(service: Any, name: str, number: str, text: bytes) -> bool:
         if name in STORED_FORMS:
             await prepare(service, known, {name: value})
         if name == "fork_workflow":  # only one that has ended can be forked
-            change = {"id": known["id"], "version": 1, "queue": f"{known['queue']}/err"}
+            change = {
+                "id": known["id"],
+                "version": 1,
+                "queue": f"{known['queue']}/err",
+                "delay_ms": 0,
+            }
             await ask(service, "modify", {"claimant": "worker", "changes": [change]})
         if name in VERBS:
             await ask(service, name, Raw(bytes(value).replace(b'"wait_ms":300000', b'"wait_ms":1')))
