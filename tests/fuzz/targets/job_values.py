@@ -69,6 +69,7 @@ class ConstructedError(Exception):
 def fuzz(data: bytes) -> None:
     """Run some values as jobs and workflows, and rebuild some exceptions."""
     source = Source(data)
+    touched.clear()
     _run([_value(source) for _ in range(1 + source.below(6))])
     for _ in range(source.below(8)):
         store_error(load_error(_stored_error(source)))
