@@ -52,9 +52,17 @@ def ship(order: Order) -> str:
 def fulfil(flow: raftq.Flow, order: Order) -> str:
     flow.options(undo=release).step(reserve, order)
     flow.options(undo=refund).step(charge, order)
-    if order.cents > 100_000 and not flow.receive("approval", bool, timeout="3d"):
-        raise PermissionError(f"order {order.number} was refused")
+    if order.cents > 100_000 and not is_approved(flow):
+        flow.compensate()  # a declined order is no error, so it ends normally
+        return "declined"
     return flow.step(ship, order)
+
+
+def is_approved(flow: raftq.Flow) -> bool:
+    try:
+        return flow.receive("approval", bool, timeout="3d")
+    except TimeoutError:
+        return False
 
 
 def place(order: Order) -> raftq.WorkflowHandle[str]:
@@ -76,8 +84,8 @@ def test_large_order_is_shipped_after_approval():
 
 def test_order_that_is_not_shipped_is_undone():
     for address, answer, state in [
-        ("Ada", lambda handle: handle.send("approval", False), "failed"),
-        ("Ada", lambda handle: None, "failed"),
+        ("Ada", lambda handle: handle.send("approval", False), "finished"),
+        ("Ada", lambda handle: None, "finished"),
         ("Ada", lambda handle: handle.cancel(), "cancelled"),
         ("", lambda handle: handle.send("approval", True), "failed"),
     ]:

@@ -230,9 +230,10 @@ class Run:
             await store.post(client, insert.queue, "order", event)
             self._notice_mail()
         await self._until_end()
-        if self._requeues and await client.requeue("/shop/order/err"):
-            self.world.is_repaired = True
-            await self._until_end()
+        with suppress(raftq.InvalidRequest):  # it needs a fork
+            if self._requeues and await client.requeue("/shop/order/err"):
+                self.world.is_repaired = True
+                await self._until_end()
         self.journal = await store.read_journal(client, await client.task("order"))
         if self._fork_at is not None and (steps := self.reports[0].steps):
             step = 1 + int(self._fork_at * len(steps))

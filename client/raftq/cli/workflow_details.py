@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from raftq.wire.workflows import TimelineStep
 
 _VALUE_CHARS: Final = 100  # of a result, an error or a signal's value
+_MAX_NAMED: Final = 10  # steps in one sentence
 
 
 def timeline_lines(workflow: "WorkflowReport") -> Iterator[str]:
@@ -48,7 +49,10 @@ def _short(text: str) -> str:
     return text if len(text) <= _VALUE_CHARS else f"{text[: _VALUE_CHARS - 1]}…"
 
 
-def repeated_steps(steps: Iterable[tuple[int, str]]) -> str:
+def repeated_steps(numbered: Iterable[tuple[int, str]]) -> str:
     """Return a sentence that names the steps, given as numbers and names, that will run again."""
-    names = ", ".join(f"{number} {name}" for number, name in steps)
-    return printable(f"these steps run again: {names}" if names else "no step runs again")
+    if not (steps := list(numbered)):
+        return "no step runs again; its body runs with the current code"
+    names = ", ".join(f"{number} {name}" for number, name in steps[:_MAX_NAMED])
+    more = f" and {len(steps) - _MAX_NAMED} more" if len(steps) > _MAX_NAMED else ""
+    return printable(f"these steps run again: {names}{more}")

@@ -49,6 +49,7 @@ from raftq.transport.factory import open_transport
 from raftq.transport.failover import MAX_BODY_BYTES
 from raftq.wire import documents, membership, verification, workflow_api
 from raftq.wire import history as history_wire
+from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import (
     Failure,
     FailureReply,
@@ -86,6 +87,7 @@ from raftq.wire.events import (
     SeriesReply,
     SeriesRequest,
 )
+from raftq.wire.forks import advice_in
 from raftq.wire.formats import encode
 from raftq.wire.membership import ClusterReply
 from raftq.wire.queue_settings import (
@@ -697,15 +699,26 @@ class AsyncClient:
         )
         return await self._calls.reply("cancel_workflow", request, workflow_api.DeliveryReply)
 
-    async def fork_workflow(self, id: str, step: int) -> str:  # noqa: A002 - the field's name
-        """Start a new workflow that repeats ``step`` and all later steps of the workflow ``id``. Return its id.
+    async def fork_workflow(
+        self,
+        id: str,  # noqa: A002 - the field's name
+        step: int | None = None,
+        *,
+        dry_run: bool = False,
+    ) -> str:
+        """Start the successor of the workflow ``id``, as :meth:`WorkflowHandle.fork` does. Return its id.
+
+        With ``dry_run``, only check that it could start, and return "".
 
         Raises:
-            InvalidRequest: the workflow has neither ended nor failed, or has no such step.
+            InvalidRequest: the workflow cannot be forked, or not at this step.
             NotFound: there is no such workflow.
         """
-        key = self._calls.new_key()
-        request = workflow_api.ForkWorkflowRequest(id=id, step=step, idempotency_key=key)
+        if step is not None and step < 1:
+            raise InvalidRequest("the steps of a workflow are numbered from 1")
+        request = workflow_api.ForkWorkflowRequest(
+            id=id, step=step or 0, dry_run=dry_run, idempotency_key=self._calls.new_key()
+        )
         return (
             await self._calls.reply("fork_workflow", request, workflow_api.ForkWorkflowReply)
         ).id
@@ -960,14 +973,19 @@ class AsyncClient:
         ignored. ``to`` moves all the tasks to that queue instead.
 
         Raises:
-            InvalidRequest: a task has no error and would stay in its queue.
+            InvalidRequest: a task has no error and would stay in its queue, or is a workflow that only a fork can
+                continue. In a dead-letter queue, such workflows are skipped, unless no other task matches.
         """
         ids = as_list(id)
         if bool(ids) == bool(queue):
             raise InvalidRequest("name a dead-letter queue, or the ids of tasks")
         if ids:
             return await requeue_tasks(self, ids, to)
-        return await requeue_all(self, queue, ErrorFilter(err, error), to)
+        errors = ErrorFilter(err, error)
+        count, skipped = await requeue_all(self, queue, errors, to)
+        if skipped and not count:
+            raise InvalidRequest(skipped_workflows(skipped, queue, errors))
+        return count
 
     async def move(self, task: Task, queue: str) -> Task:
         """Move a task to another queue, where it is ready immediately."""
@@ -1066,16 +1084,38 @@ async def requeue_tasks(
     if len(tasks) < len(set(ids)):
         missing = set(ids) - {task.id for task in tasks}
         raise NotFound(f"there is no task {', '.join(sorted(missing))}")
+    for task in tasks:
+        for workflow in await client.workflows(id=task.id) if task.queue.endswith("/gc=0") else ():
+            raise InvalidRequest(workflow.requeue_refusal)
     await client.modify(changes=[_requeue_change(task, to) for task in tasks], dry_run=dry_run)
     return len(tasks)
 
 
-async def requeue_all(client: AsyncClient, queue: str, errors: ErrorFilter, to: str) -> int:
-    """Requeue the tasks of a dead-letter queue that match ``errors``. Return their number.
+async def requeue_all(
+    client: AsyncClient, queue: str, errors: ErrorFilter, to: str
+) -> tuple[int, int]:
+    """Requeue the tasks of a dead-letter queue that match ``errors``. Return their number, and how many need a fork.
 
     Tasks that fail after the call began are skipped. Otherwise fast workers could keep the call running forever.
     """
-    return await _requeue_pages(client, queue, "", errors.matches, to)
+    skipped = 0
+
+    def is_wanted(task: Task) -> bool:
+        nonlocal skipped
+        is_skipped = errors.matches(task) and bool(advice_in(task.id, task.err))
+        skipped += is_skipped
+        return errors.matches(task) and not is_skipped
+
+    return await _requeue_pages(client, queue, "", is_wanted, to), skipped
+
+
+def skipped_workflows(count: int, queue: str, errors: ErrorFilter) -> str:
+    """Return the advice for the workflows of a dead-letter queue that cannot be requeued."""
+    filters = {"--err": errors.substring, "--error": errors.short_error}
+    options = " ".join(f"{name} {quoted(text)}" for name, text in filters.items() if text)
+    fork = command_line("raftq fork", queue, options=options or "--all")
+    subject = "1 workflow" if count == 1 else f"{count} workflows"
+    return f"{subject} cannot be requeued: no step would run again. Instead, run: {fork}"
 
 
 async def retry_now(client: AsyncClient, queue: str, errors: ErrorFilter, to: str) -> int:

@@ -28,7 +28,9 @@ from raftq.jobs.job_state import (
     with_header,
     without_fields,
 )
+from raftq.jobs.serialization.header import read_header
 from raftq.model.tasks import Change, Task
+from raftq.wire.workflows import failed_child_refusal
 from raftq.worker.completions import Replacement
 
 MAX_TRIES: Final = 50  # for a change that conflicts with other clients' changes
@@ -49,9 +51,7 @@ def replacement(task: Task, queue: str, keep_ms: int | None) -> Replacement | No
 def refuse_failed_child(task: Task) -> None:
     """Raise InvalidRequest for a failed child, whose workflow may already have compensated for it."""
     if is_failed_child(task):
-        raise InvalidRequest(
-            f"{task.id} is a child that has failed: requeue its workflow, or fork that"
-        )
+        raise InvalidRequest(failed_child_refusal(task.id, read_header(task.value).parent or ""))
 
 
 def requeued(task: Task, queue: str, now_ms: int) -> Change | None:

@@ -94,16 +94,18 @@ class DeliveryReply(TopLevelReply, kw_only=True):
 class ForkWorkflowRequest(WorkflowSelection, kw_only=True):
     """Run a workflow that has ended or failed again: the one with ``id``, or with ``workflow`` and ``key``.
 
-    The new workflow has no key. It reuses the results before ``step``, and repeats all other steps with new idempotency
-    keys. A retry with the same idempotency key starts no second one.
+    The new workflow takes over the key and the pending compensations. It reuses the steps before ``step``, and runs the
+    others with new idempotency keys. The default is the workflow's ``fork_step``. A workflow can be forked only once, and
+    not while a newer one has its key. A retry with the same idempotency key starts no second one.
     """
 
-    step: Annotated[int, Meta(ge=1, le=2**31 - 1)]
+    step: Annotated[int, Meta(ge=0, le=2**31 - 1)] = 0
+    dry_run: bool = False
     idempotency_key: IdempotencyKey = ""
 
 
 class ForkWorkflowReply(TopLevelReply, kw_only=True):
-    """The id of the new workflow."""
+    """The id of the new workflow; empty after a dry run."""
 
     id: str
 
@@ -126,7 +128,9 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
 
     ``error`` says why it has failed, was cancelled, or cannot continue. ``parent`` is the id of the workflow that waits
     for it. Lists omit the timeline: ``steps`` and ``signals`` since the last restart, oldest first, and ``repeats``, the
-    numbers of the steps that a requeue runs again. ``truncated`` says that the timeline is incomplete.
+    numbers of the steps that a requeue runs again. ``truncated`` says that the timeline is incomplete. ``fork_step``
+    is where a fork continues a failed or cancelled workflow, and ``successor`` the id of its fork. If it has ended or
+    failed and cannot be requeued, ``requeue_refusal`` says why, and what to run instead.
     """
 
     id: str
@@ -143,7 +147,9 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     steps: list[TimelineStep] = field(default_factory=list)
     signals: list[ReceivedSignal] = field(default_factory=list)
     repeats: list[int] = field(default_factory=list)
-    first_undone: int = 0  # the number of the first compensated step; a fork cannot begin after it
+    fork_step: int = 0
+    successor: str = ""
+    requeue_refusal: str = ""
     truncated: bool = False
 
 

@@ -20,9 +20,13 @@ from typing import Any, Final, Literal, Protocol, TypeAlias
 import msgspec
 from msgspec import Raw, Struct, field
 
+from raftq.wire.command_line import command_line
+
 MAX_PAYLOAD_BYTES: Final = 256 * 1024  # as JSON: the arguments, one result, or one signal
 MAX_PAYLOAD_NESTING: Final = 100  # leaves room for the levels that a journal's entry adds
 MAX_ERROR_BYTES: Final = 4_000  # of a stored error's text, of its arguments, and of each field
+MAX_ENTRIES: Final = 50_000  # of a journal
+MAX_JOURNAL_BYTES: Final = 16 * 2**20
 ENTRIES_PER_SET: Final = 1_000  # of the journal; one request reads one set
 CHORES_SUFFIX: Final = "/raftq-chores"
 SLOTS_SUFFIX: Final = "/raftq-slots"
@@ -34,6 +38,9 @@ RESTARTS: Final = "restarts"  # the header field that counts the earlier journal
 IS_WORKFLOW: Final = (
     "workflow"  # the header field that marks a workflow before any worker has run it
 )
+SUCCESSOR: Final = "successor"  # the header field with the id of the workflow's fork
+# The header field of a fork whose journal is not complete yet: the id of its original, and its step.
+FORK_OF: Final = "fork_of"
 _UID_BYTES: Final = 10
 
 Kind: TypeAlias = Literal["step", "timer", "job", "workflow", "enqueue", "slot"]
@@ -52,6 +59,12 @@ class StoredError(Struct, omit_defaults=True):
 def child_failure_reason(error: str) -> str:
     """Return the ``Change.cancel`` of a child that has failed with this error."""
     return (CHILD_FAILED + " ".join(error.partition("\n")[0].split()))[:200]
+
+
+def failed_child_refusal(id_: str, parent: str) -> str:
+    """Return why a failed child cannot be requeued: its workflow may already have compensated for it."""
+    requeue = command_line("raftq requeue", parent or "PARENT")
+    return f"{id_} is a child that has failed: requeue its workflow with {requeue}"
 
 
 # --- events -------------------------------------------------------------------------------------
@@ -113,7 +126,16 @@ class Redo(_Event):
 
     numbers: list[int]
     reason: str
-    is_fork: bool = False
+    predecessors: list[str] = field(default_factory=list)
+    """In a fork, the ids of the workflows from which it descends, newest first."""
+    failed: int = 0
+    """The number of the command that has made the workflow fail, if one has."""
+
+
+class Full(_Event):
+    """The journal has reached its limit. The body is cancelled, and the workflow fails with this error."""
+
+    error: str
 
 
 class Forked(_Event):
@@ -163,6 +185,7 @@ Event: TypeAlias = (
     | Rerun
     | Seen
     | Redo
+    | Full
     | Forked
     | Done
     | Failed
@@ -187,7 +210,7 @@ class Row(Struct, array_like=True, omit_defaults=True):
     child: str = ""
     """The id of the task that the command has inserted; empty if it has none, or if its key was in use."""
     undoes: int = 0
-    """For a compensation, the number of the command that it undoes."""
+    """For a compensation, the number with which the command that it undoes was first recorded."""
 
 
 def is_timeout(row: Row) -> bool:
@@ -210,6 +233,8 @@ class Entry(Struct, omit_defaults=True):
     """Whether each signal that the body has read had the type it asked for. "2 paid" is the second with that name."""
     is_partial: bool = False
     """Whether the body has asked for further commands, which a later entry records."""
+    fork: str = ""
+    """If a fork reuses the commands up to this entry's, the name of its journal (:mod:`raftq.wire.forks`)."""
 
 
 class StuckReason(Struct):

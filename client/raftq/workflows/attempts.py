@@ -89,13 +89,12 @@ def current_step() -> CurrentStep:
 
 
 class StepEnvironment(NamedTuple):
-    """What all attempts during one claim of a workflow share. ``run`` names the journal."""
+    """What all attempts during one claim of a workflow share."""
 
     function: JobDefinition
     middlewares: Sequence[Middleware]
     context: Context
     services: WorkerServices
-    run: str
 
 
 class _StepState(RunState):
@@ -179,11 +178,10 @@ class Attempt:
 
     async def _run(self) -> wire.Event:
         environment, command = self._environment, self._command
-        key = f"{environment.run}.{command.first_number}"
         workflow_id = environment.context.task.id
         active_run.set(self)
         running_task.set(replace(environment.context.task, attempt=command.failures))  # for logs
-        running_step.set(CurrentStep(key, command.failures, command.row.name, workflow_id))
+        running_step.set(CurrentStep(command.key, command.failures, command.row.name, workflow_id))
         try:
             result = await (self._call_async() if self._step.is_async else self._call_in_thread())
         except BaseException as error:  # noqa: BLE001 - every failure becomes an event

@@ -3,6 +3,7 @@
 The cluster unblocks a chore however that task ends, even if an operator deletes it. Each chore can be repeated.
 """
 
+from collections.abc import Container
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -61,11 +62,17 @@ def child_inserts(
     ]
 
 
-async def free_key(client: AsyncClient, insert: Insert) -> Change | None:
-    """Return the change that frees the key of ``insert``, if a failed or cancelled child is kept with it."""
+async def free_key(
+    client: AsyncClient, insert: Insert, predecessors: Container[str]
+) -> Change | None:
+    """Return the change that frees the key of ``insert``, if a child that has ended is kept with it.
+
+    That child must have failed or be cancelled, or belong to one of the ``predecessors`` of a fork, which runs it again.
+    """
     for old in await client.tasks(insert.queue, key=insert.key) if insert.key else ():
-        is_child = read_header(old.value).parent is not None
-        if is_child and old.cancelled and old.queue.endswith(job_state.DONE_SUFFIX):
+        parent = read_header(old.value).parent
+        is_spent = parent is not None and (old.cancelled or parent in predecessors)
+        if is_spent and old.queue.endswith(job_state.DONE_SUFFIX):
             return store.freeing_key(old)
     return None
 

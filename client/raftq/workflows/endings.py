@@ -13,8 +13,9 @@ from raftq.model.tasks import Change, Insert, Modification, Task
 from raftq.wire import workflows as wire
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.durations import DAY_MS
+from raftq.wire.forks import fork_advice
 from raftq.worker.completions import Completion
-from raftq.worker.error_text import format_error, headline, truncate
+from raftq.worker.error_text import format_error, truncate
 from raftq.workflows import store
 from raftq.workflows.journal import Journal, count_fitting
 from raftq.workflows.machine import CHILD_KINDS, CodeChanged, Machine
@@ -73,11 +74,9 @@ class Endings:
         commit = self._journal.final_commit(change, wire.Waits(task.id, problem=problem))
         return Completion(kind="released", modification=commit)
 
-    def expired(self) -> Completion:
-        """Cancel a workflow that has missed its start deadline."""
-        change = job_state.cancellation(
-            self._task, self._function.queue, self._keep_ms, job_state.EXPIRED
-        )
+    def cancelled(self, reason: str) -> Completion:
+        """Cancel a workflow without running its body."""
+        change = job_state.cancellation(self._task, self._function.queue, self._keep_ms, reason)
         return Completion(kind="done", modification=Modification(changes=[change]))
 
     def end(self, machine: Machine, now_ms: int) -> Completion:
@@ -95,7 +94,7 @@ class Endings:
             return self._done(machine, change)
         return self._done(machine, job_state.move_to_done(task, queue, self._keep_ms, **value))
 
-    def _done(self, machine: Machine, change: Change) -> Completion:
+    def _done(self, machine: Machine, change: Change, *entries: DocInsert) -> Completion:
         """A requested rerun is the next use of the key, which this commit frees."""
         task, inserts = self._task, []
         if (rerun := machine.rerun) is not None:
@@ -113,24 +112,27 @@ class Endings:
                 keep = self._keep_ms / 1_000 or None
                 again = replace(again, expires=rerun.expires_ms / 1_000, keep=keep)
             inserts = [again]
-        commit = self._journal.final_commit(change, wire.Waits(task.id), inserts=inserts)
+        commit = self._journal.final_commit(change, wire.Waits(task.id), entries, inserts)
         return Completion(kind="done", modification=commit)
 
     def _fail(self, machine: Machine, error: BaseException, now_ms: int) -> Completion:
         """Dead-letter a workflow, unless it is a child. The last entry says what a requeue repeats."""
-        if change := end_of_failed_child(self._task, format_error(error), error):
-            return self._done(machine, change)
-        task, journal = self._task, self._journal
+        task, journal, failure = self._task, self._journal, machine.failure(error)
+        last = wire.Entry(now_ms, [failure.redo])
+        doc = store.entry_doc(journal.queue, journal.run, journal.length, last)
+        if change := end_of_failed_child(task, format_error(error), error):
+            return self._done(machine, change, doc)
         # Failures are grouped by the start of their error, so it names the step, but none of its arguments.
-        step = machine.source_of(error).replace("/", ".").rpartition(".")[2]
-        redo = wire.Entry(now_ms, [wire.Redo(machine.redoable(), headline(error)[:300])])
+        step = failure.source.replace("/", ".").rpartition(".")[2]
+        err = f"{step}: {format_error(error)}" if step else format_error(error)
+        if failure.needs_fork:
+            err += f"\n{fork_advice(task.id, 'no step would run again')}"
         change = task.change(
             queue=self._function.dead_letter_queue,
             delay=0,
             attempt=task.attempt + 1,
-            err=truncate(f"{step}: {format_error(error)}") if step else format_error(error),
+            err=truncate(err),
         )
-        doc = store.entry_doc(journal.queue, journal.run, journal.length, redo)
         commit = journal.final_commit(change, wire.Waits(task.id), [doc])
         return Completion(kind="moved", modification=commit, error=error)
 

@@ -24,6 +24,7 @@ from raftq.worker.handlers import is_async_function
 from raftq.workflows import values
 from raftq.workflows.attempts import StepCall
 from raftq.workflows.machine import Command, Decode, Machine, Restart
+from raftq.workflows.map_budget import MapBudget
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -255,6 +256,9 @@ class AsyncFlow(BaseFlow):
 
         After a failure, no more children begin, and the exception is raised when the others have ended. With
         ``return_exceptions``, all children run, and exceptions take the place of results.
+
+        Raises:
+            Reject: judging by the first results, all of them would not fit into the journal's 16 MiB.
         """
         if concurrency < 1:
             raise ValueError("concurrency= must be 1 or more")
@@ -262,13 +266,16 @@ class AsyncFlow(BaseFlow):
             raise MisuseError("the children of map cannot share a key=: call flow.child for each")
         results = list(items)
         remaining, errors = iter(enumerate(results)), list[Exception]()
+        budget = MapBudget(self._machine, len(results))
 
         async def run_children() -> None:
             for index, item in remaining:
                 if errors:
                     return
                 try:
-                    results[index] = await self.child(function, item)
+                    child = self.child(function, item)
+                    results[index] = await child
+                    errors.extend(budget.errors_after(child))
                 except Exception as error:  # noqa: BLE001 - it is returned or raised below
                     results[index] = error
                     errors.extend([] if return_exceptions else [error])
@@ -279,6 +286,15 @@ class AsyncFlow(BaseFlow):
         if errors:
             raise errors[0]
         return results
+
+    async def compensate(self) -> None:
+        """Run the ``undo`` of each step and child that has succeeded, newest first. Then the workflow can end normally.
+
+        It first waits for running work that has an ``undo``. Each is undone at most once, even if the workflow fails
+        later. An undo that has begun cannot be cancelled. If one fails permanently, its exception is raised here.
+        """
+        self._check_caller()
+        await self._machine.compensate()
 
     def sleep(self, duration: Duration) -> asyncio.Future[None]:
         """Wait without occupying a worker. A negative timedelta counts as 0."""

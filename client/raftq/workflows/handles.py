@@ -4,8 +4,7 @@ from collections.abc import Awaitable
 from typing import Any, Protocol, TypeVar, cast
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import MisuseError, NotFound
-from raftq.jobs.cancel_and_rerun import refuse_failed_child
+from raftq.errors import InvalidRequest, MisuseError, NotFound
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
 from raftq.jobs.serialization.arguments import encode
 from raftq.wire import workflows as wire
@@ -74,17 +73,19 @@ class WorkflowHandle(Job[R_co]):
     async def _requeue(self, client: AsyncClient) -> None:
         """Resume a dead-lettered workflow. No step that has succeeded runs again.
 
-        The failed step is retried, unless something was begun after its failure, such as an undo. In that case the
-        workflow fails again: use :meth:`fork`. A workflow that has not failed is not changed.
+        The failed step is retried. If the body itself has raised, it continues with the current code. A workflow that
+        is still running is not changed.
 
         Raises:
-            InvalidRequest: it is the failed child of another workflow.
+            InvalidRequest: nothing would run, because it has ended or was forked, its child workflow has failed, or
+                something was begun after its failure, such as an undo. The message names the command to use.
             JobNotFound: the workflow is no longer kept.
         """
-        task = await self._fetch_task(client)
-        refuse_failed_child(task)
-        if task.queue == self.function.dead_letter_queue:
-            await client.requeue(id=task.id)
+        report = await self._read(client)
+        if report.requeue_refusal:
+            raise InvalidRequest(report.requeue_refusal)
+        if report.state == "failed":
+            await client.requeue(id=report.id)
 
     async def _finish(self, client: AsyncClient, result: object = None) -> bool:
         """Refused, because only its body can finish a workflow."""
@@ -103,15 +104,17 @@ class WorkflowHandle(Job[R_co]):
         self.known_id, self._has_id = found[0].id, True
         return found[0]
 
-    async def _fork(self, client: AsyncClient, step: int) -> "WorkflowHandle[R_co]":
-        """Start a new workflow that reuses the results before ``step``, and runs that step and all later ones again.
+    async def _fork(self, client: AsyncClient, step: int | None = None) -> "WorkflowHandle[R_co]":
+        """Start a successor that reuses the steps before ``step``, and runs that step and all later ones again.
 
-        ``read().steps`` has the numbers. The new workflow has no key, and its steps have new idempotency keys. Its
-        timeout begins again, and other timers keep the time that they had left at that step.
-        Under ``max_running`` it waits for a slot; cancel a failed original to free its slot.
+        ``read().steps`` has the numbers. By default, it continues where this workflow has failed or was cancelled, or
+        at the first step that was undone. It takes over the key and the undos of the steps that it reuses. From there
+        on, it has new idempotency keys, new random values and today's patches, and needs its signals again. Its timeout
+        begins again, and other timers keep the time that they had left. A dead-lettered original becomes cancelled.
 
         Raises:
-            ValueError: the workflow has neither ended nor failed, has no such step, or has undone an earlier step.
+            ValueError: the workflow is running, was already forked, or has lost its key to a newer one; a requeue must
+                first retry an undo; or there is no such step, or an earlier one cannot be reused.
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)

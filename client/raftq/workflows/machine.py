@@ -13,7 +13,7 @@ could succeed while the body believes that there is nothing to refund.
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from copy import deepcopy
 from random import Random
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
@@ -25,7 +25,8 @@ from raftq.jobs.serialization.stored_errors import load_error
 from raftq.wire import workflows as wire
 from raftq.wire.workflows import Entry, Event, Row
 from raftq.worker.error_text import headline
-from raftq.worker.exceptions import only_error
+from raftq.worker.exceptions import Reject, only_error
+from raftq.workflows.fork_point import ForkPoint
 from raftq.workflows.loop import BodyLoop, OrderedFuture
 from raftq.workflows.values import outlines_match
 
@@ -57,11 +58,21 @@ class Outcome(NamedTuple):
     value: Any = None
 
 
+class Failure(NamedTuple):
+    """What an operator can do about a failed workflow."""
+
+    redo: wire.Redo  # the last event of its journal
+    source: str  # the name of the step or child that has raised its error, or ""
+    needs_fork: bool  # whether a requeue would run nothing
+
+
 class Command(OrderedFuture):
     """A step, a timer or a child. ``action`` tells the runner what to do."""
 
     number = 0
-    first_number = 0  # before any redo; it is part of the idempotency key
+    first_number = 0  # before any redo
+    key = ""  # the idempotency key
+    result_bytes = 0
     at = 0  # when the timer fires, or the next attempt begins
     failures = 0
     crashes = 0
@@ -69,6 +80,7 @@ class Command(OrderedFuture):
     is_fixed = False  # whether a timer is for a date, which a fork does not move
     cancelled_at = 0  # as ``asked_at``
     undo: Callable[[Any], "Command"] | None = None
+    undoing: "Command | None" = None  # its compensation, once that was asked for
 
     def __init__(
         self, machine: "Machine", row: Row, action: Any = None, decode: Decode | None = None
@@ -80,9 +92,12 @@ class Command(OrderedFuture):
         self.asked_at = machine.event_count
         self._machine = machine
         machine.pending[self] = None
+        machine.fork_point.note(row)
 
     def cancel(self, msg: Any = None) -> bool:
         """Cancel the future at once, as cancel scopes expect. Work that may have begun stays open until it ends."""
+        if self.row.undoes:  # a second compensation would have another idempotency key
+            return False
         if not self.done():
             self.must_stop, self.cancelled_at = True, self._machine.event_count
             self._machine.pending.pop(self, None)
@@ -106,10 +121,13 @@ class Machine:
         self.outcome: Outcome | None = None
         self.rerun: wire.Rerun | None = None
         self.is_cancel_requested = self.has_timed_out = self.is_restarted = False
+        self.fork_point = ForkPoint(self._reseed, lambda: [it.row for it in self.pending])
+        self.predecessors: list[str] = []  # if it is a fork
+        self.undos: dict[Command, Any] = {}  # the results of the steps that may need their undo
         self.entry_count = self.event_count = self.command_count = 0
         self.payload_bytes = 0  # of the results and signals so far
         self._body = body
-        self._seed = ""
+        self._seed = self._run_name = ""
         self._random: Random | None = None
         self._timeout_ms = self._redone_ms = 0
         self._slot: Command | None = None
@@ -123,14 +141,15 @@ class Machine:
         self._mismatch = ""  # found while the body ran, in which CodeChanged must not be raised
         self._is_cancel_delivered = False
         self._stopped: list[Command] = []  # children that the held cancellation has stopped
-        self._undos: list[tuple[Command, Any]] = []  # each with its result
-        self._drained: asyncio.Future[None] | None = None
-        # For ``redoable``, in terms of ``event_count``.
+        self._overflow: Reject | None = None  # the error of a full journal
+        self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}  # with their conditions
+        self._is_draining = False
+        # For ``failure``, in terms of ``event_count``.
         self._failures: list[tuple[int, Command]] = []  # when the body learnt of each
-        self._raised: list[
-            tuple[BaseException, str]
-        ] = []  # with the name of the command that failed
+        self._raised: list[tuple[BaseException, Command]] = []
         self._last_asked_at = 0  # of the recorded commands
+        self._last_recorded: Command | None = None
+        self._last_timer: Command | None = None  # that has fired
 
     # --- for the runner -------------------------------------------------------------------------
 
@@ -142,13 +161,15 @@ class Machine:
             self._recorded_signals |= entry.read
         # What the code asks for, but an entry with a patch that the code does not know has left out.
         skipped: dict[Command, str] = {}
-        for entry in entries:
+        for index, entry in enumerate(entries):
             self._replayed = entry
+            self.fork_point.look_in(entries, index)
             for event in entry.events:
                 # The body must not see a failure that a requeue has taken back.
                 if not (isinstance(event, wire.Failed | wire.Stopped) and event.number in redone):
                     self.feed(entry.time, event)
             self.record(entry.commands)
+            self.fork_point.reach()
             for name in () if entry.is_partial else entry.patches:
                 if name not in self._patches:
                     skipped |= dict.fromkeys(self.recordable(), name)
@@ -168,8 +189,9 @@ class Machine:
         self.loop.run(_HANDLERS[type(event)], self, event)
         if self._is_cancel_held() and not any(map(self._may_be_running, self.open.values())):
             self.loop.run(self._deliver_cancel)
-        if self._drained is not None and not (self._drained.done() or self.open or self.pending):
-            self.loop.run(self._drained.set_result, None)
+        while waiter := next((it for it, is_met in self._waiters.items() if is_met()), None):
+            del self._waiters[waiter]
+            self.loop.run(_wake, waiter)
         if self._mismatch:
             raise CodeChanged(self._mismatch)
 
@@ -193,6 +215,8 @@ class Machine:
             self.open[self.command_count] = command
             command.row, command.number = row, self.command_count
             command.first_number = command.first_number or command.number
+            command.key = command.key or f"{self._run_name}.{command.number}"
+            self._last_recorded = command
             command.at = row.arguments if row.kind == "timer" else 0
             self._last_asked_at = max(self._last_asked_at, command.asked_at)
         self.entry_count += 1
@@ -234,16 +258,39 @@ class Machine:
         """Return whether the body, the work that it has begun, and the undos have ended."""
         return self.outcome is not None and not (self.loop.tasks or self.open or self.pending)
 
-    def redoable(self) -> list[int]:
-        """Return the failed commands that a requeue may repeat: those after whose failure nothing was begun."""
-        failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
-        if any(command.kind == "workflow" for command in failed):
-            return []  # a new child would repeat the steps that the old one has done
-        return [command.number for command in failed]
+    def failure(self, error: BaseException) -> Failure:
+        """Return how the workflow can go on after it has failed with this error.
 
-    def source_of(self, error: BaseException) -> str:
-        """Return the name of the step or child that has raised this error in the body, or "" if none has."""
-        return next((name for raised, name in self._raised if raised is error), "")
+        A requeue repeats the failed commands after whose failure nothing was begun. An error of the body itself may be
+        gone with new code, unless steps were undone.
+        """
+        failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
+        # A new child would repeat the steps that the old one has done.
+        children = [command for command in failed if command.kind == "workflow"]
+        cause = self._cause_of(error) or next(iter(children), None)
+        if self._overflow is not None and not (cause is not None and cause.row.undoes):
+            needs_fork = True
+        elif cause is not None:
+            needs_fork = bool(children) or cause not in failed
+        else:
+            needs_fork = self._last_recorded is not None and bool(self._last_recorded.row.undoes)
+        redo = wire.Redo(
+            [] if needs_fork else [command.number for command in failed],
+            headline(error)[:300],
+            failed=0 if cause is None else cause.number,
+        )
+        source = next((it.row.name for raised, it in self._raised if raised is error), "")
+        return Failure(redo, source, needs_fork)
+
+    def _cause_of(self, error: BaseException) -> Command | None:
+        """Return the command that has failed with this error or with one of its causes, or whose time has run out."""
+        for cause in _with_causes(error):
+            for raised, command in self._raised:
+                if raised is cause:
+                    return command
+            if isinstance(cause, TimeoutError):
+                return self._last_timer
+        return None
 
     def carried(self) -> list[Event]:
         """Return the events with which the next journal begins, after a restart."""
@@ -264,6 +311,36 @@ class Machine:
         if self._random is None:
             self._random = Random(self._seed)  # noqa: S311 - it has to be repeatable
         return self._random
+
+    def _reseed(self, seed: str) -> None:
+        self._seed = seed
+        if self._random is not None:  # the body may hold on to it
+            self._random.seed(seed)
+
+    def blame(self, command: Command, error: Exception) -> Exception:
+        """Record that a command is the cause of an error, and return the error."""
+        self._raised.append((error, command))
+        return error
+
+    async def compensate(self, *, only_dropped: bool = False) -> None:
+        """Undo the steps that have succeeded, newest first. ``only_dropped`` selects those that the body never saw."""
+        await self._until(lambda: not any(it.undo for it in (*self.pending, *self.open.values())))
+        for command, result in reversed(list(self.undos.items())):
+            if only_dropped and not command.cancelled():
+                continue
+            if command.undoing is None:
+                assert command.undo is not None
+                command.undoing = command.undo(result)
+                command.undoing.row.undoes = command.first_number
+            await command.undoing
+            self.undos.pop(command, None)
+
+    async def _until(self, is_met: Callable[[], bool]) -> None:
+        """Wait for a condition, which is checked after each event."""
+        if not is_met():
+            waiter = self.loop.create_future()
+            self._waiters[waiter] = is_met
+            await waiter
 
     def take_signal(self, names: Sequence[str], type_: Any) -> tuple[str, Any] | None:
         """Return the name and value of the oldest unread signal with one of these names. Drop those of other types."""
@@ -288,7 +365,9 @@ class Machine:
         return Command(self, Row("timer", name, at_ms))
 
     def patched(self, name: str) -> bool:
-        if name not in self._patches:
+        if name not in self._patches and self.fork_point.is_passed:
+            self._patches[name] = self.fork_point.patched(name)
+        elif name not in self._patches:
             self._patches[name] = self._replayed is None or name in self._replayed.patches
             self.new_patches.append(name)
         return self._patches[name]
@@ -296,7 +375,8 @@ class Machine:
     # --- the main task --------------------------------------------------------------------------
 
     def _on_start(self, start: wire.Start) -> None:
-        self._seed, self._timeout_ms = start.seed, start.timeout_ms
+        self._run_name, self._timeout_ms = start.seed, start.timeout_ms
+        self._seed = self._seed or start.seed
         begin = self._body(self, start)
         self._main = self.loop.create_task(self._run(start, begin))
 
@@ -313,12 +393,7 @@ class Machine:
         has_succeeded = self.outcome.state in ("finished", "restarted")
         await self._drain(has_succeeded)
         try:
-            for command, result in reversed(self._undos):
-                assert command.undo is not None
-                if not has_succeeded or command.cancelled():  # then the body never saw the result
-                    undo = command.undo(result)
-                    undo.row.undoes = command.number
-                    await undo
+            await self.compensate(only_dropped=has_succeeded)
         except Exception as error:  # noqa: BLE001 - it becomes the workflow's error
             self.outcome = Outcome("failed", error)
 
@@ -333,7 +408,7 @@ class Machine:
 
     def _outcome_of(self, error: BaseException | None) -> Outcome:
         if isinstance(error, Restart | asyncio.CancelledError) and self.is_cancel_requested:
-            return Outcome("cancelled")
+            return Outcome("failed", self._overflow) if self._overflow else Outcome("cancelled")
         if isinstance(error, Restart):
             return Outcome("restarted", error.args[0])
         return Outcome("failed", error)
@@ -347,9 +422,9 @@ class Machine:
         for command in [*self.pending, *self.open.values()]:
             if not has_succeeded or command.kind == "timer":
                 command.cancel()
-        if self.pending or self.open:
-            self._drained = self.loop.create_future()
-            await self._drained
+        self._is_draining = True
+        await self._until(lambda: not (self.pending or self.open))
+        self._is_draining = False
 
     # --- events ---------------------------------------------------------------------------------
 
@@ -384,23 +459,25 @@ class Machine:
         command = self.open.pop(done.number, None)
         if command is None:  # a timer that newer code has cancelled
             return
-        result = None
+        result, command.result_bytes = None, len(done.result)
+        if command.kind == "timer":
+            self._last_timer = command
         if command.decode is not None:
             try:
                 result = command.decode(msgspec.json.decode(done.result), done.zones)
             except TypeError as error:
                 raise CodeChanged(f"step {done.number}, {command.row.name}: {error}") from None
         if command.undo is not None:
-            self._undos.append((command, deepcopy(result)))
+            self.undos[command] = deepcopy(result)
         if not command.done():
             command.set_result(result)
 
     def _on_failed(self, failed: wire.Failed) -> None:
         command = self._close_unsuccessful(failed.number)
-        if not command.done():
-            error = load_error(failed.error)
-            self._raised.append((error, command.row.name))
-            command.set_exception(error)
+        if self._overflow is not None and self._is_cancel_held():  # which would cancel the cleanup
+            self._stopped.append(command)
+        elif not command.done():
+            command.set_exception(self.blame(command, load_error(failed.error)))
 
     def _on_stopped(self, stopped: wire.Stopped) -> None:
         command = self._close_unsuccessful(stopped.number)
@@ -413,7 +490,8 @@ class Machine:
                 f"step {stopped.number}, {command.row.name}, was cancelled, but now the code waits for it"
             )
         else:
-            command.set_exception(ChildCancelled(f"{command.row.child} has not run to its end"))
+            error = ChildCancelled(f"{command.row.child} has not run to its end")
+            command.set_exception(self.blame(command, error))
 
     def _close_unsuccessful(self, number: int) -> Command:
         command = self.open.pop(number)
@@ -422,8 +500,10 @@ class Machine:
 
     def _on_redo(self, redo: wire.Redo) -> None:
         self._redone_ms = self.loop.now_ms
-        if redo.is_fork:
-            self.rerun = None  # it was for the key of the original
+        if redo.predecessors:
+            self.rerun, self.predecessors, self._run_name = None, redo.predecessors, self._seed
+            for command in self.pending:  # the operator has asked for these again
+                command.first_number, command.key = 0, ""
         for command in [command for command in self.open.values() if command.kind != "timer"]:
             del self.open[command.number]
             command.number = command.failures = command.crashes = command.at = 0
@@ -431,9 +511,12 @@ class Machine:
                 self.pending[command], command.must_stop = None, False
 
     def _on_forked(self, forked: wire.Forked) -> None:
+        if self._slot is None or self._slot.done():  # otherwise it was forked at its slot
+            self._resume_timers(needs_slot=forked.needs_slot)
+        self.new_patches += self.fork_point.leave()
+
+    def _resume_timers(self, *, needs_slot: bool) -> None:
         """Timers keep the time that they had left at the forked step, or they would all fire at once."""
-        if self._slot is not None and not self._slot.done():  # it was forked at its slot
-            return
         if self._deadline is not None:
             self._deadline.cancel()
         for number in list(self.open):  # only timers are, after the redo
@@ -449,7 +532,7 @@ class Machine:
                 timer.row = Row("timer", "", at_ms)
             self._start_deadline()
 
-        if forked.needs_slot:
+        if needs_slot:
             self._ask_for_slot().add_done_callback(resume)
         else:
             resume()
@@ -473,6 +556,11 @@ class Machine:
             self.has_timed_out = True
             self._request_cancel()
 
+    def _on_full(self, full: wire.Full) -> None:
+        self._overflow = Reject(full.error)
+        if self.outcome is None:
+            self._request_cancel()
+
     def _request_cancel(self) -> None:
         if not self.is_cancel_requested:
             self.is_cancel_requested = True
@@ -490,14 +578,29 @@ class Machine:
         self._is_cancel_delivered = True
         if self.outcome is None:
             self._main.cancel()
-        is_draining = self._drained is not None and not self._drained.done()
-        for command in [*self._stopped, *(self.open.values() if is_draining else ())]:
+        for command in [*self._stopped, *(self.open.values() if self._is_draining else ())]:
             command.cancel()
 
 
 _HANDLERS: Final[dict[type[Event], Callable[[Machine, Any], None]]] = {
     kind: getattr(Machine, f"_on_{kind.__name__.lower()}") for kind in Event.__args__
 }
+
+
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
+
+
+def _with_causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error, the members of a group, and the errors that they were raised from or while handling."""
+    errors = [error]
+    for each in errors:
+        yield each
+        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        for other in (*members, each.__cause__, each.__context__):
+            if other is not None and all(other is not known for known in errors):
+                errors.append(other)
 
 
 def _describe(row: Row) -> str:

@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from raftq.errors import DependencyError, RaftqError
+from raftq.jobs import job_state
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.dependencies import aended_jobs
 from raftq.jobs.handler import Middleware
@@ -22,6 +23,8 @@ from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.docs import Doc
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire import workflows as wire
+from raftq.wire.forks import FORKED_AS, fork_advice
+from raftq.wire.workflows import MAX_ENTRIES, MAX_JOURNAL_BYTES
 from raftq.worker.completions import Completion
 from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
@@ -39,10 +42,10 @@ POLL_S: Final = 1.0  # how often the mailbox is read while a step runs
 # Expired leases in one step. Fewer than a worker's ``max_expired_leases``, so that the body can still compensate.
 MAX_CRASHES: Final = 5
 MAX_ENTRY_COMMANDS: Final = 200  # the others stay pending
-MAX_ENTRIES: Final = 50_000
-MAX_JOURNAL_BYTES: Final = 16 * 2**20
 # Of both limits, for a cancellation and its undos. A page of the journal must fit into one message between shards.
 RESERVE_FACTOR: Final = 1.25
+UNDO_BYTES: Final = 512  # of the journal, set aside for each undo that may have to run
+SMALL_RESULT_BYTES: Final = 512  # a full journal keeps no larger result, unless an undo needs it
 _INSERTING_KINDS: Final = (*CHILD_KINDS, "enqueue")
 
 _log = logging.getLogger("raftq.worker")
@@ -79,7 +82,7 @@ class Runner:
         self._journal = Journal(services, task, keep_ms)
         self._endings = Endings(program.function, task, self._journal, keep_ms)
         self._environment = StepEnvironment(
-            program.function, program.middlewares, context, services, self._journal.run
+            program.function, program.middlewares, context, services
         )
         self._loop = services.threads.loop
         self._wakeup = asyncio.Event()
@@ -109,15 +112,18 @@ class Runner:
         """Run until the workflow has ended or only waits, and return the commit."""
         self._context.on_id_conflict = _RELEASE
         try:
+            if successor := self._header.successor:  # someone has moved it back
+                return self._endings.cancelled(FORKED_AS + successor)
+            self._refuse_incomplete_fork()
             entries = await self._journal.read()
             if self._journal.is_mailbox_empty:  # it has just been read
                 self._poll_at_s = self._loop.time() + POLL_S
             self._machine.replay(entries)
             deadline_ms = self._header.start_deadline
             if self._machine.has_started():
-                self._resume(entries[-1])
+                self._resume()
             elif deadline_ms is not None and deadline_ms < self._task.modified:
-                return self._endings.expired()
+                return self._endings.cancelled(job_state.EXPIRED)
             elif self._machine.outcome is None:
                 await self._start()
             return await self._take_turns()
@@ -127,6 +133,11 @@ class Runner:
         finally:
             self._machine.close()
             await self._abort_work()
+
+    def _refuse_incomplete_fork(self) -> None:
+        if origin := self._header.fork_of:
+            advice = fork_advice(self._task.id, "its journal is incomplete", origin[0])
+            raise Reject(f"the fork was interrupted\n{advice}")
 
     async def _abort_work(self) -> None:
         for alarm in self._alarms.values():
@@ -149,8 +160,8 @@ class Runner:
             if self._machine.has_started() or self._machine.outcome is None:
                 raise
 
-    def _resume(self, last: wire.Entry) -> None:
-        if any(isinstance(event, wire.Redo) and event.is_fork for event in last.events):
+    def _resume(self) -> None:
+        if self._machine.fork_point.is_passed:
             self._events.append(TimedEvent(0, wire.Forked(self._program.needs_slot)))
         if self._task.expired_leases:
             self._record_crash()
@@ -284,7 +295,7 @@ class Runner:
     async def _append(self, now_ms: int, events: Sequence[TimedEvent]) -> bool:
         """Feed the events, and store them with the commands that may begin. Return False if there was nothing."""
         mail = [each.mail for each in events if each.mail is not None]
-        fed = self._feed(now_ms, self._within_limits(events, has_mail=bool(mail)))
+        fed = self._feed(now_ms, self._within_limits(now_ms, events))
         max_children, self._refusal = MAX_ENTRY_COMMANDS, ""
         # For a child whose key is in use: the change that frees the key, or None if there is none.
         conflicts: dict[Command, Change | None] = {}
@@ -314,7 +325,11 @@ class Runner:
                 for command in conflicting:
                     is_first = command not in conflicts
                     insert, client = children[command][0], self._services.client
-                    conflicts[command] = await chores.free_key(client, insert) if is_first else None
+                    conflicts[command] = (
+                        await chores.free_key(client, insert, self._machine.predecessors)
+                        if is_first
+                        else None
+                    )
                 if not conflicting:
                     # A full queue must not cost the results of steps, so try with fewer children.
                     max_children = (len(children) + 2) // 4
@@ -322,20 +337,34 @@ class Runner:
             else:
                 return True
 
-    def _within_limits(
-        self, events: Sequence[TimedEvent], *, has_mail: bool
-    ) -> Sequence[TimedEvent]:
-        """Return the events to store. A full journal discards signals, so that a cancellation can still reach it."""
-        journal = self._journal
-        used = max(journal.length / MAX_ENTRIES, journal.size_bytes / MAX_JOURNAL_BYTES)
-        if used < 1:
+    def _within_limits(self, now_ms: int, events: Sequence[TimedEvent]) -> Sequence[TimedEvent]:
+        """Return the events to store. A full journal cancels the body, and keeps its reserve for the undos."""
+        machine, length, size_bytes = self._machine, self._journal.length, self._journal.size_bytes
+        undos = len(machine.undos)
+        if length + undos < MAX_ENTRIES and size_bytes + undos * UNDO_BYTES < MAX_JOURNAL_BYTES:
             return events
-        if used >= RESERVE_FACTOR or not (has_mail or self._machine.is_cancel_requested):
-            raise Reject(
-                f"the journal has reached {MAX_ENTRIES:,} entries or {MAX_JOURNAL_BYTES >> 20} MiB:"
-                " call flow.restart(…) when flow.is_long()"
-            )
-        return [each for each in events if not isinstance(each.event, wire.Signal)]
+        error = Reject(
+            f"the journal has reached {MAX_ENTRIES:,} entries or {MAX_JOURNAL_BYTES >> 20} MiB:"
+            " call flow.restart(…) when flow.is_long()"
+        )
+        if max(length / MAX_ENTRIES, size_bytes / MAX_JOURNAL_BYTES) >= RESERVE_FACTOR:
+            raise Reject(f"{error}\n{fork_advice(self._task.id, 'its journal is full')}")
+        kept = [
+            each._replace(event=self._without_large_result(each.event, error))
+            for each in events
+            if not isinstance(each.event, wire.Signal)
+        ]
+        if machine.outcome is None and not machine.is_cancel_requested:
+            kept.append(TimedEvent(now_ms, wire.Full(str(error))))
+            kept.sort(key=lambda each: isinstance(each.event, wire.CommandEvent))
+        return kept
+
+    def _without_large_result(self, event: wire.Event, error: Reject) -> wire.Event:
+        if isinstance(event, wire.Done) and len(event.result) > SMALL_RESULT_BYTES:
+            command = self._machine.open.get(event.number)
+            if command is not None and not (command.undo or command.row.undoes):
+                return wire.Failed(event.number, store_error(error))
+        return event
 
     def _entry(
         self,

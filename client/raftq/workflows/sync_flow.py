@@ -140,6 +140,10 @@ class Flow(BaseFlow):
         listed = list(items)  # here, because a generator may use the flow
         return self._await(lambda flow: flow.map(function, listed, **options))
 
+    def compensate(self) -> None:
+        """Run the ``undo`` of each step and child that has succeeded, newest first, and at most once."""
+        self._await(lambda flow: flow.compensate())
+
     def sleep(self, duration: Duration) -> None:
         """Wait without occupying a worker."""
         self._await(lambda flow: flow.sleep(duration))

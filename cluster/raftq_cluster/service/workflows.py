@@ -13,8 +13,9 @@ from msgspec import UNSET, MsgspecError, Raw, json
 from msgspec.structs import replace
 
 from raftq.wire import documents as wire
+from raftq.wire import forks, workflows
 from raftq.wire import workflow_api as api
-from raftq.wire import workflows
+from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import WorkersRequest
 from raftq.wire.docs import DocsRequest, NamespacesRequest
 from raftq.wire.formats import Format, MalformedError, check_nesting
@@ -31,13 +32,16 @@ from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.protocol.workflows import (
     add_timeline,
     for_msgpack,
-    fork_insert,
-    forked_journal,
+    fork_of,
+    fork_start,
+    fork_step,
     function_of,
     has_ended,
     header_of,
     mail_request,
     new_mailbox,
+    succession,
+    successor_of,
     sweeper,
     waits_of,
     workflow_document,
@@ -325,43 +329,98 @@ async def _has_received(store: _Store, task: wire.Task, event: _Mail) -> bool:
 async def fork(
     call: Call, client: ServiceApi, document: api.ForkWorkflowRequest, _: Format
 ) -> tuple[int, api.ForkWorkflowReply]:
-    """Start a workflow with the beginning of another's journal. A retry continues the same copy, found by its id."""
+    """Start a workflow with the beginning of another's journal.
+
+    The first modification makes the new task the original's only successor. The journal's name depends on that task, so
+    it is copied afterwards. If that is interrupted, a retry or the next fork of the original completes it.
+    """
     store = _Store(call, client)
-    old = await store.find(document, permissions.CHANGE)
+    names = [document.id, document.key, document.step, client.tenant]
+    names += ["fork", document.idempotency_key or client.new_id()]
+    receipt_key = blake2b(json.encode(names), digest_size=_ID_BYTES).hexdigest()
+    id_ = ""
+    for _try in range(MAX_TRIES):
+        try:
+            id_ = id_ or await _successor(store, document, receipt_key)
+            if document.dry_run:
+                return store.index, api.ForkWorkflowReply(id="")
+            for task in await store.by_id(id_):  # it may have ended and be deleted before a retry
+                await _copy_and_start(store, task)
+        except Refusal as refusal:
+            if refusal.code != "dependency":
+                raise
+        else:
+            return store.index, api.ForkWorkflowReply(id=id_)
+    code = "outcome_unknown" if id_ else "unavailable"
+    raise Refusal(code, f"the workflow has changed during each of {MAX_TRIES} tries")
+
+
+async def _successor(store: _Store, request: api.ForkWorkflowRequest, receipt_key: str) -> str:
+    """Return the id of the fork for a request. Insert its task, unless an earlier request has."""
+    old = await store.find(request, permissions.CHANGE)
+    function = request.workflow if old is None else function_of(old.queue)
+    if function:
+        await store.require(permissions.INSERT, function)
+        # A retry by key finds the fork, and must not fork that.
+        if earlier := await store.receipts(_receipt(function, receipt_key)):
+            return earlier[0].group or ""
     if old is None:
-        raise _not_found(document)
-    function = function_of(old.queue)
-    await store.require(permissions.INSERT, function)
+        raise _not_found(request)
+    if successor_of(old):
+        return await _interrupted_fork(store, old, request.step)
+    if (incomplete := fork_of(old)) is not None:
+        complete = command_line("raftq fork", incomplete.id)
+        raise Refusal("invalid", f"{old.id} is an incomplete fork. To complete it: {complete}")
     if old.queue == function:
         raise Refusal("invalid", f"the workflow {old.id} has not ended: cancel it first")
-    entries, is_whole = await store.journal(old)
-    if not is_whole:  # its end may have compensations
-        raise Refusal("invalid", f"the journal of {old.id} cannot be read completely")
-    entries = forked_journal(entries, old.id, document.step)
-    seed = f"{old.id} {document.step} {client.tenant} {document.idempotency_key or client.new_id()}"
-    id_ = blake2b(seed.encode(), digest_size=_ID_BYTES).hexdigest()
-    receipt = _receipt(function, id_)  # a fork may end and be deleted before a retry comes
-    if await store.receipts(receipt):
-        return store.index, api.ForkWorkflowReply(id=id_)
+    step = fork_step(old, await _whole_journal(store, old), request.step)
+    latest = wire.TasksRequest(queue=function, key=old.key or "", omit_values=True)
+    for newer in (await store.ask("tasks", latest)).tasks if old.key else ():
+        if newer.id != old.id and not successor_of((await store.by_id(old.id) or [old])[0]):
+            raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")
+    id_ = blake2b(f"{old.id} {receipt_key}".encode(), digest_size=_ID_BYTES).hexdigest()
+    modification = succession(old, id_, step)
+    receipt = replace(_receipt(function, receipt_key), group=id_)
+    modification.inserts, modification.dry_run = [*modification.inserts, receipt], request.dry_run
+    await store.ask("modify", modification)
+    return id_
+
+
+async def _interrupted_fork(store: _Store, old: wire.Task, step: int) -> str:
+    """Return the id of a workflow's successor if that still lacks its journal. Otherwise, refuse a second fork."""
+    id_ = successor_of(old)
+    for task in await store.by_id(id_):
+        if (origin := fork_of(task)) is not None and origin.id == old.id:
+            if step in (0, origin.step):
+                return id_
+            complete = command_line("raftq fork", old.id)
+            detail = f"a fork at step {origin.step} has begun. To complete it: {complete}"
+            raise Refusal("invalid", detail, field="step")
+    again = command_line("raftq fork", id_)
+    raise Refusal("invalid", f"{old.id} was forked as {id_}. To try again, fork that: {again}")
+
+
+async def _whole_journal(store: _Store, task: wire.Task) -> list[workflows.Entry]:
+    entries, is_whole = await store.journal(task)
     try:
-        tasks = await store.by_id(id_)
-        if not tasks or function_of(tasks[0].queue) != function:
-            insert = wire.ModifyRequest(inserts=[fork_insert(old, id_)])
-            tasks = (await store.ask("modify", insert)).inserted
-        is_being_copied = has_ended(tasks[0]) and not (tasks[0].claims or tasks[0].cancelled)
-        if is_being_copied:
-            await _copy_and_start(store, tasks[0], entries, receipt)
-    except Refusal as refusal:
-        if refusal.code != "dependency":
-            raise
-        raise Refusal("outcome_unknown", "another copy of this request is running") from None
-    return store.index, api.ForkWorkflowReply(id=id_)
+        workflows.timeline(entries)
+    except (MsgspecError, IndexError, TypeError, RecursionError):  # no worker has written this
+        is_whole = False
+    if not is_whole:  # its end may have compensations
+        raise Refusal("invalid", f"the journal of {task.id} cannot be read completely")
+    return entries
 
 
-async def _copy_and_start(
-    store: _Store, task: wire.Task, entries: list[workflows.Entry], receipt: wire.Insert
-) -> None:
+async def _copy_and_start(store: _Store, task: wire.Task) -> None:
+    """Complete the journal of a fork, unless it is complete."""
+    if (origin := fork_of(task)) is None:
+        return
     function = function_of(task.queue)
+    old = next(iter(await store.by_id(origin.id)), None)
+    if old is None or function_of(old.queue) != function or successor_of(old) != task.id:
+        raise Refusal("invalid", f"the original of the incomplete fork {task.id} is gone")
+    entries = await _whole_journal(store, old)
+    step = fork_step(old, entries, origin.step)
     run = workflows.run_of(workflows.uid_of(task.id, task.created), {})
     docs = [
         wire.DocInsert(
@@ -370,16 +429,16 @@ async def _copy_and_start(
             id=workflows.entry_id(run, index),
             value=Raw(json.encode(entry)),
         )
-        for index, entry in enumerate(entries)
+        for index, entry in enumerate(forks.forked_journal(entries, old.id, step, run))
     ]
+    if not await store.waits(function, [task]):  # by it, a worker knows that there is a journal
+        mailbox = wire.ModifyRequest(doc_inserts=[new_mailbox(task)], inserts=[sweeper(task)])
+        await store.ask("modify", mailbox)
     for begin in range(len((await store.journal(task))[0]), len(docs), _FORK_ENTRIES):
-        request = wire.ModifyRequest(doc_inserts=docs[begin : begin + _FORK_ENTRIES])
-        if not begin:  # by the mailbox, a worker knows that there is a journal
-            request.doc_inserts = [*request.doc_inserts, new_mailbox(task)]
-            request.inserts = [sweeper(task)]
-        await store.ask("modify", request)
-    start = wire.Change(id=task.id, version=task.version, queue=function, delay_ms=0)
-    await store.ask("modify", wire.ModifyRequest(changes=[start], inserts=[receipt]))
+        await store.ask(
+            "modify", wire.ModifyRequest(doc_inserts=docs[begin : begin + _FORK_ENTRIES])
+        )
+    await store.ask("modify", wire.ModifyRequest(changes=[fork_start(task)]))
 
 
 # --- read and list --------------------------------------------------------------------------------

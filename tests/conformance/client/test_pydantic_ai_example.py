@@ -46,6 +46,8 @@ class Engine:
 
     async def recover(self, run: EngineRun, *, after: int | None = None) -> EngineRun:
         handle = self._workflow.job(id=run.id)
+        while successor := (await handle.aread()).successor:  # only the newest run can be forked
+            handle = self._workflow.job(id=successor)
         steps = (await handle.aread()).steps
         units = [step for step in steps if step.kind == "step" and step.state == "done"]
         first_repeated = steps[-1] if after is None else units[after]

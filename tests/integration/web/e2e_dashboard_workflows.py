@@ -94,11 +94,11 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     expect(page.locator(".record-steps tbody tr")).to_contain_text(["receipt for", "ship"])
     expect(page.locator(".signals tbody tr")).to_contain_text(["ada"])
     assert Axe().run(page).response["violations"] == []
-    page.get_by_role("button", name="Run again").click()
+    page.get_by_role("button", name="Fork").click()
     expect(dialog.locator("h2 + .note")).not_to_contain_text("charge")
     dialog.get_by_label("From step").select_option("1")
     expect(dialog.locator("h2 + .note")).to_contain_text("charge")
-    dialog.get_by_role("button", name="Run again").click()
+    dialog.get_by_role("button", name="Fork workflow").click()
 
     expect(summary).to_contain_text("for the signal approved")
     expect(page.locator(".head .actions button")).to_have_text(["Send approved", "Cancel"])
@@ -108,11 +108,14 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     assert (charges.count(HOSTILE), refunds.count(f"receipt for {HOSTILE}")) == (2, 1)
 
     page.goto(f"{shop.node.http_url}/ui/task.html?id={failed.id}")
-    page.get_by_role("button", name="Retry").click()
-    expect(dialog).to_contain_text("No step runs again")  # its charge was refunded
+    expect(page.locator(".head .actions button")).to_have_text(
+        ["Fork", "Cancel"]
+    )  # it was refunded
     (failure,) = shop.client.failures(order.queue)
     query = urlencode({"queue": failure.queue, "error": failure.error})
     page.goto(f"{shop.node.http_url}/ui/error.html?{query}")
+    page.get_by_role("button", name="Retry").click()
+    expect(page.get_by_text("Fork instead: raftq fork")).to_be_visible()
     page.get_by_role("button", name="Delete").click()
     expect(dialog).to_contain_text("Workflows are cancelled instead")
     dialog.get_by_role("button", name="Delete 1 task").click()

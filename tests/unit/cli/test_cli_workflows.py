@@ -132,7 +132,7 @@ def test_requeue_refuses_workflow_that_has_ended(shop, words):
     handle.cancel()
     jobs.advance()
     ran = invoke(Opened(jobs.queue), "requeue", handle.id, *words)
-    assert (ran.code, "is a workflow that has ended" in ran.err) == (2, True)
+    assert (ran.code, f"raftq fork {handle.id}" in ran.err) == (2, True)
     jobs.advance()
     assert (handle.status().state, log) == ("cancelled", ["refund"])
 
@@ -159,14 +159,41 @@ def test_fork_names_steps_and_needs_confirmation(shop):
     assert "has not ended" in run("fork", handle.id, "--step", "2", "--yes").err
     handle.cancel()
     jobs.advance()
-    assert f"raftq fork {handle.id} --step" in run("requeue", handle.id).err
+    assert f"raftq fork {handle.id}" in run("get", handle.id, "-o", "table").out
     refused = run("fork", handle.id, "--step", "2")
     assert refused.code == 2
-    assert "Step 2 was undone" in run("fork", handle.id, "--step", "3", "--yes").err
+    assert "step 2 was undone" in run("fork", handle.id, "--step", "3", "--yes").err
     assert re.match(r"these steps run again: 2 \S*str, 3 \S*append\n", refused.err)
-    forked = handle.function.job(id=run("fork", handle.id, "--step", "2", "--yes").out.strip())
+    forked = handle.function.job(id=run("fork", handle.id, "--yes").out.strip())
     jobs.advance()
     assert (forked.read().waits.signals, log) == (["approved"], ["refund"])
+
+
+@pytest.mark.parametrize("selection", ["/shop --all", "/shop/order/err --err address"])
+def test_fork_continues_the_workflows_that_requeue_has_skipped(selection):
+    app, addresses = raftq.App("/shop"), []
+
+    @app.workflow(attempts=1)
+    def order(flow) -> None:
+        flow.options(undo=str).step(str, "receipt")
+        flow.options(name="address").step(addresses.pop)
+
+    def run(line):
+        return invoke(Opened(jobs.queue), *line.split())
+
+    with InMemoryApp(app) as jobs:
+        keys = [order.options(key=key).enqueue().key for key in "ab"]
+        jobs.advance()
+        addresses += keys
+        for flag in ("--dry-run", ""):
+            said = run(f"requeue {selection} {flag}")
+            assert (said.code, "2 workflows cannot be requeued" in said.err) == (4, True)
+        assert run(f"fork {selection} --step 2 --yes").code == 1  # step 1 was undone
+        assert (run(f"fork {selection} --dry-run").out, run(f"fork {selection}").code) == ("", 2)
+        assert len(run(f"fork {selection} --yes").out.split()) == 2
+        jobs.advance()
+        assert [order.job(key).status().state for key in keys] == ["finished"] * 2
+        assert run(f"fork {selection} --yes").code == 4
 
 
 def test_requeue_names_step_that_runs_again():

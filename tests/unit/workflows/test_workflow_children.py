@@ -134,9 +134,9 @@ def test_child_workflow_failure_reaches_parent_and_is_not_requeued(app, jobs, lo
         flow.child(shipment)
 
     handle = order.enqueue()
-    for _ in range(2):
-        jobs.advance()
-        assert handle.status().error.startswith("shipment: LookupError")
+    jobs.advance()
+    assert handle.status().error.startswith("shipment: LookupError")
+    with pytest.raises(raftq.InvalidRequest, match="raftq fork"):
         handle.requeue()
     child = shipment.job(id=handle.read().steps[0].child).read()
     assert (log, child.state) == (["label"], "failed")

@@ -102,6 +102,7 @@ def test_fork_does_not_repeat_the_rerun_of_its_original(app, jobs, log):
     jobs.advance("1m")
     sync.options(key="k", rerun=True).enqueue(2)
     jobs.advance("3h")
+    app.client.modify(deletes=app.client.tasks(sync.queue, key="k"))
     handle.fork(step=2)
     jobs.advance("3h")
     assert log == [1, 2, 1]

@@ -239,14 +239,14 @@ def test_requeue_retries_failed_step_with_same_key(app, jobs, log):
             raise raftq.Reject("cannot ship") from error
 
     handle = order.enqueue()
-    for _ in range(3):
-        jobs.advance()
-        handle.requeue()
+    jobs.advance()
+    handle.requeue()
+    jobs.advance()
     assert (handle.status().state, log) == ("finished", ["charge", log[1], log[1]])
 
 
 @pytest.mark.parametrize("has_undo", [False, True])
-def test_requeue_after_compensation_fails_again(app, jobs, log, has_undo):
+def test_requeue_after_compensation_is_refused(app, jobs, log, has_undo):
     def ship() -> None:
         log.append("ship") if "refund" in log else fail()
 
@@ -264,9 +264,8 @@ def test_requeue_after_compensation_fails_again(app, jobs, log, has_undo):
             raise
 
     handle = order.enqueue()
-    for _ in range(3):
-        jobs.advance()
-        assert handle.status().state == "failed"
+    jobs.advance()
+    with pytest.raises(raftq.InvalidRequest, match="raftq fork /shop/order/err --all"):
         app.client.requeue("/shop/order/err")
     jobs.advance()
     assert log == ["charge", "refund"]
@@ -296,7 +295,7 @@ def test_undo_waits_for_the_step_that_it_compensates(app, jobs, log):
     handle = trip.enqueue()
     jobs.advance()
     assert log == ["book hotel", "room 7", "deposit"]
-    assert handle.status().error == "book_flight: sold out"
+    assert handle.status().error.startswith("book_flight: sold out\n")
 
 
 @pytest.mark.parametrize("cause", ["cancel", "timeout"])
@@ -364,7 +363,10 @@ def test_fork_repeats_steps_from_number_with_new_keys(app, jobs, log):
     with pytest.raises(ValueError, match="cancel it first"):
         handle.fork(step=1)
     jobs.advance()
-    handle.requeue()  # has no effect on a finished workflow
+    with pytest.raises(ValueError, match="it has finished"):
+        handle.requeue()
+    with pytest.raises(ValueError, match="name the first step"):
+        handle.fork()
     with pytest.raises(ValueError, match="steps 1 to 3"):
         handle.fork(step=4)
     fork = handle.fork(step=2)

@@ -1,51 +1,115 @@
 """``raftq fork``: run a workflow again from one of its steps."""
 
+from typing import TYPE_CHECKING
+
 import click
 
 from raftq.cli.commands import Verb
-from raftq.cli.invocation import Invocation, connection_options, dry_run_option, yes_option
+from raftq.cli.error_messages import ERROR, NOTHING, OK
+from raftq.cli.invocation import (
+    Invocation,
+    connection_options,
+    dry_run_option,
+    error_filter_options,
+    yes_option,
+)
+
+if TYPE_CHECKING:
+    from raftq import Client
+    from raftq.client.async_client import ErrorFilter
 
 
 @click.command(
     "fork",
     cls=Verb,
-    examples=("raftq fork 4x2k9f01 --step 3", "raftq fork 4x2k9f01 --step 1 --dry-run"),
+    examples=(
+        "raftq fork 4x2k9f01",
+        "raftq fork 4x2k9f01 --step 1 --dry-run",
+        "raftq fork /shop/order --err 'Connection refused'",
+    ),
 )
-@click.argument("id_", metavar="ID")
+@click.argument("name", metavar="ID | QUEUE")
 @click.option(
     "--step",
     type=click.IntRange(min=1),
-    required=True,
-    help="The first step that runs again; raftq get ID shows the numbers.",
+    help="The first step that runs again; raftq get ID shows the numbers.  [default: where it has failed or was"
+    " cancelled, or the first step that was undone]",
 )
+@click.option("--all", "everything", is_flag=True, help="All workflows that have failed in QUEUE.")
+@error_filter_options
 @dry_run_option
 @yes_option
 @connection_options
 @click.pass_obj
-def command(invocation: Invocation, id_: str, step: int) -> None:
-    """Run a workflow that has ended or failed again, as a new workflow, and print its id.
+def command(
+    invocation: Invocation, name: str, step: int | None, errors: "ErrorFilter", *, everything: bool
+) -> int:
+    """Continue a workflow that has ended or failed as a new workflow, and print its id.
 
-    The new workflow has no key. It reuses the results before --step, and repeats all other steps with new idempotency
-    keys. The command first names these steps, and asks for confirmation.
+    The new workflow takes over the key and the pending compensations, so a workflow can be forked only once. It reuses
+    the steps before --step, and runs the others with new idempotency keys. The command first names these steps, and asks
+    for confirmation. QUEUE is a dead-letter queue, or the path of an app or function.
     """
-    from raftq.cli.workflow_details import repeated_steps
-    from raftq.errors import NotFound
-
     with invocation.client() as client:
-        found = client.workflows(id=id_)
-        if not found:
-            raise NotFound(f"there is no workflow {id_}")
-        (workflow,) = found
-        if workflow.state not in ("finished", "failed", "cancelled"):
-            raise click.UsageError(f"{id_} has not ended: cancel it first.")
-        if step > len(workflow.steps):
-            raise click.UsageError(f"There is no step {step}: {id_} has {len(workflow.steps)}.")
-        if 0 < (undone := workflow.first_undone) < step:
-            raise click.UsageError(f"Step {undone} was undone: fork at step {undone} or earlier.")
-        steps = workflow.steps[step - 1 :]
-        invocation.say(repeated_steps((it.number, it.name or it.kind) for it in steps))
+        if everything or errors.substring or errors.short_error:
+            return _fork_all(invocation, client, _failed_ids(client, name, errors), step)
+        client.fork_workflow(name, step, dry_run=True)
+        invocation.say(_repeated(client, name, step))
         if invocation.dry_run:
             invocation.say("dry run, nothing was changed")
-            return
-        invocation.confirm(f"Run {id_} again from step {step}?")
-        click.echo(client.fork_workflow(id_, step))
+        else:
+            invocation.confirm(f"Fork {name}?")
+            click.echo(client.fork_workflow(name, step))
+        return OK
+
+
+def _repeated(client: "Client", id_: str, step: int | None) -> str:
+    from raftq.cli.workflow_details import repeated_steps
+
+    (workflow,) = client.workflows(id=id_)
+    if workflow.successor:
+        return f"its interrupted fork {workflow.successor} is completed"
+    steps = workflow.steps[(step or workflow.fork_step) - 1 :]
+    return repeated_steps([(it.number, it.name or it.kind) for it in steps])
+
+
+def _failed_ids(client: "Client", path: str, errors: "ErrorFilter") -> list[str]:
+    """Return all ids before the first fork, which might otherwise fail in time to be forked again."""
+    from raftq.cli.job_search import functions_under, has_workflows
+    from raftq.client.bulk import unclaimed
+    from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, dead_letter_queue
+
+    return [
+        task.id
+        for queue in functions_under(client, path.removesuffix(DEAD_LETTER_QUEUE_SUFFIX))
+        if has_workflows(client, queue)
+        for tasks in unclaimed(client, dead_letter_queue(queue), errors)
+        for task in tasks
+    ]
+
+
+def _fork_all(invocation: Invocation, client: "Client", ids: list[str], step: int | None) -> int:
+    """Fork each workflow on its own, so that one refusal stops no other."""
+    from raftq.errors import InvalidRequest, NotFound
+    from raftq.wire.printable import printable
+
+    if ids:
+        invocation.say(f"for example, in {ids[0]}, {_repeated(client, ids[0], step)}")
+        if not invocation.dry_run:
+            invocation.confirm(f"Fork {_workflows(len(ids))}?")
+    count = 0
+    for id_ in ids:
+        try:
+            fork = client.fork_workflow(id_, step, dry_run=invocation.dry_run)
+        except (InvalidRequest, NotFound) as error:
+            invocation.say(printable(f"{id_} is skipped: {error}"))
+            continue
+        count += 1
+        if fork:
+            click.echo(fork)
+    invocation.say_done(_workflows(count), "forked")
+    return ERROR if count < len(ids) else OK if ids else NOTHING
+
+
+def _workflows(count: int) -> str:
+    return "1 workflow" if count == 1 else f"{count} workflows"

@@ -75,12 +75,16 @@ def _describe(client: "Client", task: "Task", now_ms: int) -> str:
 def _timeline(client: "Client", task: "Task") -> str:
     """Return the lines with a workflow's parent, steps and signals; "" for any other task."""
     from raftq.cli.workflow_details import timeline_lines
+    from raftq.wire.command_line import command_line
     from raftq.wire.printable import printable
 
     found = client.workflows(id=task.id) if isinstance(task.value, dict) else []
+    fork = printable(command_line("raftq fork", task.id))
     return "".join(
         _labelled("parent", [printable(workflow.parent)] if workflow.parent else [])
+        + _labelled("successor", [printable(workflow.successor)] if workflow.successor else [])
         + _labelled("timeline", list(timeline_lines(workflow)))
+        + _labelled("again", [fork] if workflow.fork_step and task.cancelled else [])
         for workflow in found
     )
 

@@ -53,7 +53,7 @@ def command(
     Their failure counts are reset to 0. An id can also be a finished or cancelled job.
     Ids are requeued atomically. QUEUE is a dead-letter queue, or
     the path of an app or function; its claimed tasks are skipped. With a path, jobs that are waiting for a retry also
-    run immediately. A workflow resumes at its failed step.
+    run immediately. A workflow resumes at its failed step; if that is not possible, use raftq fork.
     """
     from raftq.cli.reports import report_count
 
@@ -89,7 +89,6 @@ def _announce_workflows(
 ) -> None:
     """Say which steps of each failed workflow run again. Refuse what would bypass a journal."""
     from raftq.cli.workflow_details import repeated_steps
-    from raftq.jobs.job_state import DONE_SUFFIX
     from raftq.jobs.listing import queue_of_function
 
     tasks = client.tasks(id=ids, limit=len(ids), omit_values=True)
@@ -98,13 +97,11 @@ def _announce_workflows(
     for task in tasks:
         if (queue := queue_of_function(task.queue)) not in of_workflows:
             continue
-        if task.queue.endswith(DONE_SUFFIX):
-            raise click.UsageError(
-                f"{task.id} is a workflow that has ended. To run it again: raftq fork {task.id} --step NUMBER"
-            )
         if to not in ("", queue):
             refuse_workflows(client, [queue], MOVE_LOSES_JOURNAL)
         for workflow in client.workflows(id=task.id):
+            if workflow.requeue_refusal:
+                raise click.UsageError(workflow.requeue_refusal)
             steps = [(it.number, it.name) for it in workflow.steps if it.number in workflow.repeats]
             invocation.say(f"{task.id}: {repeated_steps(steps)}")
 
@@ -150,13 +147,20 @@ def _requeue_all(
 def _requeue_failed(
     invocation: Invocation, client: "Client", queue: str, errors: "ErrorFilter", to: str
 ) -> int:
+    from raftq.client.async_client import skipped_workflows
     from raftq.client.bulk import unclaimed
     from raftq.jobs.listing import queue_of_function
+    from raftq.wire.forks import advice_in
 
     if to not in ("", queue_of_function(queue)):
         refuse_workflows(client, [queue], MOVE_LOSES_JOURNAL)
-    if invocation.dry_run:
-        return sum(len(tasks) for tasks in unclaimed(client, queue, errors))
+    if invocation.dry_run or has_workflows(client, queue_of_function(queue)):
+        pages = unclaimed(client, queue, errors)
+        needs_fork = [bool(advice_in(task.id, task.err)) for tasks in pages for task in tasks]
+        if any(needs_fork):
+            invocation.say(skipped_workflows(sum(needs_fork), queue, errors))
+        if invocation.dry_run or all(needs_fork):
+            return needs_fork.count(False)
     return client.requeue(queue, err=errors.substring, error=errors.short_error, to=to)
 
 

@@ -43,6 +43,10 @@ class Header(Struct, frozen=True, kw_only=True, gc=False):
     restarts: Annotated[int, Meta(ge=0)] = 0
     runs: tuple[tuple[TimeMs, str], ...] = ()
 
+    # Set by the node when it forks a workflow.
+    successor: Id | None = None
+    fork_of: tuple[Id, int] | None = None
+
     def keep_ms_or(self, default: int | None) -> int | None:
         """Return how long the job is kept after its end. ``default`` is the ``keep`` of its function."""
         return default if self.keep_ms is UNSET else self.keep_ms

@@ -26,6 +26,9 @@ from raftq_cluster.core.tables.queue import Task
 # How long a cancelled task without ``keep_ms`` is kept, so that its reason can be read and later dependents see it.
 DEFAULT_KEEP_MS: Final = 3_600_000
 REPLACED: Final = "a later task with its key has replaced it"
+# Workflows write these texts (``raftq.wire.forks``).
+FORKED_AS: Final = "it was forked as "  # begins the reason of a cancellation
+NO_REQUEUE: Final = " cannot be requeued: "  # follows the task's id, in a line of its error
 
 
 def must_end(task: Task) -> bool:
@@ -63,13 +66,25 @@ def adjusted(old: TaskRow, new: TaskRow, now_ms: int) -> TaskRow:
 
 
 def revival_refusal(state: State, changes: Sequence[op.Change]) -> Refused | None:
-    """Refuse a change that would run an ended task beside another use of its key, or without its dependencies."""
+    """Refuse a change that would run an ended task beside another use of its key, or without its dependencies.
+
+    Also refuse to requeue a workflow that has a successor, or whose error says that a requeue would run nothing.
+    """
     for change in changes:
         task, queue = state.tasks[change[0]], change[2]  # Change.id and Change.queue
-        if queue is None or not task.has_ended() or gc_after_ms(queue) == 0:
+        if queue is None:
+            continue
+        # A requeue clears the error and keeps the value: Change.err and Change.value.
+        if queue == task.traits.origin and change[9] == "" and change[5] is None:
+            _, begin, rest = task.traits.err.rpartition(f"\n{task.id}{NO_REQUEUE}")
+            if begin:
+                return Refused("invalid", begin[1:] + rest.partition("\n")[0])
+        if not task.has_ended() or gc_after_ms(queue) == 0:
             continue
         fields = OptionalFields(*task.traits.optional)
-        if fields.replaced:
+        if fields.cancelled.startswith(FORKED_AS):
+            problem = fields.cancelled
+        elif fields.replaced:
             problem = REPLACED
         elif fields.after_needs:
             problem = "it has ended before its dependencies succeeded; enqueue it again"

@@ -23,6 +23,7 @@ from raftq_cluster.core.permissions import is_worker_queue, may_have_header
 WORKER_FIELDS: Final = frozenset(
     (
         "error",
+        "fork_of",
         "incompatible_since",
         "parent",
         "progress",
@@ -30,6 +31,7 @@ WORKER_FIELDS: Final = frozenset(
         "result",
         "result_zones",
         "runs",
+        "successor",
     )
 )
 _NAMESPACE_SUFFIXES: Final = ("/journal", "/mail", "/schedules", FUNCTIONS_SUFFIX)

@@ -17,10 +17,11 @@ from typing import Final, NamedTuple
 
 from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import Problem
+from raftq.wire.forks import advice_in
 from raftq.wire.workflows import CHORES_SUFFIX
 from raftq_cluster.backends.api import Status, WorkerStatus
 from raftq_cluster.core.outcomes import Failure
-from raftq_cluster.core.queries import Failures
+from raftq_cluster.core.queries import Failures, Tasks
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.events.releases import MAX_IDLE_MS, Period
@@ -112,7 +113,10 @@ async def task_problems(
     deployments = _Deployments(
         suspects, releases, {queue.name: queue.since + _REST_OF_SECOND_MS for queue in failing}
     )
-    problems = list(_failed_problems(dead_lettered, failing, deployments, now_ms))
+    problems = [
+        await _failed_problem(service, failure, deployments)
+        for failure in _current(dead_lettered, failing, now_ms)
+    ]
     reported = {(problem.queue, problem.error) for problem in problems}
     retried_problems = _retried_problems(failing, retried, deployments)
     return problems + [
@@ -157,23 +161,20 @@ def _newest_suspect(suspects: Sequence[_Suspect], queue: str, began_at: int) -> 
     return max(candidates, key=lambda suspect: (suspect.since, suspect.worker), default=None)
 
 
-def _remedy(cause: _Cause, queue: str, error: str) -> str:
+def _remedy(cause: _Cause, queue: str, error: str, command: str = "raftq requeue") -> str:
     """Return the advice. ``raftq requeue`` runs failed tasks again, and also jobs that wait for a retry."""
     rollback = (
         f", or roll back to release {cause.previous_release}" if cause.previous_release else ""
     )
     options = f"--error {quoted(error)}" if error else "--all"
     queue = queue.partition(CHORES_SUFFIX)[0]  # the path of a function includes its chores
-    return f"fix the cause{rollback}; then: {command_line('raftq requeue', queue, options=options)}"
+    return f"fix the cause{rollback}; then: {command_line(command, queue, options=options)}"
 
 
-def _failed_problems(
-    dead_lettered: list[Failure],
-    failing: Sequence[FailingQueue],
-    deployments: _Deployments,
-    now_ms: int,
-) -> Iterator[Problem]:
-    """Report new errors, and old errors that still occur while many attempts in their queue fail.
+def _current(
+    dead_lettered: list[Failure], failing: Sequence[FailingQueue], now_ms: int
+) -> list[Failure]:
+    """Return new errors, and old errors that still occur while many attempts in their queue fail.
 
     Here ``failure.queue`` is the dead-letter queue, and ``failure.origin`` the queue in which the tasks failed.
     """
@@ -184,20 +185,30 @@ def _failed_problems(
         since = failing_since.get(failure.origin)
         return is_new or (since is not None and failure.last >= since)
 
-    current = [failure for failure in dead_lettered if is_current(failure)]
-    for failure in current[:MAX_PROBLEMS_PER_KIND]:
-        cause = deployments.cause_of(failure.origin, failure.first)
-        yield Problem(
-            kind="tasks_failed",
-            what=f"Tasks in {failure.origin} were dead-lettered",
-            why=failure.error or "Their error has no message.",
-            before=cause.text,
-            do=_remedy(cause, failure.queue, failure.error),
-            since=failure.first,
-            tasks=failure.tasks,
-            queue=failure.origin,
-            error=failure.error,
-        )
+    return [failure for failure in dead_lettered if is_current(failure)][:MAX_PROBLEMS_PER_KIND]
+
+
+async def _failed_problem(
+    service: ServiceApi, failure: Failure, deployments: _Deployments
+) -> Problem:
+    query = Tasks(failure.queue, "", failure.examples, len(failure.examples), omit_values=True)
+    examples = (await service.read(query, stale=True)).value if failure.examples else ()
+    # If only some need a fork, the requeue runs the others, and then says so.
+    needs_fork = examples and all(advice_in(task.id, task.err) for task in examples)
+    cause = deployments.cause_of(failure.origin, failure.first)
+    return Problem(
+        kind="tasks_failed",
+        what=f"Tasks in {failure.origin} were dead-lettered",
+        why=failure.error or "Their error has no message.",
+        before=cause.text,
+        do=_remedy(
+            cause, failure.queue, failure.error, "raftq fork" if needs_fork else "raftq requeue"
+        ),
+        since=failure.first,
+        tasks=failure.tasks,
+        queue=failure.origin,
+        error=failure.error,
+    )
 
 
 def _retried_problems(

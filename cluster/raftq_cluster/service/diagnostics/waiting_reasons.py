@@ -18,6 +18,7 @@ from typing import Final
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq.wire.durations import format_duration
+from raftq.wire.forks import advice_in
 from raftq.wire.workflows import CHORES_SUFFIX
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
@@ -44,7 +45,7 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     if task.at > now_ms:
         return _not_due_reason(task, format_duration(task.at - now_ms))
     if _is_dead_lettered(task):
-        do = f"fix the cause; then: {command_line('raftq requeue', task.id)}"
+        do = f"fix the cause; then: {_retry_command(task)}"
         return Reason(code="failed", text="it has failed permanently", do=do)
     query = Queues(prefixes=(), names=(task.queue,), limit=1)
     queues = (await service.read(query, stale=True)).value
@@ -64,17 +65,23 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow) -> Reason:
     sample = tuple(ids[:MAX_AWAITED])
     query = Tasks(queue="", claimant="", ids=sample, limit=len(sample), omit_values=True)
     awaited = (await service.read(query, stale=True)).value
-    failed = [row.id for row in awaited if _is_dead_lettered(row)]
+    failed = {row.id: row for row in awaited if _is_dead_lettered(row)}
     retried = [row.id for row in awaited if _has_error(row)]
-    shown_id = (failed or retried or ids)[0]
+    shown_id = (list(failed) or retried or ids)[0]
     state, do = "", ""
     if failed:
-        state, do = " (dead-lettered)", command_line("raftq requeue", shown_id)
+        state, do = " (dead-lettered)", _retry_command(failed[shown_id])
     elif retried:
         state = " (retrying)"
     others = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
     text = f"it is waiting for {shown_id}{state}{others}"
     return Reason(code="after", text=text, do=do, task=shown_id)
+
+
+def _retry_command(task: TaskRow) -> str:
+    """Return the command that runs a dead-lettered task again."""
+    advice = advice_in(task.id, task.err)
+    return advice.rpartition(": ")[2] if advice else command_line("raftq requeue", task.id)
 
 
 def _not_due_reason(task: TaskRow, due_in: str) -> Reason:

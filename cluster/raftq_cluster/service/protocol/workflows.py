@@ -4,13 +4,15 @@ Tasks and docs must have their values in JSON. Clients can store anything, so wh
 """
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from msgspec import UNSET, MsgspecError, Raw, Struct, json
+from msgspec import UNSET, MsgspecError, Raw, Struct, convert, json
 from msgspec.structs import replace
 
 from raftq.wire import documents as wire
-from raftq.wire import workflows
+from raftq.wire import forks, workflows
+from raftq.wire.command_line import command_line
+from raftq.wire.durations import DAY_MS
 from raftq.wire.formats import value_from_json
 from raftq.wire.workflow_api import WorkflowReport
 from raftq_cluster.core.field_types import MAX_NUMBER
@@ -19,9 +21,10 @@ from raftq_cluster.service.protocol.jobs import state_of
 from raftq_cluster.service.refusals import Refusal
 
 _HEADER: Final = "#"
-_FORK_MS: Final = 3_600_000  # how long a fork may take; an unfinished one is deleted then
-_FORKED_FIELDS: Final = ("keep_ms", "zones")  # of the header
 _JSON_FIELDS: Final = ("arguments", "result", "value")  # of a workflow, a step and a signal
+_FORK_MS: Final = 60_000  # for the copy of a journal; then a worker reports the fork as interrupted
+_FORKED_FIELDS: Final = ("keep_ms", "zones", "jobs")  # of the header
+_decode_raw_object: Final = json.Decoder(dict[str, Raw]).decode
 _decode_object: Final = json.Decoder(dict[str, Any]).decode
 
 
@@ -99,68 +102,113 @@ def sweeper(task: wire.Task) -> wire.Insert:
     return wire.Insert(queue=queue, value=Raw(json.encode(chore)), after=[task.id])
 
 
-def fork_insert(old: wire.Task, id_: str) -> wire.Insert:
-    """Return the task of a fork. It begins in the done queue, so that no worker can run half of a journal."""
-    arguments, header = _split(old)
+class ForkOf(NamedTuple):
+    """The id of a fork's original, and the first step that runs again."""
+
+    id: str
+    step: int
+
+
+def fork_of(task: wire.Task) -> ForkOf | None:
+    """Return what a fork is made from, until its journal is complete."""
+    try:
+        return convert(header_of(task).get(workflows.FORK_OF), ForkOf)
+    except MsgspecError:
+        return None
+
+
+def successor_of(task: wire.Task) -> str:
+    """Return the id of a workflow's fork, or ""."""
+    return str(header_of(task).get(workflows.SUCCESSOR, ""))
+
+
+def fork_step(old: wire.Task, entries: Sequence[workflows.Entry], step: int) -> int:
+    """Return the step at which a fork begins: ``step``, or the default if that is 0. Raises ``invalid``."""
+    is_finished = has_ended(old) and not old.cancelled
+    if not has_ended(old) and "parent" in header_of(old):
+        raise Refusal("invalid", f"a workflow waits for {old.id}: requeue it, or cancel it first")
+    if not has_ended(old) and (undone := forks.failed_undo(entries)):  # nothing else would retry it
+        requeue = command_line("raftq requeue", old.id)
+        raise Refusal("invalid", f"the undo of step {undone} has failed. Retry it first: {requeue}")
+    if not (step or is_finished):
+        return forks.default_step(entries)
+    count = len(forks.rows_of(entries))
+    if not 0 < step <= max(1, count + (not is_finished)):
+        problem = f"there is no step {step}" if step else "name the first step to run again"
+        raise Refusal("invalid", f"{problem}: {old.id} has the steps 1 to {count}", field="step")
+    if found := forks.obstacle(entries, step):
+        detail = f"step {found.number} {found.reason}: fork at step {found.number} or earlier"
+        raise Refusal("invalid", detail, field="step")
+    return step
+
+
+def succession(old: wire.Task, id_: str, step: int) -> wire.ModifyRequest:
+    """Return the modification that ends a workflow for good, and gives its key to the fork ``id_``.
+
+    It requires the version of ``old``, so of all forks, requeues and cancellations of that version only one happens.
+    """
+    header, function = header_of(old), function_of(old.queue)
+    retire = wire.Change(
+        id=old.id,
+        version=old.version,
+        queue=function + FINISHED_SUFFIX,
+        value=_with_header(old, header | {workflows.SUCCESSOR: id_}),
+    )
+    if not has_ended(old):
+        keep_ms = header.get("keep_ms")
+        retire.delay_ms = max(keep_ms, DAY_MS) if type(keep_ms) is int else DAY_MS
+        retire.cancel, retire.err = forks.FORKED_AS + id_, ""
     kept: dict[str, Any] = {name: header[name] for name in _FORKED_FIELDS if name in header}
     if "parent" in header:  # a child's retention only outlasts its report
         kept.pop("keep_ms", None)
-    kept[workflows.IS_WORKFLOW] = True
-    return wire.Insert(
-        queue=function_of(old.queue) + FINISHED_SUFFIX,
+    kept |= {workflows.IS_WORKFLOW: True, workflows.FORK_OF: [old.id, step]}
+    insert = wire.Insert(
+        queue=function,
         id=id_,
-        value=Raw(json.encode({**arguments, _HEADER: kept})),
+        value=_with_header(old, kept),
         delay_ms=_FORK_MS,
+        key=old.key or "",
+        if_key_exists="fail",
         group=old.group or "",
         priority=old.priority,
     )
+    return wire.ModifyRequest(changes=[retire], inserts=[insert])
 
 
-def forked_journal(
-    entries: Sequence[workflows.Entry], id_: str, step: int
-) -> list[workflows.Entry]:
-    """Return the journal of a fork of the workflow ``id_`` at a step. Raises ``invalid`` if it cannot begin there."""
-    undone = _first_undone(entries)
-    if 0 < undone < step:  # the fork would go on with a payment that was refunded
-        detail = f"step {undone} was undone: fork at step {undone} or earlier"
-        raise Refusal("invalid", detail, field="step")
-    count = 0
-    for index, entry in enumerate(entries):
-        if step <= count + len(entry.commands):
-            last = replace(entry, commands=entry.commands[: step - count - 1])
-            redo = workflows.Redo([], f"forked from {id_} at step {step}", is_fork=True)
-            late = _late_results(entries, index, step)
-            return [*entries[:index], last, *late, workflows.Entry(entry.time, [redo])]
-        count += len(entry.commands)
-    detail = f"there is no step {step}: the workflow has the steps 1 to {count}"
-    raise Refusal("invalid", detail, field="step")
+def fork_start(task: wire.Task) -> wire.Change:
+    """Return the change that lets workers run a fork, whose journal is complete."""
+    header = {name: it for name, it in header_of(task).items() if name != workflows.FORK_OF}
+    return wire.Change(
+        id=task.id,
+        version=task.version,
+        queue=function_of(task.queue),
+        delay_ms=0,
+        value=_with_header(task, header),
+        attempt=0,
+        err="",
+    )
 
 
-def _late_results(
-    entries: Sequence[workflows.Entry], index: int, step: int
-) -> list[workflows.Entry]:
-    """Return entries with the results of the steps before ``step`` that were still running at ``entries[index]``.
-
-    Timers that fired before one of these results are included, so that a race keeps its winner.
-    """
-    rows = [row for entry in entries for row in entry.commands][: step - 1]
-    later = entries[index + 1 :]
-    done = [
-        event
-        for entry in later
-        for event in entry.events
-        if isinstance(event, workflows.Done)
-        and 0 < event.number <= len(rows)
-        and not workflows.is_timeout(rows[event.number - 1])
-    ]
-    while done and rows[done[-1].number - 1].kind == "timer":
-        done.pop()
-    patches = [name for entry in later for name in entry.patches]
-    return [workflows.Entry(entries[index].time, [event], patches=patches) for event in done]
+def _with_header(task: wire.Task, header: dict[str, Any]) -> Raw:
+    """Return a task's value with another header. The arguments stay undecoded, so numbers keep their precision."""
+    try:
+        arguments = _decode_raw_object(task.value or b"")
+    except MsgspecError:
+        raise Refusal("invalid", f"the value of {task.id} is not an object") from None
+    return Raw(json.encode({**arguments, _HEADER: header}))
 
 
-def _first_undone(entries: Sequence[workflows.Entry]) -> int:
-    return min([row.undoes for entry in entries for row in entry.commands if row.undoes], default=0)
+def requeue_refusal(task: wire.Task) -> str:
+    """Return why a workflow that has ended or failed cannot be requeued, and what to run instead; or ""."""
+    if successor := successor_of(task):
+        return forks.fork_advice(task.id, forks.FORKED_AS + successor, successor)
+    if not has_ended(task):
+        return forks.advice_in(task.id, task.err)
+    if not task.cancelled:
+        return forks.fork_advice(task.id, "it has finished") + " --step NUMBER"
+    if task.cancelled.startswith(workflows.CHILD_FAILED):
+        return workflows.failed_child_refusal(task.id, str(header_of(task).get("parent", "")))
+    return forks.fork_advice(task.id, "it was cancelled")
 
 
 def workflow_document(
@@ -182,6 +230,8 @@ def workflow_document(
         parent=str(header.get("parent", "")),
         result=header.get("result") if state == "finished" else None,
         error=error,
+        successor=successor_of(task),
+        requeue_refusal=requeue_refusal(task),
         waits=waits if task.claims and state != "running" else None,  # otherwise it is outdated
     )
 
@@ -211,11 +261,13 @@ def add_timeline(
     """Add what the journal says to a workflow's document."""
     try:
         timeline = workflows.timeline(entries)
+        if workflow.state in ("failed", "cancelled") and is_whole and not workflow.successor:
+            workflow.fork_step = forks.default_step(entries)
     except (MsgspecError, IndexError, TypeError, RecursionError):  # no worker has written this
         workflow.truncated = True
         return
     workflow.steps, workflow.signals = timeline.steps, timeline.signals
-    workflow.truncated, workflow.first_undone = not is_whole, _first_undone(entries)
+    workflow.truncated = not is_whole
     if workflow.state == "failed" and not workflow.parent and entries:
         redone = [it for it in entries[-1].events if isinstance(it, workflows.Redo)]
         unfinished = [

@@ -514,7 +514,8 @@ BEGIN
     IF NOT v_may_change AND (
         queue LIKE ANY (ARRAY['%/done/gc=0', '%/schedules', '%/raftq-chores', '%/raftq-slots'])
         OR CASE WHEN strpos(json_text, '"#"') > 0 THEN raftq.has_header_field(json_text, ARRAY[
-            'crashes', 'error', 'incompatible_since', 'parent', 'progress', 'restarts', 'result', 'result_zones', 'runs'])
+            'crashes', 'error', 'fork_of', 'incompatible_since', 'parent', 'progress', 'restarts', 'result',
+            'result_zones', 'runs', 'successor'])
         END
     ) THEN
         RAISE EXCEPTION 'raftq: role % needs may_change to insert this task into queue %', caller, queue

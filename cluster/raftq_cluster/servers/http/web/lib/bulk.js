@@ -35,7 +35,8 @@ async function collect(selections) {
     for (const each of selections) {
       for await (const page of pagesOf(each)) {
         const found = each.error ? page.tasks.filter(belongsTo(each)) : page.tasks
-        list.push(...found.map(({ id, version, queue, origin }) => ({ id, version, queue, origin }))) // errors are long
+        list.push(...found.map(({ id, version, queue, origin, err }) => // errors are long
+          ({ id, version, queue, origin, needsFork: !!err?.includes(`\n${id} cannot be requeued: `) })))
         scanned += page.tasks.length
         if (scanned >= PROGRESS_AFTER) toast ??= progress({ total: 1 })
         toast?.add(0, `Counting: ${exact(scanned)} tasks scanned`)
@@ -77,6 +78,16 @@ async function confirmSelection(selections, prompt) {
   if (list.length === first.list.length) return { list: first.list, form }
   const changed = `No changes made: the count changed from ${exact(first.list.length)} to ${exact(list.length)}.`
   return { list, form: list.length > 0 && await prompt(list, `${changed} ${message}`) }
+}
+
+// The node would refuse a whole batch that has a workflow which only a fork can continue.
+function forkAdvice(list, selections) {
+  const skipped = list.filter(({ needsFork }) => needsFork)
+  const { ids, queue, error } = selections.find((each) => each.queue === skipped[0]?.queue) ?? selections[0]
+  if (!skipped.length) return ''
+  const command = ids ? line('raftq fork', [skipped[0].id]) : line('raftq fork', [queue], withError({ error }) || '--all')
+  const which = skipped.length === 1 ? '1 workflow' : `${exact(skipped.length)} workflows`
+  return `${which} cannot be retried, because no step would run again. Fork instead: ${command}`
 }
 
 const withError = ({ error }) => error && `--error ${shellQuote(error)}`
@@ -152,21 +163,26 @@ async function reportOutcome(canary, toast) {
 
 export async function retryTasks(selections) {
   const all = selections.map((each) => requeue(each))
-  const canary = (list) => line('raftq requeue', list.slice(0, CANARY_SIZE).map(({ id }) => id))
+  const runnable = (list) => list.filter(({ needsFork }) => !needsFork)
+  const canary = (list) => line('raftq requeue', runnable(list).slice(0, CANARY_SIZE).map(({ id }) => id))
   const isOne = selections.length === 1 && selections[0].ids?.length === 1
-  const { list, form } = await confirmSelection(selections, (found, message) => (isOne ? new FormData() : openDialog({
-    title: `Retry ${tasks(found.length)}`,
+  const { list, form } = await confirmSelection(selections, (found, message) => (isOne || !runnable(found).length ? new FormData() : openDialog({
+    title: `Retry ${tasks(runnable(found).length)}`,
     message: `${message} Each task returns to its original queue, with its attempt count reset.`
-      + ifWorkflows(found, 'A workflow resumes at its failed step, and repeats no step that has succeeded.'),
-    fields: found.length > CANARY_SIZE && html`<fieldset><legend class="sr-only">Rollout</legend>
+      + ifWorkflows(found, `A workflow resumes at its failed step, and repeats no step that has succeeded. ${forkAdvice(found, selections)}`),
+    fields: runnable(found).length > CANARY_SIZE && html`<fieldset><legend class="sr-only">Rollout</legend>
       <label><input type="radio" name="how" value="first" checked>${CANARY_SIZE} first, the rest if those succeed</label>
       <label><input type="radio" name="how" value="all">All at once</label></fieldset>`,
     commands: (values) => (values.get('how') === 'first' ? [canary(found)] : all),
-    submit: `Retry ${tasks(found.length)}`,
+    submit: `Retry ${tasks(runnable(found).length)}`,
   })))
   if (!form) return
-  const total = list.length
-  const changes = list.map(reset())
+  const changes = runnable(list).map(reset())
+  const total = changes.length
+  if (!total) {
+    progress({ total, done: () => 'Nothing was retried' }).end(forkAdvice(list, selections))
+    return
+  }
   const single = (n) => (n ? `${list[0].id} requeued` : `${list[0].id} was modified concurrently: check it and try again`)
   const done = (n) => (isOne ? single(n) : `${tasks(n)} requeued`)
   const toast = progress({ total, done, command: all[0] })

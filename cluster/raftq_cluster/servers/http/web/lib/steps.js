@@ -72,5 +72,5 @@ export function namedSteps(steps, numbers) {
 }
 
 // What running a workflow again means, on every page.
-export const runAgainMessage = (steps, first) => 'This starts a new workflow, without a key. These steps run again, '
-  + `with new idempotency keys: ${namedSteps(steps, steps.map((_, n) => n + 1).slice(first - 1))}.`
+export const runAgainMessage = (steps, first) => (first > steps.length ? 'No step runs again.'
+  : `These steps run again, with new idempotency keys: ${namedSteps(steps, steps.map((_, n) => n + 1).slice(first - 1))}.`)

@@ -54,11 +54,15 @@ export const signalButtons = ({ id, workflow, waits: { signals = [] } = {} }, ki
 export function workflowActions(workflow, task) {
   const requires = `change:${workflow.workflow}`
   const cancel = button('cancelWorkflow', 'Cancel', { kind: 'danger', requires })
-  const again = workflow.steps?.length > 0 && button('fork', 'Run again', { requires })
+  const isDeadEnd = workflow.state === 'failed' && !task.cancelled && !!workflow.requeue_refusal
+  const again = workflow.successor
+    ? html`<a class="button" href="${taskPage(workflow.successor)}">Open its fork</a>`
+    : (workflow.fork_step || workflow.steps?.length > 0) && button('fork', 'Fork', { kind: isDeadEnd ? 'primary' : '', requires })
   if (task.queue === workflow.workflow) return [signalButtons(workflow, 'primary'), cancel]
   if (workflow.state !== 'failed' || task.cancelled) {
     return [again, button('delete', 'Delete', { kind: 'danger', requires: `delete:${task.queue}` })]
   }
+  if (isDeadEnd) return [again, cancel]
   const back = `delete:${task.queue} insert:${workflow.workflow}`
   return [button('resume', 'Retry', { key: 'r', kind: 'primary', requires: back }), again, cancel]
 }
@@ -98,22 +102,24 @@ export const confirmRetry = ({ id, steps, repeats = [] }) => openDialog({
   title: `Retry ${id}?`,
   message: repeats.length > 0
     ? `It resumes where it failed. Only these steps run again: ${namedSteps(steps, repeats)}.`
-    : 'No step runs again, so it fails again unless its code has changed. To repeat steps, use Run again.',
+    : 'It continues after its last step, with the code that is deployed now.',
   commands: () => [line('raftq requeue', [id])],
   submit: 'Retry workflow',
 })
 
-export async function fork({ id, steps, first_undone: last = steps.length }) {
+export async function fork({ id, steps = [], fork_step: suggested = steps.length }) {
   const stepOf = (values) => Number(values.get('step'))
   const command = (values) => line('raftq fork', [id], `--step ${shellQuote(values.get('step'))}`)
+  const name = (number) => (number > steps.length ? 'After the last step' : namedSteps(steps, [number]))
+  const numbers = Array.from({ length: Math.max(suggested, steps.length) }, (_, n) => n + 1)
   const form = await openDialog({
-    title: `Run ${id} again?`,
-    message: (values) => runAgainMessage(steps, stepOf(values)),
-    fields: html`<label class="field">From step<select name="step">${steps.slice(0, last).map(({ number }) => html`
-      <option value="${number}" ${number === last && html`selected`}>${namedSteps(steps, [number])}</option>`)}
+    title: `Fork ${id}?`,
+    message: (values) => `A new workflow takes over its key and its pending compensations. ${runAgainMessage(steps, stepOf(values))}`,
+    fields: html`<label class="field">From step<select name="step">${numbers.map((number) => html`
+      <option value="${number}" ${number === suggested && html`selected`}>${name(number)}</option>`)}
       </select></label>`,
     commands: (values) => [command(values)],
-    submit: 'Run again',
+    submit: 'Fork workflow',
     danger: true,
   })
   if (!form) return

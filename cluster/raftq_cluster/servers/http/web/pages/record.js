@@ -134,7 +134,7 @@ class Record extends Page {
     const confirmed = await openDialog({
       title: `Run ${functionOf(record)} again?`,
       message: record.steps?.length > 0
-        ? runAgainMessage(record.steps, 1)
+        ? `This starts a new workflow, without a key. ${runAgainMessage(record.steps, 1)}`
         : 'This enqueues a new job with the same arguments, and without a key. It repeats all of the work.',
       commands: () => [command],
       submit: 'Run again',

@@ -1,0 +1,187 @@
+"""Where a workflow can be forked, the journal of its fork, and the advice to fork it. Pure.
+
+A fork at step N begins with a copy of the journal:
+
+    head    the entries up to the one that records step N - 1. That one has ``Entry.fork``: the *fork point* is where
+            the body has asked for the last of its commands
+    tail    the events from there to step N, or to a cancellation; then the late results of the steps before N
+    redo    the steps before N that are still open begin again, with the idempotency keys that they had
+
+The tail has only events. The code that handles them has new random values and today's patches.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftq.wire import workflows as wire
+from raftq.wire.command_line import command_line
+from raftq.wire.workflows import Entry, Event, Row
+
+# The state machine has copies of both texts, and refuses a requeue by them (``core/handlers/cancellation.py``).
+FORKED_AS: Final = "it was forked as "  # begins the ``Task.cancelled`` of a forked dead letter
+NO_REQUEUE: Final = " cannot be requeued: "  # follows the task's id, in a line of its error
+MAX_PREDECESSORS: Final = 100
+_FAILURES: Final = (wire.Failed, wire.Stopped)
+
+
+def fork_advice(id_: str, why: str, original: str = "") -> str:
+    """Return the line that refuses a requeue. It names the fork of the workflow ``original``, or else of ``id_``."""
+    return f"{id_}{NO_REQUEUE}{why}. Instead, run: {command_line('raftq fork', original or id_)}"
+
+
+def advice_in(id_: str, err: str) -> str:
+    """Return the :func:`fork_advice` in a task's error, or "". Advice that it only quotes has another id."""
+    _, begin, rest = err.rpartition(f"\n{id_}{NO_REQUEUE}")
+    return begin and begin[1:] + rest.partition("\n")[0]
+
+
+class Obstacle(NamedTuple):
+    """Why a fork cannot reuse the step ``number``."""
+
+    number: int
+    reason: str
+
+
+class _Cut(NamedTuple):
+    """What a fork keeps of a journal. ``is_early`` if the tail ends before the entry with the fork's step."""
+
+    head: list[Entry]
+    tail: list[Entry]
+    time: int
+    is_early: bool
+
+
+def rows_of(entries: Sequence[Entry]) -> list[Row]:
+    """Return the commands of a journal. That with the number 1 comes first."""
+    return [row for entry in entries for row in entry.commands]
+
+
+def _events_of(entries: Sequence[Entry]) -> Iterator[Event]:
+    return (event for entry in entries for event in entry.events)
+
+
+def _is_interruption(event: Event, rows: Sequence[Row]) -> bool:
+    """Return whether an event cancels the body."""
+    if isinstance(event, wire.Done):
+        return wire.is_timeout(rows[event.number - 1])
+    return isinstance(event, wire.Cancel | wire.Full)
+
+
+def _is_fork(event: Event) -> bool:
+    return isinstance(event, wire.Redo) and bool(event.predecessors)
+
+
+def _cut(entries: Sequence[Entry], step: int) -> _Cut:
+    rows, count, begin = rows_of(entries), 0, 0
+    head = [Entry(entries[0].time)]
+    while count < step - 1:
+        count, begin = count + len(entries[begin].commands), begin + 1
+    if begin:
+        last = entries[begin - 1]
+        kept = last.commands[: len(last.commands) - (count - step + 1)]
+        head = [*entries[: begin - 1], replace(last, commands=kept)]
+    tail: list[Entry] = []
+    late: list[Event] = []
+    time, is_cut, is_early = head[-1].time, count >= step, count < step
+    for entry in entries[begin:]:
+        if is_cut:
+            late += entry.events
+            continue
+        ends = [_is_interruption(event, rows) or _is_fork(event) for event in entry.events]
+        size = ends.index(True) if any(ends) else len(ends)
+        tail += [Entry(entry.time, entry.events[:size])] if size else []
+        late += entry.events[size:]
+        time, is_cut = entry.time, any(ends) or bool(entry.commands)
+        is_early = any(ends) or not entry.commands
+    tail += [Entry(time, [done]) for done in _late_results(late, rows[: step - 1])]
+    return _Cut(head, tail, time, is_early)
+
+
+def _late_results(events: Sequence[Event], rows: Sequence[Row]) -> list[wire.Done]:
+    """Return the results of ``rows``. Timers that fired before one of them are included, so a race keeps its winner."""
+    done = [
+        event
+        for event in events
+        if isinstance(event, wire.Done)
+        and event.number <= len(rows)
+        and not wire.is_timeout(rows[event.number - 1])
+    ]
+    while done and rows[done[-1].number - 1].kind == "timer":
+        done.pop()
+    return done
+
+
+def obstacle(entries: Sequence[Entry], step: int) -> Obstacle | None:
+    """Return the first step that a fork at ``step`` could not reuse, if there is one."""
+    return min(_obstacles(entries, step), default=None) if step > 1 else None
+
+
+def _obstacles(entries: Sequence[Entry], step: int) -> Iterator[Obstacle]:
+    rows, cut = rows_of(entries), _cut(entries, step)
+    for row in rows[min(step, len(rows)) - 1 :]:  # nothing can follow the last undos
+        if 0 < row.undoes < step:  # the fork would go on with a payment that was refunded
+            yield Obstacle(row.undoes, "was undone")
+    for event in _events_of(cut.tail) if cut.is_early else ():
+        if isinstance(event, wire.Redo) and event.numbers:  # it would get a new idempotency key
+            yield Obstacle(min(event.numbers), "has failed")
+    ended = {event.number for event in _events_of(entries) if isinstance(event, _FAILURES)}
+    for number in _open_numbers([*cut.head, *cut.tail]):
+        # A second child would repeat what the first has done, or is still doing.
+        kind = rows[number - 1].kind
+        if kind == "workflow" or (kind in ("job", "enqueue") and number not in ended):
+            yield Obstacle(number, "is a child that has not succeeded")
+
+
+def _open_numbers(entries: Sequence[Entry]) -> set[int]:
+    numbers, count = set[int](), 0
+    for entry in entries:
+        for event in entry.events:
+            if isinstance(event, wire.Redo):
+                numbers.clear()
+            elif isinstance(event, (wire.Done, *_FAILURES)):
+                numbers.discard(event.number)
+        numbers.update(range(count + 1, count + len(entry.commands) + 1))
+        count += len(entry.commands)
+    return numbers
+
+
+def default_step(entries: Sequence[Entry]) -> int:
+    """Return the step at which a workflow has failed or was cancelled, or the last before it at which it can be forked.
+
+    It is one more than the number of steps if the fork can reuse them all.
+    """
+    rows, count, failed = rows_of(entries), 0, 0
+    step = len(rows) + 1
+    for entry in entries:
+        for event in entry.events:
+            if isinstance(event, wire.Redo):
+                failed = event.failed
+            elif isinstance(event, wire.Full):  # any longer copy might be too long again
+                return 1
+            elif _is_interruption(event, rows):
+                step = min(step, failed or count + 1)
+        count, failed = count + len(entry.commands), 0 if entry.commands else failed
+    step = min(step, failed or step)
+    while found := obstacle(entries, step):
+        step = found.number
+    return step
+
+
+def failed_undo(entries: Sequence[Entry]) -> int:
+    """Return the number of the step whose compensation a requeue would retry, or 0."""
+    rows = rows_of(entries)
+    redos = [event for event in _events_of(entries[-1:]) if isinstance(event, wire.Redo)]
+    return max([rows[number - 1].undoes for redo in redos for number in redo.numbers], default=0)
+
+
+def forked_journal(entries: Sequence[Entry], id_: str, step: int, run: str) -> list[Entry]:
+    """Return the journal ``run`` of a fork of the workflow ``id_``, at a step that has no :func:`obstacle`."""
+    if not any(isinstance(event, wire.Start) for event in _events_of(entries)):
+        return []
+    cut = _cut(entries, step)
+    forks = [event for event in _events_of(entries) if isinstance(event, wire.Redo)]
+    earlier = next((redo.predecessors for redo in reversed(forks) if redo.predecessors), [])
+    redo = wire.Redo([], f"forked at step {step}", [id_, *earlier][:MAX_PREDECESSORS])
+    return [*cut.head[:-1], replace(cut.head[-1], fork=run), *cut.tail, Entry(cut.time, [redo])]

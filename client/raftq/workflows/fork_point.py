@@ -1,0 +1,62 @@
+"""The part of a fork's replay in which the body stops repeating the original's decisions. Pure.
+
+It begins when the body has asked for the last command that the fork reuses, which may be in the middle of an entry. It
+ends with the event ``Forked``, whose entry records the patches of this part. :mod:`raftq.wire.forks` has the journal.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+
+from raftq.wire.workflows import Entry, Forked, Row
+
+
+class ForkPoint:
+    """Calls ``reseed`` with the fork's own seed at the fork point. ``pending`` returns the commands not yet recorded."""
+
+    def __init__(self, reseed: Callable[[str], None], pending: Callable[[], Iterable[Row]]) -> None:
+        self.is_passed = False
+        """Whether the body is between the fork point and ``Forked``."""
+        self._reseed, self._pending = reseed, pending
+        self._entries: Sequence[
+            Entry
+        ] = ()  # the rest of the journal, while the fork point is ahead
+        self._missing = Counter[tuple[str, str]]()  # by kind and name, which no safe change alters
+        self._recorded_patches: list[str] | None = None
+        self._new_patches: list[str] = []
+
+    def look_in(self, entries: Sequence[Entry], index: int) -> None:
+        """Call this before an entry of the journal is replayed."""
+        if entries[index].fork:
+            self._expect(entries[index:])
+
+    def _expect(self, entries: Sequence[Entry]) -> None:
+        self._entries = entries
+        if entries and not self.is_passed:  # otherwise that entry first ends an earlier fork's part
+            self._missing = Counter((row.kind, row.name) for row in entries[0].commands)
+            self.note(*self._pending())
+
+    def note(self, *rows: Row) -> None:
+        """Count commands that the body has asked for."""
+        if self._entries and not self.is_passed:
+            self._missing -= Counter((row.kind, row.name) for row in rows)
+            if not self._missing:
+                self.reach()
+
+    def reach(self) -> None:
+        """Pass the fork point, if one is expected. At the latest, that happens at the end of its entry."""
+        if entries := self._entries:
+            forked = (it for it in entries[1:] if any(isinstance(e, Forked) for e in it.events))
+            self._recorded_patches = next((entry.patches for entry in forked), None)
+            self._entries, self.is_passed = (), True
+            self._reseed(entries[0].fork)
+
+    def patched(self, name: str) -> bool:
+        """Return whether the code of the fork's first worker has this patch."""
+        self._new_patches.append(name)
+        return self._recorded_patches is None or name in self._recorded_patches
+
+    def leave(self) -> list[str]:
+        """End this part, and return the patches that its code has asked for."""
+        patches, self._new_patches, self.is_passed = self._new_patches, [], False
+        self._expect(self._entries)
+        return patches

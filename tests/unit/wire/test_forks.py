@@ -1,0 +1,129 @@
+"""Where a journal can be forked, and what its fork keeps of it."""
+
+import pytest
+from msgspec import Raw
+
+from raftq.wire import forks
+from raftq.wire.workflows import (
+    Cancel,
+    Done,
+    Entry,
+    Failed,
+    Forked,
+    Full,
+    Redo,
+    Row,
+    Signal,
+    Start,
+    Stopped,
+    StoredError,
+    failed_child_refusal,
+)
+
+START, SIGNAL = Start(Raw(b"{}"), "old"), Signal("go", Raw(b"1"))
+STEP, JOB, CHILD = (Row(kind, "f", {}) for kind in ("step", "job", "workflow"))
+TIMER, TIMEOUT = Row("timer", "", 9), Row("timer", "timeout", 9)
+UNDO_1 = Row("step", "undo", {}, undoes=1)
+
+
+def failed(number):
+    return Failed(number, StoredError([], ""))
+
+
+def journal(*entries):
+    """Each entry is a list of its events and commands. Its time is its index."""
+    return [
+        Entry(
+            time,
+            [part for part in parts if not isinstance(part, Row)],
+            [part for part in parts if isinstance(part, Row)],
+        )
+        for time, parts in enumerate(entries)
+    ]
+
+
+REDO_1, REDO_2 = Redo([1], "", failed=1), Redo([2], "", failed=2)
+COMPENSATED = journal(
+    [START, STEP], [Done(1), STEP], [failed(2), UNDO_1], [Done(3)], [Redo([], "", failed=2)]
+)
+
+
+@pytest.mark.parametrize(
+    ("entries", "step"),
+    [
+        ([], 1),
+        (COMPENSATED, 1),
+        (journal([START, STEP], [Done(1), UNDO_1], [Done(2)], [Redo([], "")]), 1),
+        (journal([START, STEP], [Done(1), UNDO_1], [Done(2), STEP], [Done(3)]), 4),
+        (journal([START, STEP], [Done(1), STEP], [failed(2)], [REDO_2]), 2),
+        (journal([START, STEP], [failed(1)], [REDO_1], [Cancel()]), 1),
+        (journal([START, STEP], [failed(1)], [REDO_1], [STEP], [Done(2)], [Cancel()]), 3),
+        (journal([START, STEP], [Done(1)], [Cancel(), STEP], [Done(2)]), 2),
+        (journal([START, TIMEOUT, STEP], [Done(2)], [Done(1), STEP], [Done(3)]), 3),
+        (journal([START, STEP], [Done(1), STEP], [Full(""), Done(2)]), 1),
+        (journal([START, STEP], [Done(1), CHILD], [Cancel()], [Stopped(2)]), 2),
+        (journal([START, STEP], [Done(1), JOB], [Cancel()], [Stopped(2)]), 3),
+        (journal([START, STEP], [Done(1), JOB]), 2),
+    ],
+)
+def test_default_step_is_where_the_workflow_has_stopped(entries, step):
+    assert forks.default_step(entries) == step
+
+
+@pytest.mark.parametrize(
+    ("entries", "step", "found"),
+    [
+        (COMPENSATED, 1, None),
+        (COMPENSATED, 2, (1, "was undone")),
+        (COMPENSATED, 4, (1, "was undone")),
+        (journal([START, STEP], [failed(1)], [REDO_1]), 2, (1, "has failed")),
+        (journal([START, STEP], [failed(1)], [REDO_1], [STEP]), 2, None),
+        (journal([START, CHILD, STEP], [Done(1)]), 2, None),
+        (journal([START, CHILD, STEP], [failed(1)]), 2, (1, "is a child that has not succeeded")),
+    ],
+)
+def test_obstacle_is_the_first_step_that_cannot_be_reused(entries, step, found):
+    assert forks.obstacle(entries, step) == found
+
+
+def test_failed_undo_is_the_step_whose_undo_a_requeue_retries():
+    retried = [*COMPENSATED[:3], *journal([failed(3)], [Redo([3], "")])]
+    assert (forks.failed_undo(retried), forks.failed_undo(COMPENSATED)) == (1, 0)
+
+
+def test_forked_journal_keeps_only_events_after_the_fork_point():
+    entries = journal([START, STEP], [Done(1)], [SIGNAL, Cancel(), STEP], [SIGNAL, Done(2)])
+    entries[1].patches = ["old"]
+    assert forks.forked_journal(entries, "a", 2, "new") == [
+        Entry(0, [START], [STEP], fork="new"),
+        Entry(1, [Done(1)]),
+        Entry(2, [SIGNAL]),
+        Entry(2, [Redo([], "forked at step 2", ["a"])]),
+    ]
+
+
+def test_forked_journal_has_late_results_and_the_timers_before_them():
+    entries = journal([START, TIMER, STEP, TIMER, STEP], [Done(1), Done(4), Done(2), Done(3)])
+    head, *tail, _ = forks.forked_journal(entries, "a", 4, "new")
+    assert (head.commands, tail) == ([TIMER, STEP, TIMER], [Entry(0, [Done(n)]) for n in (1, 2)])
+
+
+def test_forked_journal_of_a_fork_names_all_predecessors():
+    first = forks.forked_journal(COMPENSATED, "a", 1, "one")
+    second = forks.forked_journal([*first, Entry(5, [Forked(False)], [STEP])], "b", 1, "two")
+    redo = Redo([], "forked at step 1", ["b", "a"])
+    assert second == [Entry(0, fork="two"), Entry(0, [START]), Entry(0, [redo])]
+
+
+def test_forked_journal_is_empty_if_the_workflow_never_started():
+    assert forks.forked_journal(journal([Cancel()]), "a", 1, "new") == []
+
+
+def test_advice_in_finds_only_the_advice_for_its_own_task():
+    advice = forks.fork_advice("a", "no")
+    assert advice == "a cannot be requeued: no. Instead, run: raftq fork a"
+    assert [forks.advice_in(id_, f"error\n{advice}\nmore") for id_ in "ab"] == [advice, ""]
+
+
+def test_failed_child_refusal_names_the_parent():
+    assert failed_child_refusal("a", "b").endswith("raftq requeue b")
