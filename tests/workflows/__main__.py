@@ -6,7 +6,7 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from tests.workflows import properties
+from tests.workflows import operators, properties
 
 
 def main() -> None:
@@ -29,7 +29,7 @@ def main() -> None:
     for seed in seeds:
         try:
             counts += properties.check_uninterrupted(seed) + properties.check_requeue(seed)
-            counts += properties.check_fork(seed)
+            counts += properties.check_fork(seed) + operators.check_operator(seed)
             if not options.no_faults:
                 counts += properties.check_faults(seed) + properties.check_shutdowns(seed)
         except AssertionError as error:

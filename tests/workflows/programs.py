@@ -94,6 +94,9 @@ class World:
         self.starts: Counter[tuple[int, int]] = Counter()
         self.successes: Counter[int] = Counter()
 
+    def interpreter(self, flow: Any) -> "Interpreter":
+        return Interpreter(flow, self)
+
     async def call(self, node: Node, attempt: int) -> int:
         now = asyncio.get_running_loop().time()
         first = self.began.get((node.label, 0), now)
@@ -251,7 +254,7 @@ def _height(node: Node) -> int:
 
 async def interpret(flow: Any, world: World, node: Node, *, may_fail: bool = False) -> list[Any]:
     """Return the result of a node, or else the name of its exception, and when each part ended."""
-    interpreter = Interpreter(flow, world)
+    interpreter = world.interpreter(flow)
     try:
         result = await interpreter.run(node)
     except Exception as error:

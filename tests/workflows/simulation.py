@@ -131,7 +131,8 @@ class _Connection(_MemoryTransport):
 class Run:
     """Runs a program. With ``requeues``, the workflow may fail, and is then requeued in a repaired world.
 
-    With ``fork_at``, from 0 to 1, it is forked after its end, so far through its steps.
+    With ``fork_at``, from 0 to 1, it is forked after its end, so far through its steps. A subclass can act on the
+    workflow in other ways, in ``_drive``.
     """
 
     def __init__(
@@ -142,15 +143,17 @@ class Run:
         *,
         requeues: bool = False,
         fork_at: float | None = None,
+        world: World | None = None,
+        key: str = "",
     ) -> None:
-        self.world = World(program)
+        self.world, self._key = world or World(program), key
         self.app = app_of(program, self.world, may_fail=requeues)
         self.writes = 0
         self.reports: list[
             WorkflowReport
         ] = []  # at its end, and again after the requeue or the fork
         self.journal: list[wire.Entry] = []
-        self._program, self._fault, self._position = program, fault, position
+        self.program, self._fault, self._position = program, fault, position
         self._requeues, self._fork_at = requeues, fork_at
         self._connections: list[_Connection] = []
         self._runners: list[runner.Runner] = []
@@ -217,17 +220,24 @@ class Run:
         self.clock = _Clock()
         self.queue = MemoryQueue(clock=self.clock)
         self._client = client = self.queue.async_client()
-        _, insert = self.world.workflow.prepare((self._program.root.label,), {})
-        await client.modify(inserts=[replace(insert, id="order")])
+        _, insert = self.world.workflow.prepare((self.program.root.label,), {})
+        await client.modify(inserts=[replace(insert, id="order", key=self._key)])
         self._connections.append(_Connection(self))
-        for number, (at, what) in enumerate(self._program.mail):
+        try:
+            await self._drive()
+        finally:
+            await self._stop()
+
+    async def _drive(self) -> None:
+        client = self._client
+        for number, (at, what) in enumerate(self.program.mail):
             await self.clock.sleep_until(at)
             event = (
                 wire.Cancel()
                 if what == "cancel"
                 else wire.Signal(what, to_raw(signal_value(number)))
             )
-            await store.post(client, insert.queue, "order", event)
+            await store.post(client, self.world.workflow.queue, "order", event)
             self._notice_mail()
         await self._until_end()
         with suppress(raftq.InvalidRequest):  # it needs a fork
@@ -239,6 +249,8 @@ class Run:
             step = 1 + int(self._fork_at * len(steps))
             with suppress(ValueError):  # an earlier step was undone
                 await self._until_end(await client.fork_workflow("order", step))
+
+    async def _stop(self) -> None:
         self._position, writes = 0, self.writes
         await asyncio.gather(*self._takeovers)
         for connection in self._connections:

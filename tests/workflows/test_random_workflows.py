@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.workflows import properties
+from tests.workflows import operators, properties
 from tests.workflows.simulation import FAULTS
 
 pytestmark = [
@@ -35,6 +35,11 @@ def test_requeue_of_random_workflow_repeats_no_success(seed):
 @pytest.mark.parametrize("seed", range(10))
 def test_fork_of_random_workflow_keeps_earlier_results(seed):
     properties.check_fork(seed)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_operator_of_random_workflow_repeats_and_skips_no_effect(seed):
+    operators.check_operator(seed)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,121 @@
+"""Services that deduplicate by idempotency key, and notice each effect that an operator's action repeats or skips.
+
+An effect happens when its key is first seen, even if the step then fails or is cancelled. The result of a step is the
+number of its effect, a *receipt*, which its undo gets.
+"""
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from typing import Any
+
+import raftq
+from raftq.wire.workflows import TimelineStep
+from tests.workflows.programs import DeclinedError, Interpreter, Node, Program, World
+
+
+class Ledger(World):
+    """The world of a workflow and all its successors. A step cannot fail a test, so it adds to ``violations``."""
+
+    def __init__(self, program: Program) -> None:
+        super().__init__(program)
+        self.violations: list[str] = []
+        self.outages: set[int] = set()  # the labels of the work that fails now; an undo has -label
+        self.keys = defaultdict[int, list[str]](list)  # by label
+        self.receipts: dict[str, int] = {}  # by key
+        self.undo_keys = defaultdict[int, set[str]](set)  # by receipt
+        self.refunds = Counter[int]()  # by receipt
+        self._may_repeat: set[int] = set()
+        self._must_repeat: set[int] = set()
+        # The labels that run again with each command of the workflow: more than one for a child.
+        self._labels = {node.label: [node.label] for node in program.root.walk()}
+        for child in [node for node in program.root.walk() if node.kind == "child"]:
+            self._labels[child.parts[0].label] = [node.label for node in child.walk()]
+
+    def interpreter(self, flow: Any) -> Interpreter:
+        return _Accountant(flow, self)
+
+    def note_fork(self, steps: Sequence[TimelineStep], step: int) -> None:
+        """Allow a new key for the work that a fork at ``step`` asks for again: all but that of the steps before it."""
+        earlier, later = self._labels_of(steps[: step - 1]), self._labels_of(steps[step - 1 :])
+        self._may_repeat |= self._labels.keys() - (earlier - later)
+        self._must_repeat = (self._must_repeat | later) - earlier
+
+    def _labels_of(self, steps: Sequence[TimelineStep]) -> set[int]:
+        named = {int(step.name) for step in steps if step.name.isdecimal()}
+        children = [step.arguments["label"] for step in steps if step.child]
+        return named.union(*[self._labels[label] for label in children])
+
+    def _note_effect(self, label: int, key: str) -> int:
+        is_new, keys = key not in self.keys[label], self.keys[label]
+        if is_new and keys and label not in self._may_repeat:
+            self.violations.append(f"{label} is repeated under a new key, although nobody asked")
+        if not is_new and label in self._must_repeat:
+            self.violations.append(f"{label} was asked for again, but has an old key")
+        if is_new:
+            keys.append(key)
+            self._may_repeat.discard(label)
+        self._must_repeat.discard(label)
+        return self.receipts.setdefault(key, len(self.receipts) + 1)
+
+    async def _work(self, node: Node, attempt: int = 0) -> None:
+        await asyncio.sleep(node.seconds)
+        if node.kind in ("flaky", "snoozing") and not attempt:
+            raise raftq.RetryError("again", delay=node.seconds)
+        if node.label in self.outages:
+            raise DeclinedError(node.label)
+
+    async def call(self, node: Node, attempt: int) -> int:
+        """Run a job. It has no key that outlasts a retry, so only its success is an effect."""
+        await self._work(node, attempt)
+        return self._note_effect(node.label, raftq.current_job().id)
+
+    async def step(self, node: Node, relied_on: Sequence[int]) -> int:
+        """Run a step, whose body believes that the receipts ``relied_on`` are valid."""
+        if any(receipt in self.undo_keys for receipt in relied_on):
+            self.violations.append(f"{node.label} ships after a refund")
+        receipt = self._note_effect(node.label, raftq.current_step().key)
+        if receipt in self.undo_keys:
+            self.violations.append(f"{node.label} has the key of an effect that was refunded")
+        await self._work(node, raftq.current_step().attempt)
+        return receipt
+
+    async def undo(self, node: Node, receipt: int) -> None:
+        self.undo_keys[receipt].add(raftq.current_step().key)
+        if len(self.undo_keys[receipt]) > 1:
+            self.violations.append(f"{node.label} is compensated under two keys")
+        await self._work(node._replace(label=-node.label))
+        self.refunds[receipt] += 1
+
+
+class _Accountant(Interpreter):
+    """Names each step by its label, and knows which receipts the body relies on."""
+
+    def __init__(self, flow: Any, ledger: Ledger) -> None:
+        super().__init__(flow, ledger)
+        self._ledger = ledger
+        self._relied_on: list[int] = []
+        self._compensations = 0  # that are running
+
+    async def _step(self, node: Node) -> Any:
+        async def run() -> int:
+            return await self._ledger.step(node, () if self._compensations else self._relied_on)
+
+        async def undo(receipt: int) -> None:
+            await self._ledger.undo(node, receipt)
+
+        is_undoable = node.kind == "undoable"
+        flow = self._flow.options(name=str(node.label), undo=undo if is_undoable else None)
+        receipt = await flow.step(run)
+        self._relied_on += [receipt] if is_undoable else []
+        return receipt
+
+    _undoable = _step
+
+    async def _compensate(self, _node: Node) -> None:
+        self._compensations += 1
+        try:
+            await self._flow.compensate()
+        finally:
+            self._compensations -= 1
+            self._relied_on.clear()
