@@ -118,7 +118,9 @@ class OtherShard:
             one for chunk in machine.snapshot() for one in chunk if one[0] == snapshot.KEY
         ]:
             stored: Any = machine.keys.get(record[1])
-            if self._has_changed_prefix(record[1]) or f"queue='/{PREFIX}" in repr(stored.outcome()):
+            # A retry goes to the shard of the queues in its outcome. A delete has none, and follows its task.
+            is_delete = not any(stored.outcome()) and self._has_changed_prefix(record[1])
+            if is_delete or f"queue='/{PREFIX}" in repr(stored.outcome()):
                 require(
                     other.keys.get(record[1]) == stored, "an idempotency key is not copied", record
                 )
