@@ -30,7 +30,6 @@ PAUSE_S: Final = (
 LOOP_TURNS_PER_CHECK: Final = 40  # most jobs have ended by then
 # Limits the wait for a job's result outside of advance(), in real time, because no job runs then.
 IDLE_TIMEOUT_S: Final = 1.0
-MAX_LISTED: Final = 10_000  # the most tasks that a node lists
 
 
 class InMemoryApp:
@@ -128,14 +127,14 @@ class InMemoryApp:
 
         async def busy_queues() -> list[str]:
             queues = await client.queues(exact=worker.queues)
-            busy = await _with_work(client, queues, now_ms)
+            busy = self._with_work(queues, now_ms)
             if busy or not any(name.endswith(SLOTS_SUFFIX) for name in worker.queues):
                 return busy
             await settle(LOOP_TURNS_PER_CHECK)  # a slot that was just claimed reaches the worker
             if running := [run.lease.task.queue for run in worker.active_runs]:
                 return running
             queues = await client.queues(exact=worker.queues)
-            return await _with_work(client, queues, now_ms)
+            return self._with_work(queues, now_ms)
 
         try:
             async with asyncio.timeout(self._jobs_timeout_s):
@@ -151,30 +150,16 @@ class InMemoryApp:
                 " the clock of the test does not move while they run"
             ) from None
 
+    def _with_work(self, queues: list[Queue], now_ms: int) -> list[str]:
+        """Return the names of the queues in which a job is running, or can start now."""
+        return [
+            it.name for it in queues if _may_have_work(it, now_ms) and self.queue.is_busy(it.name)
+        ]
 
-async def _with_work(client: AsyncClient, queues: list[Queue], now_ms: int) -> list[str]:
-    """Return the names of the queues in which a job is running, or can start now."""
-    busy = [queue for queue in queues if _has_work(queue, now_ms)]
-    return [queue.name for queue in busy if not await _is_held_back(client, queue)]
 
-
-def _has_work(queue: Queue, now_ms: int) -> bool:
-    """Return whether a job of the queue is running, or can start now."""
-    # A claim that waits for the rate limit is woken up to WAKE_MS late.
-    is_rate_limited = queue.next_claim_at is not UNSET and queue.next_claim_at > now_ms - WAKE_MS
-    can_start = queue.ready > 0 and not queue.paused and not is_rate_limited
+def _may_have_work(queue: Queue, now_ms: int) -> bool:
     if queue.name.endswith(SLOTS_SUFFIX):  # a slot stays claimed while its workflow lives
         return False
-    return queue.claimed > 0 or can_start
-
-
-async def _is_held_back(client: AsyncClient, queue: Queue) -> bool:
-    """Return whether, in strict order, no job is running and each ready one is behind a job that waits for its retry."""
-    if queue.order != "strict" or queue.claimed or not queue.delayed:
-        return False
-    # One listing shows one moment. A worker may have claimed a job since the queue was read.
-    tasks = await client.tasks(queue.name, limit=MAX_LISTED, omit_values=True)
-    now_ms = client.clock.time_ms()
-    delayed = [task for task in tasks if task.at > now_ms and not task.claimant]
-    groups = {task.group for task in delayed if task.group and task.claims}
-    return all(task.group in groups for task in set(tasks) - set(delayed))
+    # A claim that waits for the rate limit is woken up to WAKE_MS late.
+    is_rate_limited = queue.next_claim_at is not UNSET and queue.next_claim_at > now_ms - WAKE_MS
+    return queue.claimed > 0 or not is_rate_limited

@@ -82,6 +82,10 @@ class MemoryQueue(Generic[ClockT]):
         """Return when the next task becomes ready or a lease expires, in ms since the epoch, or None if never."""
         return self._node.next_arrival_ms()
 
+    def is_busy(self, queue: str) -> bool:
+        """Return whether a queue has a task that is claimed, or that its limits let a claim take now."""
+        return self._node.is_busy(queue)
+
 
 class _MemoryTransport:
     """A :class:`~raftq.transport.api.Transport` to a :class:`MemoryQueue`."""

@@ -71,6 +71,11 @@ class Node:
         with self._lock:
             return self._backend.next_due_ms()
 
+    def is_busy(self, queue: str) -> bool:
+        """Return whether a queue has a task that is claimed, or that its limits let a claim take now."""
+        with self._lock:
+            return self._backend.is_busy(queue)
+
     async def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the node's event loop."""
         with self._lock:

@@ -60,6 +60,11 @@ class MemoryBackend(LogBackend):
         else:
             sink(index, outcomes)
 
+    def is_busy(self, name: str) -> bool:
+        """Return whether a queue has a task that is claimed, or that its limits let a claim take now."""
+        queue = self._machine.queues.get(name)
+        return queue is not None and bool(queue.held or queue.claimable_count(self.now_ms()))
+
     def advertise(
         self, http: str, text: str, workers: WorkersOf = list, warnings: WarningsOf = list
     ) -> None:

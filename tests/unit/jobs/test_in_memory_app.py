@@ -111,16 +111,17 @@ def test_in_memory_app_accepts_start_time(raftq_jobs):
     assert ran == ["report"]
 
 
-def test_advance_starts_rate_limited_jobs():
+@pytest.mark.parametrize("limit", ["rate", "rate_per_group"])
+def test_advance_starts_rate_limited_jobs(limit):
     other = App("/rated")
 
-    @other.job(rate="2/s")
+    @other.job(**{limit: "2/s"})
     def call(number: int) -> None:
         ran.append(number)
 
     with InMemoryApp(other) as tested:
         for number in range(6):
-            call.enqueue(number)
+            call.options(group="acme").enqueue(number)
         tested.advance()
         assert len(ran) == 2
         tested.advance("1s")
