@@ -49,7 +49,7 @@ def test_random_workflow_survives_fault_at_each_write(seed, fault):
     assert properties.check_faults(seed, [fault])
 
 
-@pytest.mark.parametrize("seed", [1, 17])
+@pytest.mark.parametrize("seed", [4, 17])
 def test_random_workflow_survives_shutdown_at_each_write(seed):
     assert properties.check_shutdowns(seed)
 
