@@ -89,7 +89,7 @@ _METHODS: Final = {
     "App": "job workflow batch find jobs middleware resource worker inline",
     "Job": "result status cancel requeue finish",
     "CurrentJob": "progress then modify_on_success unique_id created is_cancelled is_final is_worker_stopping",
-    "AsyncFlow": "step child map enqueue sleep sleep_until receive receive_any options now random uuid patched is_long restart",
+    "AsyncFlow": "step child map enqueue sleep sleep_until receive receive_any options now random uuid patched retire_patch is_long restart",
     "Flow": "begin wait first cancel",
     "WorkflowHandle": "send cancel requeue read fork check",
     "AsyncClient": "put put_many claim renew modify delete release retry dead_letter requeue move peek task tasks"

@@ -17,7 +17,9 @@ from raftq.cli.user_code import client_for_apps, load_apps
 from raftq.client.sync_client import run_on
 from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
+from raftq.jobs.incompatible import refuse_workflow
 from raftq.jobs.serialization.arguments import decode_custom
+from raftq.jobs.serialization.header import read_header
 from raftq.workflows import CodeChanged, Workflow
 from raftq.workflows.store import read_journal
 
@@ -69,8 +71,9 @@ def _mismatch(client: Client, function: JobFunction[Any, Any], task: Task) -> st
 
     try:
         if isinstance(function, Workflow):
-            function.check_journal(run_on(client, partial(read_journal, task=task)), task.value)
+            function.check_journal(run_on(client, partial(read_journal, task=task)), task)
         else:
+            refuse_workflow(function, read_header(task.value))
             function.arguments.decode(task.value, decode)
     except (CodeChanged, TypeError) as error:
         return str(error)

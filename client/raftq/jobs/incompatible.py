@@ -8,8 +8,10 @@ forever.
 from typing import Final
 
 from raftq.jobs import job_state
+from raftq.jobs.children import NoCompatibleCode
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.run_state import RunState
+from raftq.jobs.serialization.header import Header
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.exceptions import IncompatibleCode, Reject
 
@@ -20,6 +22,12 @@ INCOMPATIBLE_PAUSE_MS: Final = (
     1_000  # the first retry delay; later ones equal the time spent incompatible
 )
 MAX_INCOMPATIBLE_PAUSE_MS: Final = 60_000
+
+
+def refuse_workflow(function: JobDefinition, header: Header) -> None:
+    """Raise TypeError if a job function is given the task of a workflow, whose steps it would repeat."""
+    if header.workflow:
+        raise TypeError(f"{function.name} was started as a workflow, but is a job here")
 
 
 def incompatible_pause_ms(incompatible_ms: int) -> int:
@@ -34,7 +42,7 @@ def incompatible_error(job: RunState, function: JobDefinition, error: TypeError)
         return Reject(str(error))
     incompatible_ms = job_state.incompatible_ms(job.task)
     if incompatible_ms >= MAX_INCOMPATIBLE_MS and function.config.attempts != 0:
-        return Reject(f"{error}; for an hour, no worker's code has matched the job")
+        return NoCompatibleCode(f"{error}; for an hour, no worker's code has matched the job")
     pause_ms = incompatible_pause_ms(incompatible_ms)
     value = job_state.incompatible_value(job.task, job.new_fields)
     # Nodes and clients do not count an error as a failure if its text ends with OTHER_CODE_SUFFIX.

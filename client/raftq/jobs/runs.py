@@ -20,7 +20,7 @@ from raftq.jobs.current import CurrentJob
 from raftq.jobs.dependencies import Headers, is_job, referred_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.history import result_for_history
-from raftq.jobs.incompatible import incompatible_error
+from raftq.jobs.incompatible import incompatible_error, refuse_workflow
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.serialization.header import InvalidHeader, read_header
@@ -101,10 +101,8 @@ class Run:
         worker (:mod:`raftq.jobs.incompatible`). If they match, that flag is cleared.
         """
         function = self._function
-        if self._header.workflow:
-            mismatch = TypeError(f"{function.name} was started as a workflow, but is a job here")
-            raise incompatible_error(self.state(), function, mismatch)
         try:
+            refuse_workflow(function, self._header)
             arguments = function.arguments.decode(self._task.value, partial(self._decode, parents))
         except TypeError as error:
             raise incompatible_error(self.state(), function, error) from error

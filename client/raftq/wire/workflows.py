@@ -27,6 +27,7 @@ MAX_PAYLOAD_NESTING: Final = 100  # leaves room for the levels that a journal's 
 MAX_ERROR_BYTES: Final = 4_000  # of a stored error's text, of its arguments, and of each field
 MAX_ENTRIES: Final = 50_000  # of a journal
 MAX_JOURNAL_BYTES: Final = 16 * 2**20
+MAX_ENTRY_COMMANDS: Final = 200  # the others stay pending
 ENTRIES_PER_SET: Final = 1_000  # of the journal; one request reads one set
 CHORES_SUFFIX: Final = "/raftq-chores"
 SLOTS_SUFFIX: Final = "/raftq-slots"
@@ -206,7 +207,10 @@ class Row(Struct, array_like=True, omit_defaults=True):
     arguments: Any
     """A shortened form of the arguments; for a timer, when it fires."""
     digest: str = ""
-    """Of the whole call. It tells apart commands of one entry whose other fields are equal."""
+    """Of the whole call. It tells apart commands of one entry whose other fields are equal.
+
+    For a timer, it is empty unless the timer is the timeout of a wait, and then says of which kind of wait.
+    """
     child: str = ""
     """The id of the task that the command has inserted; empty if it has none, or if its key was in use."""
     undoes: int = 0
@@ -228,11 +232,21 @@ class Entry(Struct, omit_defaults=True):
     worker: str = ""
     """The claimant that has written this entry and the following ones; only in the first entry of a claim."""
     cancelled: list[int] = field(default_factory=list)
-    """The numbers of the timers that the body has cancelled. Only the timeline reads them."""
+    """The numbers of the timers that the body has cancelled."""
     read: dict[str, bool] = field(default_factory=dict)
     """Whether each signal that the body has read had the type it asked for. "2 paid" is the second with that name."""
     is_partial: bool = False
     """Whether the body has asked for further commands, which a later entry records."""
+    retired: list[str] = field(default_factory=list)
+    """Those of ``patches`` that come from ``flow.retire_patch``. Code need not know them."""
+    awaited: list[str] = field(default_factory=list)
+    """The signals for which the body has begun to wait."""
+    outcome: Literal["", "finished", "failed", "cancelled", "restarted"] = ""
+    """How the body has ended, here or earlier."""
+    maps: dict[str, int] = field(default_factory=dict)
+    """The concurrency of each map that has begun. "2 /shop/pack 50" is the second of that function over 50 items."""
+    python: str = ""
+    """The worker's version of Python, such as "3.13", if the entry has several timers. Their order depends on it."""
     fork: str = ""
     """If a fork reuses the commands up to this entry's, the name of its journal (:mod:`raftq.wire.forks`)."""
 

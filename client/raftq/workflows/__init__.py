@@ -5,11 +5,12 @@ See ``docs/workflows.md``.
 
 from raftq.wire.workflow_api import WorkflowReport
 from raftq.workflows.attempts import CurrentStep, current_step
+from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.definition import Workflow
 from raftq.workflows.determinism import NondeterminismWarning
 from raftq.workflows.flow import AsyncFlow
 from raftq.workflows.handles import WorkflowHandle
-from raftq.workflows.machine import ChildCancelled, CodeChanged
+from raftq.workflows.machine import ChildCancelled
 from raftq.workflows.sync_flow import Flow
 
 __all__ = [

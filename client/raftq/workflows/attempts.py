@@ -40,6 +40,7 @@ class StepCall(NamedTuple):
     codec: Result
     config: JobConfig
     retry_if: Callable[[Exception], bool] | None
+    check_arguments: Callable[[], None] | None  # warns if objects that were not copied have changed
 
     def is_final(self, error: BaseException | None, failures: int) -> bool:
         """Return whether the step is not retried after this error, given the number of earlier failures."""
@@ -186,6 +187,8 @@ class Attempt:
             result = await (self._call_async() if self._step.is_async else self._call_in_thread())
         except BaseException as error:  # noqa: BLE001 - every failure becomes an event
             return self._event_for(only_error(error) or error)
+        if self._step.check_arguments is not None:
+            self._step.check_arguments()
         try:
             encoded, zones = self._step.codec.encode_result(result)
             return wire.Done(command.number, to_raw(encoded), zones or None)

@@ -24,10 +24,11 @@ from raftq.worker.handlers import Context, is_async_function
 from raftq.worker.signatures import annotations_of, signature_of
 from raftq.worker.worker import Worker
 from raftq.workflows import chores, store
+from raftq.workflows.compatibility import CodeChanged, refuse_started_job
 from raftq.workflows.determinism import warn_about_nondeterminism
 from raftq.workflows.flow import AsyncFlow
 from raftq.workflows.handles import WorkflowHandle
-from raftq.workflows.machine import CodeChanged, Machine
+from raftq.workflows.machine import Machine
 from raftq.workflows.runner import Program, Runner
 from raftq.workflows.sync_flow import BodyThread, Flow
 from raftq.workflows.values import to_raw
@@ -184,15 +185,17 @@ class Workflow(JobFunction[P, R_co]):
             raise
         return fields
 
-    def check_journal(self, entries: list[wire.Entry], value: object) -> None:
-        """Raise CodeChanged unless this code can continue a workflow with this journal and this task value."""
+    def check_journal(self, entries: list[wire.Entry], task: Task) -> None:
+        """Raise CodeChanged unless a worker with this code would continue the workflow with this journal and task."""
         self._inspect_once()
         machine = Machine(self.body)
         try:
             machine.replay(entries)
+            if not machine.has_started():
+                refuse_started_job(task)
             # The jobs among the arguments may not have ended yet.
-            if not machine.has_started() and job_state.JOBS not in job_state.header_of_value(value):
-                self.body(machine, wire.Start(msgspec.Raw(msgspec.json.encode(value)), ""))
+            if not machine.has_started() and job_state.JOBS not in job_state.header_of(task):
+                self.body(machine, wire.Start(msgspec.Raw(msgspec.json.encode(task.value)), ""))
         finally:
             machine.close()
 

@@ -17,8 +17,9 @@ from raftq.wire.forks import fork_advice
 from raftq.worker.completions import Completion
 from raftq.worker.error_text import format_error, truncate
 from raftq.workflows import store
+from raftq.workflows.compatibility import CodeChanged, is_started_job
 from raftq.workflows.journal import Journal, count_fitting
-from raftq.workflows.machine import CHILD_KINDS, CodeChanged, Machine
+from raftq.workflows.machine import CHILD_KINDS, Machine
 
 REFUSAL_PAUSE_MS: Final = 5_000  # before refused children are tried again
 MAX_SLEEP_MS: Final = 30 * DAY_MS  # also without a timer
@@ -58,10 +59,14 @@ class Endings:
         since = last.since if last is not None and last.code == code else now_ms
         return wire.StuckReason(code, truncate(text), since)
 
-    def code_changed(self, error: CodeChanged, now_ms: int) -> Completion:
-        """Leave the workflow to a worker with other code, as with an incompatible job. Dead-letter it after an hour."""
+    def code_changed(self, error: CodeChanged, now_ms: int, progress_ms: int) -> Completion:
+        """Leave the workflow to a worker with other code, as with an incompatible job. Dead-letter it after an hour.
+
+        ``progress_ms`` is the time of its last entry. The claim that wrote it may have ended without clearing the problem.
+        """
         task = self._task
         problem = self._problem("code_changed", str(error), now_ms)
+        problem.since = max(problem.since, progress_ms)
         if now_ms - problem.since >= MAX_INCOMPATIBLE_MS:
             err = truncate(f"{error}; for an hour, no worker's code has matched the workflow")
             change = task.change(queue=self._function.dead_letter_queue, delay=0, err=err)
@@ -70,9 +75,19 @@ class Endings:
         change = task.change(
             delay=incompatible_pause_ms(now_ms - problem.since) / 1_000,
             err=truncate(f"{error}; the workflow {OTHER_CODE_SUFFIX}"),
+            # The release resets ``expired_leases``, which may be all that shows a job's run.
+            attempt=max(task.attempt, int(is_started_job(task))),
         )
         commit = self._journal.final_commit(change, wire.Waits(task.id, problem=problem))
         return Completion(kind="released", modification=commit)
+
+    def marked(self) -> Completion:
+        """Release the task with a header that makes it a workflow. From then on, no worker runs it as a job."""
+        task = self._task
+        header = job_state.without_fields(job_state.header_of(task), job_state.INCOMPATIBLE_SINCE)
+        value = job_state.with_header(task.value, header | {wire.IS_WORKFLOW: True})
+        change = task.change(delay=0, value=value, err="")
+        return Completion(kind="released", modification=Modification(changes=[change]))
 
     def cancelled(self, reason: str) -> Completion:
         """Cancel a workflow without running its body."""

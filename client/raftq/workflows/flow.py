@@ -1,12 +1,13 @@
 """``AsyncFlow``, the first argument of an ``async def`` workflow. It turns the body's calls into commands. Pure."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import lru_cache, partial
 from random import Random
 from typing import Any, Final, Literal, NamedTuple, NoReturn, ParamSpec, Self, TypeVar, overload
 from uuid import UUID
@@ -23,6 +24,7 @@ from raftq.wire.workflows import Kind, Row
 from raftq.worker.handlers import is_async_function
 from raftq.workflows import values
 from raftq.workflows.attempts import StepCall
+from raftq.workflows.loop import OrderedTask
 from raftq.workflows.machine import Command, Decode, Machine, Restart
 from raftq.workflows.map_budget import MapBudget
 
@@ -34,6 +36,8 @@ LONG_ENTRIES: Final = 500  # from this length of the journal on, ``is_long`` adv
 LONG_BYTES: Final = 4 * 2**20  # and from this size of its results and signals
 MAP_CONCURRENCY: Final = 100
 _SCALARS: Final = (str, int, float, bool, type(None))
+
+_log = logging.getLogger("raftq.worker")
 
 
 class ChildCall(NamedTuple):
@@ -103,8 +107,19 @@ class BaseFlow:
         return datetime.fromtimestamp(self._machine.loop.time(), UTC)
 
     def patched(self, name: str) -> bool:
-        """Return False if the workflow passed this place before the code had this call, and otherwise True."""
+        """Return False if the workflow passed this place before the code had this call, and otherwise True.
+
+        Once it has returned True, only code with this call or with :meth:`retire_patch` can continue the workflow.
+        """
         return self._machine.patched(name)
+
+    def retire_patch(self, name: str) -> None:
+        """Take the place of :meth:`patched` in code that has only the new path.
+
+        This code cannot continue workflows on the old path. You can delete the call when no unfinished workflow has called
+        ``patched(name)``. ``raftq check --against`` tells you when each of the two changes is safe.
+        """
+        self._machine.retire_patch(name)
 
     def is_long(self) -> bool:
         """Return whether the journal has 500 entries or 4 MiB. Each wake-up replays it, so call :meth:`restart` then."""
@@ -148,6 +163,7 @@ class AsyncFlow(BaseFlow):
 
         The result is JSON of up to 256 KiB, decoded by the function's return type hint. A ``def`` runs in a thread.
         After the last attempt, the future raises the function's exception, with its class and its JSON fields.
+        JSON arguments are copied now. Other objects are shared, and a replay loses the function's changes to them.
 
         Raises:
             TypeError: no result could be decoded by the return type hint.
@@ -166,16 +182,16 @@ class AsyncFlow(BaseFlow):
             if shown[name] is NOT_JSON:
                 shown[name] = values.label_of(value)
                 objects.append(value)
-            elif type(value) not in _SCALARS:
-                with suppress(TypeError):  # a replay would not repeat what the step changes in it
-                    named[name] = deepcopy(value)
+            else:
+                named[name] = _copy_of(value)
         copies = list(named.values())
         call = partial(function, *copies[: len(args)], **{name: named[name] for name in kwargs})
         codec = values.codec_of(function)
         config = replace(config, **self._overrides) if self._overrides else config
         name = self._name or name_of(function)
         row = Row("step", name, values.outline(shown), values.digest_of(shown, objects))
-        action = StepCall(call, is_async_function(function), codec, config, self._retry_if)
+        check = partial(_warn_if_changed, row, shown, objects) if objects else None
+        action = StepCall(call, is_async_function(function), codec, config, self._retry_if, check)
         return self._ask(row, action, codec.decode_result)
 
     def child(
@@ -225,37 +241,40 @@ class AsyncFlow(BaseFlow):
     def _check_caller(self) -> None:
         if not self._machine.loop.is_running():
             raise MisuseError("only the body of a workflow can use its flow; a step cannot")
+        if self._machine.loop.is_closed():
+            raise GeneratorExit  # a ``finally`` block runs because the workflow leaves this worker
 
     @overload
-    async def map(
+    def map(
         self,
         function: JobFunction[[T], R],
         items: Iterable[T],
         *,
         concurrency: int = MAP_CONCURRENCY,
         return_exceptions: Literal[False] = False,
-    ) -> list[R]: ...
+    ) -> Coroutine[Any, Any, list[R]]: ...
     @overload
-    async def map(
+    def map(
         self,
         function: JobFunction[[T], R],
         items: Iterable[T],
         *,
         concurrency: int = MAP_CONCURRENCY,
         return_exceptions: bool,
-    ) -> list[R | Exception]: ...
-    async def map(
+    ) -> Coroutine[Any, Any, list[R | Exception]]: ...
+    def map(
         self,
         function: JobFunction[..., Any],
         items: Iterable[Any],
         *,
         concurrency: int = MAP_CONCURRENCY,
         return_exceptions: bool = False,
-    ) -> list[Any]:
+    ) -> Coroutine[Any, Any, list[Any]]:
         """Run a :meth:`child` for each item, ``concurrency`` at a time, and return the results in order.
 
         After a failure, no more children begin, and the exception is raised when the others have ended. With
-        ``return_exceptions``, all children run, and exceptions take the place of results.
+        ``return_exceptions``, all children run, and exceptions take the place of results. The items are copied now, and
+        the children begin when you await the map. A map that has begun keeps its ``concurrency`` after a deploy.
 
         Raises:
             Reject: judging by the first results, all of them would not fit into the journal's 16 MiB.
@@ -264,7 +283,20 @@ class AsyncFlow(BaseFlow):
             raise ValueError("concurrency= must be 1 or more")
         if function.has_option("key"):
             raise MisuseError("the children of map cannot share a key=: call flow.child for each")
-        results = list(items)
+        copies = [item if to_json_types(item) is NOT_JSON else _copy_of(item) for item in items]
+        return self._map(function, copies, concurrency, return_exceptions=return_exceptions)
+
+    async def _map(
+        self,
+        function: JobFunction[..., Any],
+        results: list[Any],
+        concurrency: int,
+        *,
+        return_exceptions: bool,
+    ) -> list[Any]:
+        """Replace each item in ``results`` with its result."""
+        self._check_caller()
+        concurrency = self._machine.concurrency_of(f"{function.queue} {len(results)}", concurrency)
         remaining, errors = iter(enumerate(results)), list[Exception]()
         budget = MapBudget(self._machine, len(results))
 
@@ -298,9 +330,11 @@ class AsyncFlow(BaseFlow):
 
     def sleep(self, duration: Duration) -> asyncio.Future[None]:
         """Wait without occupying a worker. A negative timedelta counts as 0."""
+        return self._ask(Row("timer", "", self._time_after(duration)))
+
+    def _time_after(self, duration: Duration) -> int:
         is_past = isinstance(duration, timedelta) and duration < timedelta()
-        at_ms = self._machine.loop.now_ms + (0 if is_past else duration_ms(duration))
-        return self._ask(Row("timer", "", at_ms))
+        return self._machine.loop.now_ms + (0 if is_past else duration_ms(duration))
 
     def sleep_until(self, at: datetime) -> asyncio.Future[None]:
         """Wait until the cluster's clock shows ``at``. A datetime without a time zone is the worker's local time."""
@@ -346,12 +380,10 @@ class AsyncFlow(BaseFlow):
         machine, deadline = self._machine, None
         try:
             while (received := machine.take_signal(names, type_)) is None:
-                if deadline is None and timeout is not None:
-                    deadline = self.sleep(timeout)
+                deadline = deadline or self._timeout_of(names, timeout)
                 if deadline is not None and deadline.done():
                     raise TimeoutError(f"no signal {' or '.join(names)} within {timeout}")
-                receiver = machine.loop.create_future()
-                machine.receivers[receiver] = names
+                receiver = machine.receiver(names)
                 if deadline is not None:
                     deadline.add_done_callback(partial(_wake, receiver))
                 try:
@@ -361,7 +393,44 @@ class AsyncFlow(BaseFlow):
         finally:
             if deadline is not None:
                 deadline.cancel()
-        return received
+        (arrival, name, value), task = received, asyncio.current_task()
+        if isinstance(task, OrderedTask) and getattr(task.get_coro(), "cr_code", None) in _RECEIVES:
+            # In a race, a buffered signal counts from its arrival.
+            machine.receiving_tasks[task], task.ended_in = name, arrival
+        return name, value
+
+    def _timeout_of(self, names: tuple[str, ...], timeout: Duration | None) -> Command | None:
+        machine, purpose = self._machine, f"signal {names[0]}"
+        if timeout is not None:
+            return machine.timer(self._time_after(timeout), purpose)
+        # An earlier release may have had a timeout, which may have expired.
+        return machine.placeholder(purpose) if machine.is_replaying() else None
+
+
+_RECEIVES: Final = (AsyncFlow.receive.__code__, AsyncFlow.receive_any.__code__)
+
+
+def _copy_of(value: Any) -> Any:
+    """Copy a JSON argument, because a replay would not repeat what a step changes in it."""
+    if type(value) not in _SCALARS:
+        with suppress(TypeError):
+            return deepcopy(value)
+    return value
+
+
+def _warn_if_changed(row: Row, shown: dict[str, Any], objects: list[object]) -> None:
+    with suppress(RuntimeError):  # another thread is changing them
+        if values.digest_of(shown, objects) != row.digest:
+            _warn_about_change(row.name)
+
+
+@lru_cache(1_000)  # once for each function
+def _warn_about_change(step: str) -> None:
+    _log.warning(
+        "an object that the step %s shares with its workflow has changed since the call,"
+        " which a replay does not repeat: pass JSON-serializable values, and return the new ones",
+        step,
+    )
 
 
 def _wake(receiver: asyncio.Future[None], _deadline: object) -> None:

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 
 from raftq.wire.workflows import Entry, Forked, Row
+from raftq.workflows.matching import is_optional
 
 
 class ForkPoint:
@@ -22,7 +23,6 @@ class ForkPoint:
         ] = ()  # the rest of the journal, while the fork point is ahead
         self._missing = Counter[tuple[str, str]]()  # by kind and name, which no safe change alters
         self._recorded_patches: list[str] | None = None
-        self._new_patches: list[str] = []
 
     def look_in(self, entries: Sequence[Entry], index: int) -> None:
         """Call this before an entry of the journal is replayed."""
@@ -32,8 +32,9 @@ class ForkPoint:
     def _expect(self, entries: Sequence[Entry]) -> None:
         self._entries = entries
         if entries and not self.is_passed:  # otherwise that entry first ends an earlier fork's part
-            self._missing = Counter((row.kind, row.name) for row in entries[0].commands)
-            self.note(*self._pending())
+            rows = [row for row in entries[0].commands if not is_optional(row)]
+            self._missing = Counter((row.kind, row.name) for row in rows)
+            self.note(*[row for row in self._pending() if not is_optional(row)])
 
     def note(self, *rows: Row) -> None:
         """Count commands that the body has asked for."""
@@ -52,11 +53,9 @@ class ForkPoint:
 
     def patched(self, name: str) -> bool:
         """Return whether the code of the fork's first worker has this patch."""
-        self._new_patches.append(name)
         return self._recorded_patches is None or name in self._recorded_patches
 
-    def leave(self) -> list[str]:
-        """End this part, and return the patches that its code has asked for."""
-        patches, self._new_patches, self.is_passed = self._new_patches, [], False
+    def leave(self) -> None:
+        """End this part."""
+        self.is_passed = False
         self._expect(self._entries)
-        return patches

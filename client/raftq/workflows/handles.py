@@ -7,6 +7,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, MisuseError, NotFound
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
 from raftq.jobs.serialization.arguments import encode
+from raftq.model.tasks import Task
 from raftq.wire import workflows as wire
 from raftq.wire.workflow_api import MAX_NAME_CHARS, DeliveryReply, WorkflowReport
 from raftq.workflows import store
@@ -15,7 +16,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 class _Replayable(Protocol):
-    def check_journal(self, entries: list[wire.Entry], value: object) -> None: ...
+    def check_journal(self, entries: list[wire.Entry], task: Task) -> None: ...
 
 
 class WorkflowHandle(Job[R_co]):
@@ -129,7 +130,7 @@ class WorkflowHandle(Job[R_co]):
         """
         task = await self._fetch_task(client)
         entries = await store.read_journal(client, task)
-        cast(_Replayable, self.function).check_journal(entries, task.value)
+        cast(_Replayable, self.function).check_journal(entries, task)
 
     # The public methods.
     asend = awaitable_method(_send)

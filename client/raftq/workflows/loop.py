@@ -2,18 +2,20 @@
 
 It has no selector and no clock: it runs callbacks in order, and leaves timers to the journal. On such a loop, asyncio's
 own tasks, locks and timeouts are deterministic, except where they iterate over sets. So its futures are hashed by
-their order of creation instead of their address.
+their order of creation instead of their address. A race that the body examines later is decided by the order of their ends.
 """
 
 import asyncio
 import logging
+import math
 import sys
 from asyncio import _enter_task, _get_running_loop, _leave_task, _set_running_loop
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from contextlib import suppress
+from contextvars import copy_context
 from itertools import count
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 from raftq.errors import MisuseError
 
@@ -22,28 +24,73 @@ MAX_TIME_S: Final = 1e11  # of a timer; libraries ask for infinity
 _CLOSE_TRIES: Final = 10  # a coroutine can await again while it is closed, as ``TaskGroup`` does
 _AS_COMPLETED: Final = ("as_completed", "_AsCompleted")  # its frames before and from Python 3.13
 _AS_COMPLETED_DEPTH: Final = 4
+_END_OF_SLEEP: Final = "_set_result_unless_cancelled"  # the callback of ``asyncio.sleep``
 
 _log = logging.getLogger("raftq.worker")
 
 
-class OrderedFuture(asyncio.Future[Any]):
-    """A future whose hash is the same in each replay."""
+class _Ordered(asyncio.Future[Any]):
+    """What makes futures and tasks behave the same in each replay: a hash, and the order in which they have ended."""
 
-    def __init__(self, loop: "BodyLoop") -> None:
-        self._serial = next(loop.serials)
-        super().__init__(loop=loop)
+    ended_in: float = math.inf
+    """The number of the :meth:`BodyLoop.run` in which it has ended. That follows the order of the journal."""
+    _serial: int
+    _observers = 0
 
     def __hash__(self) -> int:
         return self._serial
 
+    def _track_end(self) -> None:
+        super().add_done_callback(_Ordered._note_end)
 
-class _OrderedTask(asyncio.Task[Any]):
+    def _note_end(self) -> None:
+        self.ended_in = min(self.ended_in, cast(BodyLoop, self.get_loop()).runs)
+
+    def is_observed(self) -> bool:
+        """Return whether anything waits for it, was waiting at its end, or has asked for it since."""
+        return self._observers > 0
+
+    def add_done_callback(self, fn: Any, /, *, context: Any = None) -> None:
+        self._observers += 1
+        if self.done() and _is_called_by_as_completed():
+            cast(BodyLoop, self.get_loop()).call_in_order_of_end(self, fn)
+        else:
+            super().add_done_callback(fn, context=copy_context() if context is None else context)
+
+    def remove_done_callback(self, fn: Any, /) -> int:
+        removed = super().remove_done_callback(fn)
+        self._observers -= removed
+        return removed
+
+    def result(self) -> Any:
+        self._observers += 1
+        return super().result()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        self._observers += self.done()
+        return super().__await__()
+
+
+class OrderedFuture(_Ordered):
+    """A future of the body. One that ``is_optional`` is counted apart, so that its absence changes no other hash."""
+
+    def __init__(self, loop: "BodyLoop", *, is_optional: bool = False) -> None:
+        self._serial = next(loop.optional_serials if is_optional else loop.serials)
+        super().__init__(loop=loop)
+        self._track_end()
+
+
+class OrderedTask(_Ordered, asyncio.Task[Any]):
+    """A task of the body."""
+
     def __init__(self, coroutine: Any, loop: "BodyLoop", name: Any, context: Any) -> None:
         self._serial = next(loop.serials)
         super().__init__(coroutine, loop=loop, name=name, context=context)
+        self._track_end()
 
-    def __hash__(self) -> int:
-        return self._serial
+    def _track_end(self) -> None:
+        super()._track_end()
+        asyncio.Task.add_done_callback(self, cast(BodyLoop, self.get_loop()).tasks.pop)
 
 
 # For type checkers, the base class demands the methods for I/O, which are missing on purpose.
@@ -51,19 +98,21 @@ _EventLoop: Any = asyncio.AbstractEventLoop
 
 
 class BodyLoop(_EventLoop):  # type: ignore[misc]
-    """Runs only within :meth:`run`. ``start_timer(at_ms)`` returns a future that the journal completes."""
+    """Runs only within :meth:`run`. ``start_timer(at_ms, purpose)`` returns a future that the journal completes."""
 
-    def __init__(self, start_timer: Callable[[int], asyncio.Future[Any]]) -> None:
-        self.now_ms = 0
-        self.serials = count()
+    def __init__(self, start_timer: Callable[[int, str], asyncio.Future[Any]]) -> None:
+        self.now_ms = self.runs = 0
+        self.serials, self.optional_serials = count(), count(-2, -1)
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The unfinished tasks. The references are strong, so that the garbage collector decides nothing."""
         self._ready: deque[asyncio.Handle] = deque()
+        self._ended: list[tuple[_Ordered, Any]] = []  # for ``call_in_order_of_end``
         self._start_timer = start_timer
         self._is_closed = False
 
     def run(self, function: Callable[..., object], *args: object) -> None:
         """Call a function on this loop, and then all callbacks that become ready. Another loop may be running."""
+        self.runs += 1
         outer = _get_running_loop()
         caller = None if outer is None else asyncio.current_task(outer)
         # From Python 3.14 on, a thread has only one current task, whatever the loop.
@@ -89,6 +138,17 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
             if not handle.cancelled():
                 handle._run()  # noqa: SLF001 - as event loops do
         raise MisuseError("the workflow loops without waiting for a step, a timer or a signal")
+
+    def call_in_order_of_end(self, future: _Ordered, callback: Any) -> None:
+        """Schedule the callback of a future that has ended. Those of one turn of the loop are sorted by their ends."""
+        if not self._ended:
+            self.call_soon(self._call_ended)
+        self._ended.append((future, callback))
+
+    def _call_ended(self) -> None:
+        ended, self._ended = self._ended, []
+        for future, callback in sorted(ended, key=lambda each: (each[0].ended_in, hash(each[0]))):
+            callback(future)
 
     def close(self) -> None:
         """Raise GeneratorExit in all coroutines now, so that the garbage collector does not, at a random time."""
@@ -123,7 +183,8 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         """Return a future instead of a ``TimerHandle``. Callers only cancel it."""
         if self._is_closed:
             return self.create_future()
-        timer = self._start_timer(round(min(when, MAX_TIME_S) * 1_000))
+        purpose = "" if getattr(callback, "__name__", "") == _END_OF_SLEEP else "timeout"
+        timer = self._start_timer(round(min(when, MAX_TIME_S) * 1_000), purpose)
         timer.add_done_callback(lambda _: timer.cancelled() or callback(*args), context=context)
         return timer
 
@@ -140,9 +201,8 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
             )
         if self._is_closed:  # a ``finally`` block runs
             coro.close()
-        task = _OrderedTask(coro, self, name, context)
+        task = OrderedTask(coro, self, name, context)
         self.tasks[task] = None
-        task.add_done_callback(self.tasks.pop)
         return task
 
     def get_task_factory(self) -> None:

@@ -4,8 +4,9 @@ The body is given one event at a time, and runs until all its tasks wait. What i
 :class:`Command`. A command is *pending* until an entry records it, which gives it a number. Only then is it *open*, and
 may have effects.
 
-Replay checks that by the time of each entry, the code has asked for the commands in it. Code that lacks a patch of the
-journal must not ask for more.
+Replay checks that by the time of each entry, the code has asked for exactly the commands in it, and has done what its
+notes say (:mod:`raftq.workflows.compatibility`). Only the timeouts of waits may differ: one that the journal lacks is
+dropped, and a *placeholder* stands for one that the code lacks.
 
 A cancellation is *held* until all work that may have begun has ended, and the body has its results. Otherwise a payment
 could succeed while the body believes that there is nothing to refund.
@@ -13,34 +14,34 @@ could succeed while the body believes that there is nothing to refund.
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from copy import deepcopy
 from random import Random
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
+from raftq.errors import MisuseError
 from raftq.jobs.serialization.arguments import decode
 from raftq.jobs.serialization.stored_errors import load_error
 from raftq.wire import workflows as wire
 from raftq.wire.workflows import Entry, Event, Row
 from raftq.worker.error_text import headline
 from raftq.worker.exceptions import Reject, only_error
+from raftq.workflows import matching
+from raftq.workflows.compatibility import CodeChanged, difference, for_replay
 from raftq.workflows.fork_point import ForkPoint
-from raftq.workflows.loop import BodyLoop, OrderedFuture
-from raftq.workflows.values import outlines_match
+from raftq.workflows.loop import BodyLoop, OrderedFuture, OrderedTask
+from raftq.workflows.matching import describe, is_optional
 
 MAX_CARRIED_IDS: Final = 1_000  # a restart remembers the ids of so many signals
 _IDS_PER_EVENT: Final = 100  # which keeps it smaller than the largest signal
+_MAX_AWAITED: Final = 100  # signals that an entry notes
 CHILD_KINDS: Final = ("job", "workflow", "slot")  # commands that another task completes
 
 Decode: TypeAlias = Callable[[Any, Any], Any]  # takes a result as JSON types, and its time zones
 Body: TypeAlias = Callable[["Machine", wire.Start], Callable[[], Awaitable[Any]]]
 """Decodes the arguments, or raises CodeChanged. Returns a function that begins the body."""
-
-
-class CodeChanged(Exception):  # noqa: N818 - public name
-    """The code of a workflow does not match its journal. It is never raised inside the body."""
 
 
 class ChildCancelled(Exception):  # noqa: N818 - public name
@@ -78,6 +79,7 @@ class Command(OrderedFuture):
     crashes = 0
     must_stop = False
     is_fixed = False  # whether a timer is for a date, which a fork does not move
+    is_placeholder = False  # whether a timer exists only during replay
     cancelled_at = 0  # as ``asked_at``
     undo: Callable[[Any], "Command"] | None = None
     undoing: "Command | None" = None  # its compensation, once that was asked for
@@ -85,14 +87,15 @@ class Command(OrderedFuture):
     def __init__(
         self, machine: "Machine", row: Row, action: Any = None, decode: Decode | None = None
     ) -> None:
-        super().__init__(machine.loop)
+        super().__init__(machine.loop, is_optional=is_optional(row))
         if machine.loop.is_closed():
             raise GeneratorExit  # a ``finally`` block runs because the workflow leaves this worker
         self.row, self.kind, self.action, self.decode = row, row.kind, action, decode
         self.asked_at = machine.event_count
         self._machine = machine
         machine.pending[self] = None
-        machine.fork_point.note(row)
+        if not is_optional(row):
+            machine.fork_point.note(row)
 
     def cancel(self, msg: Any = None) -> bool:
         """Cancel the future at once, as cancel scopes expect. Work that may have begun stays open until it ends."""
@@ -113,11 +116,15 @@ class Machine:
         self.loop = BodyLoop(self.timer)
         self.pending: dict[Command, None] = {}
         self.open: dict[int, Command] = {}
-        self.signals: list[wire.Signal] = []  # unread, oldest first
+        self._signals: dict[int, wire.Signal] = {}  # unread, by the ``loop.runs`` of their arrival
         self.receivers: dict[asyncio.Future[Any], Sequence[str]] = {}  # the names that each wants
-        self.new_patches: list[str] = []  # since the last entry
-        self.cancelled_timers: list[int] = []  # likewise
-        self.read_signals: dict[str, str] = {}  # likewise: why each was dropped, or ""
+        self.receiving_tasks: dict[OrderedTask, str] = {}  # whose result is a signal, with its name
+        self.cancelled_timers: list[int] = []  # since the last entry
+        # For the notes of the next entry.
+        self.read_signals: dict[str, str] = {}  # why each was dropped, or ""
+        self._new_patches: list[str] = []
+        self._new_receivers: list[asyncio.Future[Any]] = []
+        self._new_maps: dict[str, int] = {}
         self.outcome: Outcome | None = None
         self.rerun: wire.Rerun | None = None
         self.is_cancel_requested = self.has_timed_out = self.is_restarted = False
@@ -135,6 +142,9 @@ class Machine:
         self._main: asyncio.Task[None] | None = None
         self._replayed: Entry | None = None
         self._patches: dict[str, bool] = {}
+        self._retired: set[str] = set()
+        self._maps_begun = Counter[str]()
+        self._recorded_maps: dict[str, int] = {}
         self._signal_ids: dict[str, None] = {}
         self._signals_taken = Counter[str]()  # by name
         self._recorded_signals: dict[str, bool] = {}  # ``Entry.read`` of the replayed journal
@@ -155,32 +165,61 @@ class Machine:
 
     def replay(self, entries: Sequence[Entry]) -> None:
         """Rebuild the state from a journal. Raises CodeChanged."""
-        events = [event for entry in entries for event in entry.events]
-        redone = {n for event in events if isinstance(event, wire.Redo) for n in event.numbers}
+        entries, superseded = for_replay(entries)
         for entry in entries:
             self._recorded_signals |= entry.read
-        # What the code asks for, but an entry with a patch that the code does not know has left out.
-        skipped: dict[Command, str] = {}
+            self._recorded_maps |= entry.maps
         for index, entry in enumerate(entries):
             self._replayed = entry
             self.fork_point.look_in(entries, index)
-            for event in entry.events:
-                # The body must not see a failure that a requeue has taken back.
-                if not (isinstance(event, wire.Failed | wire.Stopped) and event.number in redone):
+            try:
+                for event in entry.events:
                     self.feed(entry.time, event)
-            self.record(entry.commands)
+            except MisuseError as error:  # the body never waits
+                raise CodeChanged(str(error)) from None
+            self._replay_commands(entry, is_superseded=index in superseded)
             self.fork_point.reach()
-            for name in () if entry.is_partial else entry.patches:
-                if name not in self._patches:
-                    skipped |= dict.fromkeys(self.recordable(), name)
-            if any(isinstance(event, wire.Redo) for event in entry.events):
-                skipped.clear()  # a fork has cut commands off, and may have patches from after them
         self._replayed = None
-        for command, name in skipped.items():
-            if command in self.pending:
-                raise CodeChanged(
-                    f"the code asks for {_describe(command.row)}, which code with the patch {name!r} has skipped"
-                )
+        self._drop_placeholders()
+
+    def _replay_commands(self, entry: Entry, *, is_superseded: bool) -> None:
+        """Open the commands of an entry whose events the body has seen, and compare the code with its notes."""
+        replayed = self.with_notes(Entry(entry.time))
+        has_all_timers = not is_superseded and len(entry.commands) < wire.MAX_ENTRY_COMMANDS
+        timers = matching.timers_for(entry, self.pending, has_all_timers=has_all_timers)
+        for index, row in enumerate(entry.commands):
+            self._open(timers.get(index) or self._command_for(row), row)
+        for number in entry.cancelled:  # perhaps by code without this timeout
+            if number in self.open and is_optional(self.open[number].row):
+                del self.open[number]
+        self.entry_count, self.cancelled_timers = self.entry_count + 1, []
+        if is_superseded:
+            return
+        for command in self.recordable() if has_all_timers else ():
+            if is_optional(command.row):  # this wait began without a timeout
+                del self.pending[command]
+        asks_for_more = bool(self.recordable()) and not entry.is_partial
+        if what := difference(entry, replayed, self._describe_state, asks_for_more=asks_for_more):
+            where = f"step {self.command_count}" if self.command_count else "its start"
+            raise CodeChanged(f"at {where}, the workflow {what}")
+        self._clear_notes()
+
+    def _command_for(self, row: Row) -> Command:
+        if is_optional(row):
+            return self.placeholder(row.digest)
+        command = None if row.kind == "timer" else matching.command_for(row, self.pending)
+        if command is None:
+            number = self.command_count + 1
+            raise CodeChanged(
+                f"step {number} was {describe(row)}, but now {self._describe_state()}"
+            )
+        return command
+
+    def _drop_placeholders(self) -> None:
+        self.pending = {command: None for command in self.pending if not command.is_placeholder}
+        for number in [number for number, command in self.open.items() if command.is_placeholder]:
+            del self.open[number]
+            self.cancelled_timers.append(number)
 
     def feed(self, now_ms: int, event: Event) -> None:
         """Give the body one event, and run it until all its tasks wait. Raises CodeChanged."""
@@ -206,50 +245,52 @@ class Machine:
         )
         return [command for command in self.pending if not is_held or command.kind == "timer"]
 
-    def record(self, rows: Iterable[Row]) -> None:
-        """Open the commands of an entry that is stored. Raises CodeChanged."""
-        for row in rows:
-            self.command_count += 1
-            command = self._pending_for(row)
-            del self.pending[command]
-            self.open[self.command_count] = command
-            command.row, command.number = row, self.command_count
-            command.first_number = command.first_number or command.number
-            command.key = command.key or f"{self._run_name}.{command.number}"
-            self._last_recorded = command
-            command.at = row.arguments if row.kind == "timer" else 0
-            self._last_asked_at = max(self._last_asked_at, command.asked_at)
-        self.entry_count += 1
-        self.new_patches, self.cancelled_timers, self.read_signals = [], [], {}
+    def with_notes(self, entry: Entry) -> Entry:
+        """Add to an entry what the body has done since the last one, apart from its commands."""
+        waiting = (it for it in self._new_receivers if it in self.receivers)
+        entry.awaited = [name for it in waiting for name in self.receivers[it]]
+        entry.patches, entry.maps = self._new_patches, self._new_maps
+        entry.retired = [name for name in entry.patches if name in self._retired]
+        entry.read = {which: not reason for which, reason in self.read_signals.items()}
+        entry.outcome = "" if self.outcome is None else self.outcome.state
+        entry.cancelled = self.cancelled_timers
+        if self._replayed is None:
+            del entry.awaited[_MAX_AWAITED:]
+        if sum(row.kind == "timer" for row in entry.commands) > 1:
+            entry.python = matching.PYTHON
+        return entry
 
-    def _pending_for(self, row: Row) -> Command:
-        """Match by content, because the order of commands within an entry differs between versions of Python."""
-        similar = None
-        for command in self.pending:
-            asked = command.row
-            if asked.kind != row.kind or asked.name != row.name:
-                continue
-            if asked.digest == row.digest and asked.arguments == row.arguments:
-                return command
-            # A recorded timer keeps its time, whatever the code asks for now.
-            if similar is None and (
-                row.kind == "timer" or outlines_match(row.arguments, asked.arguments)
-            ):
-                similar = command
-        if similar is None:
-            raise CodeChanged(
-                f"step {self.command_count} was {_describe(row)}, but now {self._describe_state()}"
-            )
-        return similar
+    def record(self, commands: Sequence[Command], rows: Sequence[Row]) -> None:
+        """Open the commands of an entry that has just been stored with these rows."""
+        for command, row in zip(commands, rows, strict=True):
+            self._open(command, row)
+        self.entry_count, self.cancelled_timers = self.entry_count + 1, []
+        self._clear_notes()
+
+    def _open(self, command: Command, row: Row) -> None:
+        """A recorded timer keeps its time, whatever the code asks for now."""
+        self.command_count += 1
+        del self.pending[command]
+        self.open[self.command_count] = command
+        command.row, command.number = row, self.command_count
+        command.first_number = command.first_number or command.number
+        command.key = command.key or f"{self._run_name}.{command.number}"
+        self._last_recorded = command
+        command.at = row.arguments if row.kind == "timer" else 0
+        self._last_asked_at = max(self._last_asked_at, command.asked_at)
+
+    def _clear_notes(self) -> None:
+        self._new_patches, self._new_receivers, self._new_maps, self.read_signals = [], [], {}, {}
 
     def _describe_state(self) -> str:
-        if self.pending:
-            return f"the code asks for {', '.join([_describe(c.row) for c in self.pending][:3])}"
-        if self.outcome is None:
-            return "the code waits for something else"
-        if self.outcome.state == "failed":
+        if self.outcome is not None and self.outcome.state == "failed":
             return f"the code raises {self.outcome.value!r}"
-        return "the code ends before it"
+        if asked := [describe(it.row) for it in self.pending if not is_optional(it.row)]:
+            return f"the code asks for {', '.join(asked[:3])}"
+        if self.outcome is not None:
+            return "the code ends"
+        names = [name for names in self.receivers.values() for name in names]
+        return f"the code waits for {f'the signal {names[0]}' if names else 'something else'}"
 
     def has_started(self) -> bool:
         return self._main is not None
@@ -296,7 +337,7 @@ class Machine:
         """Return the events with which the next journal begins, after a restart."""
         ids = list(self._signal_ids)[-MAX_CARRIED_IDS:]
         starts = range(0, max(1, len(ids)), _IDS_PER_EVENT)
-        events: list[Event] = [*self.signals]
+        events: list[Event] = [*self._signals.values()]
         events += [wire.Seen(ids[start : start + _IDS_PER_EVENT]) for start in starts]
         return events if self.rerun is None else [*events, self.rerun]
 
@@ -342,10 +383,10 @@ class Machine:
             self._waiters[waiter] = is_met
             await waiter
 
-    def take_signal(self, names: Sequence[str], type_: Any) -> tuple[str, Any] | None:
-        """Return the name and value of the oldest unread signal with one of these names. Drop those of other types."""
-        while signal := next((signal for signal in self.signals if signal.name in names), None):
-            self.signals.remove(signal)
+    def take_signal(self, names: Sequence[str], type_: Any) -> tuple[int, str, Any] | None:
+        """Return the arrival, name and value of the oldest unread signal with one of these names. Drop other types."""
+        while arrival := next((at for at, it in self._signals.items() if it.name in names), 0):
+            signal = self._signals.pop(arrival)
             self._signals_taken[signal.name] += 1
             which = f"{self._signals_taken[signal.name]} {signal.name}"
             was_accepted = self._recorded_signals.get(which)
@@ -358,19 +399,51 @@ class Machine:
                 self._mismatch = self._mismatch or (reason if was_accepted else "")
             else:
                 self.read_signals[which] = ""
-                return signal.name, value
+                return arrival, signal.name, value
         return None
 
-    def timer(self, at_ms: int, name: str = "") -> Command:
-        return Command(self, Row("timer", name, at_ms))
+    def receiver(self, names: Sequence[str]) -> asyncio.Future[Any]:
+        """Return a future that the next signal with one of these names completes. Remove it from ``receivers`` after use."""
+        receiver = self.loop.create_future()
+        self.receivers[receiver] = names
+        self._new_receivers.append(receiver)
+        return receiver
+
+    def timer(self, at_ms: int, purpose: str = "") -> Command:
+        """Ask for a timer. The timeout of a wait has a ``purpose``."""
+        return Command(self, Row("timer", "", at_ms, purpose))
+
+    def placeholder(self, purpose: str) -> Command:
+        """Return a timeout that fires only if the journal says so. Call it only during replay."""
+        timer = self.timer(0, purpose)
+        timer.is_placeholder = True
+        return timer
+
+    def is_replaying(self) -> bool:
+        return self._replayed is not None
+
+    def concurrency_of(self, name: str, asked: int) -> int:
+        """Return the concurrency of a map that begins. With another one, replay would ask for other children."""
+        self._maps_begun[name] += 1
+        which = f"{self._maps_begun[name]} {name}"
+        if which not in self._recorded_maps:
+            self._new_maps[which] = asked
+        return self._recorded_maps.get(which, asked)
 
     def patched(self, name: str) -> bool:
-        if name not in self._patches and self.fork_point.is_passed:
-            self._patches[name] = self.fork_point.patched(name)
-        elif name not in self._patches:
-            self._patches[name] = self._replayed is None or name in self._replayed.patches
-            self.new_patches.append(name)
+        if name not in self._patches:
+            if self.fork_point.is_passed:
+                self._patches[name] = self.fork_point.patched(name)
+            else:
+                self._patches[name] = self._replayed is None or name in self._replayed.patches
+            self._new_patches += [name] if self._patches[name] else []
         return self._patches[name]
+
+    def retire_patch(self, name: str) -> None:
+        self._retired.add(name)
+        if not self.patched(name):
+            reason = f"the workflow has not used the patch {name!r}, which the code has retired"
+            self._mismatch = self._mismatch or reason
 
     # --- the main task --------------------------------------------------------------------------
 
@@ -403,7 +476,8 @@ class Machine:
 
     def _start_deadline(self) -> None:
         if self._timeout_ms and self.outcome is None:
-            self._deadline = self.timer(self.loop.now_ms + self._timeout_ms, "timeout")
+            at_ms = self.loop.now_ms + self._timeout_ms
+            self._deadline = Command(self, Row("timer", "timeout", at_ms))
             self._deadline.add_done_callback(self._on_deadline)
 
     def _outcome_of(self, error: BaseException | None) -> Outcome:
@@ -434,7 +508,7 @@ class Machine:
             return
         if signal.id:
             self._signal_ids[signal.identity()] = None
-        self.signals.append(signal)
+        self._signals[self.loop.runs] = signal
         for receiver, names in self.receivers.items():
             if signal.name in names and not receiver.done():
                 receiver.set_result(None)
@@ -459,6 +533,8 @@ class Machine:
         command = self.open.pop(done.number, None)
         if command is None:  # a timer that newer code has cancelled
             return
+        if command.is_placeholder and not command.is_observed():
+            raise CodeChanged(f"step {done.number}, a timeout, has expired, but the code has none")
         result, command.result_bytes = None, len(done.result)
         if command.kind == "timer":
             self._last_timer = command
@@ -513,7 +589,7 @@ class Machine:
     def _on_forked(self, forked: wire.Forked) -> None:
         if self._slot is None or self._slot.done():  # otherwise it was forked at its slot
             self._resume_timers(needs_slot=forked.needs_slot)
-        self.new_patches += self.fork_point.leave()
+        self.fork_point.leave()
 
     def _resume_timers(self, *, needs_slot: bool) -> None:
         """Timers keep the time that they had left at the forked step, or they would all fire at once."""
@@ -529,7 +605,7 @@ class Machine:
         def resume(_slot: object = None) -> None:
             for timer in timers:
                 at_ms = timer.row.arguments + self.loop.now_ms - stopped_ms
-                timer.row = Row("timer", "", at_ms)
+                timer.row = Row("timer", "", at_ms, timer.row.digest)
             self._start_deadline()
 
         if needs_slot:
@@ -601,13 +677,3 @@ def _with_causes(error: BaseException) -> Iterator[BaseException]:
         for other in (*members, each.__cause__, each.__context__):
             if other is not None and all(other is not known for known in errors):
                 errors.append(other)
-
-
-def _describe(row: Row) -> str:
-    if not isinstance(row.arguments, dict):
-        return f"a {row.kind}"
-    arguments = [
-        ("" if name.isdecimal() else f"{name}=") + msgspec.json.encode(value).decode()
-        for name, value in row.arguments.items()
-    ]
-    return f"{row.name}({', '.join(arguments)})"

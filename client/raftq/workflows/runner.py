@@ -24,24 +24,24 @@ from raftq.model.docs import Doc
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire import workflows as wire
 from raftq.wire.forks import FORKED_AS, fork_advice
-from raftq.wire.workflows import MAX_ENTRIES, MAX_JOURNAL_BYTES
+from raftq.wire.workflows import MAX_ENTRIES, MAX_ENTRY_COMMANDS, MAX_JOURNAL_BYTES
 from raftq.worker.completions import Completion
 from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
 from raftq.worker.handlers import Context, HandlerFunction
 from raftq.worker.retry_policy import SUSPECT_EXPIRED_LEASES
 from raftq.worker.worker import MAX_EXPIRED_LEASES
-from raftq.workflows import chores, store
+from raftq.workflows import chores, compatibility, store
 from raftq.workflows.attempts import Attempt, StepEnvironment
+from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.endings import Endings
 from raftq.workflows.journal import Journal, TimedEvent, count_fitting
-from raftq.workflows.machine import CHILD_KINDS, Body, CodeChanged, Command, Machine
+from raftq.workflows.machine import CHILD_KINDS, Body, Command, Machine
 from raftq.workflows.values import to_raw
 
 POLL_S: Final = 1.0  # how often the mailbox is read while a step runs
 # Expired leases in one step. Fewer than a worker's ``max_expired_leases``, so that the body can still compensate.
 MAX_CRASHES: Final = 5
-MAX_ENTRY_COMMANDS: Final = 200  # the others stay pending
 # Of both limits, for a cancellation and its undos. A page of the journal must fit into one message between shards.
 RESERVE_FACTOR: Final = 1.25
 UNDO_BYTES: Final = 512  # of the journal, set aside for each undo that may have to run
@@ -111,6 +111,7 @@ class Runner:
     async def run(self) -> Completion:
         """Run until the workflow has ended or only waits, and return the commit."""
         self._context.on_id_conflict = _RELEASE
+        entries: list[wire.Entry] = []
         try:
             if successor := self._header.successor:  # someone has moved it back
                 return self._endings.cancelled(FORKED_AS + successor)
@@ -121,18 +122,32 @@ class Runner:
             self._machine.replay(entries)
             deadline_ms = self._header.start_deadline
             if self._machine.has_started():
+                if self._header.incompatible_since is not None:
+                    return self._endings.marked()
                 self._resume()
             elif deadline_ms is not None and deadline_ms < self._task.modified:
                 return self._endings.cancelled(job_state.EXPIRED)
-            elif self._machine.outcome is None:
-                await self._start()
+            elif self._machine.outcome is None and not await self._start():
+                return self._endings.marked()
             return await self._take_turns()
         except CodeChanged as error:
-            await self._journal.read_mail()
-            return self._endings.code_changed(error, self._now_ms())
+            return await self._leave_to_other_code(error, entries)
         finally:
             self._machine.close()
             await self._abort_work()
+
+    async def _leave_to_other_code(
+        self, error: CodeChanged, entries: list[wire.Entry]
+    ) -> Completion:
+        mail = [each.event for each in await self._journal.read_mail()]
+        if len(mail) >= store.MAX_MAIL or not compatibility.needs_no_code(entries, mail):
+            progress_ms = entries[-1].time if entries else 0
+            return self._endings.code_changed(error, self._now_ms(), progress_ms)
+        unstarted = Machine(self._program.body)
+        for event in mail:
+            if isinstance(event, wire.Cancel | wire.Rerun):
+                unstarted.feed(self._now_ms(), event)
+        return self._endings.end(unstarted, self._now_ms())
 
     def _refuse_incomplete_fork(self) -> None:
         if origin := self._header.fork_of:
@@ -148,10 +163,18 @@ class Runner:
             self._wakeup.clear()
             await self._wakeup.wait()
 
-    async def _start(self) -> None:
-        """Append the start. A workflow that cannot start still takes its mail, which may cancel it."""
+    async def _start(self) -> bool:
+        """Append the start, or return False if the header must first say that the task is a workflow.
+
+        A workflow that cannot start still takes its mail, which may cancel it.
+        """
         try:
-            self._events.append(TimedEvent(0, await self._start_event()))
+            compatibility.refuse_started_job(self._task)
+            start = await self._start_event()
+            if not self._header.workflow or self._header.incompatible_since is not None:
+                self._program.body(self._machine, start)  # other arguments may be meant for a job
+                return False
+            self._events.append(TimedEvent(0, start))
             await self._append(*await self._collect())
         except (CodeChanged, Reject, Snooze):
             while not (self._machine.has_started() or self._journal.is_mailbox_empty):
@@ -159,6 +182,7 @@ class Runner:
                 await self._append(*await self._collect())
             if self._machine.has_started() or self._machine.outcome is None:
                 raise
+        return True
 
     def _resume(self) -> None:
         if self._machine.fork_point.is_passed:
@@ -228,9 +252,21 @@ class Runner:
             elif not self._journal.is_mailbox_empty or self._postponed_steps():
                 raise Snooze(0)
             elif machine.is_over():
+                self._warn_about_unread_signals()
                 return self._endings.end(machine, self._now_ms())
             elif self._context.is_worker_stopping or not self._due_timers(self._now_ms()):
                 return self._endings.sleep(machine, self._now_ms(), self._refusal)
+
+    def _warn_about_unread_signals(self) -> None:
+        receivers = self._machine.receiving_tasks.items()
+        for name in dict.fromkeys(name for task, name in receivers if not task.is_observed()):
+            _log.warning(
+                "task %s of %s has never read the signal %s, which went to a receive that nothing waited for:"
+                " cancel a receive that has lost a race",
+                self._task.id,
+                self._task.queue,
+                name,
+            )
 
     def _has_recovered_from_crashes(self) -> bool:
         """Return whether the task is a suspect, and the steps during which its leases expired have ended."""
@@ -314,10 +350,9 @@ class Runner:
                 if command.kind in _INSERTING_KINDS and conflicts.get(command, True)
             }
             changes = [change for command in children if (change := conflicts.get(command))]
+            entry = self._entry(now_ms, fed, commands, children)
             try:
-                await self._store(
-                    self._entry(now_ms, fed, commands, children), mail, children, changes
-                )
+                await self._store(entry, mail, children, changes)
             except RaftqError as error:
                 if not children:
                     raise
@@ -335,6 +370,7 @@ class Runner:
                     max_children = (len(children) + 2) // 4
                     self._refusal = "" if max_children else f"a child cannot be enqueued: {error}"
             else:
+                self._machine.record(commands, entry.commands)
                 return True
 
     def _within_limits(self, now_ms: int, events: Sequence[TimedEvent]) -> Sequence[TimedEvent]:
@@ -381,11 +417,9 @@ class Runner:
             )
             for command in commands
         ]
-        entry = wire.Entry(now_ms, events, rows, self._machine.new_patches, self._worker_name)
+        entry = wire.Entry(now_ms, events, rows, worker=self._worker_name)
         entry.is_partial = len(commands) < len(self._machine.recordable())
-        entry.cancelled = self._machine.cancelled_timers
-        entry.read = {which: not reason for which, reason in self._machine.read_signals.items()}
-        return entry
+        return self._machine.with_notes(entry)
 
     async def _store(
         self,
@@ -399,7 +433,6 @@ class Runner:
         for reason in filter(None, self._machine.read_signals.values()):
             _log.warning("task %s of %s has dropped %s", self._task.id, self._task.queue, reason)
         self._worker_name = ""
-        self._machine.record(entry.commands)
 
     # --- work -----------------------------------------------------------------------------------
 

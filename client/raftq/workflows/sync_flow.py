@@ -10,12 +10,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextvars import copy_context
 from datetime import datetime
 from queue import SimpleQueue
-from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar, overload
+from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar, cast, overload
 
 from raftq.errors import MisuseError
 from raftq.jobs.functions import JobFunction
 from raftq.wire.durations import Duration
 from raftq.workflows.flow import MAP_CONCURRENCY, AsyncFlow, BaseFlow
+from raftq.workflows.loop import OrderedFuture
 from raftq.workflows.machine import Machine
 
 P = ParamSpec("P")
@@ -174,10 +175,13 @@ class Flow(BaseFlow):
         return self._body.call(lambda: pending.future)
 
     def first(self, *pending: Pending[Any]) -> Pending[Any]:
-        """Wait until one of these has ended, and return it. The others continue, unless you :meth:`cancel` them."""
+        """Wait until one of these has ended, and return the one that ended first, by the order of the journal.
+
+        The others continue, unless you :meth:`cancel` them. A ``receive`` that continues takes the next signal.
+        """
         futures = [each.future for each in pending]
         self._body.call(lambda: asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED))
-        return next(each for each in pending if each.future.done())
+        return min(pending, key=lambda each: cast(OrderedFuture, each.future).ended_in)
 
     def cancel(self, pending: Pending[Any]) -> None:
         """Cancel work from :attr:`begin`, unless it has ended."""

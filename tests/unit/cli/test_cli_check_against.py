@@ -110,6 +110,12 @@ def test_check_against_is_ok_for_compatible_code(check):
         ("mail(to: str)", "mail(to: int)", "to: Expected `int`"),
         ("step(pack, number)", "step(pack, number / 0)", "the code raises ZeroDivisionError"),
         ('name="pack"', "", "step 1 was pack(8), but now the code asks for new_shop.pack(8)"),
+        ('flow.receive("approval", timeout="7d")', "flow.idd", "the code raises AttributeError"),
+        (
+            "@app.workflow\ndef order(flow, ",
+            "@app.job\ndef order(",
+            "order was started as a workflow, but is a job here",
+        ),
         ("def agent", "def agents", "/shop/agent: the code has no such function"),
     ],
 )

@@ -45,7 +45,8 @@ def test_old_code_does_not_run_step_that_a_patch_has_skipped(app, jobs, log):
             await flow.step(log.append, "letter")
         await flow.receive("paid")
 
-    async def without_patch(flow) -> None:
+    async def retired(flow) -> None:
+        flow.retire_patch("no-letter")
         await flow.receive("paid")
 
     handle = deploy(app, new).enqueue()
@@ -54,7 +55,7 @@ def test_old_code_does_not_run_step_that_a_patch_has_skipped(app, jobs, log):
     handle.send("paid")
     jobs.advance()
     assert "no-letter" in handle.read().waits.problem.text
-    deploy(app, without_patch)
+    deploy(app, retired)
     jobs.advance("1m")
     assert (handle.status().state, log) == ("finished", [])
 
@@ -96,7 +97,7 @@ async def test_cancel_after_shutdown_prevents_the_next_step(app, jobs, log):
 
 
 @pytest.mark.asyncio
-async def test_patch_can_be_removed_while_a_shutdown_postpones_its_step(app, jobs, log):
+async def test_patch_can_be_retired_while_a_shutdown_postpones_its_step(app, jobs, log):
     async def stop_worker() -> None:
         worker.stop()
         await settle()
@@ -106,15 +107,16 @@ async def test_patch_can_be_removed_while_a_shutdown_postpones_its_step(app, job
         if flow.patched("check"):
             await flow.step(log.append, "check")
 
-    async def without_patch(flow) -> None:
+    async def retired(flow) -> None:
         await flow.step(stop_worker)
+        flow.retire_patch("check")
         await flow.step(log.append, "check")
 
     await deploy(app, patched).aenqueue()
     async with jobs.queue.async_client() as client:
         worker = app.worker(client=client)
         await worker.serve()
-    deploy(app, without_patch)
+    deploy(app, retired)
     await jobs.aadvance()
     assert log == ["check"]
 

@@ -90,7 +90,7 @@ async def _stuck_in(node: ServiceApi, queue: str, rows: Sequence[Failure]) -> li
     found: list[_Stuck] = []
     for task in tasks:
         row, reason = by_id[task.id], reasons.get(task.id)
-        if task.id not in reasons and task.err.endswith(OTHER_CODE_SUFFIX):  # a job
+        if task.err.endswith(f"the job {OTHER_CODE_SUFFIX}"):  # or a workflow whose code is a job
             since = row.first if found else await _incompatible_since(node, task)
             reason = workflows.StuckReason("code_changed", task.err.rpartition("; ")[0], since)
         if reason is not None:

@@ -1,0 +1,120 @@
+"""Decide whether code may continue a workflow. Pure.
+
+Besides its commands, an entry notes what else the body did: its patches, the signals that it read or began to wait for,
+and how it ended. Replay takes the same notes, and code that differs in any of them is incompatible. Without the notes, a
+typo before a ``receive`` would look like a failure of the workflow, and its payment would be refunded.
+
+A requeue or a fork *supersedes* the last entries before it, because the body is meant to take another path there. Their
+notes do not count. The first entry after them has new notes for all of them.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftq.jobs.serialization.header import read_header
+from raftq.model.tasks import Task
+from raftq.wire import workflows as wire
+from raftq.wire.workflows import Entry, Event
+
+_FAILURES: Final = (wire.Failed, wire.Stopped)
+_STATES: Final = {  # by ``Entry.outcome``
+    "": "was waiting",
+    "finished": "had finished",
+    "failed": "had failed",
+    "cancelled": "was cancelled",
+    "restarted": "had restarted",
+}
+
+
+class CodeChanged(Exception):  # noqa: N818 - public name
+    """The code of a workflow does not match its journal. It is never raised inside the body."""
+
+
+def _redos_in(entry: Entry) -> list[wire.Redo]:
+    return [event for event in entry.events if isinstance(event, wire.Redo)]
+
+
+def for_replay(entries: Sequence[Entry]) -> tuple[list[Entry], set[int]]:
+    """Return the entries as the body is to see them, and the indexes of the superseded ones."""
+    redos = {index: found for index, entry in enumerate(entries) if (found := _redos_in(entry))}
+    result, superseded = list(entries), set[int]()
+    redone = {number for found in redos.values() for redo in found for number in redo.numbers}
+    taken_back, is_superseded = set[int](), False
+    for index, entry in enumerate(entries[: max(redos, default=-1) + 1]):
+        # The body must not see a failure that a requeue has taken back.
+        failures = [it for it in entry.events if isinstance(it, _FAILURES) and it.number in redone]
+        result[index] = replace(entry, events=[it for it in entry.events if it not in failures])
+        taken_back |= {failure.number for failure in failures}
+        is_superseded |= bool(taken_back or entry.fork) or entry.outcome == "failed"
+        if is_superseded or index in redos:
+            superseded.add(index)
+        for redo in redos.get(index, ()):
+            taken_back -= set(redo.numbers)
+            is_superseded &= not _ends_range(redo, entries[index + 1 : index + 2])
+    _drop_unconfirmed_patches(result, superseded)
+    return result, superseded
+
+
+def _ends_range(redo: wire.Redo, following: Sequence[Entry]) -> bool:
+    """A fork copies the events of a requeue, but no notes of the entries after it."""
+    return bool(redo.predecessors) or all(entry.worker for entry in following)
+
+
+def _drop_unconfirmed_patches(entries: list[Entry], superseded: set[int]) -> None:
+    """Keep a superseded patch only if the code that has continued after it has had it too."""
+    confirmed: list[str] | None = None
+    for index in reversed(range(len(entries)) if superseded else ()):
+        entry = entries[index]
+        if index in superseded and confirmed is not None:
+            entry.patches = [name for name in entry.patches if name in confirmed]
+        if index and entry.worker and _redos_in(entries[index - 1]):
+            confirmed = entry.patches
+
+
+def difference(
+    recorded: Entry, replayed: Entry, describe_code: Callable[[], str], *, asks_for_more: bool
+) -> str:
+    """Return how the replay of an entry differs from its notes, as the rest of a sentence about the workflow; or ""."""
+    has_ended_early = replayed.outcome not in ("", recorded.outcome)
+    for name in () if has_ended_early else recorded.patches:
+        if name not in replayed.patches and name not in recorded.retired:
+            return f"used the patch {name!r}, which the code lacks there"
+    what = "" if has_ended_early else _missed_signal(recorded, replayed)
+    if not what and (asks_for_more or recorded.outcome != replayed.outcome):
+        what = _STATES[recorded.outcome]
+    return what and f"{what}, but now {describe_code()}"
+
+
+def _missed_signal(recorded: Entry, replayed: Entry) -> str:
+    for which, was_accepted in recorded.read.items():
+        if was_accepted and which not in replayed.read:
+            return f"read the signal {which.partition(' ')[2]}"
+    for name in Counter(recorded.awaited) - Counter(replayed.awaited) if recorded.awaited else ():
+        return f"waited for the signal {name}"
+    return ""
+
+
+def is_started_job(task: Task) -> bool:
+    """Return whether a task has run as a job. As a workflow, it would repeat that work under other idempotency keys."""
+    header = read_header(task.value)
+    has_run = bool(task.attempt or task.expired_leases) or header.progress is not None
+    return has_run and not header.workflow
+
+
+def refuse_started_job(task: Task) -> None:
+    """Raise CodeChanged if a task has run as a job."""
+    if is_started_job(task):
+        raise CodeChanged("it was started as a job, but is a workflow here")
+
+
+def needs_no_code(entries: Sequence[Entry], mail: Sequence[Event]) -> bool:
+    """Return whether the mail cancels a workflow that has failed, and has run all its undos."""
+    has_failed = any(not redo.predecessors for last in entries[-1:] for redo in _redos_in(last))
+    rows = [row for entry in entries for row in entry.commands]
+    undos = [number for number, row in enumerate(rows, 1) if row.undoes]
+    done = {it.number for entry in entries for it in entry.events if isinstance(it, wire.Done)}
+    is_cancelled = any(isinstance(event, wire.Cancel) for event in mail)
+    return is_cancelled and has_failed and done.issuperset(undos[-1:])

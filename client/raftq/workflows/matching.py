@@ -1,0 +1,93 @@
+"""Pair the commands that an entry has recorded with those that the replayed code asks for. Pure.
+
+The order of an entry's commands differs between versions of Python: ``wait_for`` starts a task in 3.11, and none from
+3.12 on. So steps and children are paired by content. The only content of a timer is its time, which a release may change.
+So timers of one purpose are paired by their order, unless another Python has written the entry and no time has changed.
+"""
+
+import sys
+from collections.abc import Iterable, Sequence
+from typing import Final, Protocol, TypeVar
+
+import msgspec
+
+from raftq.wire.workflows import Entry, Row
+from raftq.workflows.compatibility import CodeChanged
+from raftq.workflows.values import outlines_match
+
+PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
+
+
+class _Asked(Protocol):
+    row: Row
+    is_placeholder: bool
+
+
+C = TypeVar("C", bound=_Asked)
+
+
+def is_optional(row: Row) -> bool:
+    """Return whether a command is the timeout of a wait, which a release may add or remove."""
+    return row.kind == "timer" and row.digest != ""
+
+
+def command_for(row: Row, pending: Iterable[C]) -> C | None:
+    """Return the first command that equals ``row``, or else that differs from it only by new or removed fields."""
+    similar = None
+    for command in pending:
+        asked = command.row
+        if asked.kind != row.kind or asked.name != row.name:
+            continue
+        if asked.digest == row.digest and asked.arguments == row.arguments:
+            return command
+        if similar is None and outlines_match(row.arguments, asked.arguments):
+            similar = command
+    return similar
+
+
+def timers_for(entry: Entry, pending: Iterable[C], *, has_all_timers: bool) -> dict[int, C]:
+    """Return the timers for an entry's rows, by index. Raises CodeChanged rather than risk swapping two."""
+    purposes: dict[tuple[str, str], dict[int, int]] = {}
+    for index, row in enumerate(entry.commands):
+        if row.kind == "timer":
+            purposes.setdefault((row.name, row.digest), {})[index] = row.arguments
+    timers = [command for command in pending if command.row.kind == "timer"] if purposes else []
+    paired: dict[int, C] = {}
+    for purpose, times in purposes.items():
+        asked = [timer for timer in timers if (timer.row.name, timer.row.digest) == purpose]
+        real = [timer for timer in asked if not timer.is_placeholder]
+        asked = real if len(real) >= len(times) else asked
+        asked_times = sorted(timer.row.arguments for timer in asked)
+        is_reordered = entry.python != PYTHON and sorted(times.values()) == asked_times
+        may_be_prefix = len(asked) > len(times) and not (has_all_timers and purpose[1])
+        if is_reordered or not (len(asked) == len(times) or may_be_prefix):
+            paired |= _by_time(times, asked)
+        else:
+            paired |= zip(times, asked, strict=False)
+    return paired
+
+
+def _by_time(times: dict[int, int], asked: Sequence[C]) -> dict[int, C]:
+    paired, left = {}, list(asked)
+    for index, at_ms in times.items():
+        if timer := next((timer for timer in left if timer.row.arguments == at_ms), None):
+            paired[index] = timer
+            left.remove(timer)
+    unpaired = [index for index in times if index not in paired]
+    if left and unpaired and len(left) != len(unpaired):
+        raise CodeChanged(
+            "the code has changed both the number and the times of timers that began together,"
+            " so it is unclear which of them are the same"
+        )
+    return paired | dict(zip(unpaired, left, strict=False))
+
+
+def describe(row: Row) -> str:
+    """Return a command as a call, for messages."""
+    if not isinstance(row.arguments, dict):
+        return f"a {row.kind}"
+    arguments = [
+        ("" if name.isdecimal() else f"{name}=") + msgspec.json.encode(value).decode()
+        for name, value in row.arguments.items()
+    ]
+    return f"{row.name}({', '.join(arguments)})"
