@@ -30,6 +30,7 @@ def main() -> None:
         try:
             counts += properties.check_uninterrupted(seed) + properties.check_requeue(seed)
             counts += properties.check_fork(seed) + operators.check_operator(seed)
+            counts += properties.check_releases(seed) + operators.check_operator_and_releases(seed)
             if not options.no_faults:
                 counts += properties.check_faults(seed) + properties.check_shutdowns(seed)
         except AssertionError as error:

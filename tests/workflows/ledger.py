@@ -33,7 +33,7 @@ class Ledger(World):
             self._labels[child.parts[0].label] = [node.label for node in child.walk()]
 
     def interpreter(self, flow: Any) -> Interpreter:
-        return _Accountant(flow, self)
+        return Accountant(flow, self)
 
     def note_fork(self, steps: Sequence[TimelineStep], step: int) -> None:
         """Allow a new key for the work that a fork at ``step`` asks for again: all but that of the steps before it."""
@@ -88,7 +88,7 @@ class Ledger(World):
         self.refunds[receipt] += 1
 
 
-class _Accountant(Interpreter):
+class Accountant(Interpreter):
     """Names each step by its label, and knows which receipts the body relies on."""
 
     def __init__(self, flow: Any, ledger: Ledger) -> None:

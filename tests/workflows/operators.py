@@ -15,6 +15,7 @@ import raftq
 from raftq.workflows import WorkflowReport
 from tests.workflows.ledger import Ledger
 from tests.workflows.programs import Node, Program, generate, with_undos
+from tests.workflows.releases import Deploys
 from tests.workflows.simulation import FAULTS, MAX_S, Fault, Run
 
 ACTIONS: Final = 8
@@ -44,14 +45,30 @@ def saga_of(seed: int) -> Program:
 class OperatedRun(Run):
     """Runs the saga of a seed under a random operator. ``counts`` has what the operator did."""
 
-    def __init__(self, seed: int, fault: Fault | None = None, position: int = 0) -> None:
-        program = saga_of(seed)
+    def __init__(
+        self,
+        seed: int,
+        fault: Fault | None = None,
+        position: int = 0,
+        deploys: Deploys | None = None,
+    ) -> None:
+        program = saga_of(seed) if deploys is None else deploys.program
+        # Otherwise a worker may leave the workflow to other code, or fail it at its start.
+        self._is_code_compatible = deploys is None or deploys.kind == "safe"
         self.ledger = Ledger(program)
         self.counts = Counter[str]()
         self._random = Random(f"operator {seed}")
         self._ids = ["order"]  # of the workflow and its successors
         self._key = KEY if seed % 3 else ""
-        super().__init__(program, fault, position, requeues=True, world=self.ledger, key=self._key)
+        super().__init__(
+            program,
+            fault,
+            position,
+            requeues=True,
+            world=self.ledger,
+            key=self._key,
+            deploys=deploys,
+        )
 
     async def _drive(self) -> None:
         actions = [self._cancel, self._requeue, self._fork, self._fork, self._follow_advice]
@@ -64,12 +81,14 @@ class OperatedRun(Run):
             )
             await self._random.choice(actions)(report)
             assert not self.ledger.violations, self.ledger.violations
+        await self._until_deployed()
+        self._is_code_compatible = True
         self.ledger.outages.clear()
         for _ in range(2):  # an undo may have to be retried first
             await self._follow_advice(await self._end_of(self._ids[-1]))
         self.reports = [await self._end_of(id_) for id_ in self._ids]
         if self._key:
-            (holder,) = await self._client.workflows(self.world.workflow.queue, key=self._key)
+            (holder,) = await self.client.workflows(self.world.workflow.queue, key=self._key)
             assert holder.id == self._ids[-1], "the newest run does not have the key"
 
     def _change_outages(self) -> None:
@@ -84,39 +103,42 @@ class OperatedRun(Run):
     async def _pause(self) -> None:
         """Send some signals, and wait for a while or until the newest run has ended."""
         for name in self._random.choices("ab", k=self._random.randrange(3)):
-            await self._client.signal_workflow(name, 1, id=self._ids[-1])
-            self._notice_mail()
+            await self.client.signal_workflow(name, 1, id=self._ids[-1])
+            self.notice_mail()
         if self._random.random() < 0.6:
             await self._end_of(self._ids[-1])
         else:
             await self.clock.sleep(self._random.randrange(200, 30_000) / 1_000)
 
     async def _read(self, id_: str) -> WorkflowReport:
-        (report,) = await self._client.workflows(id=id_)
+        (report,) = await self.client.workflows(id=id_)
         return report
 
     async def _end_of(self, id_: str) -> WorkflowReport:
         for _ in range(MAX_S // 30):
-            if (await self._client.task(id_)).queue != self.world.workflow.queue:
+            if (await self.client.task(id_)).queue != self.world.workflow.queue:
                 return await self._read(id_)
             await self.clock.sleep(30)
         raise AssertionError(f"it does not end: {await self._read(id_)}")
 
     async def _cancel(self, report: WorkflowReport) -> None:
-        self.counts["cancellations"] += (await self._client.cancel_workflow(id=report.id)).accepted
-        self._notice_mail()
+        self.counts["cancellations"] += (await self.client.cancel_workflow(id=report.id)).accepted
+        self.notice_mail()
 
     async def _requeue(self, report: WorkflowReport) -> bool:
         """A requeue runs something, or is refused with the advice that the report has."""
         try:
-            await self._client.requeue(id=report.id)
-        except raftq.InvalidRequest as error:
+            await self.client.requeue(id=report.id)
+        except (
+            raftq.InvalidRequest,
+            raftq.DependencyError,
+        ) as error:  # the latter if it is claimed
             refusal = str(error)
         else:
             self.counts["requeues"] += 1
             await self.clock.sleep(0.2)
             after = await self._read(report.id)
-            has_run = len(after.steps) > len(report.steps)
+            has_run = len(after.steps) > len(report.steps) or not self._is_code_compatible
             assert has_run or report.state not in _ENDED, f"a requeue has run nothing: {after}"
             return True
         assert report.state not in _ENDED or "raftq fork" in refusal, refusal
@@ -133,7 +155,7 @@ class OperatedRun(Run):
     async def _try_fork(self, report: WorkflowReport, step: int) -> None:
         self.counts["refused forks"] += 1
         with suppress(raftq.InvalidRequest):
-            self._note_fork(report, step, await self._client.fork_workflow(report.id, step))
+            self._note_fork(report, step, await self.client.fork_workflow(report.id, step))
             self.counts["refused forks"] -= 1
 
     def _note_fork(self, report: WorkflowReport, step: int, id_: str) -> None:
@@ -150,11 +172,13 @@ class OperatedRun(Run):
         if id_ != report.id:
             await self._follow_advice(await self._read(id_))
             return
-        self._note_fork(report, report.fork_step, await self._client.fork_workflow(id_))
+        self._note_fork(report, report.fork_step, await self.client.fork_workflow(id_))
         await self.clock.sleep(0.2)
         fork = await self._read(self._ids[-1])
         is_working = fork.state == "finished" or len(fork.steps) >= report.fork_step
-        assert is_working, f"the advised fork has run nothing: {fork}"
+        assert is_working or not self._is_code_compatible, (
+            f"the advised fork has run nothing: {fork}"
+        )
 
 
 def check_operator(seed: int) -> Counter[str]:
@@ -168,6 +192,15 @@ def check_operator(seed: int) -> Counter[str]:
     for run in (plain, OperatedRun(seed, fault, random.randint(1, plain.writes))):
         _check_end(run)
     return plain.counts + Counter({"undos under an operator": len(plain.ledger.refunds)})
+
+
+def check_operator_and_releases(seed: int) -> Counter[str]:
+    """The same holds during deploys and rollbacks, after which the last release understands every journal."""
+    deploys = Deploys(saga_of(seed), seed, has_operator=True)
+    run = OperatedRun(seed, deploys=deploys)
+    _check_end(run)
+    counts = deploys.check(run) + run.counts
+    return Counter({f"operator with releases: {name}": it for name, it in counts.items()})
 
 
 def _check_end(run: OperatedRun) -> None:

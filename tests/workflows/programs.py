@@ -4,7 +4,7 @@ The same interpreter runs as the body of a workflow, and on plain asyncio. Its r
 """
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from itertools import count
 from random import Random
@@ -157,7 +157,9 @@ class Interpreter:
     def __init__(self, flow: Any, world: World) -> None:
         self._flow, self._world = flow, world
         self._began = asyncio.get_running_loop().time()
-        self._locks = [asyncio.Lock() for _ in range(3)]  # by height, so none is taken twice
+        self._locks = defaultdict[int, asyncio.Lock](
+            asyncio.Lock
+        )  # by height, so none is taken twice
         self.trace: list[list[int]] = []
 
     async def run(self, node: Node) -> Any:
@@ -231,7 +233,7 @@ class Interpreter:
             return await self.run(node.parts[0])
 
     async def _lock(self, node: Node) -> Any:
-        async with self._locks[_height(node) - 1]:
+        async with self._locks[_height(node)]:
             return await self.run(node.parts[0])
 
     async def _catch(self, node: Node) -> Any:
@@ -252,9 +254,8 @@ def _height(node: Node) -> int:
     return 1 + max(map(_height, node.parts), default=-1)
 
 
-async def interpret(flow: Any, world: World, node: Node, *, may_fail: bool = False) -> list[Any]:
+async def interpret(interpreter: Interpreter, node: Node, *, may_fail: bool = False) -> list[Any]:
     """Return the result of a node, or else the name of its exception, and when each part ended."""
-    interpreter = world.interpreter(flow)
     try:
         result = await interpreter.run(node)
     except Exception as error:
@@ -264,12 +265,21 @@ async def interpret(flow: Any, world: World, node: Node, *, may_fail: bool = Fal
     return [result, list(interpreter.trace)]
 
 
-def app_of(program: Program, world: World, *, may_fail: bool = False) -> raftq.App:
-    """Return an app with a workflow and a job. The argument of each is the label of a node."""
+def app_of(
+    program: Program,
+    world: World,
+    *,
+    may_fail: bool = False,
+    code: Callable[[Any], Interpreter] | None = None,
+) -> raftq.App:
+    """Return an app with a workflow and a job. The argument of each is the label of a node.
+
+    ``code`` takes the flow, and replaces the interpreter of the world.
+    """
     app, nodes = raftq.App("/shop"), {node.label: node for node in program.root.walk()}
 
     async def order(flow: raftq.AsyncFlow, label: int) -> Any:
-        return await interpret(flow, world, nodes[label], may_fail=may_fail)
+        return await interpret((code or world.interpreter)(flow), nodes[label], may_fail=may_fail)
 
     async def pack(label: int) -> int:
         return await world.call(nodes[label], 0)

@@ -13,6 +13,7 @@ import msgspec
 from raftq.wire.workflows import Failed, decode_entry
 from raftq.workflows.machine import Machine
 from tests.workflows.programs import Program, World, app_of, generate, with_undos
+from tests.workflows.releases import Deploys
 from tests.workflows.simulation import FAULTS, Fault, Run, run_plain
 
 
@@ -47,6 +48,15 @@ def check_shutdowns(seed: int) -> Counter[str]:
     for position in range(1, writes + 1):
         _check_attempts_and_undos(program, Run(program, "drains", position))
     return Counter({"runs with a shutdown": writes})
+
+
+def check_releases(seed: int) -> Counter[str]:
+    """Under deploys and rollbacks, a workflow ends, starts no attempt twice, and undoes what it must."""
+    deploys = Deploys(program_of(seed), seed)
+    run = Run(deploys.program, deploys=deploys)
+    counts = deploys.check(run)
+    _check_attempts_and_undos(deploys.program, run)
+    return counts
 
 
 def _check_attempts_and_undos(program: Program, run: Run) -> int:

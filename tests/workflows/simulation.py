@@ -6,10 +6,11 @@ of a program end.
 
 import asyncio
 import selectors
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final, Literal, TypeVar
+from functools import partial
+from typing import Any, Final, Literal, Protocol, TypeVar
 from unittest import mock
 
 import raftq
@@ -85,7 +86,7 @@ def run_plain(program: Program) -> list[Any]:
             asyncio.get_running_loop().call_at(
                 at, flow.signals[name].put_nowait, signal_value(number)
             )
-        return await interpret(flow, World(program), program.root)
+        return await interpret(World(program).interpreter(flow), program.root)
 
     return _simulate(run())
 
@@ -93,15 +94,14 @@ def run_plain(program: Program) -> list[Any]:
 class _Connection(_MemoryTransport):
     """A worker, and its connection to the cluster."""
 
-    def __init__(self, run: "Run") -> None:
+    def __init__(self, run: "Run", app: raftq.App) -> None:
         super().__init__(run.queue)
-        self._run = run
-        self.is_dead = False
+        self._run, self.app = run, app
+        self.is_dead = self.is_leaving = False
         self.client = raftq.AsyncClient(transport=self, clock=run.clock)
-        self.worker = run.app.worker(
-            client=self.client, concurrency=100, lease=LEASE_S, drain=MAX_S
-        )
+        self.worker = app.worker(client=self.client, concurrency=100, lease=LEASE_S, drain=MAX_S)
         self.worker.background = None
+        run.apps_by_worker[self.client.claimant] = app
         self.serving = asyncio.create_task(self.worker.serve())
 
     async def call(self, verb: str, document: Any, *args: Any, **kwargs: Any) -> Any:
@@ -128,6 +128,18 @@ class _Connection(_MemoryTransport):
         return response
 
 
+class Deploys(Protocol):
+    """Replaces the code of the workers during a run (:mod:`tests.workflows.releases`)."""
+
+    def first_app(self, world: World, *, may_fail: bool) -> raftq.App: ...
+
+    async def roll_out(self, run: "Run") -> None: ...
+
+    async def send_signals(self, run: "Run") -> None: ...
+
+    async def collect(self, run: "Run") -> None: ...
+
+
 class Run:
     """Runs a program. With ``requeues``, the workflow may fail, and is then requeued in a repaired world.
 
@@ -145,9 +157,14 @@ class Run:
         fork_at: float | None = None,
         world: World | None = None,
         key: str = "",
+        deploys: Deploys | None = None,
     ) -> None:
         self.world, self._key = world or World(program), key
-        self.app = app_of(program, self.world, may_fail=requeues)
+        first_app = partial(app_of, program) if deploys is None else deploys.first_app
+        self.app = first_app(self.world, may_fail=requeues)
+        self.apps_by_worker: dict[str, raftq.App] = {}
+        self._deploys, self._deployed = deploys, [self.app]
+        self._rollout: asyncio.Task[None] | None = None
         self.writes = 0
         self.reports: list[
             WorkflowReport
@@ -180,20 +197,20 @@ class Run:
     async def announce(self, request: Any) -> None:
         """Tell the workers about mail and cancelled jobs, which they would notice only later."""
         if any(doc.secondary_key for doc in request.doc_inserts):
-            self._notice_mail()
+            self.notice_mail()
         cancelled = {change.id for change in request.changes if change.cancel}
         for connection in self._connections:
             for run in [] if connection.is_dead else connection.worker.active_runs:
                 if run.lease.on_task_changed and run.lease.task.id in cancelled:
                     await connection.worker.services.leases.read_again([run.lease])
 
-    def _notice_mail(self) -> None:
+    def notice_mail(self) -> None:
         for each in self._runners:
             each.notice_mail()
 
     async def replace_worker(self, old: _Connection, *, is_dead: bool) -> None:
         """End the leases of a worker, and start another. Unless it is dead, it goes on without noticing."""
-        old.is_dead = is_dead
+        old.is_dead, old.is_leaving = is_dead, True
         old.worker.stop_when_done()
         if is_dead:
             for run in old.worker.active_runs:
@@ -205,31 +222,61 @@ class Run:
     def drain_worker(self, old: _Connection) -> None:
         """Shut a worker down gracefully, and start another."""
         old.worker.stop()
-        self._connections.append(_Connection(self))
+        old.is_leaving = True
+        self._start_workers()
+
+    def deploy(self, apps: Sequence[raftq.App]) -> None:
+        """Leave one worker running for each of these apps, and shut the others down gracefully."""
+        self._deployed = list(apps)
+        for old in [each for each in self._connections if not each.is_leaving]:
+            if old.app not in apps:
+                self.drain_worker(old)
+        self._start_workers()
+
+    def _start_workers(self) -> None:
+        running = [each.app for each in self._connections if not each.is_leaving]
+        self._connections += [
+            _Connection(self, app) for app in self._deployed if app not in running
+        ]
+
+    async def _until_deployed(self) -> None:
+        if self._rollout is not None:
+            await self._rollout
 
     async def _take_over(self, old: _Connection) -> None:
         await asyncio.sleep(1e-6)  # until its waiting claim is withdrawn
         claimant = old.client.claimant
         for queue in old.worker.queues:
-            for task in await self._client.tasks(queue, claimant=claimant):
+            for task in await self.client.tasks(queue, claimant=claimant):
                 with suppress(raftq.DependencyError):
-                    await self._client.modify(changes=[task.change(delay=0)], claimant=claimant)
-        self._connections.append(_Connection(self))
+                    await self.client.modify(changes=[task.change(delay=0)], claimant=claimant)
+        self._start_workers()
 
     async def _main(self) -> None:
         self.clock = _Clock()
         self.queue = MemoryQueue(clock=self.clock)
-        self._client = client = self.queue.async_client()
+        self.client = client = self.queue.async_client()
         _, insert = self.world.workflow.prepare((self.program.root.label,), {})
         await client.modify(inserts=[replace(insert, id="order", key=self._key)])
-        self._connections.append(_Connection(self))
+        self._start_workers()
         try:
-            await self._drive()
+            await (self._drive() if self._deploys is None else self._drive_under(self._deploys))
         finally:
             await self._stop()
 
+    async def _drive_under(self, deploys: Deploys) -> None:
+        self._rollout = asyncio.create_task(deploys.roll_out(self))
+        signals = asyncio.create_task(deploys.send_signals(self))
+        try:
+            await self._drive()
+            await self._until_deployed()
+            await deploys.collect(self)
+        finally:
+            self._rollout.cancel()
+            signals.cancel()
+
     async def _drive(self) -> None:
-        client = self._client
+        client = self.client
         for number, (at, what) in enumerate(self.program.mail):
             await self.clock.sleep_until(at)
             event = (
@@ -238,7 +285,7 @@ class Run:
                 else wire.Signal(what, to_raw(signal_value(number)))
             )
             await store.post(client, self.world.workflow.queue, "order", event)
-            self._notice_mail()
+            self.notice_mail()
         await self._until_end()
         with suppress(raftq.InvalidRequest):  # it needs a fork
             if self._requeues and await client.requeue("/shop/order/err"):
@@ -261,6 +308,6 @@ class Run:
     async def _until_end(self, id_: str = "order") -> None:
         for _ in range(MAX_S // 30):
             await self.clock.sleep(30)
-            if (await self._client.task(id_)).queue != "/shop/order":
+            if (await self.client.task(id_)).queue != "/shop/order":
                 break
-        self.reports.append(await self.world.workflow.job(id=id_)._read(self._client))
+        self.reports.append(await self.world.workflow.job(id=id_)._read(self.client))

@@ -42,6 +42,16 @@ def test_operator_of_random_workflow_repeats_and_skips_no_effect(seed):
     operators.check_operator(seed)
 
 
+@pytest.mark.parametrize("seed", range(30))
+def test_releases_of_random_workflow_write_only_to_journals_that_they_understand(seed):
+    properties.check_releases(seed)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_operator_of_random_workflow_repeats_and_skips_no_effect_during_deploys(seed):
+    operators.check_operator_and_releases(seed)
+
+
 @pytest.mark.parametrize(
     ("seed", "fault"), [(17, FAULTS[0]), (38, FAULTS[1]), (39, FAULTS[2]), (1, FAULTS[3])]
 )
