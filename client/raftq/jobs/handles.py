@@ -241,14 +241,23 @@ class Job(MigrationHints, Generic[R_co]):
         """
         queue, config = self.function.queue, self.function.config
         now_ms = await client.time()
+        workflow_ids: list[str] = []
 
-        def cancel(task: Task) -> Change:
+        def cancel(task: Task) -> Change | None:
+            if read_header(
+                task.value
+            ).workflow:  # another release has started it, and it may have undos
+                workflow_ids.append(task.id)
+                return None
             # The program that holds an external job would not notice the cancellation, so such a job ends at once.
             if job_state.is_held(task, queue, now_ms) and not config.is_external:
                 return task.change(cancel=job_state.ON_REQUEST)
             return job_state.cancellation(task, queue, config.keep_ms, job_state.ON_REQUEST)
 
-        return await self._end(client, cancel) is not None
+        was_cancelled = await self._end(client, cancel) is not None
+        if workflow_ids:
+            return (await client.cancel_workflow(id=workflow_ids[0])).accepted
+        return was_cancelled
 
     async def cancel_with(self, client: AsyncClient) -> bool:
         """Like ``acancel``, over the given client. For a workflow that cancels its child."""
@@ -416,7 +425,7 @@ class Job(MigrationHints, Generic[R_co]):
             reason += f". To find a job by its id, write {self.function.name}.job(id=…)"
         return JobNotFound(f"there is no {self}: {reason}")
 
-    async def _end(self, client: AsyncClient, end: Callable[[Task], Change]) -> Task | None:
+    async def _end(self, client: AsyncClient, end: Callable[[Task], Change | None]) -> Task | None:
         """Apply the change that ``end`` returns. Return the task as it was before, or None if the job had ended."""
 
         def decide(task: Task) -> Change | None:

@@ -75,8 +75,8 @@ class Endings:
         change = task.change(
             delay=incompatible_pause_ms(now_ms - problem.since) / 1_000,
             err=truncate(f"{error}; the workflow {OTHER_CODE_SUFFIX}"),
-            # The release resets ``expired_leases``, which may be all that shows a job's run.
-            attempt=max(task.attempt, int(is_started_job(task))),
+            # They may be all that shows that it has run as a job.
+            expired_leases=task.expired_leases if is_started_job(task) else None,
         )
         commit = self._journal.final_commit(change, wire.Waits(task.id, problem=problem))
         return Completion(kind="released", modification=commit)

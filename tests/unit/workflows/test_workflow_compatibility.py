@@ -178,6 +178,7 @@ def test_cancel_of_incompatible_workflow_takes_effect_with_compatible_code(
     jobs.advance()
     deploy(app, saga(log, "in the body"))
     if is_dead_lettered:
+        handle.send("go")
         pass_an_hour(jobs)
         assert handle.status().state == "failed"
     assert handle.cancel()
@@ -325,6 +326,17 @@ def test_job_leaves_workflow_alone_that_was_enqueued_as_a_job(app, jobs, log):
     deploy(app, wait_for_go)
     jobs.advance("1m")
     assert (log, handle.status().state) == ([], "finished")
+
+
+def test_cancel_by_code_with_a_job_leaves_the_undos_to_the_workflow(app, jobs, log):
+    id_ = deploy(app, saga(log)).enqueue().id
+    jobs.advance()
+    handle = deploy(app, lambda: None, is_job=True).job(id=id_)
+    assert handle.cancel()
+    jobs.advance()
+    deploy(app, saga(log))
+    jobs.advance("1m")
+    assert (handle.status().state, log) == ("cancelled", ["refund"])
 
 
 def test_second_rollback_to_a_job_gets_its_own_hour(app, jobs):
