@@ -10,7 +10,7 @@ notes do not count. The first entry after them has new notes for all of them.
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -33,12 +33,20 @@ class CodeChanged(Exception):  # noqa: N818 - public name
     """The code of a workflow does not match its journal. It is never raised inside the body."""
 
 
+class Replay(NamedTuple):
+    """A journal's entries, and the indexes of those that are superseded, and of those in which each patch applies."""
+
+    entries: list[Entry]
+    superseded: set[int]
+    undecided: set[int]
+
+
 def _redos_in(entry: Entry) -> list[wire.Redo]:
     return [event for event in entry.events if isinstance(event, wire.Redo)]
 
 
-def for_replay(entries: Sequence[Entry]) -> tuple[list[Entry], set[int]]:
-    """Return the entries as the body is to see them, and the indexes of the superseded ones."""
+def for_replay(entries: Sequence[Entry]) -> Replay:
+    """Return the entries as the body is to see them."""
     redos = {index: found for index, entry in enumerate(entries) if (found := _redos_in(entry))}
     result, superseded = list(entries), set[int]()
     redone = {number for found in redos.values() for redo in found for number in redo.numbers}
@@ -54,8 +62,7 @@ def for_replay(entries: Sequence[Entry]) -> tuple[list[Entry], set[int]]:
         for redo in redos.get(index, ()):
             taken_back -= set(redo.numbers)
             is_superseded &= not _ends_range(redo, entries[index + 1 : index + 2])
-    _drop_unconfirmed_patches(result, superseded)
-    return result, superseded
+    return Replay(result, superseded, _decide_patches(result, superseded))
 
 
 def _ends_range(redo: wire.Redo, following: Sequence[Entry]) -> bool:
@@ -63,15 +70,25 @@ def _ends_range(redo: wire.Redo, following: Sequence[Entry]) -> bool:
     return bool(redo.predecessors) or all(entry.worker for entry in following)
 
 
-def _drop_unconfirmed_patches(entries: list[Entry], superseded: set[int]) -> None:
-    """Keep a superseded patch only if the code that has continued after it has had it too."""
+def _decide_patches(entries: list[Entry], superseded: set[int]) -> set[int]:
+    """Let the code that has continued after superseded entries decide their patches. Return those for which none has.
+
+    A patch that a recorded command may depend on can be dropped, but not added.
+    """
+    undecided, is_unused = set[int](), False
     confirmed: list[str] | None = None
     for index in reversed(range(len(entries)) if superseded else ()):
         entry = entries[index]
-        if index in superseded and confirmed is not None:
-            entry.patches = [name for name in entry.patches if name in confirmed]
-        if index and entry.worker and _redos_in(entries[index - 1]):
+        is_unused = (
+            index in superseded and not entry.commands and (is_unused or bool(_redos_in(entry)))
+        )
+        if confirmed is None:
+            undecided |= {index} if is_unused else set()
+        elif index in superseded:
+            entry.patches = [name for name in confirmed if is_unused or name in entry.patches]
+        if index and entry.worker and _redos_in(entries[index - 1]) and index not in undecided:
             confirmed = entry.patches
+    return undecided
 
 
 def difference(

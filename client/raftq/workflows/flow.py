@@ -182,7 +182,7 @@ class AsyncFlow(BaseFlow):
             if shown[name] is NOT_JSON:
                 shown[name] = values.label_of(value)
                 objects.append(value)
-            else:
+            elif type(value) not in _SCALARS:
                 named[name] = _copy_of(value)
         copies = list(named.values())
         call = partial(function, *copies[: len(args)], **{name: named[name] for name in kwargs})
@@ -283,7 +283,7 @@ class AsyncFlow(BaseFlow):
             raise ValueError("concurrency= must be 1 or more")
         if function.has_option("key"):
             raise MisuseError("the children of map cannot share a key=: call flow.child for each")
-        copies = [item if to_json_types(item) is NOT_JSON else _copy_of(item) for item in items]
+        copies = [_copy_of(item) if _is_mutable_json(item) else item for item in items]
         return self._map(function, copies, concurrency, return_exceptions=return_exceptions)
 
     async def _map(
@@ -404,17 +404,20 @@ class AsyncFlow(BaseFlow):
         if timeout is not None:
             return machine.timer(self._time_after(timeout), purpose)
         # An earlier release may have had a timeout, which may have expired.
-        return machine.placeholder(purpose) if machine.is_replaying() else None
+        return machine.placeholder(purpose) if machine.is_replaying else None
 
 
 _RECEIVES: Final = (AsyncFlow.receive.__code__, AsyncFlow.receive_any.__code__)
 
 
+def _is_mutable_json(value: object) -> bool:
+    return type(value) not in _SCALARS and to_json_types(value) is not NOT_JSON
+
+
 def _copy_of(value: Any) -> Any:
     """Copy a JSON argument, because a replay would not repeat what a step changes in it."""
-    if type(value) not in _SCALARS:
-        with suppress(TypeError):
-            return deepcopy(value)
+    with suppress(TypeError):
+        return deepcopy(value)
     return value
 
 

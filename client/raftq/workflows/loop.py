@@ -2,7 +2,8 @@
 
 It has no selector and no clock: it runs callbacks in order, and leaves timers to the journal. On such a loop, asyncio's
 own tasks, locks and timeouts are deterministic, except where they iterate over sets. So its futures are hashed by
-their order of creation instead of their address. A race that the body examines later is decided by the order of their ends.
+their order of creation instead of their address. They also know the order in which they have ended, which decides a race
+that the body examines later.
 """
 
 import asyncio

@@ -140,7 +140,8 @@ class Machine:
         self._slot: Command | None = None
         self._deadline: Command | None = None
         self._main: asyncio.Task[None] | None = None
-        self._replayed: Entry | None = None
+        self.is_replaying = False
+        self._recorded_patches: list[str] | None = None  # of the replayed entry, if it is decided
         self._patches: dict[str, bool] = {}
         self._retired: set[str] = set()
         self._maps_begun = Counter[str]()
@@ -165,12 +166,13 @@ class Machine:
 
     def replay(self, entries: Sequence[Entry]) -> None:
         """Rebuild the state from a journal. Raises CodeChanged."""
-        entries, superseded = for_replay(entries)
+        entries, superseded, undecided = for_replay(entries)
+        self.is_replaying = True
         for entry in entries:
             self._recorded_signals |= entry.read
             self._recorded_maps |= entry.maps
         for index, entry in enumerate(entries):
-            self._replayed = entry
+            self._recorded_patches = None if index in undecided else entry.patches
             self.fork_point.look_in(entries, index)
             try:
                 for event in entry.events:
@@ -179,7 +181,7 @@ class Machine:
                 raise CodeChanged(str(error)) from None
             self._replay_commands(entry, is_superseded=index in superseded)
             self.fork_point.reach()
-        self._replayed = None
+        self.is_replaying, self._recorded_patches = False, None
         self._drop_placeholders()
 
     def _replay_commands(self, entry: Entry, *, is_superseded: bool) -> None:
@@ -189,12 +191,12 @@ class Machine:
         timers = matching.timers_for(entry, self.pending, has_all_timers=has_all_timers)
         for index, row in enumerate(entry.commands):
             self._open(timers.get(index) or self._command_for(row), row)
-        for number in entry.cancelled:  # perhaps by code without this timeout
-            if number in self.open and is_optional(self.open[number].row):
-                del self.open[number]
         self.entry_count, self.cancelled_timers = self.entry_count + 1, []
         if is_superseded:
             return
+        for number in entry.cancelled:  # perhaps by code without this timeout
+            if number in self.open and is_optional(self.open[number].row):
+                del self.open[number]
         for command in self.recordable() if has_all_timers else ():
             if is_optional(command.row):  # this wait began without a timeout
                 del self.pending[command]
@@ -254,7 +256,7 @@ class Machine:
         entry.read = {which: not reason for which, reason in self.read_signals.items()}
         entry.outcome = "" if self.outcome is None else self.outcome.state
         entry.cancelled = self.cancelled_timers
-        if self._replayed is None:
+        if not self.is_replaying:
             del entry.awaited[_MAX_AWAITED:]
         if sum(row.kind == "timer" for row in entry.commands) > 1:
             entry.python = matching.PYTHON
@@ -419,9 +421,6 @@ class Machine:
         timer.is_placeholder = True
         return timer
 
-    def is_replaying(self) -> bool:
-        return self._replayed is not None
-
     def concurrency_of(self, name: str, asked: int) -> int:
         """Return the concurrency of a map that begins. With another one, replay would ask for other children."""
         self._maps_begun[name] += 1
@@ -435,7 +434,8 @@ class Machine:
             if self.fork_point.is_passed:
                 self._patches[name] = self.fork_point.patched(name)
             else:
-                self._patches[name] = self._replayed is None or name in self._replayed.patches
+                recorded = self._recorded_patches
+                self._patches[name] = recorded is None or name in recorded
             self._new_patches += [name] if self._patches[name] else []
         return self._patches[name]
 

@@ -6,6 +6,7 @@ So timers of one purpose are paired by their order, unless another Python has wr
 """
 
 import sys
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, Protocol, TypeVar
 
@@ -57,8 +58,8 @@ def timers_for(entry: Entry, pending: Iterable[C], *, has_all_timers: bool) -> d
         asked = [timer for timer in timers if (timer.row.name, timer.row.digest) == purpose]
         real = [timer for timer in asked if not timer.is_placeholder]
         asked = real if len(real) >= len(times) else asked
-        asked_times = sorted(timer.row.arguments for timer in asked)
-        is_reordered = entry.python != PYTHON and sorted(times.values()) == asked_times
+        changed = Counter(times.values()) - Counter(timer.row.arguments for timer in asked)
+        is_reordered = entry.python != PYTHON and not changed
         may_be_prefix = len(asked) > len(times) and not (has_all_timers and purpose[1])
         if is_reordered or not (len(asked) == len(times) or may_be_prefix):
             paired |= _by_time(times, asked)

@@ -140,7 +140,8 @@ class Runner:
         self, error: CodeChanged, entries: list[wire.Entry]
     ) -> Completion:
         mail = [each.event for each in await self._journal.read_mail()]
-        if len(mail) >= store.MAX_MAIL or not compatibility.needs_no_code(entries, mail):
+        is_all_known = len(mail) < store.MAX_MAIL and len(entries) == self._journal.length
+        if not (is_all_known and compatibility.needs_no_code(entries, mail)):
             progress_ms = entries[-1].time if entries else 0
             return self._endings.code_changed(error, self._now_ms(), progress_ms)
         unstarted = Machine(self._program.body)

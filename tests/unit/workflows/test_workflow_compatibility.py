@@ -233,6 +233,38 @@ def test_requeue_continues_after_the_exception_is_fixed(app, jobs, log):
     assert (handle.status().state, log) == ("finished", ["charge", 1])
 
 
+@pytest.mark.parametrize("number", [2, 3])
+def test_requeue_uses_the_patches_after_the_exception_that_is_fixed(app, jobs, log, number):
+    def release(divisor):
+        async def order(flow) -> None:
+            await flow.step(abs, 1)
+            assert 1 / divisor
+            await fraud_check(log, number)(flow)
+
+        return order
+
+    handle = deploy(app, release(0)).enqueue()
+    jobs.advance()
+    deploy(app, release(1))
+    handle.requeue()
+    jobs.advance()
+    handle.send("paid")
+    jobs.advance()
+    assert log == ["fraud", "charge"]
+
+
+def test_requeue_keeps_the_timeout_that_the_failure_had_cancelled(app, jobs, log):
+    async def order(flow) -> None:
+        await asyncio.gather(flow.options(attempts=1).step(log.pop), approval("1h")(flow))
+
+    handle = deploy(app, order).enqueue()
+    jobs.advance()
+    log.append("in stock")
+    handle.requeue()
+    jobs.advance("2h")
+    assert handle.read().waits.signals == ["archived"]
+
+
 def test_requeue_takes_back_the_patch_of_an_error_handler(app, jobs, log):
     async def order(flow) -> None:
         try:
