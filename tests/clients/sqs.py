@@ -92,7 +92,7 @@ class SqsClient(Client):
 
     async def _create(self) -> str:
         name = f"chaos-{crc32(self.run_of.prefix.encode()):x}-{self.name}{'.fifo' * self._is_fifo}"
-        attributes = {"VisibilityTimeout": "1", "FifoQueue": str(self._is_fifo)}
+        attributes = {"VisibilityTimeout": "1"} | ({"FifoQueue": "true"} if self._is_fifo else {})
         await self._call("CreateQueue", QueueName=name, Attributes=attributes)
         return name
 

@@ -55,6 +55,7 @@ OVER_MEMORY = {
     "http/test_http_fuzz.py",
     "http/test_http_openapi.py",
     "http/test_http_errors.py",
+    "sqs/test_sqs_amazon.py",
     "sqs/test_sqs_wire.py",
 }
 # These say which log index an answer has, what only nodes with a log tell, what is so at once where nothing is awaited, or

@@ -110,7 +110,8 @@ _NOT_SHARED: Final = """
     dialects.sqs.definitions MAX_MESSAGE_BYTES MAX_RECEIVE_COUNT
     dialects.sqs.message_format MAX_ATTRIBUTES
     dialects.sqs.query_protocol MAX_FIELDS MAX_DEPTH
-    dialects.sqs.queues MAX_TAGS MAX_LISTED MAX_MOVES
+    dialects.sqs.queues MAX_TAGS MAX_LISTED
+    dialects.sqs.redrive MAX_MOVES MAX_READ
     dialects.sqs.receiving MAX_MESSAGES MAX_CLAIMS MAX_NAMES
     dialects.sqs.routes MAX_UNCOUNTED_BYTES
     dialects.taskq MAX_SERIAL

@@ -12,7 +12,7 @@ import boto3
 import pytest
 
 from raftq import AsyncClient, RaftqError
-from raftq_cluster.dialects.sqs import catalog
+from raftq_cluster.dialects.sqs import catalog, redrive
 
 pytestmark = pytest.mark.asyncio
 
@@ -283,6 +283,53 @@ async def test_redrive_policy_dead_letters_and_move_task_returns(sqs, suffix):
     assert await sqs.bodies(dead) == []
 
 
+@pytest.mark.parametrize(
+    ("suffix", "changed_when_dead"),
+    [("", set()), (".fifo", {"SentTimestamp", "MessageDeduplicationId"})],
+)
+async def test_dead_lettering_keeps_a_message_and_redrive_makes_a_new_one(
+    sqs, suffix, changed_when_dead
+):
+    """Sources: the developer guide on dead-letter queues; AWS's responses that LocalStack recorded in 2024-04."""
+    dead = await sqs.create(f"dead{suffix}")
+    policy = json.dumps({"deadLetterTargetArn": f"{ARN}dead{suffix}", "maxReceiveCount": "1"})
+    url = await sqs.create(f"jobs{suffix}", RedrivePolicy=policy, MessageRetentionPeriod="60")
+    trace = {"AWSTraceHeader": {"DataType": "String", "StringValue": "Root=1"}}
+    ids = {"MessageDeduplicationId": "1"} if suffix else {}
+    await sqs.send_message(
+        QueueUrl=url, MessageBody="a", MessageGroupId="g", MessageSystemAttributes=trace, **ids
+    )
+
+    async def attributes_in(queue):
+        (message,) = await sqs.receive(queue)
+        sqs.node.pass_time(40_000)
+        ignored = ("ApproximateFirstReceiveTimestamp", "SequenceNumber")
+        attributes = message["Attributes"] | {"MessageId": message["MessageId"]}
+        return {item for item in attributes.items() if item[0] not in ignored}
+
+    first = await attributes_in(url)
+    assert await sqs.bodies(url) == []
+    letter = dict(await attributes_in(dead) - first)
+    assert letter.pop("DeadLetterQueueSourceArn") == f"{ARN}jobs{suffix}"
+    assert (letter.pop("ApproximateReceiveCount"), set(letter)) == ("2", changed_when_dead)
+    await sqs.start_message_move_task(SourceArn=f"{ARN}dead{suffix}")
+    assert set(dict(await attributes_in(url) ^ first)) == {"MessageId", "SentTimestamp"}
+
+
+async def test_move_task_keeps_order_and_spares_message_in_flight(sqs, monkeypatch):
+    monkeypatch.setattr(redrive, "MAX_READ", 3)
+    dead, url = await sqs.create("dead"), await sqs.create("jobs")
+    bodies = ["held", "a" * 600_000, "b" * 600_000, "c", "d"]
+    for body in bodies:
+        await sqs.send_message(QueueUrl=dead, MessageBody=body)
+    await sqs.receive(dead, MaxNumberOfMessages=1)
+    async with AsyncClient(sqs.origin) as client:
+        keyed = await client.put("/sqs/dead", 7, key="k")
+    await sqs.start_message_move_task(SourceArn=f"{ARN}dead", DestinationArn=f"{ARN}jobs")
+    native, *messages = await sqs.receive(url)
+    assert ([it["Body"] for it in messages], native["MessageId"]) == (bodies[1:], keyed.id)
+
+
 async def test_native_requeue_delivers_a_dead_letter_again(sqs):
     await sqs.create("dead")
     policy = json.dumps({"deadLetterTargetArn": f"{ARN}dead", "maxReceiveCount": "1"})
@@ -309,7 +356,7 @@ async def test_repeated_delete_spares_a_new_task_with_the_same_id(sqs):
         assert (await client.task("nightly")).value == 2
 
 
-async def test_receipt_handle_expires_when_a_fifo_message_is_redriven(sqs):
+async def test_receipt_handle_expires_when_a_fifo_message_is_requeued(sqs):
     await sqs.create("dead.fifo")
     policy = json.dumps({"deadLetterTargetArn": f"{ARN}dead.fifo", "maxReceiveCount": "1"})
     url = await sqs.create("jobs.fifo", RedrivePolicy=policy, ContentBasedDeduplication="true")
@@ -317,7 +364,8 @@ async def test_receipt_handle_expires_when_a_fifo_message_is_redriven(sqs):
     (old,) = await sqs.receive(url)
     sqs.node.pass_time(30_000)
     assert await sqs.bodies(url) == []
-    await sqs.start_message_move_task(SourceArn=f"{ARN}dead.fifo")
+    async with AsyncClient(sqs.origin) as client:
+        await client.requeue("/sqs/dead.fifo")
     assert await sqs.bodies(url) == ["a"]
     stale = {"QueueUrl": url, "ReceiptHandle": old["ReceiptHandle"]}
     assert await sqs.error_of("delete_message", **stale) == "InvalidParameterValue"

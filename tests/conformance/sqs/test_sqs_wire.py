@@ -3,6 +3,8 @@
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from hashlib import md5
+from itertools import product
+from uuid import UUID
 
 import msgspec
 import pytest
@@ -15,6 +17,7 @@ from raftq_cluster.core.outcomes import NotDone
 from raftq_cluster.core.tables import idempotency
 from raftq_cluster.dialects.attempts import SPENT_KEYS_BATCH
 from raftq_cluster.dialects.sqs import calls, catalog, definitions
+from raftq_cluster.dialects.sqs.actions import ACTIONS
 from raftq_cluster.service.service import STOPPING
 
 pytestmark = pytest.mark.asyncio
@@ -54,7 +57,7 @@ def policy(name, count=1):
 
 ERRORS = [
     ("AddPermission", QUEUE, "UnsupportedOperation"),
-    ("CancelMessageMoveTask", {}, "ResourceNotFoundException"),
+    ("CancelMessageMoveTask", {"TaskHandle": str(UUID(int=1))}, "ResourceNotFoundException"),
     ("ChangeMessageVisibility", QUEUE | {"ReceiptHandle": "é", "VisibilityTimeout": 1}, "ReceiptHandleIsInvalid"),
     ("CreateQueue", {"QueueName": "a/b"}, INVALID),
     ("CreateQueue", {"QueueName": "a.fifo"}, INVALID),
@@ -191,6 +194,84 @@ async def test_content_type_selects_protocol(sqs):
             body = f"Action={action}&{fields}".encode()
             answer = await peer.ask("POST", "/0/jobs", FORM, target(action), body=body)
     assert texts(answer, "Attribute") == ["<Name>DelaySeconds</Name><Value>7</Value>"]
+
+
+async def test_query_protocol_takes_parameters_from_url(sqs):
+    """aiosqs 1.0.6 and boto 2.49 send GET. Source: the developer guide, "Making query API requests"."""
+    signed = credential("key")
+    async with sqs.node.peer() as peer:
+        await peer.ask("GET", "/?Action=CreateQueue&QueueName=jobs", signed)
+        await peer.ask("GET", "/0/jobs?Action=SendMessage&MessageBody=a+%26%C3%A9", signed)
+        await peer.ask("POST", "/?Action=SendMessage&QueueUrl=jobs&MessageBody=b")
+        await peer.ask("POST", "/0/jobs?Action=SendMessage", FORM, body=b"MessageBody=c")
+        receive = "/0/jobs?Action=ReceiveMessage&MaxNumberOfMessages=9"
+        assert texts(await peer.ask("GET", receive, signed), "Body") == ["a &amp;é", "b", "c"]
+        assert texts(await peer.ask("GET", "/?Action=Other"), "Code") == ["InvalidAction"]
+        assert (await peer.ask("GET", "/?other=1", ("Accept", "text/html"))).status == 302
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [(), (("Sec-Fetch-Site", "none"),), (("Authorization", "Basic QVdTOg=="),)],
+    ids=["image over plain HTTP", "link in a mail", "link with a user name"],
+)
+async def test_link_changes_nothing_on_node_without_tokens(sqs, headers):
+    await sqs.create("jobs")
+    await sqs.send_message(**SEND)
+    signature = "X-Amz-Credential=k/20260101/r/sqs/aws4_request&X-Amz-Security-Token=t"
+    async with sqs.node.peer() as peer:
+        for action, path in product(ACTIONS, ("/", "/0/jobs")):
+            answer = await peer.ask("GET", f"{path}?Action={action}&{signature}", *headers)
+            is_denied = texts(answer, "Code") == ["AccessDenied"]
+            assert is_denied != action.startswith(("Get", "List")), action
+        form = ("Origin", "http://elsewhere.example")
+        for method, header in (("POST", form), ("GET", ("Sec-Fetch-Site", "cross-site"))):
+            assert (await peer.ask(method, "/?Action=ListQueues", header)).status == 403
+    assert await sqs.bodies(QUEUE["QueueUrl"]) == ["x"]
+
+
+@pytest.mark.parametrize(
+    "parameters",
+    [
+        "X-Amz-Credential={}/20260101/r/sqs/aws4_request",
+        "X-Amz-Credential=other/20260101/r/sqs/aws4_request&X-Amz-Security-Token={}",
+        "AWSAccessKeyId={}",
+        "AWSAccessKeyId=other&SecurityToken={}",
+    ],
+)
+async def test_presigned_url_carries_token(tmp_path, parameters):
+    tokens = Tokens(tmp_path, admin=["all:*"])
+    async with serving(tokens=tokens.store) as node, node.peer() as peer:
+        for secret, status in (("wrong", 401), (secret_of("admin"), 200)):
+            url = f"/?Action=CreateQueue&QueueName=jobs&{parameters.format(secret)}"
+            assert (await peer.ask("GET", url)).status == status
+
+
+async def test_send_takes_trace_header_from_request(sqs):
+    """Source: AWS's response that LocalStack recorded in 2025-06. The system attribute takes precedence."""
+    url = await sqs.create("jobs")
+    explicit = {"AWSTraceHeader": {"DataType": "String", "StringValue": "Root=2"}}
+    async with sqs.node.peer() as peer:
+        for action, request, header in (
+            ("SendMessage", SEND, "Root=1;Sampled=1"),
+            ("SendMessageBatch", batch("a"), "Root=1"),
+            ("SendMessage", SEND | {"MessageSystemAttributes": explicit}, "Root=1"),
+            ("SendMessage", SEND, "x" * 2_000),
+        ):
+            await ask(peer, action, request, ("X-Amzn-Trace-Id", header))
+    traces = [it["Attributes"].get("AWSTraceHeader") for it in await sqs.receive(url)]
+    assert traces == ["Root=1;Sampled=1", "Root=1", "Root=2", None]
+
+
+async def test_purge_of_fifo_queue_works_in_full_store(tmp_path):
+    tokens = Tokens(tmp_path, admin=["all:*"])
+    admin = credential(secret_of("admin"))
+    async with serving(tokens=tokens.store) as node, node.peer() as peer:
+        create = {"QueueName": "jobs.fifo", "Attributes": {"FifoQueue": "true"}}
+        await ask(peer, "CreateQueue", create, admin)
+        node.service.enable_quotas({"sqs": Cap(max_stored_bytes=1)})
+        assert (await ask(peer, "SendMessage", FIFO, admin)).status == 429
+        assert (await ask(peer, "PurgeQueue", {"QueueUrl": "jobs.fifo"}, admin)).status == 200
 
 
 @pytest.mark.parametrize(

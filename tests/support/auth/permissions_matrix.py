@@ -226,7 +226,7 @@ SQS: Final[dict[str, tuple[Rule, ...]]] = {
         ),
     ),
     "ListMessageMoveTasks": (requires(SQS_SOURCE, "read"),),
-    "CancelMessageMoveTask": (Rule({"TaskHandle": "x"}),),
+    "CancelMessageMoveTask": (Rule({"TaskHandle": "00000000-0000-0000-0000-000000000000"}),),
 }
 
 # servers/text/batch.py

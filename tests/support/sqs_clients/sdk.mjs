@@ -55,7 +55,7 @@ const fifo = await create('consumer.fifo', { FifoQueue: 'true', ContentBasedDedu
 await sqs.sendMessageBatch({ QueueUrl: fifo, Entries: bodies.map((Id) => ({ Id, MessageBody: Id, MessageGroupId: 'g' })) })
 let handled = ''
 await consumeAll(fifo, {
-  batchSize: 10, terminateVisibilityTimeout: true,
+  batchSize: 1, terminateVisibilityTimeout: true, // it would handle the messages of a batch concurrently
   handleMessage: async (message) => {
     handled += message.Body
     if (message.Body === 'c') throw new Error('always fails')
@@ -63,4 +63,8 @@ await consumeAll(fifo, {
   },
 })
 assert.deepEqual([handled, (await attributesOf(dead)).ApproximateNumberOfMessages], ['abccdefgh', '1'])
+
+await sqs.sendMessageBatch({ QueueUrl: fifo, Entries: [...'xyz'].map((Id) => ({ Id, MessageBody: Id, MessageGroupId: 'g' })) })
+const { Messages: group } = await sqs.receiveMessage({ QueueUrl: fifo, MaxNumberOfMessages: 10 })
+assert.deepEqual(group.map(({ Body }) => Body), [...'xyz'])
 console.log('sqs-consumer works')

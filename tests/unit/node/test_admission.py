@@ -27,7 +27,7 @@ from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.slow_requests import MAX_THREADS, ThreadScheduler
 
 DIALECT_ROUTES: Final = [
-    route
+    route._replace(path=f"{route.path}?{route.parameter}=") if route.parameter else route
     for dialect in dialects.ALL.over_http
     for route in dialect.routes(Responses("n1", lambda: 0))
 ]

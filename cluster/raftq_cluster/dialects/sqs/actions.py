@@ -12,6 +12,7 @@ from raftq_cluster.dialects.sqs import (
     query_protocol,
     queues,
     receiving,
+    redrive,
     sending,
 )
 from raftq_cluster.dialects.sqs.calls import Call
@@ -21,6 +22,7 @@ from raftq_cluster.dialects.sqs.errors import SqsError, quoted
 
 MAX_ENTRIES: Final = 10
 MAX_ENTRY_ID_CHARS: Final = 80
+_UNSUPPORTED: Final = ("AddPermission", "RemovePermission")
 
 _EntriesHandler: TypeAlias = Callable[[Call, Queue, list[Any]], Awaitable[list[Reply | SqsError]]]
 
@@ -102,9 +104,9 @@ ACTIONS: Final[dict[str, Action]] = {
     "ListQueueTags": _action(documents.QueueRequest, queues.list_queue_tags),
     "TagQueue": _action(documents.QueueProperties, queues.tag_queue),
     "UntagQueue": _action(documents.QueueProperties, queues.untag_queue),
-    "StartMessageMoveTask": _action(documents.Move, queues.start_message_move_task),
-    "ListMessageMoveTasks": _action(documents.Move, queues.list_message_move_tasks),
-    "CancelMessageMoveTask": _action(documents.Move, queues.cancel_message_move_task),
+    "StartMessageMoveTask": _action(documents.Move, redrive.start_message_move_task),
+    "ListMessageMoveTasks": _action(documents.Move, redrive.list_message_move_tasks),
+    "CancelMessageMoveTask": _action(documents.Move, redrive.cancel_message_move_task),
 }
 
 
@@ -120,7 +122,8 @@ def parse(body: bytes, target: str, *, is_query: bool) -> tuple[str, Any]:
         raise SqsError("MissingAction", "This is the SQS API, and the request names no action.")
     action = ACTIONS.get(name)
     if action is None:
-        raise SqsError("UnsupportedOperation", f"raftq does not support the action {quoted(name)}.")
+        code = "UnsupportedOperation" if name in _UNSUPPORTED else "InvalidAction"
+        raise SqsError(code, f"raftq does not support the action {quoted(name)}.")
     try:
         if is_query:
             return name, msgspec.convert(form, action.decoder.type, strict=False)

@@ -4,6 +4,7 @@ Everything that an action runs is safe to repeat: it has an idempotency key, or 
 """
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -34,6 +35,11 @@ T = TypeVar("T")
 Result = tuple[int, Sequence[Outcome]]
 
 
+def now_ms() -> int:
+    """Return this node's time, for the timestamps of definitions."""
+    return time.time_ns() // 1_000_000
+
+
 def digest(*parts: str) -> str:
     """Return 32 hexadecimal digits that identify these strings."""
     return blake2b(repr(parts).encode(), digest_size=16).hexdigest()
@@ -59,6 +65,7 @@ class Call:
     origin: str  # the scheme and host of queue URLs
     region: str  # for ARNs
     is_small: bool  # whether its operations may join those of other requests
+    trace_header: str = ""  # the header ``X-Amzn-Trace-Id``
 
     async def require(self, permission: int, queue: str) -> None:
         """Raise the ``Refusal`` ``forbidden`` unless the token has a permission on a queue."""

@@ -67,6 +67,7 @@ class Definition(msgspec.Struct, frozen=True):
     attributes: dict[str, str] = {}
     tags: dict[str, str] = {}
     moves: list[dict[str, Any]] = []  # the latest message move tasks, the newest first
+    emptied_ms: int = 0  # when it was created or last purged; deduplication starts again then
 
 
 class RedrivePolicy(msgspec.Struct, rename="camel"):
@@ -119,10 +120,7 @@ def checked_attributes(given: dict[str, str], *, is_fifo: bool) -> dict[str, str
     """
     checked = {}
     for name, value in given.items():
-        is_only_for_fifo = name in _FIFO_CHOICES and not is_fifo
-        if is_only_for_fifo and value.lower() == "false":
-            continue
-        if name not in SETTABLE or is_only_for_fifo:
+        if name not in SETTABLE or (name in _FIFO_CHOICES and not is_fifo):
             raise SqsError("InvalidAttributeName", f"Unknown Attribute {quoted(name)}.")
         checked[name] = _checked_value(name, value)
     if policy := redrive_policy(checked):

@@ -106,3 +106,4 @@ class Move(_Document):
     destination_arn: str = ""
     max_number_of_messages_per_second: int | None = None
     max_results: int = 1
+    task_handle: str = ""

@@ -30,7 +30,7 @@ INVALID_CHARACTER: Final = re.compile("[^\t\n\r -\ud7ff\ue000-\ufffd\U00010000-\
 
 _TYPE: Final = ":type"
 _MAX_NAME_CHARS: Final = 256
-_NAME: Final = re.compile(r"(?!(?i:aws|amazon)\.)[\w-]+(?:\.[\w-]+)*", re.ASCII)
+_NAME: Final = re.compile(r"(?!(?i:aws|amazon)\.)[\w-]+(?:\.[\w-]+)*")  # any letters
 _DATA_TYPE: Final = re.compile(r"(?:String|Number|Binary)(?:\.[ -~]{1,249})?")
 _NUMBER: Final = re.compile(r"[-+]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d+)?", re.ASCII)
 _decode_raw: Final = msgspec.json.Decoder(msgspec.Raw).decode
@@ -98,7 +98,8 @@ def _bytes_of(attribute: Attribute) -> bytes:
 def attributes_size(attributes: Mapping[str, Attribute]) -> int:
     """Return how many bytes valid attributes add to the size of a message."""
     return sum(
-        len(name) + len(it.data_type) + len(_bytes_of(it)) for name, it in attributes.items()
+        len(name.encode()) + len(it.data_type) + len(_bytes_of(it))
+        for name, it in attributes.items()
     )
 
 

@@ -1,10 +1,9 @@
-"""The actions on queues: create, delete, purge and list them, change attributes and tags, and redrive dead letters.
+"""The actions on queues: create, delete, purge and list them, and change attributes and tags.
 
 The state machine enforces the order and the retention, so these two are queue settings. The retention is also reported
 from its setting, because a definition cannot change atomically with it.
 """
 
-import time
 from collections.abc import AsyncIterator, Callable, Container
 from typing import Any, Final
 
@@ -13,11 +12,11 @@ from msgspec.structs import replace
 
 from raftq.wire.queue_settings import ConfigureRequest
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.outcomes import Done, Modified, Transacted
+from raftq_cluster.core.outcomes import Done, Modified
 from raftq_cluster.core.permissions import ADMIN, ALL, CHANGE, DELETE, INSERT, READ
 from raftq_cluster.core.queries import Queues, QueueSettings, Tasks
 from raftq_cluster.dialects.sqs import calls, catalog, definitions
-from raftq_cluster.dialects.sqs.calls import Call
+from raftq_cluster.dialects.sqs.calls import Call, now_ms
 from raftq_cluster.dialects.sqs.definitions import (
     DEFAULT_RETENTION_S,
     PREFIX,
@@ -32,7 +31,6 @@ from raftq_cluster.dialects.sqs.definitions import (
 from raftq_cluster.dialects.sqs.documents import (
     Create,
     Listing,
-    Move,
     QueueProperties,
     QueueRequest,
     Reply,
@@ -46,11 +44,7 @@ MAX_TAGS: Final = 50
 MAX_TAG_KEY_CHARS: Final = 128
 MAX_TAG_VALUE_CHARS: Final = 256
 MAX_LISTED: Final = 1_000
-MAX_MOVES: Final = 10  # message move tasks that a queue remembers
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
+_KEY_REUSE: Final = "KmsDataKeyReusePeriodSeconds"
 
 
 async def _current(call: Call, url: str, permission: int) -> Queue:
@@ -91,7 +85,10 @@ async def create_queue(call: Call, request: Create) -> Reply:
         # The settings come first, so that a queue never exists without them.
         order = "strict" if is_fifo else "fifo"
         await _configure(call, path, order=order, retention_ms=_retention_ms(attributes))
-        await catalog.create(call, path, Definition(_now_ms(), _now_ms(), attributes, request.tags))
+        at = now_ms()
+        await catalog.create(
+            call, path, Definition(at, at, attributes, request.tags, emptied_ms=at)
+        )
         queue = await catalog.get(call, path)
         stored = queue.definition.attributes
         if stored.get(RETENTION) != attributes.get(RETENTION):
@@ -109,7 +106,8 @@ async def create_queue(call: Call, request: Create) -> Reply:
 async def delete_queue(call: Call, request: QueueRequest) -> Reply:
     """Delete a queue's messages, definition and settings, in an order that lets a retry finish the work."""
     queue = await _administered(call, request.queue_url)
-    await purge_queue(call, request)
+    await call.require(DELETE, queue.path)
+    await _purge(call, queue)
     await catalog.delete(call, queue.path)
     await _configure(call, queue.path, order=UNSET, retention_ms=UNSET)
     return {}
@@ -137,8 +135,17 @@ async def _attributes_of(call: Call, queue: Queue, names: Container[str]) -> dic
 
 
 async def purge_queue(call: Call, request: QueueRequest) -> Reply:
-    """Delete all messages, including those in flight, before responding."""
+    """Delete all messages, including those in flight, before responding. Then forget their deduplication ids."""
     queue = await _current(call, request.queue_url, DELETE)
+    await _purge(call, queue)
+    if queue.is_fifo:  # the definition does not grow, so this works in a full store
+        await catalog.update(
+            call, queue.path, lambda old: replace(old, emptied_ms=max(now_ms(), old.emptied_ms + 1))
+        )
+    return {}
+
+
+async def _purge(call: Call, queue: Queue) -> None:
     async for page in calls.existing_tasks(call.service, queue.path):
         holders = {op.Target(task.id, task.version): task.claimant for task in page}
         for _ in range(catalog.MAX_CONFLICTS):
@@ -146,7 +153,6 @@ async def purge_queue(call: Call, request: QueueRequest) -> Reply:
                 break
         else:
             raise catalog.too_many_conflicts()
-    return {}
 
 
 async def _delete_tasks(
@@ -238,6 +244,8 @@ async def get_queue_attributes(call: Call, request: QueueProperties) -> Reply:
         "LastModifiedTimestamp": str(queue.definition.modified_ms // 1_000),
         "QueueArn": arn_of(queue.path, call.region),
     }
+    if "KmsMasterKeyId" not in attributes and attributes[_KEY_REUSE] == "300":
+        del attributes[_KEY_REUSE]  # SQS omits the default
     names = set(request.attribute_names)
     if unknown := names - {"All", *attributes, *definitions.SETTABLE}:
         raise SqsError("InvalidAttributeName", f"Unknown Attribute {quoted(min(unknown))}.")
@@ -253,9 +261,7 @@ async def set_queue_attributes(call: Call, request: QueueProperties) -> Reply:
     given = await _checked_attributes(call, queue.path, request.attributes)
 
     def change(old: Definition) -> Definition:
-        return replace(
-            old, attributes=_without_empty(old.attributes | given), modified_ms=_now_ms()
-        )
+        return replace(old, attributes=_without_empty(old.attributes | given), modified_ms=now_ms())
 
     if RETENTION in given:
         await _configure(call, queue.path, retention_ms=_retention_ms(given))
@@ -270,6 +276,10 @@ def _without_empty(attributes: dict[str, str]) -> dict[str, str]:
 async def _checked_attributes(call: Call, path: str, given: dict[str, str]) -> dict[str, str]:
     is_fifo = path.endswith(".fifo")
     attributes = definitions.checked_attributes(given, is_fifo=is_fifo)
+    if attributes.get("KmsMasterKeyId") and attributes.get("SqsManagedSseEnabled") == "true":
+        raise SqsError(
+            "InvalidAttributeName", "Set KmsMasterKeyId or SqsManagedSseEnabled, not both."
+        )
     if policy := definitions.redrive_policy(attributes):
         target = path_of_arn(policy.dead_letter_target_arn)
         # The node will move messages on this client's behalf. A body with a job's recorded steps needs ``change``.
@@ -324,84 +334,3 @@ def _check_tags(tags: dict[str, str]) -> dict[str, str]:
         if INVALID_CHARACTER.search(key + value):
             raise invalid("A tag has a character that XML does not allow.")
     return tags
-
-
-# --- redrive --------------------------------------------------------------------------------------
-
-
-async def start_message_move_task(call: Call, request: Move) -> Reply:
-    """Move dead letters to their source queues, or to ``DestinationArn``, before responding."""
-    source = await _queue_of_arn(call, request.source_arn, READ, DELETE)
-    if request.max_number_of_messages_per_second is not None:
-        raise SqsError(
-            "UnsupportedOperation",
-            "MaxNumberOfMessagesPerSecond is not supported. Set a rate on the destination queue instead.",
-        )
-    record: Reply = {
-        "Status": "COMPLETED",
-        "SourceArn": request.source_arn,
-        "StartedTimestamp": _now_ms(),
-    }
-    destination = ""
-    if request.destination_arn:
-        destination = (await _queue_of_arn(call, request.destination_arn, INSERT)).path
-        if destination == source.path or destination.endswith(".fifo") != source.is_fifo:
-            raise invalid("The destination must be another queue of the same type.")
-        record["DestinationArn"] = request.destination_arn
-    moved, without_destination = await _move(call, source.path, destination)
-    record["ApproximateNumberOfMessagesMoved"] = moved
-    record["ApproximateNumberOfMessagesToMove"] = moved + without_destination
-    if without_destination:
-        record |= {"Status": "FAILED", "FailureReason": "CouldNotDetermineMessageSource"}
-
-    def remember(old: Definition) -> Definition:
-        return replace(old, moves=[record, *(it for it in old.moves if it != record)][:MAX_MOVES])
-
-    await catalog.update(call, source.path, remember)
-    return {"TaskHandle": call.service.new_id()}
-
-
-async def _move(call: Call, source: str, destination: str) -> tuple[int, int]:
-    """Move the messages that are not in flight. Return how many were moved, and how many have nowhere to go."""
-    moved = without_destination = 0
-    async for page in calls.existing_tasks(call.service, source):
-        operations: list[op.Operation] = []
-        for task in page:
-            target = destination or task.origin
-            if not (target and await catalog.cached(call, target)):
-                without_destination += 1
-                continue
-            change = op.Change(task.id, task.version, target, op.DELAY, 0, err="")
-            operations.append(
-                op.Transact(
-                    op.TRANSACT, "", b"", "", (), [change], (), (), (), [task.id], op.DocParts()
-                )
-            )
-        index, outcomes = await call.run(operations) if operations else (0, ())
-        for outcome in outcomes:
-            if not catalog.is_conflict(outcome):  # otherwise a consumer has it
-                checked(outcome, index, Transacted)
-                moved += 1
-    return moved, without_destination
-
-
-async def list_message_move_tasks(call: Call, request: Move) -> Reply:
-    """Return the latest message move tasks of a dead-letter queue."""
-    source = await _queue_of_arn(call, request.source_arn, READ)
-    limit = in_range("MaxResults", request.max_results, 1, MAX_MOVES)
-    return {"Results": source.definition.moves[:limit]}
-
-
-async def cancel_message_move_task(_call: Call, _request: Move) -> Reply:
-    """Raise an error, because a task has ended when its client gets the handle."""
-    raise SqsError("ResourceNotFoundException", "No running task has this handle.", 404)
-
-
-async def _queue_of_arn(call: Call, arn: str, *permissions: int) -> Queue:
-    path = path_of_arn(arn)
-    for permission in permissions:
-        await call.require(permission, path)
-    queue = await catalog.find(call, path)
-    if queue is None:
-        raise SqsError("ResourceNotFoundException", f"There is no queue {quoted(arn)}.", 404)
-    return queue

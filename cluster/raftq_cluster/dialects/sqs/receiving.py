@@ -16,7 +16,7 @@ import msgspec
 
 from raftq.wire import documents as wire
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import headers_of
+from raftq_cluster.core.field_types import headers_of, moved_at_of
 from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, Modified, Renewed, TaskRow
 from raftq_cluster.core.permissions import CHANGE, CLAIM, DELETE, INSERT, READ
 from raftq_cluster.core.queries import Tasks
@@ -51,7 +51,7 @@ class _Receipt(NamedTuple):
     created: int  # an id can be used again
     version: wire.Version
     claims: wire.Version
-    serial: int  # a redrive resets ``claims``, but gives a FIFO message a new serial
+    serial: int  # a requeue resets ``claims``, but gives a FIFO message a new serial
     claimant: str
     queue: str
     key: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]  # of the claim
@@ -80,7 +80,8 @@ async def receive_message(call: Call, request: Receive) -> Reply:
     deadline_s = asyncio.get_running_loop().time() + in_range(
         "WaitTimeSeconds", wait_s, 0, MAX_WAIT_S
     )
-    attempt_id = request.receive_request_attempt_id or call.invocation_id or token_hex(16)
+    attempt_id = request.receive_request_attempt_id if queue.is_fifo else ""
+    attempt_id = attempt_id or call.invocation_id or token_hex(16)
     for number in range(MAX_CLAIMS):
         key = digest("receive", queue.path, attempt_id, str(number))
         claim = op.Claim(
@@ -105,9 +106,10 @@ async def _deliverable(call: Call, queue: Queue, rows: Sequence[TaskRow]) -> tup
     deliverable = []
     moves: list[op.Operation] = []
     for row in rows:
-        if target and row.claims > max_count and await catalog.cached(call, target):
+        if target and _receive_count(row) > max_count and await catalog.cached(call, target):
             error = f"received {max_count} times without being deleted"
-            move = op.Change(row.id, row.version, target, op.DELAY, 0, err=error)
+            undelivered = row.claims - _receive_count(row) + 1
+            move = op.Change(row.id, row.version, target, op.DELAY, attempt=undelivered, err=error)
             moves.append(_modify(row.claimant, changes=[move]))
         else:
             deliverable.append(row)
@@ -117,6 +119,11 @@ async def _deliverable(call: Call, queue: Queue, rows: Sequence[TaskRow]) -> tup
             moves, call.service.with_permissions(DELETE | INSERT | CHANGE, queue.path, target)
         )
     return tuple(deliverable)
+
+
+def _receive_count(row: TaskRow) -> int:
+    """Return how often a claimed task was received. A dead letter's ``attempt`` counts the claims that moved it."""
+    return max(1, row.claims - row.attempt) if row.origin.startswith(PREFIX) else row.claims
 
 
 def _modify(
@@ -139,11 +146,9 @@ def _message_of(call: Call, queue: Queue, row: TaskRow, request: Receive, key: s
     headers = decode_headers(headers_of(row.optional) or b"{}")
     if names := request.attribute_names + request.message_system_attribute_names:
         system = _system_attributes(call, queue, row, headers)
-        message["Attributes"] = {
-            name: value
-            for name, value in system.items()
-            if value and ("All" in names or name in names)
-        }
+        wanted = system if "All" in names else names
+        if chosen := {name: value for name, value in system.items() if value and name in wanted}:
+            message["Attributes"] = chosen
     if attributes := fmt.attributes_of(headers, request.message_attribute_names):
         message["MessageAttributes"] = attributes
         message["MD5OfMessageAttributes"] = fmt.attributes_checksum(attributes)
@@ -156,7 +161,7 @@ def _system_attributes(
     attributes = {
         "SenderId": ACCOUNT,
         "SentTimestamp": str(row.created),
-        "ApproximateReceiveCount": str(row.claims),
+        "ApproximateReceiveCount": str(_receive_count(row)),
         "ApproximateFirstReceiveTimestamp": str(row.modified),  # only the latest claim is stored
         "MessageGroupId": row.group,
         "DeadLetterQueueSourceArn": row.origin and arn_of(row.origin, call.region),
@@ -168,6 +173,9 @@ def _system_attributes(
         text = headers.get(fmt.SYSTEM + name)
         if text and not fmt.INVALID_CHARACTER.search(text):
             attributes[name] = text
+    if queue.is_fifo and row.origin:  # source: the developer guide, on dead-letter queues
+        attributes["SentTimestamp"] = str(moved_at_of(row.optional) or row.created)
+        attributes["MessageDeduplicationId"] = row.id
     return attributes
 
 

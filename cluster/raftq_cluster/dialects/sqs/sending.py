@@ -20,13 +20,14 @@ from raftq_cluster.dialects.sqs.calls import FINGERPRINT, Call, digest
 from raftq_cluster.dialects.sqs.definitions import MAX_DELAY_S, MAX_MESSAGE_BYTES, Queue
 from raftq_cluster.dialects.sqs.documents import Reply, Send
 from raftq_cluster.dialects.sqs.errors import SqsError, error_of, in_range, invalid, missing
-from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import MAX_GROUP_BYTES
 from raftq_cluster.service.protocol.requests import check_value, encode_headers
 from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
 
 _ID: Final = re.compile(r"[!-~]{1,128}")  # of a message group, or for deduplication
+# Any other trace header is ignored, not refused, because a proxy may have added it.
+_TRACE_HEADER: Final = re.compile(r"[ -~]{1,1024}")
 
 
 class _Message(NamedTuple):
@@ -49,7 +50,7 @@ async def send(call: Call, queue: Queue, entries: list[Send]) -> list[Reply | Sq
         if queue.is_fifo:
             _check_fifo_ids(queue, entry)
         try:
-            messages.append(_message_of(queue, entry, call.service.limits))
+            messages.append(_message_of(call, queue, entry))
             results.append(messages[-1].reply)
         except SqsError as error:
             results.append(error)
@@ -67,9 +68,10 @@ async def send(call: Call, queue: Queue, entries: list[Send]) -> list[Reply | Sq
 def _check_fifo_ids(queue: Queue, entry: Send) -> None:
     """Raise the errors that fail a whole batch, as in SQS."""
     if not entry.message_group_id:
-        raise missing("MessageGroupId")
+        error = missing("MessageGroupId")
+        raise invalid(error.message) if entry.id else error  # a batch has another code
     if (
-        not entry.message_deduplication_id
+        entry.message_deduplication_id is None
         and queue.attributes["ContentBasedDeduplication"] != "true"
     ):
         raise invalid(
@@ -77,7 +79,8 @@ def _check_fifo_ids(queue: Queue, entry: Send) -> None:
         )
 
 
-def _message_of(queue: Queue, entry: Send, limits: Limits) -> _Message:
+def _message_of(call: Call, queue: Queue, entry: Send) -> _Message:
+    limits = call.service.limits
     if not entry.message_body:
         raise missing("MessageBody")
     body = fmt.encode_body(entry.message_body)
@@ -93,6 +96,8 @@ def _message_of(queue: Queue, entry: Send, limits: Limits) -> _Message:
             raise invalid(f"The only message system attribute is the String {fmt.TRACE_HEADER}.")
         reply["MD5OfMessageSystemAttributes"] = fmt.attributes_checksum(system)
         headers[fmt.SYSTEM + fmt.TRACE_HEADER] = system[fmt.TRACE_HEADER].string_value or ""
+    elif _TRACE_HEADER.fullmatch(call.trace_header):
+        headers[fmt.SYSTEM + fmt.TRACE_HEADER] = call.trace_header
     if size_bytes > (max_bytes := queue.number("MaximumMessageSize")):
         raise invalid(f"Message must be shorter than {max_bytes} bytes.")  # clients parse this text
     check_value(body, limits)
@@ -108,11 +113,11 @@ def _message_of(queue: Queue, entry: Send, limits: Limits) -> _Message:
 def _ids_of(queue: Queue, entry: Send, headers: dict[str, str]) -> tuple[str, str]:
     """Return the task's group and the explicit deduplication id. Add what the task cannot show to ``headers``."""
     group, deduplication_id = entry.message_group_id or "", entry.message_deduplication_id or ""
-    if group and not _ID.fullmatch(group):
+    if entry.message_group_id is not None and not _ID.fullmatch(group):
         raise invalid("MessageGroupId must have 1 to 128 letters, digits and punctuation marks.")
     if len(group) > MAX_GROUP_BYTES:
         headers[fmt.SYSTEM + "MessageGroupId"], group = group, digest(group)
-    if deduplication_id:
+    if entry.message_deduplication_id is not None:
         if not queue.is_fifo:
             raise invalid("MessageDeduplicationId is valid only for FIFO queues.")
         if not _ID.fullmatch(deduplication_id):
@@ -131,7 +136,7 @@ def _delay_s(queue: Queue, entry: Send) -> int:
     return in_range("DelaySeconds", entry.delay_seconds, 0, MAX_DELAY_S)
 
 
-def _uuid(digits: str) -> str:
+def uuid_of(digits: str) -> str:
     """Format 32 hexadecimal digits as a UUID, because some frameworks parse a message id as one."""
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
@@ -142,7 +147,7 @@ async def _store(call: Call, queue: Queue, messages: list[_Message]) -> None:
     key = digest(call.invocation_id or token_hex(16), call.service.tenant, queue.path, *checksums)
     inserts = []
     for position, message in enumerate(messages):
-        id_ = message.reply["MessageId"] = _uuid(f"{key[:-1]}{position:x}")
+        id_ = message.reply["MessageId"] = uuid_of(f"{key[:-1]}{position:x}")
         inserts.append(message.insert._replace(id=id_))
     modify = op.Modify(op.MODIFY, key, DEDUPLICATE, call.claimant, inserts, (), (), ())
     index, (outcome,) = await call.run([modify])
@@ -160,11 +165,11 @@ async def _store_fifo(call: Call, queue: Queue, messages: list[_Message]) -> Non
     for insert, _, _, deduplication_id in messages:
         key = digest(
             queue.path,
-            str(queue.definition.created_ms),  # a queue that is created again has no history
+            str(queue.definition.emptied_ms),
             insert.group if is_per_group else "",
             deduplication_id or sha256(insert.value).hexdigest(),
         )
-        new = insert._replace(id=_uuid(token_hex(16)), is_new_id=True, serial=True)
+        new = insert._replace(id=uuid_of(token_hex(16)), is_new_id=True, serial=True)
         operations.append(op.Modify(op.MODIFY, key, FINGERPRINT, call.claimant, [new], (), (), ()))
     index, outcomes = await call.run(operations)
     for message, outcome in zip(messages, outcomes, strict=True):

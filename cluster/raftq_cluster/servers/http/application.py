@@ -75,6 +75,7 @@ class Application:
         self._by_route: dict[web.AbstractRoute, _Endpoint] = {}
         # fast lookup for paths without variables
         self._by_path: dict[tuple[str, str], _Endpoint] = {}
+        self._by_parameter: dict[tuple[str, str], _Endpoint] = {}  # see ``Route.parameter``
         self._bind_own_routes()
         for dialect in dialects:
             for route in dialect.routes(context.responses):
@@ -107,6 +108,10 @@ class Application:
     def _bind(
         self, route: Route, *, has_unlimited_body: bool = False, is_dashboard: bool = False
     ) -> None:
+        if route.parameter:
+            label = f"{route.method} {route.path}?{route.parameter}"
+            self._by_parameter[route.method, route.path] = _Endpoint(route, label)
+            return
         # The router only finds the endpoint. It never calls the handler that it is given.
         bound = self._router.add_route(route.method, route.path, self.dispatch)
         address = "" if bound.resource is None else bound.resource.canonical
@@ -126,6 +131,10 @@ class Application:
             # The router looks only at the method and the URL.
             match = await self._router.resolve(cast("web.Request", request))
             endpoint = self._by_route.get(match.route, _NO_ROUTE)
+        if endpoint.is_dashboard:
+            other = self._by_parameter.get((request.method, request.rel_url.raw_path))
+            if other is not None and other.route.parameter in request.query:
+                endpoint = other
         try:
             client = self._admit(request, endpoint)
             if "Expect" in request.headers:

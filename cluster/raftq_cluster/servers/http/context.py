@@ -50,6 +50,8 @@ class Route(NamedTuple):
     """Returns the request's token, or raises ``Refusal``. It is not called on a node without tokens."""
     is_public: bool = False
     """Whether the route needs no token. Its client's service then refuses everything."""
+    parameter: str = ""
+    """If set, the route takes the requests with this query parameter from the dashboard, whose path it shares."""
 
 
 class Dialect(NamedTuple):
