@@ -1,4 +1,4 @@
-"""Start three nodes behind the nginx configuration of the manual, and run ``failover.mjs`` against them."""
+"""Start three nodes behind the nginx configuration of the manual, and run Celery and ``failover.mjs`` against them."""
 
 import os
 import re
@@ -11,6 +11,7 @@ from typing import Final
 from free_ports import free_ports
 from local_cluster import LocalCluster
 from tests.support.processes.cluster import until
+from tests.support.sqs_clients import celery_failover
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 CREDENTIALS: Final = {
@@ -50,6 +51,7 @@ def main(sends: str) -> int:
         with subprocess.Popen(nginx) as balancer:
             try:
                 until((folder / "pid").exists, "nginx listens")
+                celery_failover.check(cluster, port, folder)
                 program = str(ROOT / ".venv/sqs-javascript/failover.mjs")
                 command = ["node", program, str(port), str(cluster[cluster.leader()].pid), sends]
                 return subprocess.run(command, env=os.environ | CREDENTIALS, check=False).returncode
