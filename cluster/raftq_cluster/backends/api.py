@@ -534,3 +534,14 @@ class Backend(Protocol):
             BackendError: ``import_refused`` if no import is unfinished; ``unavailable``; ``outcome_unknown``.
         """
         ...
+
+    async def purge(self) -> None:
+        """Remove everything from this node's log, snapshots and value files that its state no longer contains.
+
+        This costs up to two snapshots, and a copy of the value files. It waits without a limit for followers that are
+        catching up, for running exports, and for disk space. One call at a time.
+
+        Raises:
+            BackendError: ``unavailable``: something remains; the detail says why.
+        """
+        ...

@@ -70,6 +70,9 @@ class MemoryBackend(LogBackend):
     ) -> None:
         """Do nothing: there are no other members."""
 
+    async def purge(self) -> None:
+        """Do nothing, because there are no files."""
+
     def status(self) -> Status:
         """Return the status of a cluster with this node as its only member and leader."""
         index = self._machine.index

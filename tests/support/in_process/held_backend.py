@@ -173,6 +173,9 @@ class HeldBackend:
     async def abandon_import(self) -> None:
         await self._memory.abandon_import()
 
+    async def purge(self) -> None:
+        await self._memory.purge()
+
     def status(self) -> Status:
         return self._memory.status()
 

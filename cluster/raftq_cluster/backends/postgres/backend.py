@@ -73,6 +73,8 @@ from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.snapshots.snapshot import Record
 
 REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a database that does not respond
+# The time that a purge gives the other nodes to read the last entries. After it, they must reload the snapshot.
+PURGE_DELAY_S: Final = 5.0
 YIELD_AFTER_S: Final = 0.01  # yield to the event loop after applying entries for this long
 _RETRY_DELAY_S: Final = 0.05  # delay before a failed round trip is retried
 _OUTAGE_RETRY_DELAY_S: Final = 0.5  # the same after callers have timed out
@@ -288,6 +290,20 @@ class PostgresBackend(LogBackend):
         await self.read(Time())
         while self._inbox.is_due() and self._inbox.passes < passes and self._accepts_inbox():
             await self.read(Time())
+
+    async def purge(self) -> None:
+        """Replace the log so far by a snapshot. PostgreSQL decides when the deleted rows leave its files."""
+        await self._tick()  # the newest entry always stays
+        index, is_covered = self._position.log_index, False
+        while not is_covered:  # another node may be writing a snapshot, or the database has failed
+            self._snapshots.request()
+            await self.read(Time())  # only a round trip begins a snapshot
+            is_covered = await self._snapshots.latest_index() >= index
+            await asyncio.sleep(PURGE_DELAY_S)
+        try:
+            await snapshots.delete_log_before(self._database, self._connection.epoch, index)
+        except (*FAILURES, StartError, TimeoutError) as error:
+            raise BackendError(UNAVAILABLE, error_message(error)) from error
 
     # --- the log ------------------------------------------------------------------------------
 

@@ -53,6 +53,11 @@ WHERE index = (SELECT max(index) FROM {schema}.snapshot) AND part >= $1 AND part
 _DELETE: Final = """
 DELETE FROM {schema}.snapshot WHERE index = (SELECT max(index) FROM {schema}.snapshot) AND part >= $1 AND part < $1 + $2
 """
+_NEWEST: Final = "SELECT coalesce(max(index), 0) FROM {schema}.snapshot"
+# Keeps the entries from $1 on, whatever their size.
+_COMPACT_BEFORE: Final = (
+    "SELECT {schema}.compact((SELECT max(index) FROM {schema}.snapshot) - $1, 1::bigint << 62)"
+)
 _LOCK: Final = "SELECT true FROM {schema}.lock WHERE name = 'snapshot' FOR UPDATE SKIP LOCKED"
 
 _log = structlog.get_logger(__name__)
@@ -119,6 +124,7 @@ class SnapshotWriter:
         self._replay_s = self._last_write_s = 0.0
         self._log_bytes = 0  # of the entries since the last snapshot
         self._latest_index = 0  # log index of the latest snapshot that this node knows
+        self._is_requested = False
         self._task: asyncio.Task[None] | None = None
 
     def note_loaded(self, index: int) -> None:
@@ -132,13 +138,24 @@ class SnapshotWriter:
 
     def start_if_due(self, machine: Machine, position: Position, epoch: int) -> None:
         """Start writing a snapshot of the current state, if one is due."""
-        if self._task is None and self._is_due(machine):
+        if self._task is None and (self._is_requested or self._is_due(machine)):
+            self._is_requested = False
             self._replay_s, self._log_bytes = 0.0, 0
             with gc_paused():
                 snapshot = machine.snapshot(RECORDS)
                 freeze_large_state(len(machine.tasks))
             writing = self._write(snapshot, machine.rules, position, epoch)
             self._task = asyncio.create_task(writing)
+
+    def request(self) -> None:
+        """Make a snapshot due."""
+        self._is_requested = True
+
+    async def latest_index(self) -> int:
+        """Wait for the running snapshot, and return the log index of the latest one that this node knows."""
+        if self._task is not None:
+            await asyncio.wait([self._task])
+        return self._latest_index
 
     def _is_due(self, machine: Machine) -> bool:
         is_slow_to_replay = self._replay_s > max(REPLAY_S, 3 * self._last_write_s)
@@ -197,7 +214,7 @@ class SnapshotWriter:
         schema = self._database.schema
         if not await connection.fetchval(_LOCK.format(schema=schema)):
             return False
-        newest = await connection.fetchval(f"SELECT coalesce(max(index), 0) FROM {schema}.snapshot")  # noqa: S608 - validated name
+        newest = await connection.fetchval(_NEWEST.format(schema=schema))
         if newest > self._latest_index:
             self._latest_index = newest
             return False
@@ -205,6 +222,17 @@ class SnapshotWriter:
         # lost.
         await connection.execute(f"SELECT {schema}.check_node($1, $2)", *position)
         return True
+
+
+async def delete_log_before(database: Database, epoch: int, index: int) -> None:
+    """Delete all entries before ``index``, which the snapshot must cover. Raises as :func:`load` does."""
+    connection = await connect(database, epoch)
+    try:
+        sql = _COMPACT_BEFORE.format(schema=database.schema)
+        while (await fetch(connection, database, sql, index))[0][0]:
+            pass
+    finally:
+        connection.terminate()
 
 
 async def store(

@@ -346,6 +346,11 @@ class RaftBackend:
     async def abandon_import(self) -> None:
         await abandon(self.submit)
 
+    async def purge(self) -> None:
+        if self._is_stopped:
+            raise BackendError(UNAVAILABLE, _NOT_RUNNING)
+        await self._started_node().purger.purge()
+
     def serve_peers(self, name: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
         """Answer the calls of other members that have this name. The handler may raise ``BackendError``."""
 

@@ -52,6 +52,7 @@ from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
 from raftq_cluster.backends.raft.rpc import PeerRpc
 from raftq_cluster.backends.raft.snapshots.compaction import Compactor
 from raftq_cluster.backends.raft.snapshots.outgoing import Sources
+from raftq_cluster.backends.raft.snapshots.purge import Purger
 from raftq_cluster.backends.raft.snapshots.receiver import SnapshotReceiver
 from raftq_cluster.backends.raft.snapshots.sender import SnapshotSender
 from raftq_cluster.backends.raft.status_log import StatusLog
@@ -109,6 +110,7 @@ class RaftNode:
     # ``_set_up_snapshots``: take and receive snapshots.
     _compactor: Compactor
     _receiver: SnapshotReceiver
+    purger: Purger
 
     def __init__(
         self,
@@ -264,6 +266,9 @@ class RaftNode:
             limits=env.compaction_limits._replace(min_disk_free_bytes=self._min_disk_left_bytes),
             in_thread=env.in_thread,
             needed_from=self._needed_from,
+        )
+        self.purger = Purger(
+            files.store, self.applier, self._compactor, self._spiller, self.engine.wake
         )
         self._receiver = SnapshotReceiver(
             files.store,
@@ -474,6 +479,7 @@ class RaftNode:
         self._check_disk_space()
         self._mark_idle_log()
         self._receiver.tick()
+        self.purger.tick()
         self.value_reader.tick()
         self.membership.tick()
         self.disk_watch.tick(is_started=self._is_started)

@@ -135,6 +135,7 @@ class Compactor:
         self._is_disk_low = False  # as of the last ``tick``
         self._is_disk_exhausted = False  # likewise: half of the reserve is used up
         self._is_requested = False
+        self._awaited: asyncio.Future[Usage] | None = None  # see ``next_snapshot``
         self._is_paused = False
         self._is_closing = False
 
@@ -151,6 +152,23 @@ class Compactor:
     def request_snapshot(self) -> None:
         """Take a snapshot soon, if the state is newer than the last one."""
         self._is_requested = True
+
+    async def next_snapshot(self) -> Usage:
+        """Take a snapshot, even of an unchanged state, and return what it names. One caller at a time."""
+        self._awaited = asyncio.get_running_loop().create_future()
+        self.consider()
+        try:
+            return await self._awaited
+        finally:
+            self._awaited = None
+
+    def discard_log(self, index: int) -> None:
+        """Discard the entries up to ``index`` that the last snapshot covers, unless a follower still needs one."""
+        log, needed = self._journal.memory, self._needed_from()
+        index = max(min(index, self._last_index), log.base_index)
+        if not self._is_suspended and (needed is None or needed > index):
+            self._journal.compact_before(index + 1)
+            self._kept_bytes = sum(log.sizes(log.first_index, max(index, self._last_index) + 1))
 
     def tick(self, disk_free_bytes: int) -> None:
         """Begin a due snapshot, even on an idle node, and delete unneeded files. Called at least once a second."""
@@ -226,6 +244,7 @@ class Compactor:
         is_wanted = self._is_log_long() or self._has_state_shrunk() or self._is_space_needed()
         # Emptying sparse files changes no entry, so the snapshot of the same entry is then written again.
         is_due = (is_new and (is_wanted or self._is_requested)) or self._can_free_value_files()
+        is_due = is_due or (self._awaited is not None and not self._awaited.done())
         return is_due and not self._is_suspended and _now_s() >= self._not_before_s
 
     @property
@@ -342,7 +361,7 @@ class Compactor:
         applier = self._applier
         if applier.poison is not None:  # a restart would load the half changed state, and diverge
             return
-        started_s = _now_s()
+        started_s, awaited = _now_s(), self._awaited
         index, term = applier.index, self._journal.memory.term_at(applier.index)
         value_bytes, estimated_bytes = self._value_bytes(), self._raw_estimate_bytes()
         transfer_bytes = self._transfer_bytes()
@@ -371,6 +390,8 @@ class Compactor:
             _log.info("snapshot of entry %d: %d bytes in %.1f s", index, writer.size, seconds)
             self._trim_log(index)
             await self._in_thread(self._store.snapshots.prune)
+            if awaited is not None and not awaited.done():
+                awaited.set_result(usage)
 
     async def _write(
         self, records: Snapshot, writer: SnapshotWriter, encode_chunk: EncodeChunk, usage: Usage

@@ -49,6 +49,7 @@ from raftq_cluster.backends.raft.storage.segments import (
     LogDirectory,
     SegmentWriter,
     create_segment,
+    segment_numbers,
 )
 
 
@@ -180,6 +181,15 @@ class Journal:
         self._forget_resident_from(0)
         self.durable_index = index
         self._unsynced_numbers.clear()
+
+    def begin_segment(self) -> int:
+        """Continue in a new segment, so that the current one can become obsolete. Return the new one's number."""
+        self._writer.roll(0)
+        return self._writer.end.segment
+
+    def oldest_file(self) -> int:
+        """Return the number of the oldest segment that is still on disk, obsolete or not. Lists the directory."""
+        return segment_numbers(self._directory.files.names(self._directory.directory))[0]
 
     def compact_before(self, index: int) -> None:
         """Discard the entries before ``index``. A durable snapshot must cover them.

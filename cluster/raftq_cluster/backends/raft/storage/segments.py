@@ -198,9 +198,9 @@ class SegmentWriter:
         if self._write_error is not None:
             raise self._write_error
         if self._end + MARK_BYTES + size > self._size - _SPARE_BYTES:
-            self._roll(size)
+            self.roll(size)
 
-    def _roll(self, record_bytes: int) -> None:
+    def roll(self, record_bytes: int) -> None:
         """Continue in a new segment that has space for ``record_bytes`` of records."""
         self.flush()
         min_size = SEGMENT_HEADER_BYTES + MARK_BYTES + record_bytes + _SPARE_BYTES

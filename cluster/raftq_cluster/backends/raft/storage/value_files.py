@@ -62,6 +62,11 @@ class ValueRecord(NamedTuple):
     value: bytes
 
 
+def head_bytes(id_: str) -> int:
+    """Return how many bytes precede the value of a task in its record."""
+    return _HEAD.size + len(id_.encode())
+
+
 def is_value_of(stored: Stored, value: bytes) -> bool:
     """Return whether bytes have the length and the CRC that a reference expects."""
     _, _, crc, size = stored.location()

@@ -8,10 +8,11 @@ were in use when it was taken.
 
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, KeysView
 from contextlib import contextmanager
 from typing import Final
 
+from raftq_cluster.backends.raft.storage.value_files import head_bytes
 from raftq_cluster.core.stored_value import Stored
 
 # A file is sparse if less than one part in this many is in use. So emptying sparse files rewrites at most a third of
@@ -26,12 +27,14 @@ class Usage:
         self.index = index
         self.older_files = list(older_files)
         self.bytes_by_file: dict[int, int] = {}
+        self.head_bytes_by_file: dict[int, int] = {}  # the rest of these values' records
 
     def add(self, references: Iterable[tuple[str, Stored]]) -> None:
-        used = self.bytes_by_file
-        for _, stored in references:
+        used, heads = self.bytes_by_file, self.head_bytes_by_file
+        for id_, stored in references:
             number = stored.file
             used[number] = used.get(number, 0) + len(stored)
+            heads[number] = heads.get(number, 0) + head_bytes(id_)
 
     @property
     def value_bytes(self) -> int:
@@ -51,6 +54,7 @@ class ValueInventory:
         self._total_unused_bytes = 0
         self.sparse: deque[int] = deque()
         """The files that the last snapshot found sparse, and that are not emptied yet."""
+        self._always_sparse: set[int] = set()
         # A counter orders these events. A hold keeps a file that was in use at some time that the hold covers.
         self._clock = 0
         self._added_at: dict[int, int] = {}  # by file
@@ -83,7 +87,37 @@ class ValueInventory:
         kept = {number: self._sizes[number] for number in usage.older_files if number in used}
         self._unused_bytes = {number: size - used[number] for number, size in kept.items()}
         self._total_unused_bytes = sum(self._unused_bytes.values())
-        self.sparse = deque(n for n, size in kept.items() if used[n] * SPARSE_RATIO < size)
+        self.sparse = deque(
+            n
+            for n, size in kept.items()
+            if used[n] * SPARSE_RATIO < size or n in self._always_sparse
+        )
+
+    @property
+    def in_use(self) -> KeysView[int]:
+        """The numbers of the files that are not garbage."""
+        return self._sizes.keys()
+
+    @property
+    def garbage(self) -> KeysView[int]:
+        """The numbers of the files that are garbage, and are not deleted yet."""
+        return self._garbage_since.keys()
+
+    def partly_used(self, usage: Usage) -> set[int]:
+        """Return the files that are not garbage, but contain a value that a snapshot does not name."""
+        values, heads = usage.bytes_by_file, usage.head_bytes_by_file
+        older = self.in_use & usage.older_files
+        return {n for n in older if values.get(n, 0) + heads.get(n, 0) != self._sizes[n]}
+
+    @contextmanager
+    def treated_as_sparse(self, numbers: set[int]) -> Iterator[None]:
+        """Have these files emptied, however much of them is in use."""
+        self._always_sparse = numbers
+        self.sparse.extend(sorted(numbers.difference(self.sparse)))
+        try:
+            yield
+        finally:
+            self._always_sparse = set()
 
     def note_emptied(self, number: int) -> None:
         """Record that no task refers to a file any more, so that the next snapshot frees all of it."""

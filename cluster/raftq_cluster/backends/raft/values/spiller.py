@@ -59,6 +59,7 @@ class Spiller:
         self._writing_bytes = 0  # of the values that are neither offered any more nor on disk yet
         self._spare_bytes = 0  # disk space that emptying sparse files may still use
         self._task: asyncio.Task[None] | None = None
+        self._on_file = asyncio.Lock()  # held while a file is written or emptied
         self._is_closed = False
         self._may_retry = False
         self.is_disk_full = False
@@ -76,6 +77,11 @@ class Spiller:
         self._may_retry = True
         if self.is_disk_full or self._has_work():
             self._start()
+
+    async def finish_file(self) -> None:
+        """Wait until the file that is being written or emptied now, if any, is done."""
+        async with self._on_file:
+            pass
 
     async def close(self) -> None:
         """Wait for the file that is being written."""
@@ -100,10 +106,11 @@ class Spiller:
     async def _work(self) -> None:
         try:
             while self._has_work() and not self._is_closed:
-                if self._machine().offered.size_bytes > self._due_bytes:
-                    await self._write_oldest(self._machine())
-                else:
-                    await self._empty(self._inventory.sparse.popleft())
+                async with self._on_file:
+                    if self._machine().offered.size_bytes > self._due_bytes:
+                        await self._write_oldest(self._machine())
+                    elif self._inventory.sparse:
+                        await self._empty(self._inventory.sparse.popleft())
                 self.is_disk_full = False
                 self._update_pause()
             self.is_disk_full = False
