@@ -43,7 +43,7 @@ from raftq_cluster.config.settings import (
     without_password,
 )
 from raftq_cluster.history.keeper import MAX_MEMORY_BYTES, History
-from raftq_cluster.history.sqlite import SqliteDatabase
+from raftq_cluster.history.sqlite import FILE_NAME, SqliteDatabase
 from raftq_cluster.net.listener import check_can_listen
 from raftq_cluster.observability.certificate_expiry import CertificateExpiry
 from raftq_cluster.observability.disk_wait import DiskWait
@@ -278,7 +278,7 @@ class Node:
 
             assert isinstance(backend, PostgresBackend)
             return History(backend, backend.history_tables(), settings.max_history_bytes)
-        file = SqliteDatabase(Path(settings.data_dir, "history", "history.sqlite"))
+        file = SqliteDatabase(Path(settings.data_dir, FILE_NAME))
         # The history shrinks before the disk is so full that new tasks are refused.
         return History(backend, file, settings.max_history_bytes, 2 * settings.min_disk_free_bytes)
 

@@ -40,6 +40,7 @@ WITHOUT_SHARE: Final = {
     "auth.policy_agent.MAX_CONNECTIONS": "connections to OPA",
     "core.handlers.expiry.MAX_EXPIRED_TASKS": "Work that is due",
     "core.handlers.queue_settings.MAX_UPDATED": "Work that is due",
+    "history.coverage.MAX_EVICTIONS": "reports older evictions to all teams",
     "core.state.MAX_ARRIVALS": "Work that is due",
     "core.state.MAX_MOVED": "Work that is due",
     "core.state.MAX_SORTED": "Work that is due",

@@ -48,7 +48,7 @@ class SearchRequest(Selection):
     since: TimeMs = 0
     until: TimeMs = 0
     limit: Annotated[int, Meta(ge=1, le=100)] = 50
-    cursor: Annotated[str, Meta(pattern="^([0-9]{1,16}-[0-9]{1,18})?$")] = ""
+    cursor: Annotated[str, Meta(pattern="^([0-9]{1,16}--?[0-9]{1,18})?$")] = ""
 
 
 class Attempt(Reply, kw_only=True, omit_defaults=True):

@@ -16,11 +16,13 @@ replays the log again from the snapshot. The decisions escalate, so that as litt
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from raftq_cluster.backends.api import EventListener
 from raftq_cluster.config import StartError
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.restore import restore
+from raftq_cluster.core.tables.history import Mark
 
 # Limit on the empty entries that finish deferred work. Each takes up to a few milliseconds.
 _MAX_EMPTY_ENTRIES: Final = 10_000
@@ -62,10 +64,14 @@ class Recovery:
     """The decisions that get a replay past the poison entry ``index`` and all later ones.
 
     Load the snapshot and call :meth:`replay` until it returns True. ``builds_rows`` says whether a starting node builds
-    the task rows of outcomes. The replay does the same, so that it raises where a restart raises.
+    the task rows of outcomes. The replay does the same, so that it raises where a restart raises. ``listener``
+    gets the marks for the job history, and is restarted for each replay.
     """
 
-    def __init__(self, index: int, *, builds_rows: bool) -> None:
+    def __init__(
+        self, index: int, *, builds_rows: bool, listener: EventListener | None = None
+    ) -> None:
+        self._listener = listener
         self._index = index
         self._builds_rows = builds_rows
         self.split: dict[int, str] = {}  # log index -> what the whole entry raised
@@ -79,6 +85,8 @@ class Recovery:
         Raises:
             StartError: ``index`` is not the first entry that raises.
         """
+        if self._listener is not None:
+            self._listener.restart(machine.index, machine.now_ms)
         for entry in entries:
             if entry.log_index == self.stopped_at:
                 break
@@ -111,13 +119,14 @@ class Recovery:
                 ) from error
             self.split[index] = repr(error)
             return False
+        self._report_marks(machine, applied.marks)
         return True
 
     def _apply_split(self, machine: Machine, entry: Entry) -> bool:
         index = entry.log_index
         machine.index, machine.prng.state = index, entry.seed
         try:
-            _apply_and_settle(machine, self._time_of(entry), [])
+            marks = _apply_and_settle(machine, self._time_of(entry), [])
         except Exception:  # noqa: BLE001 - any exception of the state machine
             if self.frozen_from is None:
                 self.frozen_from = index
@@ -128,11 +137,16 @@ class Recovery:
             if (index, position) in self.skipped:
                 continue
             try:
-                _apply_and_settle(machine, machine.now_ms, [operation])
+                marks += _apply_and_settle(machine, machine.now_ms, [operation])
             except Exception as error:  # noqa: BLE001 - any exception of the state machine
                 self.skipped[index, position] = Skipped(operation, repr(error))
                 return False
+        self._report_marks(machine, marks)
         return True
+
+    def _report_marks(self, machine: Machine, marks: Sequence[Mark]) -> None:
+        if marks and self._listener is not None:
+            self._listener.marked(machine.index, machine.now_ms, marks, machine.docs)
 
     def check_can_resume(self, machine: Machine, now_ms: int) -> None:
         """Check that nodes can run on the replayed state at the time ``now_ms``. The state does not change.
@@ -163,11 +177,14 @@ def _single_operations(entry: Entry) -> Iterator[Operation]:
                 yield operation
 
 
-def _apply_and_settle(machine: Machine, now_ms: int, operations: Sequence[Operation]) -> None:
-    """Apply operations, then empty entries until no deferred work is left. All reuse the machine's log index."""
-    index = machine.index
+def _apply_and_settle(machine: Machine, now_ms: int, operations: Sequence[Operation]) -> list[Mark]:
+    """Apply operations, then empty entries until no deferred work is left, at the machine's index. Return the marks."""
+    index, marks = machine.index, list[Mark]()
     for count in range(_MAX_EMPTY_ENTRIES):
         machine.index = index - 1  # ``apply`` demands a higher index
-        machine.apply(index, now_ms, machine.prng.state, [] if count else [operations])
+        marks += machine.apply(
+            index, now_ms, machine.prng.state, [] if count else [operations]
+        ).marks
         if count and not machine.is_behind():
-            return
+            break
+    return marks

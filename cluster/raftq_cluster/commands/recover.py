@@ -28,12 +28,14 @@ from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.backends.state_import import LoadRecords, in_memory
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.commands.force_new_cluster import NEXT_STEPS, reachable_members
+from raftq_cluster.commands.history import carry_over, record_in_postgres
 from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.settings import Settings
 from raftq_cluster.core.handlers import prefix_moves
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation, unwrap
 from raftq_cluster.core.snapshots.snapshot import Record
+from raftq_cluster.history.recovery import ReplayedMarks
 from raftq_cluster.service.backup import export_file
 from raftq_cluster.service.inbox_admission import InboxAdmission
 from raftq_cluster.service.limits import Limits
@@ -115,7 +117,8 @@ def _report_damage(damage: Damage, index: int, now_ms: int) -> None:
 
 def _recover_raft(settings: Settings, index: int, new_dir: Path, *, assume_yes: bool) -> None:
     files, old_dir = DiskFiles(), Path(settings.data_dir)
-    recovery = Recovery(index, builds_rows=False)
+    marks = ReplayedMarks()
+    recovery = Recovery(index, builds_rows=False, listener=marks)
     survivor = read_survivor(files, old_dir, recovery)
     machine, node_id = survivor.state.machine, survivor.identity.node_id
     _report(recovery, machine)
@@ -126,6 +129,7 @@ def _recover_raft(settings: Settings, index: int, new_dir: Path, *, assume_yes: 
     )
     _confirm(f"Make a new cluster from {node_id}, and from no other node?", assume_yes=assume_yes)
     cluster_id = write_new_cluster(files, new_dir, survivor, SystemRandom()).cluster_id
+    carry_over(survivor, marks, old_dir, new_dir, cluster_id)
     directory = shlex.quote(str(new_dir))
     click.echo(
         NEXT_STEPS.format(node=node_id, cluster=cluster_id, directory=directory, old=old_dir)
@@ -144,7 +148,8 @@ async def _recover_postgres(
         listens=not settings.postgres_poll,
         statement_s=None,
     )
-    recovery = Recovery(index, builds_rows=True)
+    marks = ReplayedMarks()
+    recovery = Recovery(index, builds_rows=True, listener=marks)
     connection = await log_connection.connect(database)
     try:
         # An export includes the tasks of the inbox. Otherwise they stay there for the nodes.
@@ -166,6 +171,7 @@ async def _recover_postgres(
         raise StartError(f"the database refuses: {connections.error_message(error)}") from error
     finally:
         connection.terminate()
+    await record_in_postgres(settings, marks, replayed.last.log_index, replayed.machine.now_ms)
     click.echo(f"Schema {database.schema} is recovered. Start the nodes.")
 
 
@@ -272,5 +278,6 @@ async def _export(state: _Offline, path: Path) -> None:
         path.unlink()  # noqa: ASYNC240 - nothing else runs on this event loop
         raise StartError(f"--export: {error.detail}") from error
     click.echo(
-        f"Load the file into an empty cluster: raftq import --paused {shlex.quote(str(path))}"
+        f"Load the file into an empty cluster: raftq import --paused {shlex.quote(str(path))}\n"
+        "It has no job history: see raftqd history --help."
     )

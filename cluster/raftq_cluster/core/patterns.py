@@ -10,6 +10,9 @@ DEAD_LETTER_SUFFIX: Final = "/err"
 FINISHED_SUFFIX: Final = "/done/gc=0"
 # Suffix of the namespace whose keys name an app's functions with a history; the same as in ``raftq.wire.history``.
 FUNCTIONS_SUFFIX: Final = "/raftq-history"
+# The docs that order all nodes to delete records of the history. Clients cannot name it, because of the space. An
+# import adds to these docs and never deletes them, because the history outlives it, also on a node that is down.
+DELETIONS_NAMESPACE: Final = "history deletions"
 # The queues with the bookkeeping of workflows. Listings, events and metrics omit them unless they are named exactly.
 INTERNAL_SUFFIXES: Final = ("/raftq-chores", "/raftq-slots")
 SQS_PREFIX: Final = "/sqs/"  # the same as in ``raftq.wire.queues``

@@ -14,10 +14,12 @@ Program: TypeAlias = Generator[tuple[str, Sequence[Any]], Sequence[Any], T]
 
 
 class Database(Protocol):
-    """Has the tables of the history. If it fails, a method raises ``BackendError`` with ``unavailable``."""
+    """Has the tables of the history. If it fails, a method raises ``BackendError``."""
 
-    used_bytes: int
-    """The disk space or memory that the rows took after this node's last write."""
+    @property
+    def used_bytes(self) -> int:
+        """The disk space or memory that the rows took after this node's last write."""
+        ...
 
     async def read(self, program: Program[T]) -> T:
         """Run a program that changes nothing, and return its result."""
@@ -28,7 +30,11 @@ class Database(Protocol):
         ...
 
     async def compact(self) -> None:
-        """Remove what is left of deleted rows from the disk, as far as the database allows."""
+        """Give the space of deleted rows back to the file system."""
+        ...
+
+    async def purge(self) -> None:
+        """Overwrite what is left of deleted rows on the disk, as far as the database allows. This reads all of it."""
         ...
 
     async def close(self) -> None:

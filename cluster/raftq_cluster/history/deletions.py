@@ -2,7 +2,8 @@
 
 A deletion is a doc in the replicated state. So a node learns of it however it catches up, by log or by snapshot. Before
 a node answers a search, it applies the deletions of the current state to its store, and from then on the store refuses
-the matching rows. The doc is deleted once every record that it could match has expired.
+the matching rows. The doc is deleted once every record that it could match has expired, and every member has purged its
+files. Expiry alone is only an estimate: a member that is down can have records that no other one knows of.
 
 A deletion can take minutes, because it may have to examine every row. So tokens take turns, one transaction each, and a
 search waits only for the deletions in queues that it reads.
@@ -10,7 +11,7 @@ search waits only for the deletions in queues that it reads.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from msgspec import DecodeError, Struct, json
@@ -20,14 +21,14 @@ from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import DocRow, NotDone, Refused
-from raftq_cluster.core.patterns import matches
+from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, matches
 from raftq_cluster.core.queries import Docs
 from raftq_cluster.core.tables.docs import DOC_BYTES, SET_BYTES
 from raftq_cluster.history import store
 from raftq_cluster.history.database import Database
 from raftq_cluster.history.search import Cursor
 
-NAMESPACE: Final = "history deletions"  # clients cannot name it, because of the space
+NAMESPACE: Final = DELETIONS_NAMESPACE
 # Of the docs of deletions that have not expired. Every search reads them.
 MAX_DELETION_BYTES: Final = 16 * 2**20
 STORE_DIVISOR: Final = 32  # they also take at most 1/32 of ``max_stored_bytes``
@@ -88,8 +89,7 @@ class Deletions:
         for doc in docs:
             if doc.id in done or (order := _order_in(doc)) is None:
                 continue
-            is_wanted = any(overlap(order.selection.queue or "*", it) for it in patterns)
-            if is_wanted and order.expires > self._backend.now_ms():  # later, it has no rows left
+            if any(overlap(order.selection.queue or "*", it) for it in patterns):
                 deletion = store.Deletion(doc.id, doc.created, order.expires, order.selection)
                 by_tenant[doc.secondary_key].append(deletion)
         turns = 0
@@ -119,14 +119,24 @@ class Deletions:
             await self._database.compact()
             return True
 
-    async def remove_expired(self, now_ms: int) -> None:
-        """Delete some docs whose deletions have expired. Every node tries this, and the first one succeeds."""
+    async def remove_expired(
+        self, now_ms: int, purged_by_all: Callable[[list[str]], Awaitable[list[str]]]
+    ) -> None:
+        """Delete some docs whose deletions have expired. Every node tries this, and the first one succeeds.
+
+        ``purged_by_all`` gets the ids of deletions, and returns those that no member needs any more.
+        """
         docs = await self.current(stale=True)
         self._cursors = {doc.id: self._cursors[doc.id] for doc in docs if doc.id in self._cursors}
+        orders = {doc.id: _order_in(doc) for doc in docs}
+        old = [
+            id_ for id_, order in orders.items() if order is not None and order.expires <= now_ms
+        ]
+        purged = set(await purged_by_all(old))
         expired = [
             op.DocTarget(NAMESPACE, doc.id, doc.version)
             for doc in docs
-            if (order := _order_in(doc)) is None or order.expires <= now_ms
+            if orders[doc.id] is None or doc.id in purged
         ]
         if expired:
             try:

@@ -8,6 +8,7 @@ schema.
 from typing import Final
 
 from raftq_cluster.history import store
+from raftq_cluster.history.coverage import Eviction
 from raftq_cluster.history.database import Program
 from raftq_cluster.history.search import portion
 
@@ -60,7 +61,7 @@ def evict() -> Program[bool]:
         position, ended = rows[-1]
         yield f"DELETE {_ROWS_OF_PREFIX} AND position <= ?", [prefix, oldest, position]
         yield "UPDATE raftq.history_usage SET oldest = ? WHERE prefix = ?", [position + 1, prefix]
-        yield from store.record_eviction(position, ended)
+        yield from store.record_eviction(Eviction(prefix, position, ended))
     else:
         yield _DELETE_STATS, [prefix]
     return True

@@ -1,50 +1,42 @@
-"""Keep one node's history: write the marks of the log, fill gaps from peers, and enforce retention and the size limit."""
+"""Keep one node's history: write the marks of the log, fill gaps, purge erased records, and enforce retention and size."""
 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Protocol
-
-from msgspec import msgpack
+from itertools import count
+from typing import Final
 
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import DEFAULT_HISTORY_MS, Selection
 from raftq_cluster.backends.api import UNKNOWN, Backend, BackendError
-from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.patterns import INTERNAL_SUFFIXES
 from raftq_cluster.core.queries import AllSettings, Time
-from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.history import eviction, store
-from raftq_cluster.history.coverage import Span
 from raftq_cluster.history.database import Database, Program, T
 from raftq_cluster.history.deletions import EVERY_QUEUE, Deletions, overlap
-from raftq_cluster.history.recorder import BATCH_BYTES, OMITTED, Entry, Recorder
+from raftq_cluster.history.marks import recorded, rows_on_disk, with_values
+from raftq_cluster.history.ownership import OwnedDatabase
+from raftq_cluster.history.peers import (
+    CALL,
+    Peers,
+    answer,
+    fill_gaps,
+    learn_of_restore,
+    purged_by_all,
+)
+from raftq_cluster.history.purging import Purging
+from raftq_cluster.history.recorder import BATCH_BYTES, Entry, Recorder
 from raftq_cluster.history.sqlite import SqliteDatabase
-from raftq_cluster.history.workflows import with_journals
 
 WRITE_INTERVAL_S: Final = 0.5  # a full batch is written at once
 REPAIR_INTERVAL_S: Final = 2.0  # between checks for new deletions and for gaps
 REPAIR_TURNS: Final = 200  # transactions for each token's deletions, before the gaps are filled
 EXPIRY_INTERVAL_S: Final = 60.0
 MAX_MEMORY_BYTES: Final = 64 * 2**20  # the size limit of a history without a disk
-_CALL: Final = "history"
 _log: Final = logging.getLogger(__name__)
-
-
-class Peers(Protocol):
-    """Calls between the members of a cluster, each of which has its own store."""
-
-    def serve_peers(self, name: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Answer the calls with this name. The handler may raise ``BackendError``."""
-        ...
-
-    async def ask_peer(self, peer: str, name: str, body: bytes) -> bytes:
-        """Call another member. Raises ``BackendError``."""
-        ...
 
 
 class History:
@@ -67,11 +59,15 @@ class History:
         disk_reserve_bytes: int = 0,
     ) -> None:
         self._backend = backend
-        self._database = database or SqliteDatabase()
+        self._database = OwnedDatabase(
+            database or SqliteDatabase(), lambda: backend.status().cluster_id
+        )
         self._max_bytes = max_bytes
         self._disk_reserve_bytes = disk_reserve_bytes
         self._recorder = Recorder()
         self._deletions = Deletions(backend, self._database)
+        self._purging = Purging(backend, self._database)
+        self._rounds = count()  # of repairs
         self._writing = asyncio.Lock()
         self._has_batch = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
@@ -84,19 +80,18 @@ class History:
     def marked(self, index: int, now_ms: int, marks: Sequence[Mark], docs: DocStore) -> None:
         """See ``EventListener.marked``."""
         try:
-            marks = [mark for mark in marks if not mark.before.queue.endswith(INTERNAL_SUFFIXES)]
-            self._add(index, now_ms, with_journals(marks, docs))
+            self._add(index, now_ms, recorded(marks, docs))
         except Exception:  # noqa: BLE001 - the history must never stop a node
             _log.exception("the job history skips the log entry %d", index)
             self._recorder.restart(index, now_ms)  # which leaves a gap
 
     def _add(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
         marks = self._recorder.within_quotas(marks)
-        on_disk = [row for mark in marks if _is_on_disk(row := mark.after or mark.before)]
+        on_disk = rows_on_disk(marks)
         loading = None
         if on_disk:  # ask now, because the file of a deleted task does not stay
             loaded = asyncio.ensure_future(self._backend.load_values(on_disk))
-            loading = asyncio.create_task(_with_values(marks, loaded))
+            loading = asyncio.create_task(with_values(marks, loaded))
         self._recorder.add(index, now_ms, marks, loading)
         if self._recorder.size_bytes >= BATCH_BYTES:
             self._has_batch.set()
@@ -130,8 +125,11 @@ class History:
             raise BackendError(UNKNOWN, detail) from error
 
     def warnings(self) -> Iterator[str]:
-        """Yield a warning if the history cannot be written."""
-        if "write" in self._failures and self._recorder.has_marks():
+        """Yield a warning if the history cannot be written, or erased records are overdue."""
+        yield from self._purging.warnings()
+        if self._database.refusal:
+            yield self._database.refusal
+        elif "write" in self._failures and self._recorder.has_marks():
             yield f"new jobs may be missing from the history: {self._failures['write']}"
 
     # --- background work ----------------------------------------------------------------------
@@ -139,13 +137,14 @@ class History:
     async def start(self, peers: Peers | None = None) -> None:
         """Start the background work. The backend must have started."""
         if peers is not None:
-            peers.serve_peers(_CALL, self.serve_peer)
+            peers.serve_peers(CALL, self.serve_peer)
             with suppress(BackendError):  # open the files before clients can use up the descriptors
                 await self._database.read(store.coverage())
         jobs: dict[str, tuple[Callable[[], Awaitable[None]], Callable[[], Awaitable[object]]]] = {
             "write": (self.write, self._wait_for_batch),
             "repair": (partial(self.repair, peers), partial(asyncio.sleep, REPAIR_INTERVAL_S)),
-            "expire": (self.expire, partial(asyncio.sleep, EXPIRY_INTERVAL_S)),
+            "purge": (self.purge, partial(asyncio.sleep, REPAIR_INTERVAL_S)),
+            "expire": (partial(self.expire, peers), partial(asyncio.sleep, EXPIRY_INTERVAL_S)),
         }
         self._tasks = [
             asyncio.create_task(self._repeat(name, *job), name=f"history {name}")
@@ -196,9 +195,9 @@ class History:
             while is_behind and self._recorder:
                 entries = self._recorder.take()
                 try:
-                    await self._database.write(
-                        store.add_entries([await _loaded(it) for it in entries])
-                    )
+                    loaded = [await _loaded(it) for it in entries]
+                    while not await self._database.write(store.add_entries(loaded)):
+                        pass
                 except (BackendError, asyncio.CancelledError):
                     self._recorder.put_back(entries)
                     raise
@@ -218,16 +217,23 @@ class History:
         if has_evicted and missing_bytes:
             await database.compact()
 
-    async def expire(self) -> None:
+    async def expire(self, peers: Peers | None = None) -> None:
         """Delete what has outlived its retention."""
         now_ms = self._backend.now_ms()
         while await self._database.write(store.delete_expired_rows(now_ms)):
             pass
         last_expiry = await self._database.read(store.last_expiry())
         gap_age_ms = await self._end_of_retention(last_expiry) - now_ms
-        await self._database.write(store.delete_expired_rest(now_ms, gap_age_ms))
+        in_force = {doc.id for doc in await self._deletions.current(stale=True)}
+        await self._database.write(store.delete_expired_rest(now_ms, gap_age_ms, in_force))
         await self._database.compact()
-        await self._deletions.remove_expired(now_ms)
+        await self._deletions.remove_expired(now_ms, partial(self._purged_by_all, peers))
+
+    async def _purged_by_all(self, peers: Peers | None, ids: list[str]) -> list[str]:
+        ids = [id_ for id_ in ids if id_ in self._purging.purged]
+        if peers is None:
+            return ids
+        return await purged_by_all(peers, self._other_members(includes_lost=True), ids)
 
     async def _end_of_retention(self, last_expiry: int, pattern: str = "*") -> int:
         """Estimate when the last record of a pattern expires on any node. ``last_expiry`` is that of this node's rows.
@@ -242,48 +248,27 @@ class History:
     async def repair(self, peers: Peers | None) -> None:
         """Apply new deletions, and fill the gaps with what the other members have."""
         deletions = await self._deletions.current(stale=True)
+        self._purging.note_deletions(doc.id for doc in deletions)
         await self._deletions.apply(deletions, max_turns=REPAIR_TURNS)
-        status = self._backend.status()
-        for member in status.members:
-            if peers is not None and member.id != status.node and member.role != "lost":
-                for gap in reversed((await self._database.read(store.coverage())).gaps):
-                    await self._fill(gap, partial(peers.ask_peer, member.id, _CALL))
+        if peers is not None and (members := self._other_members(includes_lost=False)):
+            await learn_of_restore(
+                self._database, peers, members[next(self._rounds) % len(members)]
+            )
+            await fill_gaps(self._database, peers, members)
 
-    async def _fill(self, gap: Span, ask: Callable[[bytes], Awaitable[bytes]]) -> None:
-        while gap.after < gap.through:
-            try:
-                reply = await ask(msgpack.encode(gap))
-            except BackendError:
-                return  # another member may have the rows, or this one later
-            batch: store.Batch | None = msgpack.decode(reply, type=store.Batch | None)
-            if batch is None:
-                return
-            await self._database.write(store.add(batch))
-            gap = gap._replace(after=batch.span.through, since=batch.span.until)
+    async def purge(self) -> None:
+        """Remove deleted records from all files of this node, if that is due."""
+        if self._purging.purged or await self._deletions.current(stale=True):
+            await self._purging.purge_if_due()
 
     async def serve_peer(self, request: bytes) -> bytes:
-        """Return the first rows of the span that another member lacks."""
-        wanted = msgpack.decode(request, type=Span)
-        return msgpack.encode(await self._database.read(store.batch_for_peer(wanted)))
+        """Answer a call of another member."""
+        return await answer(request, self._database, self._purging.purged)
 
-
-def _is_on_disk(row: TaskRow) -> bool:
-    return type(row.value) is Stored and row.value is not OMITTED
-
-
-async def _with_values(
-    marks: Sequence[Mark], loaded: Awaitable[Sequence[TaskRow | None]]
-) -> list[Mark]:
-    """Replace the last row of each mark whose value is on disk. A damaged value stays a reference."""
-    rows = iter(await loaded)
-    result = []
-    for mark in marks:
-        row = next(rows) if _is_on_disk(mark.after or mark.before) else None
-        if row is None:
-            result.append(mark)
-        else:
-            result.append(mark._replace(after=row) if mark.after else mark._replace(before=row))
-    return result
+    def _other_members(self, *, includes_lost: bool) -> list[str]:
+        status = self._backend.status()
+        others = [member for member in status.members if member.id != status.node]
+        return [member.id for member in others if includes_lost or member.role != "lost"]
 
 
 async def _loaded(entry: Entry) -> Entry:

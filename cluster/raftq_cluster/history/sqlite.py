@@ -7,6 +7,7 @@ reason, a damaged file is simply deleted.
 
 import asyncio
 import logging
+import os
 import sqlite3
 import time
 import weakref
@@ -17,11 +18,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftq_cluster.backends.api import UNAVAILABLE, BackendError
-from raftq_cluster.history import eviction
+from raftq_cluster.history import eviction, unused_space
 from raftq_cluster.history.database import Program, T
 
+FILE_NAME: Final = Path("history", "history.sqlite")  # in the data directory
 # The same tables as in backends/postgres/sql. Every index of SQLite ends with the row's ``position`` implicitly.
 _SCHEMA: Final = f"""
+PRAGMA page_size = {unused_space.PAGE_BYTES};
 PRAGMA auto_vacuum = INCREMENTAL;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
@@ -69,23 +72,50 @@ class SqliteDatabase:
 
     Args:
         path: the file. With None, the tables are in memory, and programs run in the caller's thread.
+        is_read_only: the file is never created, changed or deleted, and reads have no deadline.
     """
 
-    def __init__(self, path: Path | None = None) -> None:
+    def __init__(self, path: Path | None = None, *, is_read_only: bool = False) -> None:
         self.used_bytes = 0
-        self._writer = _Session(path, _SCHEMA)
-        self._reader = self._writer if path is None else _Session(path, "PRAGMA query_only = ON")
+        self._path = path
+        self._is_read_only = is_read_only
+        self._writer = _Session(path, None if is_read_only else _SCHEMA)
+        self._reader = self._writer if path is None else _Session(path, None)
+        self._moving_pages = asyncio.Lock()  # a page must not move to where a purge has been
 
     async def read(self, program: Program[T]) -> T:
+        if self._is_read_only:
+            return await self._call(self._reader, partial(_transaction, program))
         if not self._writer.is_open:  # only the writer creates the tables
             await self._call(self._writer, _do_nothing)
         return await self._call(self._reader, partial(_with_deadline, program))
 
     async def write(self, program: Program[T]) -> T:
-        return await self._call(self._writer, partial(_transaction, self._measured(program)))
+        # With the lock from the start, a write waits for one of ``raftqd history restore`` instead of failing.
+        work = partial(_transaction, self._measured(program), begin="BEGIN IMMEDIATE")
+        return await self._call(self._writer, work)
 
     async def compact(self) -> None:
-        await self._call(self._writer, lambda connection: connection.executescript(_COMPACT))
+        if not self._moving_pages.locked():
+            async with self._moving_pages:
+                await self._call(
+                    self._writer, lambda connection: connection.executescript(_COMPACT)
+                )
+
+    async def purge(self) -> None:
+        writer, number = self._writer, 0
+        async with self._moving_pages:
+            while self._path is not None and await self._call(
+                writer, partial(writer.clear_unused_space, number)
+            ):
+                number += 1
+
+    async def seal(self) -> None:
+        """Close the file such that it is durable, and can be read without a write-ahead log beside it."""
+        await self._reader.close()
+        script = "PRAGMA synchronous = FULL; PRAGMA journal_mode = DELETE;"
+        await self._call(self._writer, lambda connection: connection.executescript(script))
+        await self._writer.close()
 
     async def close(self) -> None:
         await self._reader.close()
@@ -101,7 +131,7 @@ class SqliteDatabase:
             return await session.call(work)
         except (sqlite3.Error, OSError) as error:
             # The lowest byte of an extended error code is the primary one.
-            if getattr(error, "sqlite_errorcode", 0) & 0xFF in _DAMAGED:
+            if getattr(error, "sqlite_errorcode", 0) & 0xFF in _DAMAGED and not self._is_read_only:
                 _log.error("the job history is damaged, and was deleted: %s", error)
                 await self._reader.close()
                 await self._writer.close(deletes_file=True)
@@ -109,12 +139,14 @@ class SqliteDatabase:
 
 
 class _Session:
-    """A connection that is opened on demand, and the thread that uses it."""
+    """A connection that is opened on demand, and the thread that uses it. Without a ``setup`` script, it only reads."""
 
-    def __init__(self, path: Path | None, setup: str) -> None:
+    def __init__(self, path: Path | None, setup: str | None) -> None:
         self._path = path
         self._setup = setup
         self._connection: sqlite3.Connection | None = None
+        # Closed only after the connection, because closing any descriptor releases all of a process's locks on a file.
+        self._descriptor: int | None = None
         self._thread = None if path is None else ThreadPoolExecutor(1, "history")
 
     @property
@@ -127,19 +159,27 @@ class _Session:
     async def close(self, *, deletes_file: bool = False) -> None:
         await self._in_thread(partial(self._close, deletes_file=deletes_file))
 
+    def clear_unused_space(self, number: int, connection: sqlite3.Connection) -> bool:
+        """See ``unused_space.clear_portion``. Pass this to :meth:`call`."""
+        assert self._path is not None
+        if self._descriptor is None:
+            self._descriptor = os.open(self._path, os.O_RDWR)
+        return unused_space.clear_portion(connection, self._descriptor, number)
+
     async def _in_thread(self, work: Callable[[], T]) -> T:
         if self._thread is None:
             return work()
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     def _open(self) -> sqlite3.Connection:
-        if self._path is not None:
+        uri = ":memory:" if self._path is None else self._path.absolute().as_uri()
+        if self._setup is None:
+            uri += "?mode=ro"
+        elif self._path is not None:
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
-        connection = sqlite3.connect(
-            self._path or ":memory:", isolation_level=None, check_same_thread=False
-        )
+        connection = sqlite3.connect(uri, isolation_level=None, check_same_thread=False, uri=True)
         try:
-            connection.executescript(self._setup)
+            connection.executescript(self._setup or "")
         except sqlite3.Error:
             connection.close()
             raise
@@ -152,6 +192,9 @@ class _Session:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            os.close(descriptor)
         if deletes_file and self._path is not None:
             for suffix in ("-wal", "-shm", ""):
                 Path(f"{self._path}{suffix}").unlink(missing_ok=True)
@@ -170,10 +213,10 @@ def _with_deadline(program: Program[T], connection: sqlite3.Connection) -> T:
         connection.set_progress_handler(None, 0)
 
 
-def _transaction(program: Program[T], connection: sqlite3.Connection) -> T:
+def _transaction(program: Program[T], connection: sqlite3.Connection, begin: str = "BEGIN") -> T:
     rows: Sequence[Any] = None  # type: ignore[assignment] # a generator starts with None
     with connection:  # commits, or rolls back
-        connection.execute("BEGIN")
+        connection.execute(begin)
         while True:
             try:
                 sql, parameters = program.send(rows)

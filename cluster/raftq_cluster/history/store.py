@@ -5,7 +5,7 @@ Two rules hold after every transaction. The store has each row at most once, and
 """
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -14,7 +14,7 @@ from msgspec import json
 
 from raftq.wire.durations import HOUR_MS
 from raftq.wire.history import Selection
-from raftq_cluster.history.coverage import Coverage, Span
+from raftq_cluster.history.coverage import EVERYTHING, Coverage, Eviction, Span
 from raftq_cluster.history.database import Program
 from raftq_cluster.history.recorder import Entry
 from raftq_cluster.history.rows import CANCELLED, EXPIRED, FAILED, FINISHED, RELEASED, Row, rows_of
@@ -40,14 +40,15 @@ _ADD_TO_STATS: Final = (
 
 
 class Batch(NamedTuple):
-    """All rows of a span, in the order of their positions."""
+    """All rows of a span, in the order of their positions, except those that their source has evicted."""
 
     span: Span
     rows: list[Row]
+    evictions: Sequence[Eviction] = ()
 
 
 class Deletion(NamedTuple):
-    """An order to delete the selected rows that ended up to ``until``. No such row outlives ``expires``."""
+    """An order to delete the selected rows that ended up to ``until``. It is in force at least until ``expires``."""
 
     id: str
     until: int
@@ -61,7 +62,8 @@ def coverage() -> Program[Coverage]:
     return json.decode(text, type=Coverage)
 
 
-def _set_coverage(new: Coverage) -> Program[None]:
+def set_coverage(new: Coverage) -> Program[None]:
+    """Replace the coverage."""
     yield "UPDATE raftq.history_coverage SET coverage = ?", [json.encode(new).decode()]
 
 
@@ -79,13 +81,25 @@ def last_expiry(pattern: str = "*") -> Program[int]:
 # --- adding rows ----------------------------------------------------------------------------------
 
 
-def add_entries(entries: Sequence[Entry]) -> Program[None]:
-    """Add the rows of log entries whose spans meet."""
+def add_entries(entries: Sequence[Entry]) -> Program[bool]:
+    """Add the rows of log entries whose spans meet. Return False if the call must be repeated.
+
+    Log time never goes back. So a row that is newer than the coverage, at a position within it, shows that the log was
+    restored from an older copy than the store. The rows from there on describe lost entries, and are deleted first.
+    """
     first, last = entries[0].span, entries[-1].span
     rows = [
         row for entry in entries for row in rows_of(entry.log_index, entry.span.until, entry.marks)
     ]
+    before = yield from coverage()
+    for row in rows if first.after < before.through else ():
+        if row.ended > before.until and row.position <= before.through:
+            if not (yield from discard(row.position - 1, EVERYTHING.through)):
+                return False
+            yield from set_coverage(before.rewound(row.position - 1, row.ended))
+            break
     yield from add(Batch(Span(first.after, last.through, first.since, last.until), rows))
+    return True
 
 
 def add(batch: Batch) -> Program[None]:
@@ -95,17 +109,18 @@ def add(batch: Batch) -> Program[None]:
     if batch.span.after < before.through:
         rows = [row for row in rows if before.lacks(row.position)]
     if (after := before.with_span(batch.span)) != before:
-        yield from _set_coverage(after)
+        yield from set_coverage(after.with_evictions(batch.evictions))
     if not rows:
         return
     yield from _insert(f"raftq.history ({COLUMNS})", rows)
     yield from _insert("raftq.history_stats AS stats", _statistics_of(rows), _ADD_TO_STATS)
     sql = "SELECT id, until, expires, selection FROM raftq.history_deletions WHERE until >= ?"
-    for id_, until, expires, selection in (yield sql, [rows[0].ended]):
+    times = [row.ended for row in rows]  # restored rows can be out of order
+    for id_, until, expires, selection in (yield sql, [min(times)]):
         deletion = Deletion(id_, until, expires, json.decode(selection, type=Selection))
-        cursor: Cursor | None = (rows[-1].ended, rows[-1].position + 1)
+        cursor: Cursor | None = (max(times), rows[-1].position + 1)
         while cursor is not None:
-            cursor = yield from _delete_some(deletion, cursor, since=rows[0].ended)
+            cursor = yield from _delete_some(deletion, cursor, since=min(times))
 
 
 def _insert(table: str, rows: Sequence[Sequence[Any]], suffix: str = "") -> Program[None]:
@@ -145,9 +160,13 @@ def _statistics_of(rows: Sequence[Row]) -> list[tuple[Any, ...]]:
     return [(*key, *total) for key, total in totals.items()]
 
 
-def batch_for_peer(wanted: Span) -> Program[Batch | None]:
-    """Return the first rows of a span that the store has without a gap, or None if it has no part of the span."""
-    span = (yield from coverage()).first_part_of(wanted)
+def batch_for_peer(wanted: Span, *, is_complete: bool) -> Program[Batch | None]:
+    """Return the first rows of a span that the store has without a gap, or None if it has no part of the span.
+
+    With ``is_complete``, a part counts only if no row of it was evicted.
+    """
+    covered = yield from coverage()
+    span = covered.first_part_of(wanted, is_complete=is_complete)
     if span is None:
         return None
     in_span = ("position > ? AND position <= ?", [span.after, span.through])
@@ -155,7 +174,41 @@ def batch_for_peer(wanted: Span) -> Program[Batch | None]:
         _, (ended, position) = full
         span = span._replace(through=position, until=ended)
     sql = f"SELECT {COLUMNS} FROM raftq.history WHERE position > ? AND position <= ? ORDER BY position"  # noqa: S608
-    return Batch(span, list(map(Row._make, (yield sql, [span.after, span.through]))))
+    rows = list(map(Row._make, (yield sql, [span.after, span.through])))
+    evictions = [
+        Eviction(prefix, min(through, span.through), min(until, span.until))
+        for prefix, through, until in covered.evictions
+        if through > span.after
+    ]
+    return Batch(span, rows, evictions)
+
+
+# --- replacing rows -------------------------------------------------------------------------------
+
+
+def discard(after: int, through: int) -> Program[bool]:
+    """Delete some rows in ``(after, through]`` as if they had never been added. Return whether none are left."""
+    in_span = ("position > ? AND position <= ?", [after, through])
+    if full := (yield from portion([in_span], "ORDER BY position", PORTION_ROWS)):
+        _, (_, through) = full
+    where = f"FROM raftq.history WHERE {in_span[0]}"
+    if rows := list(map(Row._make, (yield f"SELECT {COLUMNS} {where}", [after, through]))):
+        yield f"DELETE {where}", [after, through]
+        key = "queue = ? AND hour = ? AND outcome = ? AND ran_ms = ?"
+        for *values, tasks, _ in _statistics_of(rows):
+            yield f"DELETE FROM raftq.history_stats WHERE tasks <= ? AND {key}", [tasks, *values]  # noqa: S608 - constant
+            yield f"UPDATE raftq.history_stats SET tasks = tasks - ? WHERE {key}", [tasks, *values]  # noqa: S608
+    return full is None
+
+
+def replace_restored(span: Span) -> Program[bool]:
+    """Discard some rows of an earlier restore. When none are left, open a gap for ``span``, and return True."""
+    before = yield from coverage()
+    if span.after > before.restored.after:
+        if not (yield from discard(EVERYTHING.after, 0)):
+            return False
+        yield from set_coverage(before.with_restored(span))
+    return True
 
 
 # --- deletions ------------------------------------------------------------------------------------
@@ -167,10 +220,10 @@ def register(deletion: Deletion) -> Program[None]:
     yield from _insert("raftq.history_deletions", [row], "ON CONFLICT (id) DO NOTHING")
 
 
-def completed_deletions() -> Program[set[str]]:
-    """Return the ids of the deletions that have been applied to all rows."""
-    rows = yield "SELECT id FROM raftq.history_deletions WHERE is_done = 1", ()
-    return {id_ for (id_,) in rows}
+def completed_deletions() -> Program[dict[str, int]]:
+    """Return the deletions that have been applied to all rows: their ids, and how many records each has removed."""
+    rows = yield "SELECT id, deleted FROM raftq.history_deletions WHERE is_done = 1", ()
+    return dict(map(tuple, rows))
 
 
 def continue_deletion(deletion: Deletion, before: Cursor | None) -> Program[Cursor | None]:
@@ -237,17 +290,17 @@ def delete_expired_rows(now_ms: int) -> Program[bool]:
     return full is not None
 
 
-def delete_expired_rest(now_ms: int, retention_ms: int) -> Program[None]:
-    """Delete the statistics and deletions that have expired, and the gaps that are older than ``retention_ms``."""
+def delete_expired_rest(now_ms: int, retention_ms: int, in_force: Collection[str]) -> Program[None]:
+    """Delete expired statistics, expired deletions unless they are ``in_force``, and gaps older than ``retention_ms``."""
     yield "DELETE FROM raftq.history_stats WHERE expires <= ?", [now_ms]
-    yield "DELETE FROM raftq.history_deletions WHERE expires <= ?", [now_ms]
+    for (id_,) in (yield "SELECT id FROM raftq.history_deletions WHERE expires <= ?", [now_ms]):
+        if id_ not in in_force:
+            yield "DELETE FROM raftq.history_deletions WHERE id = ?", [id_]
     before = yield from coverage()
     if (after := before.without_gaps_before(now_ms - retention_ms)) != before:
-        yield from _set_coverage(after)
+        yield from set_coverage(after)
 
 
-def record_eviction(position: int, ended: int) -> Program[None]:
-    """Record that rows up to a position have been deleted before their retention has ended."""
-    before = yield from coverage()
-    through, until = max(position, before.evicted.through), max(ended, before.evicted.until)
-    yield from _set_coverage(before.with_eviction(through, until))
+def record_eviction(eviction: Eviction) -> Program[None]:
+    """Record that rows have been deleted before their retention has ended."""
+    yield from set_coverage((yield from coverage()).with_evictions([eviction]))

@@ -201,8 +201,8 @@ def health(ctx: click.Context, /, *, live: bool, **options: Any) -> int:
 def force_new_cluster(ctx: click.Context, /, *, new_dir: str, yes: bool, **options: Any) -> None:
     """Make a single-node cluster after a permanent loss of quorum.
 
-    Stop the node first. Its tasks are copied from its --data-dir to NEW_DIR. Then start it on NEW_DIR.
-    The old directory is left unchanged.
+    Stop the node first. Its tasks and job history are copied from its --data-dir to NEW_DIR. Then start it
+    on NEW_DIR. The old directory is left unchanged.
     """
     from raftq_cluster.commands.force_new_cluster import force  # noqa: PLC0415 - only for this command
 
@@ -246,6 +246,39 @@ def recover(
 
     settings = load_settings(_merge_flags(ctx, options)).settings
     command.recover(settings, entry, new_data_dir, export, assume_yes=yes)
+
+
+@raftqd.group("history", no_args_is_help=False)
+def history_group() -> None:
+    """Back up and restore the job history, which raftq export omits.
+
+    Run these commands on one node of each cluster or shard, as its user and with its settings. The node may be running.
+    """
+
+
+@history_group.command("backup")
+@click.argument("file", metavar="FILE", type=Path)
+@settings_flags
+@click.pass_context
+def history_backup(ctx: click.Context, /, *, file: Path, **options: Any) -> None:
+    """Write the job history to the new file FILE."""
+    from raftq_cluster.commands.history import backup  # noqa: PLC0415 - only for this command
+
+    backup(load_settings(_merge_flags(ctx, options)).settings, file)
+
+
+@history_group.command("restore")
+@click.argument("file", metavar="FILE", type=Path)
+@settings_flags
+@click.pass_context
+def history_restore(ctx: click.Context, /, *, file: Path, **options: Any) -> None:
+    """Add the records in FILE to the job history of all nodes.
+
+    The cluster's own records stay. A backup of another cluster replaces the records of any earlier restore.
+    """
+    from raftq_cluster.commands.history import restore  # noqa: PLC0415 - only for this command
+
+    restore(load_settings(_merge_flags(ctx, options)).settings, file)
 
 
 @raftqd.command("dev")

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 class HistoryView:
-    """The history as one client may use it. Methods raise ``Refusal``: ``forbidden``, ``invalid``, ``unavailable``."""
+    """The history as one client may use it. Methods raise ``Refusal``: ``forbidden``, ``invalid``, or the history's."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class HistoryView:
         return wire.SearchReply(
             records=[_record(rows, fmt, with_steps=bool(request.id)) for rows in page],
             next="" if cursor is None else _cursor_text(*cursor),
-            gaps=_gaps(coverage, request.since, request.until),
+            gaps=_gaps(coverage, request.queue, readable, request.since, request.until),
         )
 
     async def statistics(self, request: wire.StatsRequest) -> wire.StatsReply:
@@ -82,7 +82,9 @@ class HistoryView:
             )
             for at, outcome, ms, count in rows
         ]
-        return wire.StatsReply(periods=add_periods(periods), gaps=_gaps(coverage, since, 0))
+        return wire.StatsReply(
+            periods=add_periods(periods), gaps=_gaps(coverage, request.queue, readable, since, 0)
+        )
 
     async def delete(self, request: wire.DeleteRequest, id_: str) -> wire.DeleteReply:
         """Delete records on all nodes. ``id_`` is a new id for this deletion."""
@@ -179,11 +181,19 @@ def _attempt(row: Row) -> wire.Attempt:
     )
 
 
-def _gaps(coverage: Coverage, since: int, until: int) -> list[wire.Gap]:
-    """Return the gaps that overlap a time range. An ``until`` of 0 leaves its end open."""
+def _gaps(
+    coverage: Coverage, queue: str, readable: Sequence[str] | None, since: int, until: int
+) -> list[wire.Gap]:
+    """Return the gaps of a request's readable queues that overlap a time range. An ``until`` of 0 leaves its end open."""
     gaps = [wire.Gap(since=gap.since, until=gap.until, reason="missed") for gap in coverage.gaps]
-    if coverage.evicted.until:
-        gaps.insert(0, wire.Gap(since=0, until=coverage.evicted.until, reason="evicted"))
+    evicted = [
+        it.until
+        for it in coverage.evictions
+        if it.concerns(queue or EVERYWHERE)
+        and (readable is None or any(map(it.concerns, readable)))
+    ]
+    if any(evicted):
+        gaps.insert(0, wire.Gap(since=0, until=max(evicted), reason="evicted"))
     overlapping = [gap for gap in gaps if gap.until >= since and not 0 < until <= gap.since]
     return overlapping[-MAX_GAPS:]
 

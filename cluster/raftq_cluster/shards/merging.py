@@ -96,7 +96,7 @@ def _with_newest_records(
     """Merge pages of the history. The result ends where the first shard stopped, because it may have more there."""
 
     def order(cursor: str) -> list[int]:
-        return [int(part) for part in cursor.split("-") if part]
+        return [int(part) for part in cursor.split("-", 1) if part]
 
     cursor = max((reply.next for reply in replies), key=order)
     records = [it for reply in replies for it in reply.records if order(it.cursor) >= order(cursor)]

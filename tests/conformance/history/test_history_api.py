@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import pytest
 import pytest_asyncio
@@ -274,6 +275,10 @@ async def test_delete_history_removes_past_records_and_their_attempts(site: Site
         deletions = site.history._deletions
         assert len(await deletions.current()) == 1
         site.pass_ms(9 * DAY_MS)
+        await site.history.expire()
+        assert len(await deletions.current()) == 1  # until the node has purged its files
+        with patch.object(site.history._backend, "purge"):  # which takes seconds
+            await site.history.purge()
         await site.history.expire()
         assert await deletions.current() == []
 

@@ -1,5 +1,7 @@
 """A backup can be imported although workers of the lost cluster still ask the new one."""
 
+from typing import Any
+
 import pytest
 from tests.support.state_machine import moves
 from tests.support.state_machine.task_table import modify
@@ -8,6 +10,7 @@ from tests.unit.core.test_state_import import cut, fresh, full, refused
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import state_import
 from raftq_cluster.core.outcomes import Imported, Refused
+from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 
 
 def test_import_ignores_keys_of_rejected_requests() -> None:
@@ -113,3 +116,19 @@ def test_import_suppresses_lease_extension_after_outage() -> None:
     target.machine.grace.interrupt()
     target.pass_ms(2_000)
     assert cut(target.machine).digest() == state.digest()
+
+
+def with_deletions(*ids: str) -> Any:
+    table = fresh()
+    inserts = [op.DocInsert(DELETIONS_NAMESPACE, id_, "", id_, value=b"{}") for id_ in ids]
+    table.do(op.Transact(op.TRANSACT, "", b"", "", *[()] * 6, op.DocParts(inserts)))
+    return table
+
+
+@pytest.mark.parametrize("step", [state_import.BEGIN, state_import.REPLACE])
+def test_import_adds_the_history_deletions_of_the_file_to_those_of_the_store(step: str) -> None:
+    target, state = with_deletions("own", "both"), cut(with_deletions("both", "file").machine)
+    for operation in [moves.begin(state)._replace(step=step), *state.steps()[1:]]:
+        assert isinstance(target.do(operation), Imported)
+    assert set(target.machine.docs.namespaces[DELETIONS_NAMESPACE].docs) == {"own", "both", "file"}
+    assert cut(target.machine).said == state.said

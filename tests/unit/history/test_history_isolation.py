@@ -90,7 +90,8 @@ async def test_search_waits_only_for_deletions_of_what_it_may_read(
 ) -> None:
     node = Node()
     await node.add(row("/blog/a", "a"), row("/shop/a", "b"), row("/shop/a", "c"))
-    write, may_end = node.database.write, asyncio.Event()
+    database = node.service._history._database
+    write, may_end = database.write, asyncio.Event()
 
     async def held_once(program: Any) -> Any:
         if program.__name__ == "continue_deletion":
@@ -98,7 +99,7 @@ async def test_search_waits_only_for_deletions_of_what_it_may_read(
             await may_end.wait()
         return await write(program)
 
-    monkeypatch.setattr(node.database, "write", held_once)
+    monkeypatch.setattr(database, "write", held_once)
     blog, shop = node.view("blog"), node.view("shop")
     slow = asyncio.create_task(blog.delete(DeleteRequest(queue="/blog/*"), "slow"))
     await settle()

@@ -1,6 +1,7 @@
 """Several nodes that keep the history of one log: gaps, their repair, replays, deletions and the size limit."""
 
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -9,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec import json
 
+from raftq.wire.codes import CODES
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import DeleteRequest, SearchReply, SearchRequest, StatsRequest
 from raftq_cluster.backends.api import BackendError, Status
@@ -19,7 +21,7 @@ from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.settings import SettingsRow
-from raftq_cluster.history import recorder, store
+from raftq_cluster.history import coverage, recorder, store
 from raftq_cluster.history.keeper import History
 from raftq_cluster.history.sqlite import SqliteDatabase
 from raftq_cluster.service.history import HistoryView
@@ -33,7 +35,8 @@ pytestmark = pytest.mark.asyncio
 class Log(MemoryBackend):
     """One state machine that stands for those of all nodes. It keeps its marks, so that a node can replay them."""
 
-    def __init__(self) -> None:
+    def __init__(self, cluster_id: str = "c") -> None:
+        self.cluster_id = cluster_id
         self.time_ms = 1_700_000_000_000
         super().__init__(lambda: self.time_ms)
         self.entries: list[tuple[int, int, Sequence[Mark], DocStore]] = []
@@ -42,10 +45,7 @@ class Log(MemoryBackend):
         self.submit([SettingsRow("*", history_ms=10**9).operation("me")], lambda *_: None)
 
     def status(self) -> Status:
-        status = super().status()
-        return Status(
-            **{**{name: getattr(status, name) for name in Status.__slots__}, "node": "me"}
-        )
+        return replace(super().status(), node="me", cluster_id=self.cluster_id)
 
     def restart(self, index: int, now_ms: int) -> None: ...
 
@@ -55,6 +55,9 @@ class Log(MemoryBackend):
         self.entries.append((index, now_ms, marks, docs))
         for history in self.followers:
             history.marked(index, now_ms, marks, docs)
+
+    async def retain(self, ms: int) -> None:
+        await submitted(self.submit, [SettingsRow("*", history_ms=ms).operation("me")])
 
     async def end(self, *values: str, queue: str = "q") -> None:
         """End one task for each value, all in one entry."""
@@ -353,3 +356,96 @@ async def test_recorder_takes_no_entries_back_after_the_log_was_rewound() -> Non
     buffer.restart(2, 900)
     buffer.put_back(taken)
     assert [entry.log_index for entry in buffer.take()] == [2]
+
+
+async def evicting_peer(log: Log) -> Replica:
+    """Return a node that has the only record of ``/billing``, and has evicted later ones of ``/mail``."""
+    peer = Replica(log, max_bytes=300_000)
+    await log.end("kept", queue="/billing/charge")
+    for number in range(8):
+        await log.end(*[f"{number} {'x' * 500}"] * 100, queue="/mail/send")
+    await peer.history.write()
+    return peer
+
+
+async def gaps_of(node: Replica, queue: str = "") -> list[str]:
+    page = await node.view.search(SearchRequest(queue=queue), "json")
+    return [gap.reason for gap in page.gaps]
+
+
+async def test_repair_fills_quiet_prefix_from_peer_that_has_evicted_another() -> None:
+    log = Log()
+    peer, new = await evicting_peer(log), Replica(log)
+    new.go_offline()
+    new.install_snapshot()
+    await new.history.write()
+    await new.history.repair(peer)
+    assert await new.values("/billing/*") == ["kept"]
+    assert await new.page() == await peer.page()
+
+
+@pytest.mark.parametrize(
+    ("queue", "gaps"),
+    [
+        ("/billing/*", []),
+        ("/m", []),
+        ("/m*", ["evicted"]),
+        ("/mail/send", ["evicted"]),
+        ("", ["evicted"]),
+    ],
+)
+async def test_search_reports_eviction_only_for_its_prefix(queue: str, gaps: list[str]) -> None:
+    assert await gaps_of(await evicting_peer(Log()), queue) == gaps
+
+
+async def test_with_evictions_counts_the_oldest_for_all_prefixes_above_its_limit() -> None:
+    count = coverage.MAX_EVICTIONS + 5
+    new = [coverage.Eviction(f"p{number}", number, number) for number in range(1, count + 1)]
+    kept = coverage.Coverage().with_evictions(new).evictions
+    assert len(kept) == coverage.MAX_EVICTIONS + 1
+    assert [it.until for it in kept if it.concerns("/p1/a")] == [5]
+
+
+async def test_write_keeps_gap_open_while_it_evicts_another_prefix() -> None:
+    log = Log()
+    peer, small = Replica(log), Replica(log, max_bytes=300_000)
+    small.go_offline()
+    await log.end("missed", queue="/billing/charge")
+    small.install_snapshot()
+    for _ in range(8):
+        await log.end(*["x" * 500] * 100, queue="/mail/send")
+    assert await gaps_of(small, "/billing/*") == ["missed"]
+    await peer.history.write()
+    await small.history.repair(peer)
+    assert await small.values("/billing/*") == ["missed"]
+
+
+async def test_write_continues_after_log_was_restored_from_older_copy(tmp_path: Path) -> None:
+    old = Replica(Log(), tmp_path / "history")
+    for value in ("in both logs", "lost", "lost too", "lost as well"):
+        await old.log.end(value)
+    await old.history.write()
+    await old.history.stop()
+    log = Log()
+    await log.end("in both logs")
+    node = Replica(log, tmp_path / "history")
+    node.replay()
+    log.time_ms += 1_000
+    await log.end("new")
+    assert (await node.values(), await gaps_of(node)) == (["in both logs", "new"], [])
+    assert [it.cancelled for it in (await node.view.statistics(StatsRequest())).periods] == [2]
+    await node.history.stop()
+
+
+async def test_history_refuses_file_of_another_cluster(tmp_path: Path) -> None:
+    old = Replica(Log("old"), tmp_path / "history")
+    await old.log.end("old")
+    await old.history.write()
+    await old.history.stop()
+    node = Replica(Log("new"), tmp_path / "history")
+    with pytest.raises(Refusal, match="belongs to the cluster old") as refused:
+        await node.page()
+    assert not CODES[refused.value.code].retryable
+    (warning,) = node.history.warnings()
+    assert "raftqd history restore" in warning
+    await node.history.stop()

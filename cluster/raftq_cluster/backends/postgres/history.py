@@ -35,10 +35,10 @@ class PostgresHistory:
     """The tables of the history in a node's database. Connections are opened on demand.
 
     ``position`` returns the node's last applied entry. A write fails if the database has lost that entry, because
-    rows of lost entries would take the place of those that follow.
+    rows of lost entries would take the place of those that follow. It is None for a command that runs no node.
     """
 
-    def __init__(self, database: Database, position: Callable[[], Position]) -> None:
+    def __init__(self, database: Database, position: Callable[[], Position | None]) -> None:
         self.used_bytes = 0
         self._position = position
         self._reader = _Session(database, "ISOLATION LEVEL REPEATABLE READ READ ONLY")
@@ -54,17 +54,21 @@ class PostgresHistory:
     async def compact(self) -> None:
         """Do nothing: autovacuum removes deleted rows."""
 
+    async def purge(self) -> None:
+        """Do nothing: only a full vacuum would remove their bytes, and it blocks all other use of a table."""
+
     async def close(self) -> None:
         self._reader.close()
         self._writer.close()
 
 
-def _locked(program: _Program[T], position: Position) -> _Program[tuple[T, int]]:
+def _locked(program: _Program[T], position: Position | None) -> _Program[tuple[T, int]]:
     """Run a program under the lock. Return its result, and the size of all rows afterwards."""
     # A standby that is down must not hold up the history. After a failover, the lost rows are a gap.
     yield "SET LOCAL synchronous_commit = local", ()
     yield "SELECT FROM raftq.history_coverage FOR UPDATE", ()
-    yield "SELECT raftq.check_node(?, ?)", position
+    if position is not None:
+        yield "SELECT raftq.check_node(?, ?)", position
     result = yield from program
     ((used_bytes,),) = yield "SELECT coalesce(sum(bytes), 0)::bigint FROM raftq.history_usage", ()
     return result, used_bytes

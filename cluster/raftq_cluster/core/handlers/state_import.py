@@ -20,6 +20,7 @@ from typing import Any, Final
 from raftq_cluster.core.handlers import group_rates, queue_settings, unblocking
 from raftq_cluster.core.operations import Import
 from raftq_cluster.core.outcomes import Imported, Outcome, Refused
+from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.snapshots.loader import RecordLoader
 from raftq_cluster.core.snapshots.snapshot import READY, WAITING, Record
 from raftq_cluster.core.state import MachineError, State
@@ -106,7 +107,7 @@ def _start_import(state: State, id_: str, seq: int) -> Outcome:
     contents = format_counts(
         (
             (len(state.tasks), "tasks"),
-            (len(state.docs.sets()), "sets of docs"),
+            (len(state.docs.sets()) - len(state.docs.sets_of(DELETIONS_NAMESPACE)), "sets of docs"),
             (len(state.queues) + len(state.numbered_queues), "queues"),
             (len(state.settings.rows()), "settings"),
             (len(state.keys), "idempotency keys"),
@@ -208,7 +209,7 @@ def _abandon(state: State, _id: str, _number: int, _: Sequence[Record]) -> Outco
 
 
 def discard(state: State) -> None:
-    """Replace the state's tables with empty ones. The following entries free the old tables in small steps."""
+    """Delete everything but the history's deletions. The following entries free the old tables in small steps."""
     old: list[MutableMapping[Any, Any]] = [
         state.failures.tasks,
         state.retried_failures.tasks,
@@ -238,6 +239,9 @@ def discard(state: State) -> None:
     docs = DocStore()
     docs.first_version = state.docs.first_version
     docs.copies = state.copies
+    for old_set in state.docs.sets_of(DELETIONS_NAMESPACE):
+        for doc in old_set.docs.values():
+            docs.put_doc(docs.open_set(DELETIONS_NAMESPACE, old_set.key, old_set.lock), doc)
     state.docs = docs
     state.value_bytes = state.stored_bytes = 0
     state.usage_by_prefix = {}

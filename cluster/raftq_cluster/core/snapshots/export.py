@@ -14,6 +14,7 @@ from typing import Final
 
 from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.outcomes import OPTIONAL_POSITION, TaskRow
+from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.snapshots.digest import canonical_bytes
 from raftq_cluster.core.snapshots.snapshot import (
     DOC,
@@ -101,6 +102,8 @@ class ExportDigest:
             self._set = (namespace, key)
         elif kind == DOC:  # its record does not say to which set it belongs
             record = (DOC, *self._set, *record[1:])
+        if kind in (DOC_SET, DOC) and record[1] == DELETIONS_NAMESPACE:
+            return  # the importing store keeps its own
         hashed = blake2b(canonical_bytes(record), digest_size=_DIGEST_BYTES).digest()
         self._total += int.from_bytes(hashed, "big")
 

@@ -13,6 +13,7 @@ one requires a new log format, and they format names with ``!a``, which does not
 from collections.abc import Callable, Iterable
 
 from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.state import MachineError, State
@@ -161,7 +162,7 @@ class RecordLoader:
         existing = self._state.docs.set_of(namespace, key)
         if existing is None:
             self._set = self._state.docs.put_lock(namespace, key, Lock(*lock))
-        elif self._is_import and existing.lock == Lock(*lock):
+        elif self._is_import and (existing.lock == Lock(*lock) or namespace == DELETIONS_NAMESPACE):
             self._set = existing
         else:
             raise MachineError(f"the set {key!a} is duplicated or out of order")
@@ -175,9 +176,12 @@ class RecordLoader:
     def _load_doc(self, record: Record) -> None:
         _, id_, *fields = record
         doc_set = self._set
-        if doc_set is None or id_ in doc_set.namespace.docs:
+        if doc_set is not None and id_ not in doc_set.namespace.docs:
+            self._state.docs.put_doc(doc_set, Doc(id_, doc_set.key, *fields))
+        elif (
+            doc_set is None or not self._is_import or doc_set.namespace.name != DELETIONS_NAMESPACE
+        ):
             raise MachineError(f"doc {id_!a} is duplicated or out of order")
-        self._state.docs.put_doc(doc_set, Doc(id_, doc_set.key, *fields))
 
     def _load_first_versions(self, record: Record) -> None:
         _, doc_version, task_versions, serials = record

@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
+from raftq_cluster.backends.api import EventListener
 from raftq_cluster.backends.poison_entry import Entry, PoisonEntryError, Recovery
 from raftq_cluster.backends.raft.consensus import configuration
 from raftq_cluster.backends.raft.log_entries import (
@@ -52,11 +53,17 @@ class Survivor(NamedTuple):
         return tuple(member for member in self.members if member.id != self.identity.node_id)
 
 
-def read_survivor(files: Files, directory: Path, recovery: Recovery | None = None) -> Survivor:
+def read_survivor(
+    files: Files,
+    directory: Path,
+    recovery: Recovery | None = None,
+    listener: EventListener | None = None,
+) -> Survivor:
     """Load the state of a stopped node and apply its whole log. Blocks.
 
     Uncommitted entries are applied too, because a write may have been acknowledged before this node learned of the
     commit. With ``recovery``, the replay continues past poison entries, and ``recovery`` records what it has left out.
+    Without, ``listener`` gets the events of the entries.
 
     Raises:
         StartError: the directory is in use, damaged, or not that of a member, or its log has an unexpected poison
@@ -76,6 +83,7 @@ def read_survivor(files: Files, directory: Path, recovery: Recovery | None = Non
             while True:
                 state, _, members = recover(store, initial_members_of(identity))
                 if recovery is None:
+                    state.on_events(listener)
                     for index, command in _commands_after(store, state.index):
                         state.apply(index, command)
                 elif not recovery.replay(

@@ -103,8 +103,7 @@ class DataDir:
         files.make_directory(path)
         lock = files.lock(path / LOCK_NAME)
         try:
-            has_identity = _check_names(files, path)
-            identity = _read_identity(files, path) if has_identity else None
+            identity = read_identity(files, path)
             _check_no_report(files, path)
         except BaseException:
             lock.release()
@@ -152,6 +151,11 @@ class DataDir:
     def close(self) -> None:
         """Release the lock, so that another node can use the directory. Idempotent."""
         self._lock.release()
+
+
+def read_identity(files: Files, path: Path) -> NodeIdentity | None:
+    """Return a directory's identity without locking it; None for a new one. Raises as ``DataDir.open`` does."""
+    return _read_identity(files, path) if _check_names(files, path) else None
 
 
 def _check_names(files: Files, path: Path) -> bool:

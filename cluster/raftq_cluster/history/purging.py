@@ -1,0 +1,72 @@
+"""Remove what is left of deleted records from all files of a node.
+
+A deletion takes rows out of the tables. Their bytes are still in unused parts of the database, and the tasks that they
+describe are in the log, perhaps in a snapshot, and in value files. So after a deletion the node purges all of these.
+
+Nothing durable says that a purge is done: a node purges once after each start, for as long as a deletion is in force.
+So a crash, a copied file or a recovered directory cannot make it skip one.
+"""
+
+import logging
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from raftq_cluster.backends.api import Backend, BackendError
+from raftq_cluster.history import store
+from raftq_cluster.history.database import Database
+
+# From the end of one purge to the start of the next. Any team can delete records, and a purge costs all teams.
+PURGE_PAUSE_S: Final = 600.0
+OVERDUE_S: Final = 1_800.0  # a deletion that is not purged after this time causes a warning
+_REMAIN: Final = "erased records remain in this node's files"
+_log: Final = logging.getLogger(__name__)
+
+
+class Purging:
+    """Decides when a node purges its files. ``monotonic`` is a clock in seconds."""
+
+    def __init__(
+        self, backend: Backend, database: Database, monotonic: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._backend = backend
+        self._database = database
+        self._monotonic = monotonic
+        self._not_before_s = monotonic()
+        self._seen_s: dict[str, float] = {}  # when this node has learned of each deletion
+        self._failure = ""
+        self.purged: dict[str, int] = {}
+        """The deletions that the last purge has covered, with the numbers of records that they had deleted."""
+
+    def note_deletions(self, ids: Iterable[str]) -> None:
+        """Record which deletions are in force, for :meth:`warnings`."""
+        now_s = self._monotonic()
+        self._seen_s = {id_: self._seen_s.get(id_, now_s) for id_ in ids}
+
+    async def purge_if_due(self) -> None:
+        """Purge the files if a deletion has removed records since the last time, or has expired with its search text."""
+        if self._monotonic() < self._not_before_s:
+            return
+        done = await self._database.read(store.completed_deletions())
+        if done == self.purged:
+            return
+        began_s = self._monotonic()
+        try:
+            await self._database.purge()
+            await self._backend.purge()
+        except BackendError as error:
+            self._failure = error.detail
+            _log.warning("%s: %s", _REMAIN, error.detail)
+        else:
+            self.purged, self._failure = done, ""
+            _log.info("purged erased records from the files in %.0f s", self._monotonic() - began_s)
+        finally:
+            self._not_before_s = self._monotonic() + PURGE_PAUSE_S
+
+    def warnings(self) -> Iterator[str]:
+        """Yield a warning if the last purge has failed, or one is overdue."""
+        oldest_s = self._monotonic() - OVERDUE_S
+        if self._failure:
+            yield f"{_REMAIN}: {self._failure}"
+        elif any(at_s < oldest_s and id_ not in self.purged for id_, at_s in self._seen_s.items()):
+            yield f"{_REMAIN}: the purge is slow, or waits for disk space, an export or a lagging node"

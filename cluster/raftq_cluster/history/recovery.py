@@ -1,0 +1,55 @@
+"""Record the jobs that end in the log entries that an offline recovery replays.
+
+A node that has crashed has not written its last marks, and no node has those after a poison entry. The recovered
+cluster starts from a snapshot, so nothing else could supply them.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from raftq_cluster.core.events import Raw
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.tables.docs import DocStore
+from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.history import store
+from raftq_cluster.history.database import Database
+from raftq_cluster.history.marks import recorded, rows_on_disk, with_values
+from raftq_cluster.history.recorder import Recorder
+
+
+class ReplayedMarks:
+    """An ``EventListener`` that keeps the newest marks of a replay, as many as a ``Recorder`` holds."""
+
+    def __init__(self) -> None:
+        self._recorder = Recorder()
+
+    def restart(self, index: int, now_ms: int) -> None:
+        self._recorder = Recorder()
+        self._recorder.restart(index, now_ms)
+
+    def applied(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
+        """Ignore the events."""
+
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark], docs: DocStore) -> None:
+        self._recorder.add(index, now_ms, recorded(marks, docs))
+
+    async def write(
+        self,
+        database: Database,
+        index: int,
+        now_ms: int,
+        load: Callable[[Sequence[TaskRow]], Awaitable[Sequence[TaskRow | None]]] | None = None,
+    ) -> None:
+        """Add the rows that a store lacks, after the replay has ended with this entry. Raises ``BackendError``.
+
+        ``load`` is ``Backend.load_values``, if values can be on disk.
+        """
+        self._recorder.add(index, now_ms)
+        while self._recorder:
+            entries = self._recorder.take()
+            for number, entry in enumerate(entries):
+                if load is not None and (rows := rows_on_disk(entry.marks)):
+                    entries[number] = entry._replace(
+                        marks=await with_values(entry.marks, load(rows))
+                    )
+            while not await database.write(store.add_entries(entries)):
+                pass
