@@ -23,6 +23,7 @@ from raftq_cluster.config.settings import (
     Settings,
     without_password,
 )
+from raftq_cluster.process.memory_limit import fit_to_memory
 from raftq_cluster.process.signals import SIGNAL_EXIT_BASE
 
 # For --version: whether mypyc has compiled the state machine.
@@ -143,7 +144,7 @@ def config_group() -> None:
 @click.pass_context
 def config_show(ctx: click.Context, /, **options: Any) -> None:
     """Print all settings in the format of raftq.toml, and where each value comes from."""
-    loaded = load_settings(_merge_flags(ctx, options))
+    loaded = fit_to_memory(load_settings(_merge_flags(ctx, options)))
     lines = [
         (f"{option.key} = {_format_setting(option.name, loaded.settings)}", option.name)
         for option in OPTIONS.values()

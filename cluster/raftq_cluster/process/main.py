@@ -23,7 +23,7 @@ from raftq_cluster.config.settings import Settings
 from raftq_cluster.net.file_descriptors import connections_that_fit
 from raftq_cluster.node import Node, NodeFailedError, NodeInfo
 from raftq_cluster.observability import logs
-from raftq_cluster.process.memory_limit import MEMORY_FACTOR, memory_bytes
+from raftq_cluster.process.memory_limit import fit_to_memory
 from raftq_cluster.process.signals import StopSignals, reload_on_hangup
 from raftq_cluster.process.systemd import READY, STOPPING, ServiceManager
 
@@ -68,7 +68,7 @@ def run_node(loaded: Loaded, report_error: Callable[[str, int], int]) -> int:
 
 def fit_to_machine(loaded: Loaded) -> Settings:
     """Return the settings, with limits lowered to fit this machine's memory and its limit on open files."""
-    settings = loaded.settings
+    settings = fit_to_memory(loaded).settings
     connections = connections_that_fit(settings.max_connections)
     if connections < settings.max_connections:
         _log.warning(
@@ -76,11 +76,8 @@ def fit_to_machine(loaded: Loaded) -> Settings:
             max_connections=connections,
         )
         settings = msgspec.structs.replace(settings, max_connections=connections)
-    max_bytes = memory_bytes() // MEMORY_FACTOR
-    is_default = loaded.origins["max_stored_bytes"] == "default"
-    if is_default and max_bytes < settings.max_stored_bytes:
+    if (max_bytes := settings.max_stored_bytes) < loaded.settings.max_stored_bytes:
         _log.info("task storage is limited to a quarter of the memory", max_stored_bytes=max_bytes)
-        settings = msgspec.structs.replace(settings, max_stored_bytes=max_bytes)
     return settings
 
 

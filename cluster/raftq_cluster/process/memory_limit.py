@@ -1,13 +1,29 @@
-"""Find out how much memory this process may use."""
+"""Find out how much memory this process may use, and fit the limit on tasks to that."""
 
 import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
+from raftq_cluster.config.loader import Loaded
+
 # By default, tasks may take 1/MEMORY_FACTOR of the memory. With values of 900 kB, a restarted node needed three times
 # as much memory as the size of its tasks.
 MEMORY_FACTOR: Final = 4
+
+
+def fit_to_memory(loaded: Loaded) -> Loaded:
+    """Lower the default of ``max_stored_bytes`` to a share of this process's memory."""
+    max_bytes = memory_bytes() // MEMORY_FACTOR
+    is_default = loaded.origins["max_stored_bytes"] == "default"
+    if not is_default or max_bytes >= loaded.settings.max_stored_bytes:
+        return loaded
+    return loaded._replace(
+        settings=msgspec.structs.replace(loaded.settings, max_stored_bytes=max_bytes),
+        origins={**loaded.origins, "max_stored_bytes": "default: a quarter of the memory"},
+    )
 
 
 def memory_bytes(root: Path = Path("/")) -> int:

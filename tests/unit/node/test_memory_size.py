@@ -45,6 +45,6 @@ def test_memory_bytes_uses_lowest_limit_of_parent_cgroups(tmp_path: Path) -> Non
 def test_fit_to_machine_defaults_to_quarter_of_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: dict[str, str], max_held: int
 ) -> None:
-    monkeypatch.setattr(main, "memory_bytes", lambda: 1_000_000)
+    monkeypatch.setattr("raftq_cluster.process.memory_limit.memory_bytes", lambda: 1_000_000)
     loaded = load(flags, {}, directory=tmp_path)
     assert main.fit_to_machine(loaded).max_stored_bytes == max_held

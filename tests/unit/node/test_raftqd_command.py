@@ -92,6 +92,15 @@ def test_config_show_annotates_origin_of_each_value(run, tmp_path):
     assert lines["http"].endswith("# default")
 
 
+def test_config_show_prints_the_limit_that_fits_the_memory(run, monkeypatch):
+    monkeypatch.setattr("raftq_cluster.process.memory_limit.memory_bytes", lambda: 1 << 30)
+    lines = run("config", "show").stdout.splitlines()
+    (line,) = [line for line in lines if line.startswith("max-stored-bytes")]
+    assert (
+        " ".join(line.split()) == "max-stored-bytes = 268435456 # default: a quarter of the memory"
+    )
+
+
 def test_config_show_output_round_trips(run, tmp_path):
     flags = ("--data-dir", 'odd "dir" \\ here', "--drain", "5ms", "--insecure")
     shown = run("config", "show", *flags).stdout
