@@ -132,6 +132,20 @@ async def test_snapshot_of_long_log_waits_until_start_has_replayed_it():
     await node.backend.stop()
 
 
+@pytest.mark.parametrize("per_operation", [1, 10])
+async def test_snapshot_is_due_after_many_small_operations(per_operation, monkeypatch):
+    monkeypatch.setattr(
+        "raftq_cluster.backends.raft.snapshots.compaction.MIN_OPERATIONS_BETWEEN", 20
+    )
+    log = Log(VirtualDisk())
+    for first in range(0, 40, per_operation):
+        inserts = [op.Insert("/q", f"t{first + number}") for number in range(per_operation)]
+        log.do(op.Modify(op.MODIFY, "", b"", "w", inserts, (), (), ()))
+        await early(log, 0, 1 << 40)
+        tasks_in_snapshot = log.upkeep._last_index * per_operation
+        assert tasks_in_snapshot == (first + per_operation) // 20 * 20
+
+
 async def test_snapshot_is_considered_every_few_entries():
     log = Log(VirtualDisk())
     considered = []

@@ -69,6 +69,9 @@ class Applier:
         self.machine = machine
         self.index = index
         self.members = members
+        self.operations = (
+            0  # applied by this process; one that changes several tasks counts for each
+        )
         self.poison: PoisonEntryError | None = None  # once set, ``machine`` is half changed
         self._command_crc = 0  # the CRC-32 of the command that is being applied
         self._chains = [0] * CHAINS_KEPT  # ring buffer of recent applied hashes, by log index
@@ -198,6 +201,7 @@ class Applier:
             raise self.poison from error
         # First, because clients are waiting for them.
         _call_sinks(self.call_sink, local, index, applied.outcomes)
+        self.operations += max(sum(map(len, segments)), len(applied.events))
         try:
             self.machine.extend_applied_hash(self._command_crc, applied)
         except Exception as error:

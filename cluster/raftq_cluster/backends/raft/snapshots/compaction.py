@@ -33,6 +33,10 @@ _log: Final = logging.getLogger(__name__)
 MAX_ENTRIES_BETWEEN: Final = 200_000
 # For the same reason, no more entries than this are kept for a lagging follower.
 MAX_ENTRIES_LAGGING: Final = 500_000
+# Small operations replay slowly for their size. So a snapshot is also due after this many, which replay in about a
+# second, and after one for every so many bytes of the last snapshot, which take about as long as loading that.
+MIN_OPERATIONS_BETWEEN: Final = 50_000
+SNAPSHOT_BYTES_PER_OPERATION: Final = 200
 # A snapshot that only names values takes as much CPU time as one that holds them. So the log may grow to this multiple
 # of it, but not beyond the size of those values.
 MAX_LOG_RATIO: Final = 8
@@ -73,8 +77,7 @@ class CompactionLimits(NamedTuple):
     Some entries are kept after a snapshot, so that a follower that was briefly offline can catch up from the log.
     """
 
-    # The least log between two snapshots: about 600,000 small operations, which replay in 2 to 3 s.
-    min_bytes_between: int = 32 << 20
+    min_bytes_between: int = 32 << 20  # the size of the log that makes a snapshot due, at the least
     entries_kept: int = 1_000  # entries that stay in the log although the snapshot covers them
     bytes_kept: int = 8 << 20  # limit on the size of those entries
     bytes_lagging: int = 64 << 20  # the higher limit while a lagging follower needs the entries
@@ -117,6 +120,7 @@ class Compactor:
 
         # The last snapshot, taken here or received from the leader.
         self._last_index = applier.index
+        self._last_operations = applier.operations
         self._last_bytes = last_bytes  # the size of its file
         # The bytes of task values that it holds. After a restart they are unknown, so assume the whole size.
         self._last_value_bytes = last_bytes
@@ -229,6 +233,7 @@ class Compactor:
         """Record that a durable snapshot from the leader has replaced the state, and compact the log."""
         self._record_snapshot(index, size, self._value_bytes())
         self._last_estimate_bytes = self._transfer_bytes()
+        self._last_operations = self._applier.operations
         self._trim_log(index)
 
     async def close(self) -> None:
@@ -252,13 +257,15 @@ class Compactor:
         return self._is_closing or self._is_paused
 
     def _is_log_long(self) -> bool:
-        """Return whether the log since the last snapshot has too many entries, or has outgrown that snapshot."""
+        """Return whether the log since the last snapshot has too many entries or operations, or has outgrown that snapshot."""
         if self.is_replaying:
             return False
         for_stored = min(self._applier.machine.stored_bytes, MAX_LOG_RATIO * self._last_bytes)
         bound = max(self._limits.min_bytes_between, self._last_bytes, for_stored)
+        operations = max(MIN_OPERATIONS_BETWEEN, self._last_bytes // SNAPSHOT_BYTES_PER_OPERATION)
         return (
             self._applier.index - self._last_index >= MAX_ENTRIES_BETWEEN
+            or self._applier.operations - self._last_operations >= operations
             or self._log_bytes() >= bound
         )
 
@@ -364,7 +371,7 @@ class Compactor:
         started_s, awaited = _now_s(), self._awaited
         index, term = applier.index, self._journal.memory.term_at(applier.index)
         value_bytes, estimated_bytes = self._value_bytes(), self._raw_estimate_bytes()
-        transfer_bytes = self._transfer_bytes()
+        transfer_bytes, operations = self._transfer_bytes(), applier.operations
         meta = encode_snapshot_meta(applier.members, applier.machine.rules)
         encode_chunk = applier.formats[applier.machine.rules].encode_local_chunk
         usage, self._is_requested = self._store.inventory.begin_snapshot(index), False
@@ -383,7 +390,7 @@ class Compactor:
         if is_complete:
             self._store.inventory.end_snapshot(usage)
             self._record_snapshot(index, writer.size, value_bytes)
-            self._last_estimate_bytes = transfer_bytes
+            self._last_estimate_bytes, self._last_operations = transfer_bytes, operations
             if estimated_bytes >= MIN_CALIBRATION_BYTES:
                 self._estimate_factor = writer.size / estimated_bytes
             seconds = _now_s() - started_s
