@@ -12,11 +12,13 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import AwaitedFailures, Failures
 from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables import overhead
 from raftq_cluster.core.tables.docs import SET_BYTES, declared_retention_ms
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
 from raftq_cluster.core.tables.queue import BUCKET_SHIFT, Queue, Task
+from raftq_cluster.core.tables.task_fields import NO_WORK
 from raftq_cluster.core.tables.task_lists import WAITING
 from tests.swarm.guarantees import SQS_QUEUE, deadline_ms, retention_end_ms
 from tests.swarm.steps import require
@@ -44,6 +46,29 @@ def check_invariants(machine: Machine) -> None:
     _check_idempotency_keys(machine)
     _check_docs(machine)
     _check_usage(machine, tasks)
+    _check_overhead(machine, tasks)
+
+
+def _check_overhead(machine: Machine, tasks: list[Task]) -> None:
+    grouped = [queue.groups for queue in machine.queues.values() if queue.groups is not None]
+    recounted = sum(groups.overhead_bytes() for groups in grouped) + sum(
+        overhead.traits_bytes(task.traits)
+        + overhead.WORK_BYTES * (task.work is not NO_WORK)
+        + overhead.BLOCKED_BYTES * bool(task.traits.after)
+        + overhead.REFERENCE_BYTES * (not isinstance(task.value, bytes))
+        for task in tasks
+    )
+    _equal("overhead", machine.overhead.size_bytes, recounted)
+    for queue in machine.queues.values():
+        own = [task for task in tasks if task.queue is queue]
+        stored_bytes = sum(len(task.value) for task in own if not isinstance(task.value, bytes))
+        size_bytes = sum(_size_bytes(task.row()) for task in own)
+        _equal(
+            "bytes of a queue", (queue.size_bytes, queue.stored_bytes), (size_bytes, stored_bytes)
+        )
+    spaces = machine.docs.namespaces.values()
+    _equal("bytes of namespaces", sum(it.size_bytes for it in spaces), machine.docs.size_bytes)
+    _equal("sets of docs", machine.docs.set_count, sum(len(it.sets) for it in spaces))
 
 
 def _check_usage(machine: Machine, tasks: list[Task]) -> None:

@@ -103,11 +103,12 @@ class Load(NamedTuple):
     # What new tasks may still take above ``min_disk_free_bytes``, on the disks that a write needs. May be negative.
     disk_room: NodeLimit = NO_LIMIT
     max_memory: NodeLimit = NO_LIMIT  # the lowest ``max_stored_bytes`` of the other replicas
+    overhead_bytes: int = 0  # see ``core.tables.overhead``
 
     @property
     def memory_bytes(self) -> int:
         """The memory that the tasks take, which ``max_stored_bytes`` limits."""
-        return self.value_bytes - self.stored_bytes + self.tasks * TASK_BYTES
+        return self.value_bytes - self.stored_bytes + self.tasks * TASK_BYTES + self.overhead_bytes
 
 
 class WorkerStatus(NamedTuple):
@@ -161,6 +162,17 @@ class MemberStatus(NamedTuple):
     disk_room_bytes: int | None = None
 
 
+class Capacity(NamedTuple):
+    """How close the cluster is to refusing new tasks, as this node's admission sees it."""
+
+    lacks: str = ""  # why they are refused: "memory", "keys" or "disk"; "" if they are not
+    memory_bytes: int = 0
+    max_memory: NodeLimit = NO_LIMIT  # the lowest limit of all replicas
+    key_bytes: int = 0
+    max_key_bytes: int = sys.maxsize
+    disk_node: str = ""  # the member with the least room among those that a write needs
+
+
 @dataclass(frozen=True, slots=True)
 class Status:
     """The cluster as this node sees it."""
@@ -185,6 +197,7 @@ class Status:
     repaired_values: int = 0  # damaged values that this node has replaced since it started
     shard: str = ""  # this node's shard; "" without sharding
     shards: dict[str, str] | None = None  # which queues each shard owns
+    capacity: Capacity = Capacity()  # noqa: RUF009 - an immutable tuple; set by ``Service.cluster``
 
 
 # --- tasks that are inserted by SQL -----------------------------------------------------------
@@ -204,6 +217,7 @@ class Admission(Protocol):
     """Applies a node's validation and limits to the tasks that do not pass through its service."""
 
     max_value_bytes: int
+    max_stored_bytes: int
 
     def admit(self, task: InboxTask) -> Insert | str:
         """Return the insert for a task, or the reason to reject it. Never raises."""

@@ -181,7 +181,12 @@ class LogBackend(ABC):
         return self._machine.growth(operation)
 
     def load(self) -> Load:
-        return Load(*self._machine.usage(), key_bytes_by_token=self._machine.keys.bytes_by_token)
+        machine = self._machine
+        return Load(
+            *machine.usage(),
+            key_bytes_by_token=machine.keys.bytes_by_token,
+            overhead_bytes=machine.overhead_bytes(),
+        )
 
     async def verify(self, entry: int) -> Verification:
         """Compute the digest of the current state. No other node takes part, so the result is always ``SAME``."""

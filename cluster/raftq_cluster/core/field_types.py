@@ -76,6 +76,12 @@ def moved_at_of(optional: Sequence[Any]) -> int:
     return optional[_MOVED_AT] if len(optional) > _MOVED_AT else 0
 
 
+def expires_ms_of(optional: Sequence[Any]) -> int:
+    """Return ``expires_ms`` among the optional fields of a task, which must not be empty."""
+    expires_ms: int = optional[0]
+    return expires_ms
+
+
 def optional_bytes(optional: Sequence[Any]) -> int:
     """Return how much the optional fields of a task add to the size of the store: its headers and its key."""
     return len(headers_of(optional)) + len(key_of(optional))

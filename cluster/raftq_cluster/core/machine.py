@@ -49,6 +49,7 @@ from raftq_cluster.core.queries import Query
 from raftq_cluster.core.snapshots.digest import IncrementalDigest, digest
 from raftq_cluster.core.snapshots.snapshot import Snapshot
 from raftq_cluster.core.state import State
+from raftq_cluster.core.tables import overhead
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.idempotency import record_key
 from raftq_cluster.core.tables.usage import Growth
@@ -427,6 +428,19 @@ class Machine(State):
         """Return the number of tasks, the bytes of values, errors and docs, the number of keys, and the keys' bytes."""
         value_bytes = self.value_bytes + self.docs.size_bytes
         return len(self.tasks), value_bytes, len(self.keys), self.keys.size_bytes
+
+    def overhead_bytes(self) -> int:
+        """Estimate the memory that ``usage`` and ``TASK_BYTES`` leave out; see ``tables/overhead``."""
+        size_bytes = (
+            self.overhead.size_bytes
+            + overhead.QUEUE_BYTES * len(self.queues)
+            + overhead.AWAITED_BYTES * len(self.links.dependents)
+            + overhead.FAILURE_BYTES * (len(self.failures.tasks) + len(self.retried_failures.tasks))
+            + overhead.TIMER_BYTES * self.timers.bucket_count()
+            + overhead.DOC_SET_BYTES * self.docs.set_count
+            + overhead.NAMESPACE_BYTES * len(self.docs.namespaces)
+        )
+        return max(0, size_bytes - overhead.UNCOUNTED_BYTES)
 
     def snapshot(self, chunk_records: int = 200) -> Snapshot:
         """Start a snapshot of the current state. Entries can be applied while the snapshot is read."""

@@ -354,6 +354,15 @@ class Failure(NamedTuple):
     examples: tuple[str, ...] = ()
 
 
+class SpaceUse(NamedTuple):
+    """The estimated size of a queue, or of a namespace if ``has_docs``. ``items`` counts its tasks or docs."""
+
+    size_bytes: int
+    name: str
+    items: int
+    has_docs: bool
+
+
 class NamespaceStats(NamedTuple):
     """The number of docs in a namespace, of sets with docs, and of docs in sets that are held."""
 

@@ -41,6 +41,17 @@ class StuckQueues(NamedTuple):
     grants: Grants | None = None  # the caller's permissions; None if it may read everything
 
 
+class LargestUses(NamedTuple):
+    """The queues and namespaces that take the most memory; with ``with_disk``, their values on disk count too.
+
+    Result: ``list[SpaceUse]``, up to ``limit`` rows, the largest first. Internal queues are left out.
+    """
+
+    with_disk: bool
+    limit: int
+    grants: Grants | None = None  # the caller's permissions; None if it may read everything
+
+
 ANY_SIZE: Final = 2**32  # as ``Tasks.max_value_bytes``
 
 
@@ -196,6 +207,7 @@ Query: TypeAlias = (
     Queues
     | LargestQueues
     | StuckQueues
+    | LargestUses
     | Tasks
     | GroupUse
     | Docs

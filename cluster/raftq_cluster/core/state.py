@@ -39,6 +39,13 @@ from raftq_cluster.core.tables.job_links import LINK_BYTES, Failure, JobLinks
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
 from raftq_cluster.core.tables.numbered_queues import NumberedQueues
 from raftq_cluster.core.tables.offered_values import OfferedValues
+from raftq_cluster.core.tables.overhead import (
+    BLOCKED_BYTES,
+    REFERENCE_BYTES,
+    WORK_BYTES,
+    Overhead,
+    traits_bytes,
+)
 from raftq_cluster.core.tables.prefixes import PrefixTable
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.queue import Queue, Task
@@ -63,6 +70,10 @@ RETENTION_REASON: Final = "its retention period has ended"  # likewise
 
 class MachineError(Exception):
     """The state is inconsistent. The node must stop."""
+
+
+def _overhead_bytes(task: Task) -> int:
+    return traits_bytes(task.traits) + (0 if task.work is NO_WORK else WORK_BYTES)
 
 
 class State:
@@ -91,6 +102,7 @@ class State:
         "now_ms",
         "numbered_queues",
         "offered",
+        "overhead",
         "pending_patterns",
         "prefixes",
         "prng",
@@ -157,6 +169,7 @@ class State:
         # Values on disk; see ``stored_value``. These fields differ between nodes, and nothing may depend on them.
         self.offered = OfferedValues()
         self.stored_bytes = 0  # the part of ``value_bytes`` that is on disk
+        self.overhead = Overhead()
 
         # The current entry; in no snapshot. ``begin`` sets ``prng`` and ``sorts_left``.
         self.prng, self.history = Prng(), HistoryMarks()
@@ -263,6 +276,7 @@ class State:
         usage = queue.usage
         usage.tasks += 1
         usage.size_bytes += len(value)  # ``count_bytes`` inlined
+        queue.size_bytes += len(value)
         self.value_bytes += len(value)
         if len(value) >= self.offered.min_bytes:
             self.offered.add(task, value)
@@ -270,6 +284,7 @@ class State:
             if optional:
                 optional = as_inserted(optional, queue.name)
             task.traits = traits_with(kind, attempt, priority, group, err, optional)
+            self.overhead.size_bytes += traits_bytes(task.traits)
             if group:
                 self.rate_limits.prepare_group(queue, group)
             if optional:
@@ -313,6 +328,7 @@ class State:
             work.claims = 1
             work.expired_leases = 0
             queue.claimed_once += 1
+            self.overhead.size_bytes += WORK_BYTES
         else:
             if work.claimant and task.version:  # the previous lease expired without a release
                 work.expired_leases = min(work.expired_leases + 1, HIGHEST_COUNT)
@@ -467,6 +483,8 @@ class State:
         if traits is PLAIN[traits.kind] and type(value) is bytes:  # ``uncount_contents`` inlined
             self.value_bytes -= len(value)
             task.queue.usage.size_bytes -= len(value)
+            task.queue.size_bytes -= len(value)
+            self.overhead.size_bytes -= 0 if task.work is NO_WORK else WORK_BYTES
         else:
             self.uncount_contents(task)
         self.leave_queue(task)
@@ -532,6 +550,7 @@ class State:
         """Register a task as a dependent of the tasks that it waits for."""
         self.links.add(task)
         self.count_bytes(task, LINK_BYTES * len(task.traits.after or ()))
+        self.overhead.size_bytes += BLOCKED_BYTES if task.traits.after else 0
 
     def drop_links(self, task: Task) -> None:
         """Remove all links to the tasks that a task waits for. The caller must have called ``save``."""
@@ -539,17 +558,20 @@ class State:
         for id_ in after:
             self.links.remove(id_, task)
         self.count_bytes(task, -LINK_BYTES * len(after))
+        self.overhead.size_bytes -= BLOCKED_BYTES if after else 0
 
     def count_bytes(self, task: Task, change: int) -> None:
-        """Add to the size of the store, and to that of the task's prefix."""
+        """Add to the size of the store, and to those of the task's queue and prefix."""
         self.value_bytes += change
+        task.queue.size_bytes += change
         task.queue.usage.size_bytes += change
 
     def count_contents(self, task: Task) -> None:
         """Add a task's value, headers and error to the size of the store, and the task to its indexes."""
         self.count_bytes(task, len(task.value) + len(task.traits.err))
+        self.overhead.size_bytes += _overhead_bytes(task)
         if not isinstance(task.value, bytes):
-            self.stored_bytes += len(task.value)
+            self._count_stored(task, 1)
         if task.traits.optional:
             self.count_bytes(task, optional_bytes(task.traits.optional))
             self.task_keys.add(task)
@@ -559,8 +581,9 @@ class State:
     def uncount_contents(self, task: Task) -> None:
         """Undo ``count_contents``. Call this before the task's value, error, queue or ``modified`` changes."""
         self.count_bytes(task, -len(task.value) - len(task.traits.err))
+        self.overhead.size_bytes -= _overhead_bytes(task)
         if not isinstance(task.value, bytes):
-            self.stored_bytes -= len(task.value)
+            self._count_stored(task, -1)
         if task.traits.optional:
             self.count_bytes(task, -optional_bytes(task.traits.optional))
             self.task_keys.remove(task)
@@ -605,8 +628,14 @@ class State:
         if self.has_value(task, old):
             save_before_change(self.copies, task)
             task.value = new
-            self.stored_bytes += len(new) if isinstance(new, Stored) else -len(new)
+            self._count_stored(task, 1 if isinstance(new, Stored) else -1)
             self.offer_value(task)
+
+    def _count_stored(self, task: Task, sign: int) -> None:
+        """Count a task's value as being on disk; with a ``sign`` of -1, undo that."""
+        self.stored_bytes += sign * len(task.value)
+        task.queue.stored_bytes += sign * len(task.value)
+        self.overhead.size_bytes += sign * REFERENCE_BYTES
 
     # --- queues ----------------------------------------------------------------------------------
 
@@ -619,6 +648,7 @@ class State:
             next_serial, made_by_taskq = self.numbered_queues.take(name, made_by_taskq)
             effective = effective or self.settings.resolve(name)
             queue = Queue(name, made_by_taskq, effective, self.epoch, self.expiring)
+            queue.overhead = self.overhead
             queue.next_serial = next_serial
             queue.usage = self.usage_by_prefix.setdefault(prefix_of(name), queue.usage)
             self.queues[name] = queue
@@ -637,6 +667,8 @@ class State:
             link_bytes = LINK_BYTES * len(task.traits.after)
             task.queue.usage.size_bytes -= link_bytes
             queue.usage.size_bytes += link_bytes
+            task.queue.size_bytes -= link_bytes
+            queue.size_bytes += link_bytes
         if task.traits.group:
             self.rate_limits.prepare_group(queue, task.traits.group)
         task.queue = queue
@@ -667,6 +699,8 @@ class State:
     def _delete_queue(self, queue: Queue) -> None:
         """Delete an empty queue, but remember its next serial and its used rate tokens."""
         del self.queues[queue.name]
+        if queue.groups is not None:
+            self.overhead.size_bytes -= queue.groups.overhead_bytes()
         if not queue.usage.tasks:
             del self.usage_by_prefix[prefix_of(queue.name)]
         if self.settings.has_limits or self.pending_patterns:  # ``has_limits`` inlined

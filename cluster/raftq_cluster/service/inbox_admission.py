@@ -14,7 +14,6 @@ from raftq_cluster.backends.api import InboxTask, Load
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden, required_permissions
-from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.handlers.modification import id_refusal
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.tables.usage import Growth
@@ -34,6 +33,7 @@ class InboxAdmission:
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
         self.max_value_bytes = limits.max_value_bytes
+        self.max_stored_bytes = limits.max_stored_bytes
         self.new_id = id_source()
         # The quotas of the service, which is created after the backend.
         self.storage: StorageQuotas | None = None
@@ -49,7 +49,7 @@ class InboxAdmission:
         return fits
 
     def free_bytes(self, load: Load) -> int:
-        return self.limits.max_stored_bytes - load.value_bytes - load.tasks * TASK_BYTES
+        return min(self.limits.max_stored_bytes, load.max_memory.size_bytes) - load.memory_bytes
 
     def admit(self, task: InboxTask) -> op.Insert | str:
         try:

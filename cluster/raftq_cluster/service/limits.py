@@ -20,7 +20,7 @@ class Limits:
     max_connections: int = 4_096  # per listener
     # Requests a second on one text connection; further requests are delayed. 0 means no limit.
     max_text_rate: int = 0
-    # Size of the values, headers and error texts in memory, plus 400 bytes for each task. At this size, inserts are refused.
+    # Size of the values, headers and error texts in memory, plus each task's overhead. At this size, inserts are refused.
     max_stored_bytes: int = 4 * 2**30
 
     # These are not settings. The manual takes their descriptions from the annotations.

@@ -24,8 +24,10 @@ from raftq_cluster.auth.tokens import Cap
 from raftq_cluster.backends.api import (
     Backend,
     BackendError,
+    Capacity,
     Load,
     MemberChange,
+    NodeLimit,
     ReadRequest,
     ReadResult,
     Sink,
@@ -351,18 +353,19 @@ class Service:
             for member in status.members
         )
         notes = _upgrade_notes(status.log_format)
-        return replace(status, members=members, warnings=(*status.warnings, *warnings), notes=notes)
+        return replace(
+            status,
+            members=members,
+            warnings=(*status.warnings, *warnings),
+            notes=notes,
+            capacity=self._capacity(load, status.node),
+        )
 
     def _own_warnings(self) -> tuple[str, ...]:
         """Return the warnings that the backend does not know itself. It publishes them to the other nodes."""
         warnings = [warning for source in self.warning_sources for warning in source()]
-        full, status = self._refusal_if_full(), self._backend.status()
-        if damaged := status.damaged_tasks:
+        if damaged := self._backend.status().damaged_tasks:
             warnings.insert(0, _damage_warning(damaged))
-        # Warn that this node is full, unless the backend's status says so already.
-        is_known = any(member.is_full for member in status.members if member.id == status.node)
-        if full is not None and not is_known:
-            warnings.insert(0, f"new tasks are refused: {full.detail}")
         # A warning can quote a path or another server, but neither MessagePack nor PostgreSQL takes every string.
         return tuple(
             warning[:MAX_WARNING_CHARS].encode(errors="replace").decode().replace("\0", "?")
@@ -552,27 +555,42 @@ class Service:
         """Return whether this node refuses new tasks."""
         return self._refusal_if_full() is not None
 
-    def _refusal_if_full(self, headroom_bytes: int = 0) -> Refused | None:
-        """Return the refusal for new tasks if a storage limit of the replicas is reached; None if there is capacity."""
-        load, limits = self._backend.load(), self.limits
-        if load.memory_bytes >= limits.max_stored_bytes + headroom_bytes:
-            return store_full("max_stored_bytes", limits.max_stored_bytes)
+    def _lacks(self, load: Load, *, with_headroom: bool = False) -> str:
+        """Return the resource that the replicas lack for new tasks, as in ``Capacity.lacks``."""
         # Each replica holds the same tasks in memory, and cannot refuse a committed one.
-        max_bytes, node = load.max_memory
-        if load.memory_bytes >= max_bytes + min(headroom_bytes, max_bytes // HEADROOM_DIVISOR):
-            return store_full("max_stored_bytes", max_bytes, f" on {node}")
+        max_bytes = min(self.limits.max_stored_bytes, load.max_memory.size_bytes)
+        if load.memory_bytes >= max_bytes + (max_bytes // HEADROOM_DIVISOR if with_headroom else 0):
+            return "memory"
         # The state machine's limit for keys is the same on all nodes, and too high for one with little memory.
         if load.key_bytes >= self.storage.max_key_bytes:
-            return store_full(
-                "max_stored_bytes",
-                limits.max_stored_bytes,
-                ", and idempotency keys have reached it",
-            )
-        room_bytes, node = load.disk_room
-        if room_bytes < 0:
+            return "keys"
+        return "disk" if load.disk_room.size_bytes < 0 else ""
+
+    def _refusal_if_full(self) -> Refused | None:
+        """Return the refusal for new tasks if a storage limit of the replicas is reached; None if there is capacity."""
+        load, limits = self._backend.load(), self.limits
+        lacks = self._lacks(load)
+        if not lacks:
+            return None
+        if lacks == "disk":
             full = store_full("min_disk_free_bytes", limits.min_disk_free_bytes)
-            return full._replace(detail=f"the disk of {node} is nearly full: {full.detail}")
-        return None
+            detail = f"the disk of {load.disk_room.node} is nearly full: {full.detail}"
+            return full._replace(detail=detail)
+        max_bytes, node = load.max_memory
+        if lacks == "memory" and max_bytes < limits.max_stored_bytes:
+            return store_full("max_stored_bytes", max_bytes, f" on {node}")
+        advice = ", and idempotency keys have reached it" if lacks == "keys" else ""
+        return store_full("max_stored_bytes", limits.max_stored_bytes, advice)
+
+    def _capacity(self, load: Load, node: str) -> Capacity:
+        return Capacity(
+            lacks=self._lacks(load),
+            memory_bytes=load.memory_bytes,
+            max_memory=min(NodeLimit(self.limits.max_stored_bytes, node), load.max_memory),
+            key_bytes=load.key_bytes,
+            max_key_bytes=self.storage.max_key_bytes,
+            disk_node=load.disk_room.node,
+        )
 
     def _submit_within_limits(
         self, operations: Sequence[Operation], sink: Sink, full: Refused | None
@@ -600,10 +618,11 @@ class Service:
     def _when_full(self, operation: Operation, full: Refused) -> Operation | Refused:
         if starts_work(operation):
             return full
-        if self._refusal_if_full(self.limits.max_stored_bytes // HEADROOM_DIVISOR) is None:
+        load = self._backend.load()
+        if not self._lacks(load, with_headroom=True):
             return operation
         # Error texts may grow in a full store, but not into the half of the reserve that draining needs.
-        room_bytes = self._backend.load().disk_room.size_bytes
+        room_bytes = load.disk_room.size_bytes
         if room_bytes < -self.limits.min_disk_free_bytes // 2 and self._adds_bytes(operation):
             return full
         return forbid_growth(operation, (full.limit_name, full.limit))

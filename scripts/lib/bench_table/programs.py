@@ -92,6 +92,7 @@ PROGRAMS = (
     Program("backlog", "backlog.py", ("100000", "16384"), is_long=True, takes_scale=True),
     Program("backlog", "backlog.py", ("1000000", "1024"), is_long=True, takes_scale=True),
     Program("export-import", "export_import.py", is_long=True),
+    Program("memory", "task_memory.py", is_long=True),
     Program("queues", "many_queues.py", is_long=True),
     Program("noisy-neighbor", "noisy_neighbor.py", is_long=True),
     Program("scaling", "scaling.py", is_long=True),

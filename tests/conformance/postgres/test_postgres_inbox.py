@@ -293,6 +293,15 @@ async def test_full_store_leaves_tasks_in_the_inbox_and_refuses_more(database, p
         assert len(set(finished)) == 10
 
 
+async def test_load_has_the_lowest_memory_limit_of_the_other_nodes(database):
+    async with (
+        node_over(database, limits=Limits(max_stored_bytes=35_000)) as small,
+        node_over(database) as large,
+    ):
+        await until(lambda: large.backend.load().max_memory.size_bytes == 35_000)
+        assert large.backend.load().max_memory.node == small.backend.status().node
+
+
 async def test_export_has_all_tasks_of_a_large_transaction(database, person, monkeypatch):
     monkeypatch.setattr(inbox, "MAX_TASKS", 5)
     async with node_over(database) as node:

@@ -11,6 +11,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers import reads
 from raftq_cluster.core.outcomes import QueueStats, QueueTotals
+from raftq_cluster.core.stored_value import Stored
 
 NAMES = ("/a/one", "/a/two", "/b/key=value", "/c")
 
@@ -350,3 +351,13 @@ def test_awaited_failures_are_the_dead_lettered_tasks_with_a_watcher(
     for id_ in ["dead", "unwatched", *(table.insert("/a").id for _ in range(other_failures))]:
         table.change(table.task(id_), queue=queue, err=err)
     assert table.ask(queries.AwaitedFailures(".w")) == {"/w": [table.task("dead")]}
+
+
+def test_largest_uses_count_values_on_disk_only_on_request():
+    table = TaskTable()
+    table.insert("/memory", value=bytes(1_000))
+    table.insert("/app/f/raftq-chores", value=bytes(9_000))
+    task = table.machine.tasks[table.insert("/disk", value=bytes(5_000)).id]
+    table.machine.swap_value(task, task.value, Stored.at(1, 0, 0, 5_000))
+    for with_disk, names in ((False, ["/memory", "/disk"]), (True, ["/disk", "/memory"])):
+        assert [use.name for use in table.ask(queries.LargestUses(with_disk, 9))] == names

@@ -246,6 +246,7 @@ def test_copy_is_hidden_until_it_is_opened():
         queries.AllSettings(),
     ):
         assert (len(old.ask(query)), new.ask(query)) == (1, [])
+    assert new.ask(queries.LargestUses(True, 9)) == []
     assert step(new, "seal", number=1) == step(new, "open") == Done()
     assert new.ready == {"/ns": 1}
 

@@ -101,12 +101,12 @@ async def test_node_problems_include_what_only_a_third_node_hears(cluster) -> No
     cluster.group.cut("n1", "n3")
     await cluster.run()
     cluster.warnings["n3"] = ["the certificate has expired"]
-    cluster.statuses["n1"].is_full = True
+    cluster.statuses["n1"].disk_stalled = True
     await cluster.run(2)
     for id_ in cluster.group.nodes:
         assert [problem.what for problem in cluster.problems_at(id_)] == [
             "n3 is cut off from the leader n1",
-            "The disk of n1 is nearly full",
+            "The disk of n1 is stalled",
             "The certificate has expired",
         ]
 

@@ -511,3 +511,17 @@ async def test_node_with_space_again_is_eligible_to_lead(three):
     assert {member.id for member in board.members() if member.is_full} == {full}
     three.disks[full].room_bytes = 1 << 40
     await three.until(lambda: board.has_disk_space(full))
+
+
+async def test_load_has_the_limits_of_the_replicas_that_a_write_needs(three):
+    leader = await three.some_leader()
+    small, other = (node_id for node_id in three.backends if node_id != leader)
+    load, statuses = three.backends[leader].load, three.running(leader).statuses
+    three.running(small)._max_memory_bytes = 5_000
+    three.disks[small].room_bytes = 1_000
+    await three.until(lambda: load().max_memory == (5_000, small))
+    assert not statuses.has_disk_space(small)
+    assert load().disk_room.size_bytes > 0
+    await three.end(other)
+    await three.until(lambda: load().disk_room.size_bytes < 0)
+    assert load().disk_room.node == small

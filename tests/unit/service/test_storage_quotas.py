@@ -18,6 +18,7 @@ from raftq_cluster.backends.api import NodeLimit
 from raftq_cluster.core import queries
 from raftq_cluster.core.tables.settings import MAX_PATTERNS
 from raftq_cluster.service import storage_quotas
+from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas import Quota
 from raftq_cluster.service.refusals import Refusal
@@ -297,3 +298,13 @@ async def test_cap_credits_shrinking_to_only_one_request_in_flight(
 
             answers = await asyncio.gather(*map(shrink_and_insert, range(30)))
             assert 1 <= answers.count("ok") <= 8  # with the headroom of work in progress
+
+
+@pytest.mark.asyncio
+async def test_problems_name_only_the_large_queues_that_a_token_may_read(tmp_path: Path) -> None:
+    async with teams(tmp_path) as team:
+        await insert(team.shop, "/shop/orders")
+        await fill(team.blog, "/blog/a")
+        for service, names_blog in ((team.ops, True), (team.shop, False)):
+            told = repr((await find_problems(service))[1])
+            assert ("/shop/orders" in told, "/blog/a" in told) == (True, names_blog)

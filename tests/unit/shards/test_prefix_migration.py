@@ -22,6 +22,7 @@ from tests.support.virtual.raft_node import RaftNode
 
 import raftq
 from raftq.wire.documents import TasksRequest
+from raftq_cluster.backends.api import NodeLimit
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone
 from raftq_cluster.core.queries import Queues
@@ -203,13 +204,15 @@ async def test_move_can_be_cancelled_while_target_is_down():
 
 
 @pytest.mark.parametrize("why", ["has a task 'x' too", "waits for x", "is full"])
-async def test_move_is_cancelled_with_reason_if_impossible(why):
+async def test_move_is_cancelled_with_reason_if_impossible(why, monkeypatch):
     async with joined_shards(mail="mail") as shards, client_of(shards["main"]) as client:
         await put(shards["main"], ("/news", "x"))
         if why == "waits for x":
             await client.put_many([raftq.Insert("/shop", after=["x"])])
         elif why == "is full":
-            shards.own("mail").is_full = lambda: True
+            backend = shards.nodes["mail"].backend  # a replica of the target has no room
+            load = backend.load()._replace(disk_room=NodeLimit(-1, "n2"))
+            monkeypatch.setattr(backend, "load", lambda: load)
         else:
             await put(shards["main"], ("/mail", "x"))
         reply = await moved(shards, "news", "mail")

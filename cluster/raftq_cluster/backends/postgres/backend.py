@@ -32,6 +32,7 @@ from raftq_cluster.backends.api import (
     UNAVAILABLE,
     Admission,
     BackendError,
+    Load,
     MemberChange,
     RaiseFormat,
     ReadRequest,
@@ -114,6 +115,7 @@ class PostgresBackend(LogBackend):
     ) -> None:
         self._reads_format = NEWEST  # the newest log format that this node can read
         self._peers = Peers(database, node_id, NEWEST, self)
+        self._peers.max_stored_bytes = admission.max_stored_bytes
         super().__init__(clock or self._database_ms, self._peers.name, seed)
         # The database's clock minus the monotonic clock. This machine's clock stands in until the first append.
         self._clock_offset_ms = time.time_ns() // 1_000_000 - _monotonic_ms()
@@ -368,6 +370,9 @@ class PostgresBackend(LogBackend):
     def _accepts_inbox(self) -> bool:
         """Return whether to take tasks from the inbox. They wait there during an import, and while the store is full."""
         return self._is_running and self._machine.import_progress is None and not self._is_full()
+
+    def load(self) -> Load:
+        return super().load()._replace(max_memory=self._peers.max_memory())
 
     def _is_full(self) -> bool:
         return self._admission.free_bytes(self.load()) <= 0

@@ -9,6 +9,7 @@ PostgreSQL commits transactions with a notification one at a time, which would s
 """
 
 import asyncio
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
@@ -18,7 +19,14 @@ import asyncpg
 import structlog
 from msgspec import MsgspecError, msgpack
 
-from raftq_cluster.backends.api import MemberStatus, WarningsOf, WorkersOf, WorkerStatus
+from raftq_cluster.backends.api import (
+    NO_LIMIT,
+    MemberStatus,
+    NodeLimit,
+    WarningsOf,
+    WorkersOf,
+    WorkerStatus,
+)
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
 from raftq_cluster.backends.postgres.log_connection import connect, fetch
 from raftq_cluster.config import StartError
@@ -38,11 +46,13 @@ _UPDATE_MEMBERS: Final = """
 WITH gone AS (
     DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{expiry_s} s' AND session <> $1),
 me AS (
-    INSERT INTO {schema}.member (session, name, http, text, version, applied, reads_format, workers, warnings)
-    SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9 FROM {no_wait}
+    INSERT INTO {schema}.member (session, name, http, text, version, applied, reads_format, workers, warnings,
+        max_stored_bytes)
+    SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 FROM {no_wait}
     ON CONFLICT (session) DO UPDATE SET http = excluded.http, text = excluded.text, applied = excluded.applied,
         workers = excluded.workers, warnings = excluded.warnings, seen_at = excluded.seen_at)
 SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, m.workers, m.warnings,
+    m.max_stored_bytes,
     greatest(extract(epoch FROM clock_timestamp() - m.seen_at) * 1000, 0)::bigint,
     greatest(extract(epoch FROM clock_timestamp() - m.started_at) * 1000, 0)::bigint
 FROM {schema}.member m
@@ -71,6 +81,7 @@ class Peer(NamedTuple):
     reads_format: int
     workers: tuple[WorkerStatus, ...]
     warnings: Sequence[str]
+    max_stored_bytes: int
     silent_ms: int  # since the node last updated its row
     up_ms: int
 
@@ -144,6 +155,7 @@ class Peers:
         self.http = self.text = ""
         self.workers: WorkersOf = list
         self.warnings: WarningsOf = list
+        self.max_stored_bytes = sys.maxsize
 
     def members(self) -> tuple[MemberStatus, ...]:
         """Return the status of all nodes. Each has the role "leader", because each accepts writes on its own."""
@@ -157,10 +169,16 @@ class Peers:
             reads_format=self._reads_format,
             workers=(),  # ``Service.cluster`` adds these and the warnings
             warnings=(),
+            max_stored_bytes=self.max_stored_bytes,
             silent_ms=0,
             up_ms=int((time.monotonic() - self._started_s) * 1000),
         )
         return tuple(node.status() for node in (this_node, *self.others))
+
+    def max_memory(self) -> NodeLimit:
+        """Return the lowest ``max_stored_bytes`` of the other nodes."""
+        limits = [NodeLimit(peer.max_stored_bytes, peer.name) for peer in self.others]
+        return min(limits, default=NO_LIMIT)
 
     def inbox_warnings(self) -> Iterator[str]:
         """Yield a warning if SQL inserts wait for a quota, and one if the table ``rejected`` has rows."""
@@ -222,6 +240,7 @@ class Peers:
             self._reads_format,
             msgpack.encode(tuple(self.workers())),
             list(self.warnings()),
+            self.max_stored_bytes,
         )
         sql = _UPDATE_MEMBERS.format(
             schema=database.schema, expiry_s=MEMBER_EXPIRY_S, no_wait=_NO_WAIT

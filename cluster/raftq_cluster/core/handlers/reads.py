@@ -7,7 +7,7 @@ so such a response shows each queue or task as it was when it was read.
 """
 
 from collections.abc import Callable, Generator, Iterator
-from heapq import nsmallest
+from heapq import nlargest, nsmallest
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ from raftq_cluster.core.handlers import (
     modification,
     transaction,
 )
+from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.handlers.queue_gc import collectable
 from raftq_cluster.core.handlers.queue_settings import current_stats
 from raftq_cluster.core.operations import TRANSACT
@@ -30,6 +31,7 @@ from raftq_cluster.core.outcomes import (
     QueueStats,
     QueueTotals,
     Refused,
+    SpaceUse,
     TaskRow,
 )
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, INTERNAL_SUFFIXES
@@ -110,6 +112,39 @@ def _stuck_queues(
         oldest = nsmallest(query.limit, oldest + stuck)
         yield
     return (yield from _queue_rows(state, [name for *_, name in oldest]))
+
+
+def _largest_uses(
+    state: State, query: queries.LargestUses, _: int
+) -> Generator[None, None, list[SpaceUse]]:
+    """List the largest queues and namespaces. The overhead of tasks is not known by queue, so each has the average."""
+    task_bytes = TASK_BYTES + state.overhead.size_bytes // max(1, len(state.tasks))
+    queues = (
+        SpaceUse(
+            queue.size * task_bytes
+            + queue.size_bytes
+            - (0 if query.with_disk else queue.stored_bytes),
+            queue.name,
+            queue.size,
+            False,
+        )
+        for queue in list(state.queues.values())
+        if not queue.name.endswith(INTERNAL_SUFFIXES)
+    )
+    spaces = list(state.docs.namespaces.values())
+    uses = chain(queues, (SpaceUse(it.size_bytes, it.name, len(it.docs), True) for it in spaces))
+    largest: list[SpaceUse] = []
+    while batch := list(islice(uses, MAX_ROWS)):
+        largest += [
+            use
+            for use in batch
+            if use.items
+            and not state.prefixes.is_away(use.name)
+            and (query.grants is None or allows(query.grants, READ, use.name))
+        ]
+        largest = nlargest(query.limit, largest)
+        yield
+    return largest
 
 
 def _queue_batches(state: State) -> Iterator[list[Queue]]:
@@ -363,6 +398,7 @@ _HANDLERS: Final[dict[type, Callable[[State, Any, int], Any]]] = {
     queries.Queues: _queues,
     queries.LargestQueues: _largest_queues,
     queries.StuckQueues: _stuck_queues,
+    queries.LargestUses: _largest_uses,
     queries.Tasks: _tasks,
     queries.GroupUse: _group_use,
     queries.Docs: _docs,

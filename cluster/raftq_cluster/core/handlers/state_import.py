@@ -33,6 +33,7 @@ from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.import_progress import ImportProgress
 from raftq_cluster.core.tables.job_links import JobLinks
 from raftq_cluster.core.tables.numbered_queues import NumberedQueues
+from raftq_cluster.core.tables.overhead import Overhead
 from raftq_cluster.core.tables.prefixes import PrefixTable
 from raftq_cluster.core.tables.rate_tokens import RateLimits
 from raftq_cluster.core.tables.settings import MAX_PATTERNS, SettingsTable
@@ -244,6 +245,7 @@ def discard(state: State) -> None:
             docs.put_doc(docs.open_set(DELETIONS_NAMESPACE, old_set.key, old_set.lock), doc)
     state.docs = docs
     state.value_bytes = state.stored_bytes = 0
+    state.overhead = Overhead()
     state.usage_by_prefix = {}
     state.claims_to_wake = {}
 

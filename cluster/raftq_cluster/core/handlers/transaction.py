@@ -141,7 +141,10 @@ def _store_claimant(state: State, row: TaskRow) -> None:
 
     ``Task.work`` is replaced as a whole, because all new tasks share one. Its other fields are equal in row and task.
     """
-    state.tasks[row.id].work = work_of(row)
+    task = state.tasks[row.id]
+    state.uncount_contents(task)
+    task.work = work_of(row)
+    state.count_contents(task)
 
 
 def _outcome(

@@ -27,6 +27,7 @@ from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers.modification import end_cancelled
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
+from raftq_cluster.core.tables.overhead import BLOCKED_BYTES
 from raftq_cluster.core.tables.queue import Task
 
 _CANCELLATION_COST: Final = 5  # in links, because it also moves the dependent to another queue
@@ -89,6 +90,7 @@ def _remove_link(state: State, id_: str, task: Task) -> None:
     state.count_bytes(task, -LINK_BYTES)
     if not after:
         task.traits.after = None
+        state.overhead.size_bytes -= BLOCKED_BYTES
     if not after or (task.is_cancelled() and not task.has_ended()):
         unblock(state, task)
 

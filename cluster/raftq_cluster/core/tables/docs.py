@@ -144,7 +144,7 @@ def doc_row(namespace: str, doc: Doc, lock: Lock) -> DocRow:
 class Namespace:
     """The docs and sets of one namespace."""
 
-    __slots__ = ("deletable_from_ms", "docs", "name", "sets")
+    __slots__ = ("deletable_from_ms", "docs", "name", "sets", "size_bytes")
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -152,6 +152,7 @@ class Namespace:
         self.deletable_from_ms = gc_after_ms(name)
         self.docs: dict[str, Doc] = {}
         self.sets: ByName[DocSet] = ByName()  # ``ByName[DocSet]()`` takes twice as long
+        self.size_bytes = 0  # its part of ``DocStore.size_bytes``
 
 
 class DocStore:
@@ -167,6 +168,7 @@ class DocStore:
         "function_queues",
         "gc_index",
         "namespaces",
+        "set_count",
         "size_bytes",
     )
 
@@ -179,7 +181,7 @@ class DocStore:
         self.deletion_heap: list[tuple[int, str, str]] = []
         self.gc_index = GcIndex()  # namespaces with ``gc=`` in their names
         self.function_queues: dict[str, int] = {}  # the retention in ms that docs declare for them
-        self.size_bytes = 0
+        self.size_bytes = self.set_count = 0
         self.bytes_by_prefix: dict[str, int] = {}  # the parts of ``size_bytes``
         # The version at which new sets start. It is above the versions of all deleted sets, because a new set may have
         # the name of one of them.
@@ -233,6 +235,7 @@ class DocStore:
             if self.copies is not None:
                 doc_set.epoch = self.copies.epoch
             self._count_bytes(doc_set, SET_BYTES + len(key))
+            self.set_count += 1
             self._count_empty(doc_set, 1)
         save_before_change(self.copies, doc_set)
         doc_set.lock = lock
@@ -293,8 +296,9 @@ class DocStore:
             self._count_empty(doc_set, 1)
 
     def _count_bytes(self, doc_set: DocSet, change: int) -> None:
-        """Add ``change`` to the size of all docs, and to that of the docs with the set's prefix."""
+        """Add ``change`` to the size of all docs, and to those of the set's namespace and prefix."""
         self.size_bytes += change
+        doc_set.namespace.size_bytes += change
         prefix = prefix_of(doc_set.namespace.name)
         size_bytes = self.bytes_by_prefix.pop(prefix, 0) + change
         if size_bytes:
@@ -339,6 +343,7 @@ class DocStore:
         space = doc_set.namespace
         self.first_version = max(self.first_version, doc_set.lock.version + 1)
         del space.sets[doc_set.key]
+        self.set_count -= 1
         self._count_empty(doc_set, -1)
         self._count_bytes(doc_set, -SET_BYTES - len(doc_set.key))
         if not space.sets:

@@ -27,6 +27,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import Final, Generic, TypeAlias, TypeVar
 
+from raftq_cluster.core.tables.overhead import GROUP_BYTES, GROUPED_QUEUE_BYTES, Overhead
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.sorted_list import SortedList
 from raftq_cluster.core.tables.task_lists import Item, Owner, ReadyTasks
@@ -76,6 +77,7 @@ class GroupedReady(Generic[T]):
         owner: the queue.
         max_held: how many tasks of each group may be held.
         is_strict: whether a task that waits for a retry holds back its group.
+        overhead: counts the memory of this object and its groups.
     """
 
     __slots__ = (
@@ -84,6 +86,7 @@ class GroupedReady(Generic[T]):
         "_is_strict",
         "_last_seq",
         "_max_held",
+        "_overhead",
         "_owner",
         "_ready_total",
         "_retrying",
@@ -92,8 +95,10 @@ class GroupedReady(Generic[T]):
         "claimable_total",
     )
 
-    def __init__(self, owner: Owner, max_held: int, is_strict: bool) -> None:
+    def __init__(self, owner: Owner, max_held: int, is_strict: bool, overhead: Overhead) -> None:
         self._owner = owner
+        self._overhead = overhead
+        overhead.size_bytes += GROUPED_QUEUE_BYTES
         self._max_held = max_held
         self._is_strict = is_strict
         self._retrying: set[str] = set()  # the ids of the tasks that ``Group.retrying`` counts
@@ -126,6 +131,10 @@ class GroupedReady(Generic[T]):
             key=attrgetter("name"),
         )
 
+    def overhead_bytes(self) -> int:
+        """Return what this object has added to the overhead."""
+        return GROUPED_QUEUE_BYTES + GROUP_BYTES * len(self._groups)
+
     def marked_view(self) -> Iterable[T | None]:
         """Return the tasks for a snapshot: the ``ReadyTasks.marked_view`` of each group in sequence."""
         return chain.from_iterable([group.ready.marked_view() for group in self.groups()])
@@ -133,6 +142,7 @@ class GroupedReady(Generic[T]):
     def adopt_ungrouped(self, tasks: ReadyTasks[T]) -> None:
         """Adopt the queue's existing ready tasks as the unnamed group."""
         group = self._groups[""] = Group("", tasks)
+        self._overhead.size_bytes += GROUP_BYTES
         self._ready_total += len(tasks)
         self._reposition(group)
 
@@ -240,6 +250,7 @@ class GroupedReady(Generic[T]):
         group = self._groups.get(name)
         if group is None:
             group = self._groups[name] = Group(name, ReadyTasks(self._owner))
+            self._overhead.size_bytes += GROUP_BYTES
         return group
 
     def _next_group(self) -> Group[T]:
@@ -289,6 +300,7 @@ class GroupedReady(Generic[T]):
         self._dequeue(group)
         if len(group.ready) == 0 and group.held == 0 and group.retrying == 0:
             del self._groups[group.name]
+            self._overhead.size_bytes -= GROUP_BYTES
 
     def _enqueue(self, group: Group[T], seq: int) -> None:
         """Put a group into the run queue for its current load."""

@@ -22,6 +22,7 @@ from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, is_sqs_queue
 from raftq_cluster.core.stored_value import Value
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.groups import GroupedReady
+from raftq_cluster.core.tables.overhead import Overhead
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.rates import Rate, parse_rate
 from raftq_cluster.core.tables.settings import SettingsRow
@@ -209,6 +210,7 @@ class Queue(Owner):
         "max_tasks",
         "name",
         "next_serial",
+        "overhead",
         "paused",
         "rate",
         "rate_per_group",
@@ -216,6 +218,8 @@ class Queue(Owner):
         "retrying",
         "serials",
         "size",
+        "size_bytes",
+        "stored_bytes",
         "usage",
         "waiting",
     )
@@ -265,6 +269,10 @@ class Queue(Owner):
 
         # Counts of the tasks.
         self.size = 0  # in any state
+        self.size_bytes = self.stored_bytes = (
+            0  # its parts of ``State.value_bytes`` and ``stored_bytes``
+        )
+        self.overhead = Overhead()  # ``State.queue_for`` replaces it with that of the state
         self.usage = Usage()  # ``State.queue_for`` replaces it with that of the queue's prefix
         self.held = 0  # under a live lease
         # The ids of the delayed tasks with this ``cause_of_delay``. ``Timers`` keeps them.
@@ -287,7 +295,9 @@ class Queue(Owner):
         """Return the ready tasks by group, and switch the queue to round robin among groups on the first call."""
         if self.groups is None:
             max_held = self.max_running_per_group or maxsize
-            groups = self.groups = GroupedReady[Task](self, max_held, self.order == STRICT)
+            groups = self.groups = GroupedReady[Task](
+                self, max_held, self.order == STRICT, self.overhead
+            )
             assert isinstance(self.ready, ReadyTasks)
             groups.adopt_ungrouped(self.ready)
             self.ready = groups

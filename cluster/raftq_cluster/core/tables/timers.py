@@ -35,6 +35,9 @@ class Timers:
         # The bucket number of the log time; new buckets up to it are sorted at once.
         self._current = -1
 
+    def bucket_count(self) -> int:
+        return self._numbers.size
+
     def add(self, task: Task) -> None:
         """Add a task to its queue's waiting list and to its bucket."""
         task.queue.waiting.add(task)

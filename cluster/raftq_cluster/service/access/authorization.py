@@ -331,7 +331,12 @@ class AuthorizedService:
             # The state machine applies the grants to these.
             case queries.DryRun():
                 return await self._read_dry_run(query, stale=stale)
-            case queries.Failures() | queries.OneFailure() | queries.StuckQueues():
+            case (
+                queries.Failures()
+                | queries.OneFailure()
+                | queries.StuckQueues()
+                | queries.LargestUses()
+            ):
                 if not covers(self._grants, permissions.READ, EVERYWHERE):
                     query = query._replace(grants=self._grants)
             # All others return a complete result, or are refused.

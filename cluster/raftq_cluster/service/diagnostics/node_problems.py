@@ -149,24 +149,9 @@ def _member_problems(status: Status, now_ms: int) -> Iterator[Problem]:
 
 def _disk_and_clock_problems(status: Status, now_ms: int) -> Iterator[Problem]:
     reachable = [member for member in status.members if member.role != "lost"]
-    has_capacity = any(member.is_voter and not member.is_full for member in reachable)
-    meanwhile = (
-        "other nodes take over leadership and accept the new tasks"
-        if has_capacity
-        else "new tasks are refused"
-    )
     for member in reachable:
         id_, offset_ms = member.id, member.clock_offset_ms
         since = 0 if member.disk_ms is None else now_ms - member.disk_ms
-        if member.is_full:
-            yield Problem(
-                kind="node_warning",
-                what=f"The disk of {id_} is nearly full",
-                why=f"Until space is freed, {meanwhile}.",
-                do=f"free some space on the machine of {id_} (df shows its disks)",
-                since=since,
-                node=id_,
-            )
         if member.disk_stalled:
             yield Problem(
                 kind="node_warning",

@@ -4,8 +4,9 @@ A ``Problem`` says what is wrong, why, and what to do about it. The dashboard, `
 all show this list. All reads use this node's own state, so the list is also available when there is no leader. The
 node also writes an empty entry, to test whether the log still commits.
 
-``find_problems`` makes the whole list. The problems of nodes come from ``node_problems``, failing tasks from
-``task_problems``, and stuck workflows from ``workflow_problems``. The rest of this module finds the problems of queues.
+``find_problems`` makes the whole list. The problems of nodes come from ``node_problems``, full memory and disks from
+``capacity_problems``, failing tasks from ``task_problems``, and stuck workflows from ``workflow_problems``. The rest of
+this module finds the problems of queues.
 """
 
 from collections import defaultdict
@@ -18,6 +19,7 @@ from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import StuckQueues, Tasks, Time
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.capacity_problems import capacity_problems
 from raftq_cluster.service.diagnostics.node_problems import commit_problems, node_problems
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND, task_problems
 from raftq_cluster.service.diagnostics.waiting_reasons import (
@@ -83,6 +85,7 @@ async def find_problems(
     problems = [
         *node_problems(status, now_ms),
         *(write_problems if status.leader else ()),  # ``node_problems`` reports a missing leader
+        *await capacity_problems(service, status, now_ms),
         *_unserved_queue_problems(unserved),
         *await task_problems(service, status, now_ms, only),
         *await workflow_problems(service, now_ms, only),

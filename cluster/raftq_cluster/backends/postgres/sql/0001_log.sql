@@ -89,6 +89,7 @@ CREATE UNLOGGED TABLE raftq.member (
     reads_format smallint NOT NULL,     -- the newest log format that it knows
     workers bytea NOT NULL,             -- its workers, as MessagePack
     warnings text[] NOT NULL,           -- its problems, which the other nodes report too
+    max_stored_bytes bigint NOT NULL,   -- its limit, which applies on the other nodes too
     seen_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     started_at timestamptz NOT NULL DEFAULT clock_timestamp()
 ) WITH (fillfactor = 50);

@@ -26,7 +26,7 @@ function extent({ kind, tasks: n, since }) {
 
 const item = (problem) => {
   const [page, label] = target(problem)
-  const mark = ICONS[problem.kind] ?? 'warning'
+  const mark = ICONS[problem.kind] ?? (problem.severity === 'critical' ? 'failed' : 'warning')
   return html`
     <li>
       <span class="state ${mark}">${icon(mark)}</span>

@@ -1,0 +1,60 @@
+"""Estimate the memory that the state takes beyond its values and ``TASK_BYTES`` for each task.
+
+A task that has run, or has a key, an error or a group of its own, needs further objects and index entries. Only the
+node's admission uses the estimate, so it is in no snapshot or hash. ``scripts/bench memory`` measures each size.
+"""
+
+from typing import Final
+
+from raftq_cluster.core.field_types import expires_ms_of, key_of
+from raftq_cluster.core.tables.task_fields import Traits
+
+# Of a task.
+WORK_BYTES: Final = 200  # it was claimed or changed
+REFERENCE_BYTES: Final = 80  # its value is on disk
+BLOCKED_BYTES: Final = 350  # it has links
+_TRAITS_BYTES: Final = 120  # it has any of the fields of ``Traits``
+_OPTIONAL_BYTES: Final = 220
+_KEY_BYTES: Final = 280
+_EXPIRY_BYTES: Final = 250
+_ERROR_BYTES: Final = 130
+# One character outside ASCII makes a string take two or four bytes for each, and encoding it keeps a copy.
+_WIDE_TEXT_FACTOR: Final = 3
+
+# Of what tasks can share.
+QUEUE_BYTES: Final = 1_650
+GROUPED_QUEUE_BYTES: Final = 950  # in addition, once the queue has had a task with a group
+GROUP_BYTES: Final = 650
+AWAITED_BYTES: Final = 250  # a task that others wait for
+FAILURE_BYTES: Final = 750  # an error in the list of failures
+TIMER_BYTES: Final = 300  # a second in which tasks arrive
+DOC_SET_BYTES: Final = 250  # beyond ``docs.SET_BYTES``
+NAMESPACE_BYTES: Final = 600
+
+# This much counts as part of the process, so that a small limit does not go to the first few queues.
+UNCOUNTED_BYTES: Final = 64 << 10
+
+
+class Overhead:
+    """The part of the estimate that cannot be derived from the sizes of the tables. A state shares it with its queues."""
+
+    __slots__ = ("size_bytes",)
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+
+
+def traits_bytes(traits: Traits) -> int:
+    """Return the overhead of a task's traits, without its links."""
+    optional, err = traits.optional, traits.err
+    has_failed = bool(err or traits.origin)
+    if not (optional or has_failed or traits.attempt or traits.priority or traits.group):
+        return 0
+    size_bytes = _TRAITS_BYTES
+    if optional:
+        size_bytes += _OPTIONAL_BYTES
+        size_bytes += _KEY_BYTES if key_of(optional) else 0
+        size_bytes += _EXPIRY_BYTES if expires_ms_of(optional) else 0
+    if has_failed:
+        size_bytes += _ERROR_BYTES + (0 if err.isascii() else _WIDE_TEXT_FACTOR * len(err))
+    return size_bytes

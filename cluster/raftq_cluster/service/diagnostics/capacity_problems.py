@@ -1,0 +1,152 @@
+"""Report memory and disks that are filling up: how full they are, what takes the space, and how to free it.
+
+A resource is a warning from ``WARNING_PERCENT`` on, and critical while new tasks are refused for it. A disk's percentage
+is of the space that tasks can use, so other files on it do not count until they leave no room.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from raftq.wire.command_line import command_line, quoted
+from raftq.wire.diagnosis import Problem
+from raftq.wire.workflows import journal_namespace, mail_namespace
+from raftq_cluster.backends.api import MemberStatus, Status
+from raftq_cluster.core.outcomes import SpaceUse
+from raftq_cluster.core.queries import LargestUses
+from raftq_cluster.service.api import ServiceApi
+
+WARNING_PERCENT: Final = 80
+MAX_NAMED: Final = 3  # queues and namespaces in one problem
+_REFUSED: Final = "New tasks are refused"
+_UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
+
+
+async def capacity_problems(service: ServiceApi, status: Status, now_ms: int) -> list[Problem]:
+    """Report what is nearly full. Only the queues and namespaces that the client may read are named."""
+
+    async def largest(*, with_disk: bool) -> list[SpaceUse]:
+        uses: list[SpaceUse] = (
+            await service.read(LargestUses(with_disk, MAX_NAMED), stale=True)
+        ).value
+        return uses
+
+    problems = list(_key_problems(status))
+    if _memory_percent(status) >= WARNING_PERCENT:
+        problems.append(_memory_problem(status, await largest(with_disk=False)))
+    if status.capacity.lacks == "disk" or _filling_disks(status):
+        problems += disk_problems(status, await largest(with_disk=True), now_ms)
+    return problems
+
+
+def _memory_percent(status: Status) -> int:
+    return 100 * status.capacity.memory_bytes // max(1, status.capacity.max_memory.size_bytes)
+
+
+def _memory_problem(status: Status, uses: Sequence[SpaceUse]) -> Problem:
+    max_bytes, node = status.capacity.max_memory
+    is_refusing = status.capacity.lacks == "memory"
+    how_full = f"{_memory_percent(status)} % of the memory limit of {node} ({_size(max_bytes)})"
+    return Problem(
+        kind="node_warning",
+        severity="critical" if is_refusing else "warning",
+        what=f"{_REFUSED}: tasks take {how_full}" if is_refusing else f"Tasks take {how_full}",
+        why=f"{_named(uses)}{'' if is_refusing else 'At 100 %, new tasks are refused.'}".strip(),
+        do=_advice(f"raise --max-stored-bytes on {node}", uses),
+        node=node,
+    )
+
+
+def _key_problems(status: Status) -> Iterator[Problem]:
+    capacity = status.capacity
+    percent = 100 * capacity.key_bytes // capacity.max_key_bytes
+    if percent >= WARNING_PERCENT:
+        how_full = f"keys take {percent} % of their limit ({_size(capacity.max_key_bytes)})"
+        is_refusing = capacity.lacks == "keys"
+        yield Problem(
+            kind="node_warning",
+            severity="critical" if is_refusing else "warning",
+            what=f"{_REFUSED}: idempotency {how_full}"
+            if is_refusing
+            else f"Idempotency {how_full}",
+            why="Each write keeps one for five minutes.",
+            do="send fewer and larger requests, or raise --max-stored-bytes",
+            node=status.node,
+        )
+
+
+def _disk_percent(member: MemberStatus) -> int:
+    used_bytes, room_bytes = member.disk_used_bytes or 0, member.disk_room_bytes or 0
+    return 100 if member.is_full else 100 * used_bytes // max(1, used_bytes + room_bytes)
+
+
+def _filling_disks(status: Status) -> list[MemberStatus]:
+    running = [member for member in status.members if member.role != "lost" or member.is_relayed]
+    return [member for member in running if _disk_percent(member) >= WARNING_PERCENT]
+
+
+def disk_problems(status: Status, uses: Sequence[SpaceUse], now_ms: int) -> Iterator[Problem]:
+    """Report each disk that is filling up, or one problem for all if new tasks are refused."""
+    filling = _filling_disks(status)
+    if status.capacity.lacks == "disk":
+        full = [member for member in filling if member.is_full]
+        # Tasks in flight can take the room of a disk that is not full yet.
+        names = " and ".join(member.id for member in full) or status.capacity.disk_node
+        disks = f"disks of {names} are" if len(full) > 1 else f"disk of {names} is"
+        yield Problem(
+            kind="node_warning",
+            severity="critical",
+            what=f"{_REFUSED}: the {disks} nearly full",
+            why=f"{_named(uses)}Workers can still finish tasks.",
+            do=_advice(f"free disk space on {names}", uses),
+            since=min([_since(member, now_ms) for member in full], default=0),
+            node=status.capacity.disk_node,
+        )
+        return
+    for member in filling:
+        if member.is_full:
+            how_full, effect = "nearly", f"{member.id} falls behind until it has space again."
+        else:
+            how_full, effect = (
+                f"{_disk_percent(member)} %",
+                "At 100 %, it has no room for new tasks.",
+            )
+        yield Problem(
+            kind="node_warning",
+            what=f"The disk of {member.id} is {how_full} full",
+            why=f"{_named(uses)}{effect}",
+            do=_advice(f"free disk space on {member.id}", uses),
+            since=_since(member, now_ms),
+            node=member.id,
+        )
+
+
+def _since(member: MemberStatus, now_ms: int) -> int:
+    return now_ms - member.disk_ms if member.is_full and member.disk_ms is not None else 0
+
+
+def _named(uses: Sequence[SpaceUse]) -> str:
+    """Return a sentence about the largest queues and namespaces, and a space; "" if there are none."""
+    named = [
+        f"{use.name} ({_size(use.size_bytes)} in {use.items} {'doc' if use.has_docs else 'task'}"
+        f"{'s' * (use.items != 1)})"
+        for use in uses
+    ]
+    return f"The largest: {', '.join(named)}. " if named else ""
+
+
+def _advice(more_space: str, uses: Sequence[SpaceUse]) -> str:
+    """Return how to get space, with the command that deletes the largest use."""
+    if not uses:
+        return more_space
+    name = uses[0].name
+    if not uses[0].has_docs:
+        command = f"raftq rm --queue={quoted(name)}"
+        return f"{more_space}, finish the tasks of {name}, or delete them: {command}"
+    if name.endswith((journal_namespace(""), mail_namespace(""))):  # running workflows need them
+        return f"{more_space}; journals are deleted when the keep of their workflows has passed"
+    return f"{more_space}, or delete docs: {command_line('raftq doc rm', name, 'ID')}"
+
+
+def _size(size_bytes: int) -> str:
+    exponent = min(max(0, size_bytes.bit_length() - 1) // 10, len(_UNITS) - 1)
+    return f"{size_bytes / 1_024**exponent:.4g} {_UNITS[exponent]}"

@@ -1,0 +1,49 @@
+"""What ``max_stored_bytes`` counts is close to the memory that the state takes, for every kind of task."""
+
+import gc
+import tracemalloc
+from collections.abc import Callable
+
+import pytest
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.tables import overhead
+from task_kinds import KINDS, Filler, counted_bytes, filled, restored, snapshot_of
+
+TASKS = 700  # just above a size at which dicts grow
+# The target is 1.3 for resident memory (``scripts/bench memory``), which includes the allocator's unused space.
+MAX_RATIO = 1.2
+MIN_RATIO = 0.55  # links and texts outside ASCII are counted for their worst case
+
+
+def allocated_bytes(make: Callable[[], Machine]) -> tuple[int, Machine]:
+    gc.collect(0)
+    tracemalloc.start()
+    try:
+        machine = make()
+        return tracemalloc.get_traced_memory()[0], machine
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_memory_bytes_is_close_to_the_allocated_memory(kind: str, monkeypatch) -> None:
+    monkeypatch.setattr(overhead, "UNCOUNTED_BYTES", 0)
+    built = filled(kind, TASKS)
+    chunks = snapshot_of(built)
+    empty_bytes, _ = allocated_bytes(Machine)
+    used_bytes, machine = allocated_bytes(lambda: restored(chunks))
+    assert counted_bytes(machine) == counted_bytes(built)
+    assert MIN_RATIO < (used_bytes - empty_bytes) / counted_bytes(machine) < MAX_RATIO
+
+
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if not kind.startswith("doc")])
+def test_overhead_is_gone_with_the_tasks(kind: str) -> None:
+    filler = Filler()
+    machine = filler.machine = filled(kind, 200)
+    for task in reversed(list(machine.tasks.values())):
+        target = op.Target(task.id, task.version)
+        filler.apply(op.Modify(op.MODIFY, "", b"", task.work.claimant, (), (), (target,), ()))
+    assert (machine.overhead.size_bytes, counted_bytes(machine)) == (0, 0)
