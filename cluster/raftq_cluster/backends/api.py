@@ -78,6 +78,10 @@ class ReadResult:
 # --- status -----------------------------------------------------------------------------------
 
 
+# This much overhead counts as part of the process, so that a small limit does not go to the first few queues.
+UNCOUNTED_BYTES: Final = 64 << 10
+
+
 class NodeLimit(NamedTuple):
     """A limit on what the cluster can store, and the node from which it comes."""
 
@@ -108,7 +112,8 @@ class Load(NamedTuple):
     @property
     def memory_bytes(self) -> int:
         """The memory that the tasks take, which ``max_stored_bytes`` limits."""
-        return self.value_bytes - self.stored_bytes + self.tasks * TASK_BYTES + self.overhead_bytes
+        overhead_bytes = max(0, self.overhead_bytes - UNCOUNTED_BYTES)
+        return self.value_bytes - self.stored_bytes + self.tasks * TASK_BYTES + overhead_bytes
 
 
 class WorkerStatus(NamedTuple):

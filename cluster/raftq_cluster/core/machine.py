@@ -431,7 +431,7 @@ class Machine(State):
 
     def overhead_bytes(self) -> int:
         """Estimate the memory that ``usage`` and ``TASK_BYTES`` leave out; see ``tables/overhead``."""
-        size_bytes = (
+        return (
             self.overhead.size_bytes
             + overhead.QUEUE_BYTES * len(self.queues)
             + overhead.AWAITED_BYTES * len(self.links.dependents)
@@ -440,7 +440,6 @@ class Machine(State):
             + overhead.DOC_SET_BYTES * self.docs.set_count
             + overhead.NAMESPACE_BYTES * len(self.docs.namespaces)
         )
-        return max(0, size_bytes - overhead.UNCOUNTED_BYTES)
 
     def snapshot(self, chunk_records: int = 200) -> Snapshot:
         """Start a snapshot of the current state. Entries can be applied while the snapshot is read."""

@@ -8,7 +8,6 @@ import pytest
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.tables import overhead
 from task_kinds import KINDS, Filler, counted_bytes, filled, restored, snapshot_of
 
 TASKS = 700  # just above a size at which dicts grow
@@ -30,7 +29,7 @@ def allocated_bytes(make: Callable[[], Machine]) -> tuple[int, Machine]:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_memory_bytes_is_close_to_the_allocated_memory(kind: str, monkeypatch) -> None:
-    monkeypatch.setattr(overhead, "UNCOUNTED_BYTES", 0)
+    monkeypatch.setattr("raftq_cluster.backends.api.UNCOUNTED_BYTES", 0)
     built = filled(kind, TASKS)
     chunks = snapshot_of(built)
     empty_bytes, _ = allocated_bytes(Machine)
@@ -46,4 +45,4 @@ def test_overhead_is_gone_with_the_tasks(kind: str) -> None:
     for task in reversed(list(machine.tasks.values())):
         target = op.Target(task.id, task.version)
         filler.apply(op.Modify(op.MODIFY, "", b"", task.work.claimant, (), (), (target,), ()))
-    assert (machine.overhead.size_bytes, counted_bytes(machine)) == (0, 0)
+    assert (machine.overhead_bytes(), counted_bytes(machine)) == (0, 0)

@@ -210,7 +210,7 @@ async def test_move_is_cancelled_with_reason_if_impossible(why, monkeypatch):
         if why == "waits for x":
             await client.put_many([raftq.Insert("/shop", after=["x"])])
         elif why == "is full":
-            backend = shards.nodes["mail"].backend  # a replica of the target has no room
+            backend = shards.own("mail")._backend  # a replica of the target has no room
             load = backend.load()._replace(disk_room=NodeLimit(-1, "n2"))
             monkeypatch.setattr(backend, "load", lambda: load)
         else:

@@ -117,34 +117,35 @@ def _stuck_queues(
 def _largest_uses(
     state: State, query: queries.LargestUses, _: int
 ) -> Generator[None, None, list[SpaceUse]]:
-    """List the largest queues and namespaces. The overhead of tasks is not known by queue, so each has the average."""
-    task_bytes = TASK_BYTES + state.overhead.size_bytes // max(1, len(state.tasks))
-    queues = (
-        SpaceUse(
-            queue.size * task_bytes
-            + queue.size_bytes
-            - (0 if query.with_disk else queue.stored_bytes),
-            queue.name,
-            queue.size,
-            False,
-        )
-        for queue in list(state.queues.values())
-        if not queue.name.endswith(INTERNAL_SUFFIXES)
-    )
-    spaces = list(state.docs.namespaces.values())
-    uses = chain(queues, (SpaceUse(it.size_bytes, it.name, len(it.docs), True) for it in spaces))
     largest: list[SpaceUse] = []
-    while batch := list(islice(uses, MAX_ROWS)):
+    for batch in _use_batches(state, query.with_disk):
         largest += [
             use
             for use in batch
             if use.items
+            and not use.name.endswith(INTERNAL_SUFFIXES)
             and not state.prefixes.is_away(use.name)
             and (query.grants is None or allows(query.grants, READ, use.name))
         ]
         largest = nlargest(query.limit, largest)
         yield
     return largest
+
+
+def _use_batches(state: State, with_disk: bool) -> Iterator[list[SpaceUse]]:
+    """Yield the sizes of all queues and namespaces. The overhead is not known by queue, so each task has the average."""
+    task_bytes = TASK_BYTES + state.overhead.size_bytes // max(1, len(state.tasks))
+    queues, spaces = list(state.queues.values()), list(state.docs.namespaces.values())
+    for begin in range(0, max(len(queues), len(spaces)), MAX_ROWS):
+        uses = [
+            SpaceUse(space.size_bytes, space.name, len(space.docs), True)
+            for space in spaces[begin : begin + MAX_ROWS]
+        ]
+        for queue in queues[begin : begin + MAX_ROWS]:
+            value_bytes = queue.size_bytes - (0 if with_disk else queue.stored_bytes)
+            size_bytes = queue.size * task_bytes + value_bytes
+            uses.append(SpaceUse(size_bytes, queue.name, queue.size, False))
+        yield uses
 
 
 def _queue_batches(state: State) -> Iterator[list[Queue]]:

@@ -31,9 +31,6 @@ TIMER_BYTES: Final = 300  # a second in which tasks arrive
 DOC_SET_BYTES: Final = 250  # beyond ``docs.SET_BYTES``
 NAMESPACE_BYTES: Final = 600
 
-# This much counts as part of the process, so that a small limit does not go to the first few queues.
-UNCOUNTED_BYTES: Final = 64 << 10
-
 
 class Overhead:
     """The part of the estimate that cannot be derived from the sizes of the tables. A state shares it with its queues."""
