@@ -340,7 +340,7 @@ def let_errors_fill_the_disk(patch: Any) -> None:
 
 
 def follow_until_the_disk_is_full(patch: Any) -> None:
-    patch(DiskSpace, "_must_stop", lambda self: False)
+    patch(DiskSpace, "may_append", lambda self, size_bytes: True)
 
 
 def keep_outdated_value_files(patch: Any) -> None:
@@ -348,7 +348,7 @@ def keep_outdated_value_files(patch: Any) -> None:
 
 
 def send_the_log_to_a_full_follower(patch: Any) -> None:
-    patch(Compactor, "serve_full_follower", lambda self, applied: None)
+    patch(Compactor, "serve_full_follower", lambda self, next_index: None)
 
 
 def leave_what_is_due(patch: Any) -> None:

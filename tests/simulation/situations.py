@@ -96,7 +96,7 @@ def large_values_fill_one_follower() -> str:
 
 def small_values_fill_one_follower() -> str:
     """One disk is too small for the snapshots of a backlog that the others can hold."""
-    return backlog(Shape((1_400 << 10, 1_400 << 10, 300 << 10), value_bytes=400))
+    return backlog(Shape((1_400 << 10, 1_400 << 10, 300 << 10), 400, restarts=True))
 
 
 def the_leader_keeps_the_log_of_a_full_follower() -> str:

@@ -161,7 +161,6 @@ class MemberStatus(NamedTuple):
     # Its ``Load.memory_bytes`` and ``Load.value_file_bytes``; None if unknown.
     memory_bytes: int | None = None
     value_file_bytes: int | None = None
-    max_memory_bytes: int | None = None  # its ``max_stored_bytes``
     # The disk space that its tasks take or reserve, and what new tasks may still take; None if unknown or unlimited.
     disk_used_bytes: int | None = None
     disk_room_bytes: int | None = None

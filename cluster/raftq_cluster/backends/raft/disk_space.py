@@ -49,28 +49,24 @@ class DiskSpace:
         self._log = log
         self._me = engine.consensus.me
         self._reserve = reserve
+        self._segment_bytes = segment_bytes
         # A follower that the others can do without stops at this room, which is 0 or less.
         self._floor = reserve_bytes(reserve * 3 // 4, segment_bytes) - reserve
         # Each member's room, plus ``_spent_bytes`` as of its report. All rooms shrink alike, so their order stays.
         self._budgets: dict[str, int] = {}
+        self._own_budget = (
+            sys.maxsize
+        )  # exactly as reported, without the entries that were not applied
         self._quorum = NO_LIMIT  # the budget that decides
         self.measure_at_bytes = 0
         """Measure again before the next second if the log's ``appended_bytes`` reach this."""
-        self._has_refused = False  # the last entries that the leader has sent
-        self._is_rejecting_clients = False
 
-    def note_measured(self, room_bytes: int, applied: int, *, lacks_snapshot: bool) -> None:
-        """Record this node's room as of entry ``applied``. ``lacks_snapshot``: it needs one that does not fit."""
+    def note_measured(self, room_bytes: int, applied: int) -> None:
+        """Record this node's room as of entry ``applied``."""
         self._record(self._me, room_bytes, applied)
+        self._own_budget = room_bytes + self._spent_bytes()
         step_bytes = max(room_bytes // 2, self._reserve // 8) // GROWTH
         self.measure_at_bytes = self._log.appended_bytes + step_bytes
-        self._has_refused = self._has_refused and self._must_stop()
-        is_stuck = self._has_refused or lacks_snapshot
-        if is_stuck:  # this node applies no more entries, so its clients must fail over
-            self._engine.on_disk_stall("the disk of this node is full")
-        elif self._is_rejecting_clients:
-            self._engine.on_disk_recovered()
-        self._is_rejecting_clients = is_stuck
 
     def on_report(self, peer: str, report: PeerStatus) -> None:
         if report.storage.disk_room_bytes is not None:
@@ -102,21 +98,24 @@ class DiskSpace:
         in_flight_bytes = GROWTH * self._engine.pending_bytes * len(self._engine.members)
         return NodeLimit(budget_bytes - self._spent_bytes() - in_flight_bytes, node)
 
-    def may_append(self) -> bool:
-        """Return whether this node, as a follower, takes the entries that the leader has sent."""
-        self._has_refused = self._must_stop()
-        return not self._has_refused
+    def may_append(self, size_bytes: int) -> bool:
+        """Return whether this node, as a follower, takes entries of this size.
 
-    def _must_stop(self) -> bool:
-        if self._budgets.get(self._me, sys.maxsize) - self._spent_bytes() >= self._floor:
-            return False
-        consensus = self._engine.consensus
-        # A voter that has not reported yet counts, or a restart would use up what this node has kept free.
-        with_room = [
-            id_
-            for id_ in consensus.voters
-            if id_ != self._me
-            and not self._statuses.is_lost(id_)
-            and self._statuses.has_disk_space(id_)
+        It stops below the floor if a majority of other voters is better off. All compare the same reports once the log
+        stands still, so the majority with the most room never stays stopped.
+        """
+        room_bytes = self._own_budget - self._spent_bytes()
+        if room_bytes - GROWTH * size_bytes >= self._floor:
+            return True
+        # Strictly more than this node has, so that two nodes cannot rely on each other.
+        enough_bytes = min(max(self._floor, room_bytes + 1), room_bytes + self._segment_bytes)
+        voters, statuses = self._engine.consensus.voters, self._statuses
+        rooms = [
+            statuses.report_of(id_).storage.disk_room_bytes
+            for id_ in voters
+            if id_ != self._me and not statuses.is_lost(id_)
         ]
-        return len(with_room) >= majority_of(len(consensus.voters))
+        # A voter that has not reported yet counts, or a restart would use up what this node has kept free.
+        return sum(room is None or room >= enough_bytes for room in rooms) < majority_of(
+            len(voters)
+        )

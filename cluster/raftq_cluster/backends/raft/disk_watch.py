@@ -3,8 +3,8 @@
 Raft does not notice a stalled disk, because heartbeats never touch the disk: the leader looks healthy to the other
 nodes although it commits nothing.
 
-A follower applies only entries that are on its own disk. If that disk stalls, the follower rejects requests, so that
-its clients fail over; otherwise its workers would wait for tasks that it never sees.
+A follower applies only entries that are on its own disk. If that disk stalls or is full, the follower rejects requests,
+so that its clients fail over; otherwise its workers would wait for tasks that it never sees.
 
 Both remedies help only if other disks are faster. If all disks are slow, for example on throttled shared storage, they
 would turn slow writes into an outage. So the members report how long their syncs take, and a node acts only if its disk
@@ -56,6 +56,7 @@ class DiskWatch:
         self._statuses = statuses
         self._is_eligible = is_eligible
         self._was_sync_long = False  # at the previous tick
+        self._is_stuck = False  # it applies no more entries, because its disk is full
         self.slow_sync_ms = 0  # the majority's sync time while the disks are slow, otherwise 0
         disk.on_synced = self._on_synced
 
@@ -77,8 +78,11 @@ class DiskWatch:
         last_s, running_s = self._disk.last_sync_s, self._disk.sync_s()
         self._statuses.sync_times = SyncTimes(int(last_s * 1_000), int(running_s * 1_000))
 
-    def tick(self, *, is_started: bool) -> None:
-        """Check the disk and act on its state. A node that has not started yet has no clients to reject."""
+    def tick(self, *, lacks_snapshot: bool, is_started: bool) -> None:
+        """Check the disk and act on its state. A node that has not started yet has no clients to reject.
+
+        ``lacks_snapshot``: this node needs a snapshot for which it has no space.
+        """
         self._record_sync_times()
         # Only completed syncs extend the timeouts, so that requests still fail in time if all disks stall.
         majority_s = self._statuses.majority_sync_s(with_running=False)
@@ -91,8 +95,15 @@ class DiskWatch:
         # Require two checks in a row, because a single slow sync may only mean that the process was paused.
         is_persistent = self._was_sync_long and sync_s > REJECT_CLIENTS_S
         self._was_sync_long = is_long
-        if is_started and is_persistent and is_outlier and self._is_follower():
+        has_clients = is_started and self._is_follower()
+        was_stuck = self._is_stuck
+        self._is_stuck = has_clients and (lacks_snapshot or self._engine.consensus.lacks_disk_space)
+        if has_clients and is_persistent and is_outlier:
             self._engine.on_disk_stall("the disk of this node is stalled")
+        elif self._is_stuck:
+            self._engine.on_disk_stall("the disk of this node is full")
+        elif was_stuck:
+            self._engine.on_disk_recovered()
         # One check is enough here, because a needless transfer to a fast disk is cheap.
         if self._statuses.is_full or (is_long and is_outlier):
             self._transfer_leadership(is_stalled=is_long)

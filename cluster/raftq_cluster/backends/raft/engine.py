@@ -297,6 +297,7 @@ class Engine:
         core.restore_to(index)
         self._applied_term = term
         self.consensus.restore_to(index)
+        self.consensus.lacks_disk_space = False
         self._wake()
         return True
 

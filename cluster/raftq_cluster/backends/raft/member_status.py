@@ -41,11 +41,11 @@ class SyncTimes(NamedTuple):
 
 
 class StorageUse(NamedTuple):
-    """How full a member is; None if unknown. ``MemberStatus`` has the same fields."""
+    """How full a member is, as in ``MemberStatus``; None if unknown."""
 
     memory_bytes: int | None = None
     value_file_bytes: int | None = None
-    max_memory_bytes: int | None = None
+    max_memory_bytes: int | None = None  # its ``max_stored_bytes``
     disk_used_bytes: int | None = None
     disk_room_bytes: int | None = None
 
@@ -288,7 +288,10 @@ class MemberStatuses:
             unreachable=report.unreachable,
             warnings=report.warnings,
             is_relayed=relayed is not None,
-            **report.storage._asdict(),
+            memory_bytes=report.storage.memory_bytes,
+            value_file_bytes=report.storage.value_file_bytes,
+            disk_used_bytes=report.storage.disk_used_bytes,
+            disk_room_bytes=report.storage.disk_room_bytes,
         )
 
     def _own_report(self) -> PeerStatus:

@@ -427,8 +427,8 @@ class RaftNode:
         """Return whether a voter is eligible for leadership: its clock is not off and its disk is not full."""
         return self._clocks.is_eligible(voter) and self.statuses.has_disk_space(voter)
 
-    def _may_append(self) -> bool:
-        return self._disk_space.may_append()
+    def _may_append(self, size_bytes: int) -> bool:
+        return self._disk_space.may_append(size_bytes)
 
     async def _request(self, address: str, request: bytes, timeout_s: float) -> bytes:
         return await self._network.ask(address, request, timeout_s=timeout_s)
@@ -482,7 +482,9 @@ class RaftNode:
         self.purger.tick()
         self.value_reader.tick()
         self.membership.tick()
-        self.disk_watch.tick(is_started=self._is_started)
+        self.disk_watch.tick(
+            lacks_snapshot=self._receiver.is_disk_full, is_started=self._is_started
+        )
         self._check_other_members()
         self.statuses.tick()
         self._clocks.tick()
@@ -527,7 +529,7 @@ class RaftNode:
                 )
                 has_shrunk = 2 * (load.memory_bytes + load.stored_bytes) <= its_bytes
                 if has_shrunk and member.applied < member.commit_index:
-                    self._compactor.serve_full_follower(member.applied)
+                    self._compactor.serve_full_follower(progress.next)
 
     def _mark_idle_log(self) -> None:
         """Let the log record how far it is synced, if nothing was written since the last ``_tick``."""
@@ -545,13 +547,10 @@ class RaftNode:
         self.disk_left_bytes = self._compactor.task_capacity_bytes(self._disk_free_bytes)
         # Emptying sparse files frees more than it takes, so it may use half of the reserve of a full disk.
         self._spiller.tick(self.disk_left_bytes - self._min_disk_left_bytes // 2)
-        lacks_snapshot = self._receiver.is_disk_full
-        if self._spiller.is_disk_full or lacks_snapshot:
+        if self._spiller.is_disk_full or self._receiver.is_disk_full:
             self.disk_left_bytes = min(self.disk_left_bytes, 0)
         room_bytes, load = self.disk_left_bytes - self._min_disk_left_bytes, self.load()
-        self._disk_space.note_measured(
-            room_bytes, self.applier.index, lacks_snapshot=lacks_snapshot
-        )
+        self._disk_space.note_measured(room_bytes, self.applier.index)
         self.statuses.is_full = room_bytes < 0
         self.statuses.storage = StorageUse(
             load.memory_bytes,

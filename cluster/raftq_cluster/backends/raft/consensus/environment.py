@@ -12,7 +12,11 @@ from raftq_cluster.codec.formats import FORMATS, Formats
 from raftq_cluster.core.rules import FIRST
 
 
-def _always() -> bool:
+def _always_may_lead() -> bool:
+    return True
+
+
+def _always_may_append(_size_bytes: int) -> bool:
     return True
 
 
@@ -34,9 +38,9 @@ class Environment:
     freezes: FreezeDetector = field(default_factory=FreezeDetector)
     timing: Timing = field(default_factory=Timing)
     # Whether this node may campaign. It may not if its clock is off.
-    may_lead: Callable[[], bool] = _always
-    # Whether this node, as a follower, takes new entries. It does not if it must save its disk space.
-    may_append: Callable[[], bool] = _always
+    may_lead: Callable[[], bool] = _always_may_lead
+    # Whether this node, as a follower, takes entries of this size. It does not if it must save its disk space.
+    may_append: Callable[[int], bool] = _always_may_append
     formats: Formats = field(default_factory=lambda: FORMATS)
     new_log_format: int = FIRST  # the log format that a new cluster starts with
     # Whether another voter has a correct clock and free disk space. A leadership transfer prefers such voters.

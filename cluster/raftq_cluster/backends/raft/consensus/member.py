@@ -60,6 +60,9 @@ class Consensus:
         self._timing = environment.timing
         self._is_eligible = environment.is_eligible
         self._may_append = environment.may_append
+        self.lacks_disk_space = (
+            False  # whether it has dropped the leader's last entries for that reason
+        )
         self._new_log_format = environment.new_log_format
         self.core = RaftCore(
             me,
@@ -361,9 +364,11 @@ class Consensus:
         # If the term is not on disk yet, or the disk is full, drop the rows: the next heartbeat finds the gap.
         if rows and not self._may_truncate(append.term, prev_index):
             rows, verified = (), 0
-        elif rows and not (self._may_append() and self._try_reserve(rows)):
-            # After an acknowledgement, the leader would send them again at once, and so in a busy loop.
-            rows, verified, append = (), 0, append._replace(wants_ack=False)
+        elif rows:
+            self.lacks_disk_space = not self._try_reserve(rows)
+            if self.lacks_disk_space:
+                # After an acknowledgement, the leader would send them again at once, and so in a busy loop.
+                rows, verified, append = (), 0, append._replace(wants_ack=False)
         core.receive_append(leader, append.term, prev_index, rows)
         self.update_leadership()
         self._leader_seen_s = self._monotonic()
@@ -373,7 +378,7 @@ class Consensus:
         self._reply_to_append(leader, append, verified, retry_from)
 
     def _start_following(self, term: int) -> None:
-        self._following_term = term
+        self._following_term, self.lacks_disk_space = term, False
         self._verified = self._acked = self._acked_read_round = 0
         self._last_append = None
 
@@ -387,8 +392,11 @@ class Consensus:
         return not is_truncating or (term == self.core.term and self.is_term_durable)
 
     def _try_reserve(self, rows: tuple[tuple[int, bytes], ...]) -> bool:
+        size_bytes = sum(len(command) for _term, command in rows)
+        if not self._may_append(size_bytes):
+            return False
         try:
-            self._log.reserve(sum(len(command) for _term, command in rows), len(rows))
+            self._log.reserve(size_bytes, len(rows))
         except StorageFullError:
             return False
         return True

@@ -147,6 +147,11 @@ class Compactor:
         self._task: asyncio.Task[None] | None = None  # takes a snapshot or deletes log segments
         self._writer: SnapshotWriter | None = None  # set while a snapshot is being written
 
+    @property
+    def last_bytes(self) -> int:
+        """The size of the newest snapshot's file."""
+        return self._last_bytes
+
     def consider(self) -> None:
         """Begin a snapshot if one is due."""
         self.next_index = self._applier.index + CONSIDER_EVERY
@@ -185,16 +190,16 @@ class Compactor:
         if self._task is None and not self._is_closing:
             self._start_deleting()
 
-    def serve_full_follower(self, applied: int) -> None:
-        """Make a snapshot of the shrunk state the only way to catch up for a follower whose log ends at ``applied``.
+    def serve_full_follower(self, next_index: int) -> None:
+        """Make a snapshot of the shrunk state the only way to catch up for a follower that needs ``next_index``.
 
-        The entries after that would lead through the backlog that its disk cannot hold.
+        The entries from there on would lead through the backlog that its disk cannot hold.
         """
         is_outdated = 5 * self._transfer_bytes() < 4 * self._last_estimate_bytes
-        if is_outdated or self._last_index <= applied:
+        if is_outdated or self._last_index < next_index:
             self.request_snapshot()
-        elif self._task is None and not self._is_suspended:
-            self._trim_log(self._last_index, lowest=applied + 2)
+        if not is_outdated and self._task is None and not self._is_suspended:
+            self._trim_log(self._last_index, lowest=next_index + 1)
 
     def _is_kept_log_unneeded(self) -> bool:
         """Return whether a long log was kept for a follower that has caught up or left, or the space is needed."""

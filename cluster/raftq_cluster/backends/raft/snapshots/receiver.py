@@ -78,6 +78,11 @@ class InstallTarget(Protocol):
 class SnapshotTaker(Protocol):
     """Takes this node's own snapshots, and pauses while a received one is installed."""
 
+    @property
+    def last_bytes(self) -> int:
+        """The size of the newest snapshot's file."""
+        ...
+
     async def pause(self) -> None:
         """Take no snapshot until ``resume``."""
         ...
@@ -197,7 +202,9 @@ class SnapshotReceiver:
         has everything that this one has, and this one cannot become the leader before it has caught up.
         """
         inventory, receivable_bytes = self._store.inventory, self._snapshots.receivable_bytes()
-        afterwards_bytes = receivable_bytes + inventory.total_bytes - self._reserve_bytes
+        # The disk must not be full again afterwards, when the old snapshot is deleted too.
+        spare_bytes = max(0, self._reserve_bytes - self._taker.last_bytes)
+        afterwards_bytes = receivable_bytes + inventory.total_bytes - spare_bytes
         is_helpful = receivable_bytes < size <= afterwards_bytes
         return is_helpful and bool(inventory.clearable(self._applier.index))
 
