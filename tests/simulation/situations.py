@@ -110,6 +110,12 @@ def many_producers_fill_all_disks() -> str:
     return backlog(Shape((400 << 10,) * 3, value_bytes=4_000, producers=100))
 
 
+def tiny_tasks_fill_three_of_five_disks() -> str:
+    """Tasks take far more room than their log entries, and followers stop at different times."""
+    sizes = (1_600 << 10, 800 << 10, 500 << 10, 1_600 << 10, 400 << 10)
+    return backlog(Shape(sizes, value_bytes=40, producers=12, restarts=True))
+
+
 def all_tasks_of_a_full_disk_fail() -> str:
     """The errors of a backlog need more space than its values."""
     return backlog(Shape((400 << 10,), value_bytes=40, error_bytes=400))

@@ -12,6 +12,7 @@ import pytest
 
 from raftq_cluster.core.tables.rate_tokens import RateLimits
 from tests.simulation.__main__ import arguments, todo_of
+from tests.simulation import situations
 from tests.simulation.clients import RECORDED_CLIENTS, CrowdProducer
 from tests.simulation.coverage import Coverage
 from tests.simulation.faults.schedule import Planned
@@ -64,6 +65,19 @@ def test_simulate_is_deterministic_under_any_hash_seed() -> None:
         text=True,
     )
     assert simulate(Options(5, 3, 3.0)).trace_hash == told.stdout.strip()
+
+
+@pytest.mark.slow
+def test_backlog_of_tiny_tasks_drains_from_five_unequal_disks() -> None:
+    assert situations.tiny_tasks_fill_three_of_five_disks() == ""
+
+
+@pytest.mark.slow
+def test_simulate_ends_a_long_run_with_a_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.simulation.simulation.BACKLOG_FROM_S", 3.0)
+    result = simulate(Options(5, 3, 3.0, clients=(0, 4)))
+    assert result.broken == []
+    assert result.counts["tasks in backlogs that filled the disks"] > 0
 
 
 @pytest.mark.slow

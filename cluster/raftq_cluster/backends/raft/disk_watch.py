@@ -56,7 +56,7 @@ class DiskWatch:
         self._statuses = statuses
         self._is_eligible = is_eligible
         self._was_sync_long = False  # at the previous tick
-        self._is_stuck = False  # it applies no more entries, because its disk is full
+        self.is_stuck = False  # it applies no more entries, because its disk is full
         self.slow_sync_ms = 0  # the majority's sync time while the disks are slow, otherwise 0
         disk.on_synced = self._on_synced
 
@@ -96,11 +96,11 @@ class DiskWatch:
         is_persistent = self._was_sync_long and sync_s > REJECT_CLIENTS_S
         self._was_sync_long = is_long
         has_clients = is_started and self._is_follower()
-        was_stuck = self._is_stuck
-        self._is_stuck = has_clients and (lacks_snapshot or self._engine.consensus.lacks_disk_space)
+        was_stuck = self.is_stuck
+        self.is_stuck = has_clients and (lacks_snapshot or self._engine.consensus.lacks_disk_space)
         if has_clients and is_persistent and is_outlier:
             self._engine.on_disk_stall("the disk of this node is stalled")
-        elif self._is_stuck:
+        elif self.is_stuck:
             self._engine.on_disk_stall("the disk of this node is full")
         elif was_stuck:
             self._engine.on_disk_recovered()

@@ -48,6 +48,7 @@ class StorageUse(NamedTuple):
     max_memory_bytes: int | None = None  # its ``max_stored_bytes``
     disk_used_bytes: int | None = None
     disk_room_bytes: int | None = None
+    is_stuck: bool = False  # it takes no more entries, because its disk is full
 
 
 class PeerStatus(NamedTuple):

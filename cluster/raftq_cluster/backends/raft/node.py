@@ -550,7 +550,9 @@ class RaftNode:
         if self._spiller.is_disk_full or self._receiver.is_disk_full:
             self.disk_left_bytes = min(self.disk_left_bytes, 0)
         room_bytes, load = self.disk_left_bytes - self._min_disk_left_bytes, self.load()
-        self._disk_space.note_measured(room_bytes, self.applier.index)
+        self._disk_space.note_measured(
+            room_bytes, self.applier.index, load.value_bytes // max(1, load.tasks)
+        )
         self.statuses.is_full = room_bytes < 0
         self.statuses.storage = StorageUse(
             load.memory_bytes,
@@ -558,6 +560,7 @@ class RaftNode:
             self._max_memory_bytes,
             self._compactor.used_bytes(),
             room_bytes,
+            self.disk_watch.is_stuck,
         )
 
     # --- a data directory that cannot be used any more -----------------------------------------

@@ -202,8 +202,9 @@ class SnapshotReceiver:
         has everything that this one has, and this one cannot become the leader before it has caught up.
         """
         inventory, receivable_bytes = self._store.inventory, self._snapshots.receivable_bytes()
-        # The disk must not be full again afterwards, when the old snapshot is deleted too.
-        spare_bytes = max(0, self._reserve_bytes - self._taker.last_bytes)
+        # The disk must not be full again afterwards, when the old snapshot and log are deleted too.
+        old_bytes = self._taker.last_bytes + self._store.journal.memory.data_bytes
+        spare_bytes = max(0, self._reserve_bytes - old_bytes)
         afterwards_bytes = receivable_bytes + inventory.total_bytes - spare_bytes
         is_helpful = receivable_bytes < size <= afterwards_bytes
         return is_helpful and bool(inventory.clearable(self._applier.index))
