@@ -76,7 +76,9 @@ class DiskSpace:
         self._growth = GROWTH + DRAIN_BYTES // (task_bytes + MIN_INSERT_BYTES)
         self._measured = _Reading(room_bytes, self._log.appended_bytes, self._me)
         self._record(self._me, room_bytes, applied)
-        step_bytes = max(room_bytes // 2, self._reserve // 8) // self._growth
+        # Before half of the room can be gone, even if the next tasks are much smaller.
+        max_growth = GROWTH + DRAIN_BYTES // MIN_INSERT_BYTES
+        step_bytes = max(room_bytes // 2 // max_growth, self._reserve // 16)
         self.measure_at_bytes = self._log.appended_bytes + step_bytes
 
     def on_report(self, peer: str, report: PeerStatus) -> None:

@@ -522,13 +522,11 @@ class RaftNode:
         self._others_max_memory = min(limits, default=NO_LIMIT)
         for peer in consensus.peers():
             progress = consensus.replication.of(peer)  # None unless this node is the leader
-            if progress is not None and progress.is_up and not statuses.has_disk_space(peer):
-                member, load = statuses.report_of(peer), self.load()
-                its_bytes = (member.storage.memory_bytes or 0) + (
-                    member.storage.value_file_bytes or 0
-                )
-                has_shrunk = 2 * (load.memory_bytes + load.stored_bytes) <= its_bytes
-                if has_shrunk and member.applied < member.commit_index:
+            storage = statuses.report_of(peer).storage
+            if progress is not None and progress.is_up and storage.is_stuck:
+                load = self.load()
+                its_bytes = (storage.memory_bytes or 0) + (storage.value_file_bytes or 0)
+                if load.memory_bytes + load.stored_bytes <= its_bytes * 3 // 4:
                     self._compactor.serve_full_follower(progress.next)
 
     def _mark_idle_log(self) -> None:
