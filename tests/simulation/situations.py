@@ -118,7 +118,7 @@ def tiny_tasks_fill_three_of_five_disks() -> str:
 
 def all_tasks_of_a_full_disk_fail() -> str:
     """The errors of a backlog need more space than its values."""
-    return backlog(Shape((400 << 10,), value_bytes=40, error_bytes=400))
+    return backlog(Shape((400 << 10,), value_bytes=40, error_bytes=2_000))
 
 
 def no_file_can_be_opened() -> str:

@@ -11,8 +11,8 @@ import sys
 import pytest
 
 from raftq_cluster.core.tables.rate_tokens import RateLimits
-from tests.simulation.__main__ import arguments, todo_of
 from tests.simulation import situations
+from tests.simulation.__main__ import arguments, todo_of
 from tests.simulation.clients import RECORDED_CLIENTS, CrowdProducer
 from tests.simulation.coverage import Coverage
 from tests.simulation.faults.schedule import Planned
