@@ -15,9 +15,8 @@ from core_apply import resident_bytes
 
 from task_kinds import KINDS, counted_bytes, filled, restored, snapshot_of
 
-TASKS = (
-    44_000  # just above a size at which Python's dicts grow, where they have the most unused space
-)
+# Just above a size at which Python's dicts grow, where they have the most unused space.
+TASKS = 44_000
 
 
 def build(kind: str, tasks: int, folder: Path) -> tuple[int, int]:

@@ -51,9 +51,8 @@ MAX_LISTINGS: Final = 20  # times, until nothing was applied meanwhile
 LISTING_MS: Final = 600  # what it takes
 SETTLE_S: Final = 10.0  # for what becomes due after all has ended
 MAX_CLOSES: Final = 20
-BACKLOG_FROM_S: Final = (
-    30.0  # shorter runs end without a backlog, which would take most of their time
-)
+# Shorter runs end without a backlog, which would take most of their time.
+BACKLOG_FROM_S: Final = 30.0
 
 
 @dataclass

@@ -134,6 +134,7 @@ _NOT_SHARED: Final = """
     servers.text.replies MAX_ERROR_BYTES
     service.access.opa MAX_SEPARATE_CHECKS
     service.backup MAX_COUNT MAX_RECORDS
+    service.diagnostics.capacity_problems MAX_NAMED
     service.diagnostics.failure_causes MAX_OTHERS MAX_DONE MAX_VALUE_BYTES MAX_FIELDS MAX_TEXT MAX_CHANGES
     service.diagnostics.failure_causes MAX_TRAITS MAX_P_VALUE
     service.diagnostics.waiting_reasons MAX_AWAITED MAX_CLAIMED_TASKS

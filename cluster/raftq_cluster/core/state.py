@@ -248,7 +248,7 @@ class State:
 
     # --- tasks -----------------------------------------------------------------------------------
 
-    def insert(self, insert: Insert, claimant: str) -> Task:  # noqa: C901 - inlined for speed
+    def insert(self, insert: Insert, claimant: str) -> Task:
         """Create a task and add it to its queue. The caller has checked that the id and the key are unused.
 
         ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
@@ -268,21 +268,18 @@ class State:
         task.queue = queue
         task.at = at = now_ms if arrival == KEEP else arrival_ms(arrival, ms, now_ms)
         task.value = value
-        task.created = now_ms
-        task.work = NO_WORK
+        task.created, task.work = now_ms, NO_WORK
         task.epoch = self.epoch
         task.serial = queue.take_serial() if needs_serial else 0
         queue.size += 1
-        usage = queue.usage
-        usage.tasks += 1
-        usage.size_bytes += len(value)  # ``count_bytes`` inlined
+        queue.usage.tasks += 1
+        queue.usage.size_bytes += len(value)  # ``count_bytes`` inlined
         queue.size_bytes += len(value)
         self.value_bytes += len(value)
         if len(value) >= self.offered.min_bytes:
             self.offered.add(task, value)
         if attempt or priority or err or group or optional:
-            if optional:
-                optional = as_inserted(optional, queue.name)
+            optional = as_inserted(optional, queue.name) if optional else optional
             task.traits = traits_with(kind, attempt, priority, group, err, optional)
             self.overhead.size_bytes += traits_bytes(task.traits)
             if group:

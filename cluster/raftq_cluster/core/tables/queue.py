@@ -269,11 +269,8 @@ class Queue(Owner):
 
         # Counts of the tasks.
         self.size = 0  # in any state
-        self.size_bytes = self.stored_bytes = (
-            0  # its parts of ``State.value_bytes`` and ``stored_bytes``
-        )
-        self.overhead = Overhead()  # ``State.queue_for`` replaces it with that of the state
-        self.usage = Usage()  # ``State.queue_for`` replaces it with that of the queue's prefix
+        self.size_bytes = self.stored_bytes = 0  # as ``value_bytes`` and ``stored_bytes``
+        self.usage, self.overhead = Usage(), Overhead()  # ``State.queue_for`` sets shared ones
         self.held = 0  # under a live lease
         # The ids of the delayed tasks with this ``cause_of_delay``. ``Timers`` keeps them.
         self.blocked: set[str] = set()

@@ -60,9 +60,7 @@ class Consensus:
         self._timing = environment.timing
         self._is_eligible = environment.is_eligible
         self._may_append = environment.may_append
-        self.lacks_disk_space = (
-            False  # whether it has dropped the leader's last entries for that reason
-        )
+        self.lacks_disk_space = False  # whether it dropped the leader's last entries for that
         self._new_log_format = environment.new_log_format
         self.core = RaftCore(
             me,

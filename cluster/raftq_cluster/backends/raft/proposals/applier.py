@@ -69,9 +69,8 @@ class Applier:
         self.machine = machine
         self.index = index
         self.members = members
-        self.operations = (
-            0  # applied by this process; one that changes several tasks counts for each
-        )
+        # Applied by this process; one that changes several tasks counts for each.
+        self.operations = 0
         self.poison: PoisonEntryError | None = None  # once set, ``machine`` is half changed
         self._command_crc = 0  # the CRC-32 of the command that is being applied
         self._chains = [0] * CHAINS_KEPT  # ring buffer of recent applied hashes, by log index
