@@ -125,3 +125,20 @@ def test_growth_gives_no_credit_for_another_version() -> None:
     assert added(table, moved) == {"b": Amount(1, TASK_BYTES + 7)}
     replaced = modify(inserts=[op.Insert("/a/x", "new")], deletes=[op.Target("t", 1)])
     assert added(table, replaced) == {"a": Amount(1, TASK_BYTES)}
+
+
+def test_growth_of_unknown_task_counts_wherever_the_token_may_change_it() -> None:
+    grants = (
+        ("/a/x", permissions.CHANGE),
+        ("/a/y", permissions.CHANGE),
+        ("/b*", permissions.CHANGE),
+        ("/c/*", permissions.INSERT),
+    )
+
+    def restricted(change: op.Change) -> op.Restricted:
+        return op.Restricted(op.RESTRICTED, "", b"", grants, modify(changes=[change]))
+
+    enlarge = op.Change("in flight", 0, value=b"12")
+    assert added(TaskTable(), restricted(enlarge)) == {"a": Amount(0, 2), "b": Amount(0, 2)}
+    move = enlarge._replace(queue="/c/x")
+    assert added(TaskTable(), restricted(move)) == {"c": Amount(1, TASK_BYTES + 2)}

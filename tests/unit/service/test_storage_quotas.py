@@ -308,3 +308,25 @@ async def test_problems_name_only_the_large_queues_that_a_token_may_read(tmp_pat
         for service, names_blog in ((team.ops, True), (team.shop, False)):
             told = repr((await find_problems(service))[1])
             assert ("/shop/orders" in told, "/blog/a" in told) == (True, names_blog)
+
+
+@pytest.mark.asyncio
+async def test_cap_applies_to_changes_of_tasks_in_flight(tmp_path: Path) -> None:
+    with stored_in(RAFT):
+        async with teams(tmp_path, "max_stored_bytes = 50_000") as team:
+
+            async def enlarge_new_tasks(ids: range, deletes: list[Any]) -> None:
+                inserts = [{"queue": "/blog/a", "id": str(id_)} for id_ in ids]
+                changes = [{"id": str(id_), "version": 0, "value": LARGE} for id_ in ids]
+                await asyncio.gather(
+                    ask(team.blog, "modify", inserts=inserts, deletes=deletes),
+                    *(ask(team.blog, "modify", changes=[change]) for change in changes),
+                )
+
+            await enlarge_new_tasks(range(100), [])
+            for number in range(3):  # a delete makes room for further small tasks
+                ids = range(100 + 20 * number, 120 + 20 * number)
+                await enlarge_new_tasks(ids, [{"id": str(number), "version": 1}])
+            load = team.node.backend.load()
+            assert load.tasks > 100
+            assert load.value_bytes < 100_000

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import optional_bytes
 from raftq_cluster.core.patterns import prefix_of
-from raftq_cluster.core.permissions import CHANGE, DELETE, INSERT, allows
+from raftq_cluster.core.permissions import CHANGE, DELETE, INSERT, Grants, allows
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import DOC_BYTES, Doc
 from raftq_cluster.core.tables.job_links import LINK_BYTES
@@ -53,7 +53,8 @@ def growth_by_prefix(state: State, operation: Any) -> list[Growth]:
     """Return how any operation would make prefixes grow. Amounts that would shrink are given as 0.
 
     The operation may be applied after others that are in flight. So it gets no credit for replacing or deleting what
-    has another version than it names: otherwise many requests could each be credited with the same bytes.
+    has another version than it names: otherwise many requests could each be credited with the same bytes. And a task
+    that does not exist yet counts for each prefix in which the token may change it.
     """
     inner = op.unwrap(operation)
     if inner[0] in (op.CONFIGURE, op.CHANGE_SETTINGS):
@@ -67,17 +68,25 @@ def growth_by_prefix(state: State, operation: Any) -> list[Growth]:
     grants = outer[3] if outer[0] == op.RESTRICTED else None  # Restricted.grants
     sums: dict[str, tuple[int, int]] = {}
     for name, tasks, size_bytes, _ in _parts(state, inner, is_prediction=True):
-        # A part that the token may not write would fail. It must neither use nor reveal another team's quota.
-        if name and grants is not None and not allows(grants, INSERT | CHANGE | DELETE, name):
-            continue
-        prefix = prefix_of(name)
-        earlier_tasks, earlier_bytes = sums.get(prefix, (0, 0))
-        sums[prefix] = earlier_tasks + tasks, earlier_bytes + size_bytes
+        for prefix in _charged_prefixes(name, grants):
+            earlier_tasks, earlier_bytes = sums.get(prefix, (0, 0))
+            sums[prefix] = earlier_tasks + tasks, earlier_bytes + size_bytes
     return [
         Growth(prefix, _stored(state, prefix), Amount(max(0, tasks), max(0, size_bytes)))
         for prefix, (tasks, size_bytes) in sums.items()
         if tasks > 0 or size_bytes > 0
     ]
+
+
+def _charged_prefixes(name: str, grants: Grants | None) -> list[str]:
+    """Return the prefixes for which a part counts. ``grants`` is None if the state machine checks no permissions."""
+    if grants is None:
+        return [prefix_of(name)]
+    if not name:
+        patterns = [pattern for pattern, permissions in grants if permissions & CHANGE]
+        return sorted({prefix_of(pattern.removesuffix("*")) for pattern in patterns})
+    # A part that the token may not write would fail. It must neither use nor reveal another team's quota.
+    return [prefix_of(name)] if allows(grants, INSERT | CHANGE | DELETE, name) else []
 
 
 def _stored(state: State, prefix: str) -> Amount:
@@ -102,7 +111,7 @@ def _parts(state: State, operation: Any, *, is_prediction: bool) -> Iterator[_Pa
         yield _Part(insert.queue, 1, TASK_BYTES + size_bytes)
     for change in starmap(op.Change, changes):
         task = state.tasks.get(change.id)
-        if is_prediction and task is not None and task.version != change.version:
+        if is_prediction and (task is None or task.version != change.version):
             yield _change_without_credit(task, change)
         else:
             yield from _change_parts(task, change)
@@ -133,7 +142,7 @@ def _linked_queue(state: State, transact: op.Transact, position: int) -> str:
 
 
 def _change_parts(task: Task | None, change: op.Change) -> Iterator[_Part]:
-    if task is None:  # a node's state may lack a task whose insert is in flight
+    if task is None:  # the modification will fail
         size_bytes = len(change.value or b"") + len(change.err or "")
         yield _Part("", 0, size_bytes, size_bytes)
         return
@@ -147,9 +156,13 @@ def _change_parts(task: Task | None, change: op.Change) -> Iterator[_Part]:
         yield _Part(name, 0, err_bytes, err_bytes)
 
 
-def _change_without_credit(task: Task, change: op.Change) -> _Part:
-    name = task.queue.name if change.queue is None else change.queue
+def _change_without_credit(task: Task | None, change: op.Change) -> _Part:
     size_bytes = len(change.value or b"") + len(change.err or "")
+    if task is None:  # a node's state may lack a task whose insert is in flight
+        if change.queue is None:
+            return _Part("", 0, size_bytes)
+        return _Part(change.queue, 1, TASK_BYTES + size_bytes)
+    name = task.queue.name if change.queue is None else change.queue
     if prefix_of(name) == prefix_of(task.queue.name):
         return _Part(name, 0, size_bytes)
     return _Part(name, 1, size_bytes + _size_bytes(task))
