@@ -13,7 +13,7 @@ from typing import Final
 from raftq.adapters.retries import retry_until_resolved
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, RaftqError
-from raftq.model.tasks import Change, Task, dead_letter_queue
+from raftq.model.tasks import Change, Task, dead_letter_queue, next_attempt
 from raftq.transport.backoff import Backoff
 from raftq.wire.durations import Duration
 from raftq.worker.leases import Lease, LeaseRenewer
@@ -78,7 +78,7 @@ class Deliveries:
         """Count a failed attempt and release the task with a backoff, or dead-letter it at ``max_attempts`` (1 or more)."""
 
         def change(task: Task) -> Change:
-            attempt = task.attempt + 1
+            attempt = next_attempt(task)
             if attempt >= max_attempts:
                 return task.change(
                     queue=dead_letter_queue(task.queue), delay=0, attempt=attempt, err=err

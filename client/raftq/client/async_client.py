@@ -36,6 +36,7 @@ from raftq.model.tasks import (
     TaskPage,
     complete_reply,
     dead_letter_queue,
+    next_attempt,
     versions_of,
     with_err,
     with_value,
@@ -939,7 +940,7 @@ class AsyncClient:
 
     async def retry(self, task: Task, *, delay: Duration = 0, err: str = "") -> Task:
         """Count a failure, store ``err`` in the task, and make it ready again after ``delay``."""
-        change = task.change(delay=delay, attempt=task.attempt + 1, err=err)
+        change = task.change(delay=delay, attempt=next_attempt(task), err=err)
         return (await self.modify(changes=[change])).changed[0]
 
     async def dead_letter(self, task: Task, err: str = "", *, queue: str | None = None) -> Task:

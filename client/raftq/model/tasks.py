@@ -23,6 +23,7 @@ T = TypeVar("T")
 
 DEAD_LETTER_QUEUE_SUFFIX: Final = "/err"
 MAX_QUEUE_BYTES: Final = 256  # the longest queue name that a node accepts
+MAX_ATTEMPT: Final = 2**31 - 1  # the highest ``attempt`` that a node accepts
 
 
 class Target(NamedTuple):
@@ -144,7 +145,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     ) -> "Change":
         """Return a change of this task, for ``modify(changes=[…])``.
 
-        Fields that you leave out stay as they are, except that ``expired_leases`` becomes 0 if you hold the task.
+        Fields that you leave out stay as they are, except that ``expired_leases`` becomes 0 if you hold or move the task.
 
         Pass at most one of ``at``, ``delay`` and ``lease``. With ``at`` or ``delay``, the task is no longer claimed,
         and is ready at that time. With ``lease``, you hold it for that long from now. With ``after``, the task is ready
@@ -376,6 +377,11 @@ def complete_reply(
     modified.docs_inserted = list(map(with_doc_value, modified.docs_inserted, request.doc_inserts))
     modified.docs_changed = list(map(with_doc_value, modified.docs_changed, request.doc_changes))
     return modified
+
+
+def next_attempt(task: Task) -> int:
+    """Return a task's ``attempt`` after one more failure. It stops at the highest, which an insert can set too."""
+    return min(task.attempt + 1, MAX_ATTEMPT)
 
 
 def dead_letter_queue(queue: str) -> str:

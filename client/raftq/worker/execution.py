@@ -46,9 +46,9 @@ from raftq.worker.queue_config import QueueConfig
 from raftq.worker.stats import WorkerStats
 from raftq.worker.threads import DaemonThreads
 
-# The maximum number of completions that a run tries to commit: that of the handler, that of on_dependency, and one for
-# the error.
-MAX_COMMITS: Final = 3
+# The maximum number of completions that a run tries to commit: that of the handler, that of on_dependency, and two for
+# the error: with the task's new value, and without it.
+MAX_COMMITS: Final = 4
 # How long to wait for a handler to end after its lease is lost or the drain is over.
 CANCEL_S: Final = 1.0
 # How long a handler may keep running after its interruption before it counts as blocked.
@@ -128,6 +128,7 @@ class TaskRun:
         self._waiting: asyncio.Future[None] | None = None  # what ``_wait_for`` awaits
         self._commit_attempts = 0
         self._has_called_on_dependency = False
+        self._has_given_up = False
 
     def is_past_deadline(self) -> bool:
         """Return whether the handler has timed out but the event loop is too blocked to notice. Thread-safe."""
@@ -459,7 +460,21 @@ class TaskRun:
         else:  # a refusal, or an error such as TypeError from encoding the handler's result
             text = "the commit of task %s was refused: %s"
             self._log(logging.WARNING, text, self.lease.task.id, error)
-            self._commit(self._config.policy.give_up(self.lease.task, error))
+            self._give_up(error)
+
+    def _give_up(self, error: Exception) -> None:
+        """Dead-letter the task; the second time with the value that it has.
+
+        A stored value may not survive decoding and encoding: ``1e15`` grows, and ``1e999`` becomes infinity. If that
+        let the lease expire, any producer could make a suspect (see ``isolation``).
+        """
+        policy, lease = self._config.policy, self.lease
+        if self._has_given_up:
+            lease.written = lease.context.latest_value  # so that it is not sent again
+            self._commit(policy.give_up_unchanged(lease.task, error))
+        else:
+            self._has_given_up = True
+            self._commit(policy.give_up(lease.task, error))
 
     def _on_own_task_conflict(self, completion: Completion, error: DependencyError) -> None:
         """Count the task as lost, unless its queue has a ``replacement`` hook: then read it and commit again.

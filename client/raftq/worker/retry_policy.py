@@ -9,13 +9,13 @@ Each decision is a ``Completion``, which the caller commits. ``docs/worker.md`` 
 
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from msgspec import UNSET
 
 from raftq.errors import InvalidRequest
-from raftq.model.tasks import Change, Modification, Task
+from raftq.model.tasks import Change, Modification, Task, next_attempt
 from raftq.model.tasks import dead_letter_queue as default_dead_letter_queue
 from raftq.transport.backoff import Backoff
 from raftq.worker.completions import DONE, Completion, with_lists
@@ -79,12 +79,17 @@ class RetryPolicy:
     def give_up(self, task: Task, error: BaseException) -> Completion:
         """Dead-letter a task at once, because a retry would repeat the work and fail in the same way."""
         queue, err = self._dead_letter_queue_for(task), format_error(error)
-        return self.move(task, queue, err, attempt=task.attempt + 1, error=error)
+        return self.move(task, queue, err, attempt=next_attempt(task), error=error)
+
+    def give_up_unchanged(self, task: Task, error: BaseException) -> Completion:
+        """Dead-letter a task without the hooks that rewrite its value, because the new value cannot be stored."""
+        plain = replace(self, failed_value=_keep_value, instead_of_move=None)
+        return plain.give_up(task, error)
 
     def retry_or_move(self, task: Task, error: BaseException) -> Completion:
         """Return what to commit after a failed run or commit: a retry, or a move to another queue."""
         err = format_error(error)
-        attempt = task.attempt + 1
+        attempt = next_attempt(task)
         if isinstance(error, Reject):
             queue = error.queue or self._dead_letter_queue_for(task)
             return self.move(

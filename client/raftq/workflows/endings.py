@@ -9,7 +9,7 @@ from raftq.jobs.definition import JobDefinition
 from raftq.jobs.incompatible import MAX_INCOMPATIBLE_MS, incompatible_pause_ms
 from raftq.jobs.serialization.header import ZONES
 from raftq.model.docs import DocInsert
-from raftq.model.tasks import Change, Insert, Modification, Task
+from raftq.model.tasks import Change, Insert, Modification, Task, next_attempt
 from raftq.wire import workflows as wire
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.durations import DAY_MS
@@ -145,7 +145,7 @@ class Endings:
         change = task.change(
             queue=self._function.dead_letter_queue,
             delay=0,
-            attempt=task.attempt + 1,
+            attempt=next_attempt(task),
             err=truncate(err),
         )
         commit = journal.final_commit(change, wire.Waits(task.id), [doc])

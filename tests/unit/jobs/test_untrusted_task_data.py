@@ -161,6 +161,34 @@ def test_invalid_header_is_dead_lettered_before_function_runs(kind: str, header:
     assert status.error.startswith('the field "#" of the value is invalid: Expected ')
 
 
+@pytest.mark.parametrize("kind", ["job", "workflow"])
+@pytest.mark.parametrize(
+    ("argument", "attempt"),
+    [(b"1", 2**31 - 1), (b"1e999", 0), (b"[%b1]" % (b"1e15," * 60_000), 0)],
+    ids=["last attempt that fits", "cannot be encoded again", "too large when encoded again"],
+)
+def test_job_whose_failure_cannot_be_stored_is_dead_lettered(
+    kind: str, argument: bytes, attempt: int
+) -> None:
+    """Otherwise its leases would expire, and workers would stop claiming to run it alone."""
+    app = raftq.App("/shop")
+
+    def job(x: object) -> None:
+        raise ValueError
+
+    def workflow(flow: raftq.Flow, x: object) -> None:
+        raise ValueError
+
+    function = app.job(job) if kind == "job" else app.workflow(workflow)
+    header = msgspec.json.encode({"start_deadline": 9 * 10**12, "workflow": kind == "workflow"})
+    value = msgspec.Raw(b'{"x":%b,"#":%b}' % (argument, header))
+    with InMemoryApp(app) as jobs:
+        app.client.modify(inserts=[raftq.Insert(function.queue, value, attempt=attempt)])
+        jobs.advance()
+        (failed,) = app.client.tasks(f"{function.queue}/err")
+    assert failed.claims == 1
+
+
 def test_header_accepts_whole_floats_of_other_programs() -> None:
     app = raftq.App("/shop")
 
@@ -172,6 +200,14 @@ def test_header_accepts_whole_floats_of_other_programs() -> None:
         task = app.client.put(count.queue, {"#": {"keep_ms": 60_000.0, "of_an_adapter": 1}})
         jobs.advance()
         assert count.job(id=task.id).result() == 7
+
+
+def test_variable_keywords_replace_no_declared_argument() -> None:
+    @raftq.App("/shop").job
+    def refund(*, cents: int, **notes: str) -> None: ...
+
+    with pytest.raises(TypeError, match="notes repeats the argument cents"):
+        refund.arguments.decode({"cents": 1, "notes": {"cents": "all"}}, decode_custom)
 
 
 def test_job_argument_needs_queue_that_is_text() -> None:

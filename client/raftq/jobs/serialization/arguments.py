@@ -207,12 +207,19 @@ class Arguments(Result):
             if parameter.kind is _VAR_POSITIONAL:
                 positional.extend(value)
             elif parameter.kind is _VAR_KEYWORD:
-                named.update(value)
+                named = _with_keywords(named, name, value)
             elif parameter.kind is inspect.Parameter.KEYWORD_ONLY:
                 named[name] = value
             else:
                 positional.append(value)
         return positional, named
+
+
+def _with_keywords(named: dict[str, Any], name: str, keywords: dict[str, Any]) -> dict[str, Any]:
+    """Add the items of the parameter ``**name``. One that replaced a declared argument would evade its type hint."""
+    if repeated := named.keys() & keywords.keys():
+        raise TypeError(f"{name} repeats the argument {min(repeated)}")
+    return named | keywords
 
 
 def encode_custom(value: Any) -> Any:
