@@ -106,7 +106,7 @@ class Insert(NamedTuple):
 
 
 class Change(NamedTuple):
-    """New fields of one task. None leaves a field unchanged, except that the claimant's change resets ``expired_leases``.
+    """New fields of one task. None leaves a field unchanged; for ``expired_leases``, see ``dead_lettering``.
 
     If a change moves the task to another queue and gives an error, the old queue is stored in ``TaskRow.origin``.
     """

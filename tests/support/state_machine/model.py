@@ -271,10 +271,11 @@ class Model:
                  if getattr(change, name) is not None}  # fmt: skip
         if change.value is not None:
             given["kind"] = change.kind
-        if row.claimant == me or change.expired_leases is not None:
+        queue = row.queue if change.queue is None else change.queue
+        if row.claimant == me or queue != row.queue or change.expired_leases is not None:
             given["expired_leases"] = change.expired_leases or 0
-        if change.queue is not None and change.queue != row.queue:
-            self._use_queue(change.queue, fifo=False)
+        if queue != row.queue:
+            self._use_queue(queue, fifo=False)
             given |= {"queue": change.queue, "serial": 0, "origin": row.queue if change.err else ""}
         row = row._replace(
             version=row.version + 1, at=at, claimant=holder, modified=now_ms, **given

@@ -242,3 +242,18 @@ async def test_move_from_other_prefix_cannot_bring_job_header(
     with pytest.raises(Refusal, match="needs the permission change"):
         await ask(team, {"changes": [move | fields]})
     await ask(team, {"changes": [move | {"value": {"order": 7}}]})
+
+
+@pytest.mark.asyncio
+async def test_move_cannot_bring_expired_leases(service: Service) -> None:
+    """With two of them, a worker would stop claiming until it can run the task alone."""
+    team = with_grants(service, "all:/blog/*", "insert:/shop/*")
+    await ask(team, {"inserts": [{"queue": "/blog/a", "id": "t"}]})
+    await ask(team, {"changes": [{"id": "t", "version": 0, "expired_leases": 2}]})
+    move = {"id": "t", "version": 1, "queue": QUEUE, "value": {}}
+    with pytest.raises(Refusal, match="needs the permission change"):
+        await ask(team, {"changes": [move | {"expired_leases": 2}]})
+    await ask(team, {"changes": [move]})
+    _, (claimed,) = await service.run([op.Claim(op.CLAIM, "", b"", "w", (QUEUE,), 1_000, 1, False)])
+    assert isinstance(claimed, Claimed)
+    assert claimed.tasks[0].expired_leases == 0

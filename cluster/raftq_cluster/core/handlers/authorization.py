@@ -168,8 +168,12 @@ def required_permissions(
         else:  # a move needs the permissions of a delete and of an insert
             yield RequiredPermission(id_, MAY_DELETE, queue, is_source=True)
             yield RequiredPermission(id_, MAY_INSERT, destination, is_source=False)
-            # The service checks the same for inserts. Position 5 is Change.value.
-            if is_worker_queue(destination) or _can_bring_header(queue, destination, change[5]):
+            # Workers trust all three. Positions 5 and 10 are Change.value and Change.expired_leases.
+            if (
+                is_worker_queue(destination)
+                or _can_bring_header(queue, destination, change[5])
+                or change[10]
+            ):
                 yield RequiredPermission(id_, MAY_CHANGE, destination, is_source=False)
     # Deletes, depends and links each need one permission on the queue in which their task is.
     others = [(deleted, MAY_DELETE) for deleted, _ in deletes]

@@ -1,7 +1,8 @@
 """Move a task to its dead-letter queue when ``max_expired_leases`` of its leases have expired in a row.
 
 Such a task probably crashes its workers, so none of them can report a failure. Any change by the claimant, such as a
-release, resets the count, unless the change sets it, as a worker does when it writes a task's progress.
+release, resets the count, unless the change sets it, as a worker does when it writes a task's progress. So does any
+move, because the count says nothing about the workers of another queue.
 """
 
 from raftq_cluster.core import operations as op

@@ -379,7 +379,8 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
     """
     _, _, queue, arrival, ms, value, kind, attempt, priority, err, expired_leases = change
     if expired_leases is None:
-        expired_leases = 0 if row.claimant == caller else row.expired_leases
+        is_kept = row.claimant != caller and (queue is None or queue == row.queue)
+        expired_leases = row.expired_leases if is_kept else 0
     at = row.at
     holder = row.claimant if row.version else ""
     if row.after and arrival in _ABSOLUTE_ARRIVALS and ms >= BLOCKED_FROM_MS:
