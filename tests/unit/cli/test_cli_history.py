@@ -87,3 +87,11 @@ def test_queues_set_turns_history_off_or_inherits_it(raftq: Raftq) -> None:
     assert "off" in raftq("queues set /shop/mail --history off -o table").out
     raftq("queues set /shop/mail --history inherit")
     assert raftq("queues settings -o id").out == "/shop/*\n"
+
+
+def test_queues_set_turns_retention_off_or_inherits_it(raftq: Raftq) -> None:
+    raftq("queues set /sqs/* --retention 1h")
+    assert "off" in raftq("queues set /sqs/mail --retention off -o table").out
+    assert "/sqs/mail" in raftq("queues settings -o id").out
+    assert raftq("queues set /sqs/mail --retention inherit").code == 0
+    assert "/sqs/mail" not in raftq("queues settings -o id").out

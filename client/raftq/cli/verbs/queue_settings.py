@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from raftq import Client
 
 _PATTERN_HELP = "PATTERN is a queue name, or a prefix followed by *: 'mail/*'."
+_CAN_BE_OFF: Final = {setting.keyword for setting in SETTINGS if setting.kind == "retention"}
 
 
 def _column(setting: Setting) -> Column:
@@ -114,7 +115,7 @@ def change(
 ) -> None:
     """Change the settings of all queues whose names match PATTERN. The value 0 removes a setting.
 
-    Only for --history, 0 or off turns the history off, and inherit removes the setting.
+    For --history and --retention, 0 or off turns it off, and inherit removes the setting.
     """
     from raftq.wire.workflows import SLOTS_SUFFIX
 
@@ -137,7 +138,7 @@ def change(
 
 def _removes(keyword: str, value: object) -> bool:
     """Return whether an option removes its setting: the count 0, the duration 0.0 or the rate "0", but not --open."""
-    return value == INHERIT if keyword == "history" else str(value) in {"0", "0.0"}
+    return value == INHERIT if keyword in _CAN_BE_OFF else str(value) in {"0", "0.0"}
 
 
 @click.command(
