@@ -55,6 +55,10 @@ def policy(name, count=1):
     return QUEUE | {"Attributes": {"RedrivePolicy": text}}
 
 
+def retention(seconds, **others):
+    return QUEUE | {"Attributes": {"MessageRetentionPeriod": str(seconds), **others}}
+
+
 ERRORS = [
     ("AddPermission", QUEUE, "UnsupportedOperation"),
     ("CancelMessageMoveTask", {"TaskHandle": str(UUID(int=1))}, "ResourceNotFoundException"),
@@ -272,6 +276,34 @@ async def test_purge_of_fifo_queue_works_in_full_store(tmp_path):
         node.service.enable_quotas({"sqs": Cap(max_stored_bytes=1)})
         assert (await ask(peer, "SendMessage", FIFO, admin)).status == 429
         assert (await ask(peer, "PurgeQueue", {"QueueUrl": "jobs.fifo"}, admin)).status == 200
+
+
+async def test_full_store_lets_operator_raise_retention_and_redrive(tmp_path):
+    tokens = Tokens(tmp_path, admin=["all:*"])
+    admin = credential(secret_of("admin"))
+    move = {"SourceArn": "arn:aws:sqs:r:0:jobs", "DestinationArn": "arn:aws:sqs:r:0:other"}
+    async with serving(tokens=tokens.store) as node, node.peer() as peer:
+        for name in ("jobs", "other"):
+            await ask(peer, "CreateQueue", retention(60) | {"QueueName": name}, admin)
+        await ask(peer, "SendMessage", SEND, admin)
+        node.service.enable_quotas({"sqs": Cap(max_stored_bytes=1)})
+        assert (await ask(peer, "SetQueueAttributes", retention(86_400), admin)).status == 200
+        node.pass_time(60_000)
+        await ask(peer, "StartMessageMoveTask", move, admin)  # only its record needs room
+        assert (await ask(peer, "ReceiveMessage", {"QueueUrl": "other"}, admin)).document()
+
+
+async def test_refused_change_of_attributes_leaves_retention(tmp_path):
+    tokens = Tokens(tmp_path, admin=["all:*"])
+    admin = credential(secret_of("admin"))
+    async with serving(tokens=tokens.store) as node, node.peer() as peer:
+        await ask(peer, "CreateQueue", {"QueueName": "jobs"}, admin)
+        await ask(peer, "SendMessage", SEND, admin)
+        node.service.enable_quotas({"sqs": Cap(max_stored_bytes=1)})
+        refused = await ask(peer, "SetQueueAttributes", retention(60, Policy="x" * 999), admin)
+        assert error_of(refused) == "RequestThrottled"
+        node.pass_time(60_000)
+        assert (await ask(peer, "ReceiveMessage", QUEUE, admin)).document()
 
 
 @pytest.mark.parametrize(

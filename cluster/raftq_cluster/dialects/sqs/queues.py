@@ -1,7 +1,7 @@
 """The actions on queues: create, delete, purge and list them, and change attributes and tags.
 
 The state machine enforces the order and the retention, so these two are queue settings. The retention is also reported
-from its setting, because a definition cannot change atomically with it.
+from its setting, because a definition cannot change atomically with it. A definition has only the initial period.
 """
 
 from collections.abc import AsyncIterator, Callable, Container
@@ -259,13 +259,15 @@ async def set_queue_attributes(call: Call, request: QueueProperties) -> Reply:
     if not request.attributes:
         raise missing("Attributes")
     given = await _checked_attributes(call, queue.path, request.attributes)
+    retention_ms = _retention_ms(given)
+    given.pop(RETENTION, None)  # then the definition does not grow, so this works in a full store
 
     def change(old: Definition) -> Definition:
         return replace(old, attributes=_without_empty(old.attributes | given), modified_ms=now_ms())
 
-    if RETENTION in given:
-        await _configure(call, queue.path, retention_ms=_retention_ms(given))
     await catalog.update(call, queue.path, change)
+    if retention_ms is not UNSET:  # last, so that a refused call deletes no message
+        await _configure(call, queue.path, retention_ms=retention_ms)
     return {}
 
 
