@@ -105,6 +105,19 @@ def test_queue_page_accepts_settings_in_cli_syntax(shop: Shop) -> None:
     assert shop.errors == []
 
 
+def test_queue_page_shows_retention_only_for_sqs_queues(shop: Shop) -> None:
+    shop.client.configure("/sqs/*", retention="1h")
+    for name, count in (("/sqs/mail", 1), ("/sqs/mail/nested", 0), ("/ruled", 0)):
+        page = shop.open(f"queue.html?name={name}")
+        page.get_by_role("button", name="Settings").click()
+        expect(page.get_by_role("dialog").get_by_label("History")).to_be_visible()
+        expect(page.get_by_role("dialog").get_by_label("Retention")).to_have_count(count)
+        expect(page.locator("dt", has_text="Retention")).to_have_count(count)
+        page.context.close()
+    shop.client.configure("/sqs/*")
+    assert shop.errors == []
+
+
 def test_task_page_does_not_report_unknown_outcome_as_failure(shop: Shop) -> None:
     task = shop.client.put("/shop/later", 1, delay="1h")
     page = shop.open(f"task.html?id={task.id}")

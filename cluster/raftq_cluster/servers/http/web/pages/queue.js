@@ -126,6 +126,9 @@ const DONE = { configured: 'changed', paused: 'paused', resumed: 'resumed' }
 const changed = ({ kind, queue, by, at }, name) => html`
   ${queue === name ? 'Last' : `${queue} was last`} ${DONE[kind]} ${by && html`by <b>${by}</b>,`} ${ago(at, now())}`
 
+// Only SQS queues, /sqs/NAME, have a retention.
+const settingsFor = (name) => SETTINGS.filter((each) => each.name !== 'retention_ms' || /^\/sqs\/[^/]*$/.test(name))
+
 // The arguments of `raftq queues` that save these settings.
 function setting(name, form) {
   const args = SETTINGS.filter((each) => form.get(each.name)).map((each) => `${each.flag} ${shellQuote(form.get(each.name))}`)
@@ -204,7 +207,7 @@ class Queue extends Page {
         <aside class="section" aria-label="Timings and settings">
           ${durations && timings(durations)}
           <h2>Settings</h2>
-          <dl class="details">${SETTINGS.map(({ name: key, title, kind, effect }) => {
+          <dl class="details">${settingsFor(name).map(({ name: key, title, kind, effect }) => {
             const found = settingOf(name, key, settings)
             return (found || key === 'order') && html`
               <dt title="${effect}">${title}</dt><dd>${(FORMATTERS[kind] ?? String)(found?.value ?? (stats.order || 'random'))}
@@ -275,7 +278,7 @@ class Queue extends Page {
   async editSettings() {
     const { name, data: { settings } } = this
     const own = settings.find(({ pattern }) => pattern === name) ?? {}
-    const shown = SETTINGS.filter(({ kind }) => kind !== 'switch') // pausing has its own button
+    const shown = settingsFor(name).filter(({ kind }) => kind !== 'switch') // pausing has its own button
     const text = (value, key) => (key.endsWith('_ms') && value !== undefined ? (value ? `${value / 1000}s` : 'off') : value ?? '')
     const form = await openDialog({
       title: `Settings for ${name}`,
