@@ -65,11 +65,18 @@ def test_retention_spares_other_queues(table: TaskTable, queue: str) -> None:
     assert ids(table, queue) == ["a"]
 
 
-def test_retention_spares_paused_queue(table: TaskTable) -> None:
+@pytest.mark.parametrize(("retention_ms", "kept"), [(1_000, []), (9_000, ["a"])])
+def test_retention_spares_paused_queue_until_it_is_resumed(
+    table: TaskTable, retention_ms: int, kept: list[str]
+) -> None:
     table.insert(QUEUE, "a")
     table.do(change_settings(QUEUE, paused=True))
     table.pass_ms(5_000)
     assert ids(table) == ["a"]
+    table.do(change_settings("/sqs/*", retention_ms=retention_ms))
+    table.do(change_settings(QUEUE, paused=False))
+    table.pass_ms(0)
+    assert ids(table) == kept
 
 
 def test_retention_starts_again_after_move_and_survives_restore(table: TaskTable) -> None:
