@@ -32,7 +32,7 @@ def test_requeue_of_random_workflow_repeats_no_success(seed):
     properties.check_requeue(seed)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [*range(10), 52])
 def test_fork_of_random_workflow_keeps_earlier_results(seed):
     properties.check_fork(seed)
 

@@ -91,7 +91,8 @@ def _cut(entries: Sequence[Entry], step: int) -> _Cut:
             continue
         ends = [_is_interruption(event, rows) or _is_fork(event) for event in entry.events]
         size = ends.index(True) if any(ends) else len(ends)
-        tail += [Entry(entry.time, entry.events[:size])] if size else []
+        cancelled = [] if any(ends) else entry.cancelled  # for the timeline
+        tail += [Entry(entry.time, entry.events[:size], cancelled=cancelled)] if size else []
         late += entry.events[size:]
         time, is_cut = entry.time, any(ends) or bool(entry.commands)
         is_early = any(ends) or not entry.commands
