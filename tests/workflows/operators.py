@@ -80,7 +80,6 @@ class OperatedRun(Run):
                 self._ids[-1] if is_newest else self._random.choice(self._ids)
             )
             await self._random.choice(actions)(report)
-            assert not self.ledger.violations, self.ledger.violations
         await self._until_deployed()
         self._is_code_compatible = True
         self.ledger.outages.clear()

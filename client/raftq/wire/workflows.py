@@ -405,6 +405,8 @@ class TimelineStep(Struct, kw_only=True):
     arguments: Any
     started: int
     child: str = ""
+    undoes: int = 0
+    """For a compensation, the number of the step that it undoes."""
     worker: str = ""
     """The claimant that has recorded the step's latest event, and so has run its last attempt."""
     state: Literal["open", "done", "failed", "cancelled"] = "open"
@@ -460,6 +462,7 @@ def timeline(entries: Iterable[Entry]) -> Timeline:
                 arguments=row.arguments,
                 started=entry.time,
                 child=row.child,
+                undoes=row.undoes,
             )
             for number, row in enumerate(entry.commands, len(result.steps) + 1)
         ]

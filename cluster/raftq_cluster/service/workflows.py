@@ -347,10 +347,12 @@ async def fork(
             for task in await store.by_id(id_):  # it may have ended and be deleted before a retry
                 await _copy_and_start(store, task)
         except Refusal as refusal:
-            if refusal.code != "dependency":
-                raise
-        else:
-            return store.index, api.ForkWorkflowReply(id=id_)
+            if refusal.code == "dependency":
+                continue
+            if id_:  # the request has had an effect
+                refusal.detail += f"; the fork {id_} may be incomplete: repeat the request"
+            raise
+        return store.index, api.ForkWorkflowReply(id=id_)
     code = "outcome_unknown" if id_ else "unavailable"
     raise Refusal(code, f"the workflow has changed during each of {MAX_TRIES} tries")
 

@@ -148,6 +148,14 @@ async def test_workflow_verbs_start_signal_cancel_and_read(site):
         (forked,) = {(await ask(forker, "fork_workflow", **fork)).id for _ in range(2)}
         waiting = (await ask(reader, "workflows", workflow=ORDER, state="waiting")).workflows
         assert [(it.id, it.arguments) for it in waiting] == [(forked, {"number": 7})]
+        assert [it.key for it in waiting] == ["7"]
+        assert await code_of(forker, "fork_workflow", id=first.id, step=1) == "invalid"
+        replies = await asyncio.gather(
+            *[ask(forker, "fork_workflow", id=other.id) for _ in range(5)], return_exceptions=True
+        )
+        (original,) = (await ask(reader, "workflows", id=other.id)).workflows
+        assert {it.id for it in replies if not isinstance(it, Refusal)} == {original.successor}
+        assert {it.code for it in replies if isinstance(it, Refusal)} <= {"invalid"}
 
 
 @pytest.mark.parametrize("site", [raft, postgres, other_shard])

@@ -163,7 +163,7 @@ def test_fork_names_steps_and_needs_confirmation(shop):
     refused = run("fork", handle.id, "--step", "2")
     assert refused.code == 2
     assert "step 2 was undone" in run("fork", handle.id, "--step", "3", "--yes").err
-    assert re.match(r"these steps run again: 2 \S*str, 3 \S*append\n", refused.err)
+    assert re.match(r"these steps run again: 2 \S*str\n", refused.err)
     forked = handle.function.job(id=run("fork", handle.id, "--yes").out.strip())
     jobs.advance()
     assert (forked.read().waits.signals, log) == (["approved"], ["refund"])

@@ -146,7 +146,7 @@ def test_interrupted_fork_runs_nothing_until_it_is_completed(jobs, shop, order, 
     handle = run(jobs, order.options(key="7").enqueue())
     with monkeypatch.context() as patch:
         patch.setattr(verbs, "_copy_and_start", die)
-        with pytest.raises(ValueError, match="has died"):
+        with pytest.raises(ValueError, match=r"has died.* may be incomplete"):
             handle.fork(2)
     jobs.advance(pause)
     assert shop.names == ["charge", "ship"]

@@ -70,7 +70,7 @@ def _repeated(client: "Client", id_: str, step: int | None) -> str:
     if workflow.successor:
         return f"its interrupted fork {workflow.successor} is completed"
     steps = workflow.steps[(step or workflow.fork_step) - 1 :]
-    return repeated_steps([(it.number, it.name or it.kind) for it in steps])
+    return repeated_steps([(it.number, it.name or it.kind) for it in steps if not it.undoes])
 
 
 def _failed_ids(client: "Client", path: str, errors: "ErrorFilter") -> list[str]:

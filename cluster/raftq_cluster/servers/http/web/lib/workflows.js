@@ -112,6 +112,7 @@ export async function fork({ id, steps = [], fork_step: suggested = steps.length
   const command = (values) => line('raftq fork', [id], `--step ${shellQuote(values.get('step'))}`)
   const name = (number) => (number > steps.length ? 'After the last step' : namedSteps(steps, [number]))
   const numbers = Array.from({ length: Math.max(suggested, steps.length) }, (_, n) => n + 1)
+    .filter((number) => number === suggested || !steps[number - 1].undoes)
   const form = await openDialog({
     title: `Fork ${id}?`,
     message: (values) => `A new workflow takes over its key and its pending compensations. ${runAgainMessage(steps, stepOf(values))}`,
