@@ -161,6 +161,7 @@ class Machine:
         self._last_asked_at = 0  # of the recorded commands
         self._last_recorded: Command | None = None
         self._last_timer: Command | None = None  # that has fired
+        self._commands_before_cancel = 0
 
     # --- for the runner -------------------------------------------------------------------------
 
@@ -314,7 +315,9 @@ class Machine:
         if self._overflow is not None and not (cause is not None and cause.row.undoes):
             needs_fork = True
         elif cause is not None:
-            needs_fork = bool(children) or cause not in failed
+            # A replay would deliver the cancellation before the step could begin again.
+            is_cancelled = cause.number <= self._commands_before_cancel and not cause.row.undoes
+            needs_fork = bool(children) or cause not in failed or is_cancelled
         else:
             needs_fork = self._last_recorded is not None and bool(self._last_recorded.row.undoes)
         redo = wire.Redo(
@@ -639,7 +642,7 @@ class Machine:
 
     def _request_cancel(self) -> None:
         if not self.is_cancel_requested:
-            self.is_cancel_requested = True
+            self.is_cancel_requested, self._commands_before_cancel = True, self.command_count
             for command in self.open.values():
                 command.must_stop |= command.kind in CHILD_KINDS
 

@@ -334,6 +334,23 @@ def test_requeue_that_would_run_nothing_names_a_fork_that_works(app, jobs, shop,
     assert (run(jobs, fork).status().state, shop.names.count("first")) == ("finished", 1)
 
 
+def test_requeue_is_refused_if_a_cancellation_has_waited_for_the_failed_step(app, jobs):
+    @app.job(attempts=1)
+    def charge() -> None:
+        raise OSError
+
+    @app.workflow
+    def order(flow) -> None:
+        flow.options(undo=str).child(charge.options(delay="1h"))
+
+    handle = run(jobs, order.enqueue())
+    handle.cancel()
+    jobs.advance("2h")
+    assert handle.status().state == "failed"
+    with pytest.raises(raftq.InvalidRequest, match="raftq fork"):
+        handle.requeue()
+
+
 def test_requeue_continues_after_a_fix_of_the_body(app, jobs, shop):
     divisor = [0]
 
