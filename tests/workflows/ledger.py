@@ -37,9 +37,16 @@ class Ledger(World):
 
     def note_fork(self, steps: Sequence[TimelineStep], step: int) -> None:
         """Allow a new key for the work that a fork at ``step`` asks for again: all but that of the steps before it."""
+        self.note_requeue(steps)
         earlier, later = self._labels_of(steps[: step - 1]), self._labels_of(steps[step - 1 :])
         self._may_repeat |= self._labels.keys() - (earlier - later)
         self._must_repeat = (self._must_repeat | later) - earlier
+
+    def note_requeue(self, steps: Sequence[TimelineStep]) -> None:
+        """Allow a new job for one that has not succeeded, although a worker without its lease may have done its work."""
+        jobs = [step for step in steps if step.kind == "job"]
+        done = self._labels_of([job for job in jobs if job.state == "done"])
+        self._may_repeat |= self._labels_of(jobs) - done
 
     def _labels_of(self, steps: Sequence[TimelineStep]) -> set[int]:
         named = {int(step.name) for step in steps if step.name.isdecimal()}

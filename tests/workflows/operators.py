@@ -18,7 +18,7 @@ from tests.workflows.programs import Node, Program, generate, with_undos
 from tests.workflows.releases import Deploys
 from tests.workflows.simulation import FAULTS, MAX_S, Fault, Run
 
-ACTIONS: Final = 8
+ACTIONS: Final = 10
 KEY: Final = "7"
 _ENDED: Final = ("finished", "failed", "cancelled")
 
@@ -59,6 +59,7 @@ class OperatedRun(Run):
         self.counts = Counter[str]()
         self._random = Random(f"operator {seed}")
         self._ids = ["order"]  # of the workflow and its successors
+        self._last_fork: tuple[str, int] | None = None  # the original's id, and the step
         self._key = KEY if seed % 3 else ""
         super().__init__(
             program,
@@ -72,6 +73,7 @@ class OperatedRun(Run):
 
     async def _drive(self) -> None:
         actions = [self._cancel, self._requeue, self._fork, self._fork, self._follow_advice]
+        actions.append(self._repeat_fork)
         for _ in range(ACTIONS):
             self._change_outages()
             await self._pause()
@@ -128,12 +130,10 @@ class OperatedRun(Run):
         """A requeue runs something, or is refused with the advice that the report has."""
         try:
             await self.client.requeue(id=report.id)
-        except (
-            raftq.InvalidRequest,
-            raftq.DependencyError,
-        ) as error:  # the latter if it is claimed
+        except (raftq.InvalidRequest, raftq.DependencyError) as error:  # or it is running
             refusal = str(error)
         else:
+            self.ledger.note_requeue(report.steps)
             self.counts["requeues"] += 1
             await self.clock.sleep(0.2)
             after = await self._read(report.id)
@@ -156,6 +156,11 @@ class OperatedRun(Run):
         steps = [self._random.randint(1, last) for _ in range(self._random.choice([1, 1, 2]))]
         await asyncio.gather(*[self._try_fork(report, step) for step in steps])
 
+    async def _repeat_fork(self, _report: WorkflowReport) -> None:
+        """Try the last fork again, as one does when it has failed."""
+        if self._last_fork is not None:
+            await self._try_fork(await self._read(self._last_fork[0]), self._last_fork[1])
+
     async def _try_fork(self, report: WorkflowReport, step: int) -> None:
         self.counts["refused forks"] += 1
         with suppress(raftq.InvalidRequest):
@@ -166,6 +171,7 @@ class OperatedRun(Run):
         if id_ not in self._ids:  # otherwise two requests have made the same fork
             self.ledger.note_fork(report.steps, step)
             self._ids.append(id_)
+            self._last_fork = report.id, step
             self.counts["forks"] += 1
 
     async def _follow_advice(self, report: WorkflowReport) -> None:
