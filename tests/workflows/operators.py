@@ -186,6 +186,7 @@ class OperatedRun(Run):
         await self.clock.sleep(0.2)
         fork = await self._read(self._ids[-1])
         is_working = fork.state == "finished" or len(fork.steps) >= report.fork_step
+        is_working |= fork.waits is not None and bool(fork.waits.signals)  # which takes no step
         assert is_working or not self._is_code_compatible, (
             f"the advised fork has run nothing: {fork}"
         )

@@ -150,10 +150,16 @@ async def test_workflow_verbs_start_signal_cancel_and_read(site):
         assert [(it.id, it.arguments) for it in waiting] == [(forked, {"number": 7})]
         assert [it.key for it in waiting] == ["7"]
         assert await code_of(forker, "fork_workflow", id=first.id, step=1) == "invalid"
-        replies = await asyncio.gather(
-            *[ask(forker, "fork_workflow", id=other.id) for _ in range(5)], return_exceptions=True
-        )
-        (original,) = (await ask(reader, "workflows", id=other.id)).workflows
+
+
+@pytest.mark.parametrize("site", [raft, postgres, other_shard])
+async def test_concurrent_forks_agree_on_one_successor(site):
+    async with site() as node:
+        id_ = (await ask(node, "start_workflow", workflow=ORDER, key="7")).id
+        await ask(node, "modify", changes=[{"id": id_, "version": 0, "cancel": "by hand"}])
+        forks = [ask(node, "fork_workflow", id=id_) for _ in range(5)]
+        replies = await asyncio.gather(*forks, return_exceptions=True)
+        (original,) = (await ask(node, "workflows", id=id_)).workflows
         assert {it.id for it in replies if not isinstance(it, Refusal)} == {original.successor}
         assert {it.code for it in replies if isinstance(it, Refusal)} <= {"invalid"}
 
