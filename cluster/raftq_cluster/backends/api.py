@@ -556,8 +556,8 @@ class Backend(Protocol):
     async def purge(self) -> None:
         """Remove everything from this node's log, snapshots and value files that its state no longer contains.
 
-        This costs up to two snapshots, and a copy of the value files. It waits without a limit for followers that are
-        catching up, for running exports, and for disk space. One call at a time.
+        This costs a copy of the value files and up to two snapshots, or more with little disk space. It waits without a
+        limit for followers that are catching up, for running exports, and for disk space. One call at a time.
 
         Raises:
             BackendError: ``unavailable``: something remains; the detail says why.

@@ -1,23 +1,28 @@
 """``Backend.purge`` on a single node with a virtual disk."""
 
 import asyncio
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from itertools import count
 
 import pytest
 from tests.support.virtual.disk import Loss, VirtualDisk
-from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
+from tests.support.virtual.raft_node import DIRECTORY, SPILL_ALL, RaftNode
+from tests.support.virtual.raft_operations import put
 from tests.unit.raft.test_values_on_disk import (
     IDS,
     delete,
+    files_of,
     fill,
     running,
+    settle,
     snapshot,
     value_of,
     values_of,
 )
 
 from raftq_cluster.backends.api import BackendError
+from raftq_cluster.backends.raft.storage import value_files
+from raftq_cluster.core.operations import Tick
 
 pytestmark = pytest.mark.asyncio
 ERASED, *OTHERS = IDS
@@ -127,4 +132,59 @@ async def test_purge_fails_on_full_disk_without_stopping_the_node() -> None:
     node.disk.capacity_bytes = capacity
     await purged(node)
     assert (node.fatal, places_of_erased(node)) == ([], set())
+    await node.die()
+
+
+def room_of(node: RaftNode) -> int:
+    """Return the disk space that new tasks may take."""
+    return int(node.disk.free_bytes(DIRECTORY) - running(node)._min_disk_left_bytes)
+
+
+async def node_with_little_room(monkeypatch: pytest.MonkeyPatch, room_bytes: int) -> RaftNode:
+    """Return a node with ten value files of 100 kB, each with a deleted value."""
+    monkeypatch.setattr(value_files, "MAX_FILE_BYTES", 100_000)
+    node = await RaftNode(VirtualDisk(), spill=SPILL_ALL, segment_bytes=8_192).start()
+    for number in range(10):
+        kept = put(f"kept{number}", value=bytes(90_000))
+        await node.do(kept, put(f"erased{number}", value=value_of(ERASED)))
+        await settle(node)
+    await delete(node, [f"erased{number}" for number in range(10)])
+    await snapshot(node)
+    running(node)._compactor.discard_log(running(node).applier.index)
+    await node.do(Tick())
+    await settle(node, 2)
+    disk_bytes = node.disk.used_bytes() + running(node)._min_disk_left_bytes + room_bytes
+    monkeypatch.setattr(node.disk, "free_bytes", lambda _: disk_bytes - node.disk.used_bytes())
+    await settle(node)
+    return node
+
+
+@pytest.mark.parametrize("is_exporting", [False, True])
+async def test_purge_leaves_room_for_new_tasks(
+    monkeypatch: pytest.MonkeyPatch, *, is_exporting: bool
+) -> None:
+    node = await node_with_little_room(monkeypatch, 500_000)
+    async with AsyncExitStack() as stack:
+        if is_exporting:
+            await anext(await stack.enter_async_context(aclosing(node.backend.export())))  # type: ignore[type-var] # a generator
+        purge = asyncio.ensure_future(node.backend.purge())
+        for _ in range(100):
+            await run(node, purge, 5)
+            assert room_of(node) > 200_000
+    await run(node, purge)
+    assert (purge.result(), places_of_erased(node)) == (None, set())
+    await node.die()
+
+
+async def test_purge_waits_for_room_and_leaves_the_reserve_for_draining(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node = await node_with_little_room(monkeypatch, 0)
+    files = files_of(node)
+    await run(node, purge := asyncio.ensure_future(node.backend.purge()))
+    assert (purge.done(), files_of(node), places_of_erased(node)) == (False, files, {"values"})
+    await delete(node, [f"kept{number}" for number in range(5)])
+    await snapshot(node)
+    await run(node, purge)
+    assert (purge.result(), places_of_erased(node)) == (None, set())
     await node.die()

@@ -479,7 +479,7 @@ class RaftNode:
         self._check_disk_space()
         self._mark_idle_log()
         self._receiver.tick()
-        self.purger.tick()
+        self.purger.tick(self.disk_left_bytes - self._min_disk_left_bytes)
         self.value_reader.tick()
         self.membership.tick()
         self.disk_watch.tick(

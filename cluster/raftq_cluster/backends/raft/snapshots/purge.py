@@ -5,13 +5,17 @@ a value file stays while a quarter of it is in use. A purge does the same steps 
 
 1. It begins a new log segment, and takes a snapshot that covers all older ones.
 2. It has every value file emptied that contains a deleted value. A second snapshot makes these files garbage.
+   The copies can be as large as the files. So it works in batches, each within half of the space that new tasks have.
 3. It discards the older segments, as soon as no reachable follower needs them.
 
 Each step is one that compaction takes too, so a crash needs no special recovery. The caller starts over.
 """
 
 import asyncio
+import sys
+from bisect import bisect_right
 from collections.abc import Callable
+from itertools import accumulate
 
 from raftq_cluster.backends.api import UNAVAILABLE, BackendError
 from raftq_cluster.backends.raft.proposals.applier import Applier
@@ -38,9 +42,11 @@ class Purger:
         self._spiller = spiller
         self._wake = wake
         self._has_ticked = asyncio.Event()
+        self._room_bytes = sys.maxsize
 
-    def tick(self) -> None:
-        """Let a waiting purge check its progress. Call this once a second."""
+    def tick(self, room_bytes: int) -> None:
+        """Let a waiting purge check its progress. Call this once a second, with the disk space above the reserve."""
+        self._room_bytes = room_bytes
         self._has_ticked.set()
 
     async def purge(self) -> None:
@@ -53,27 +59,48 @@ class Purger:
             await self._until(
                 lambda: self._applier.index >= min(last_index, journal.memory.last_index)
             )
-            files = await self._free_value_files()
+            files = await self._free_value_files(last_index)
             await self._until(lambda: self._discard_log(segment, last_index))
         except StorageError as error:
             raise BackendError(UNAVAILABLE, str(error)) from error
         if stuck := files & inventory.in_use:
-            detail = f"{self._store.values.path(min(stuck))} was not rewritten; it may be damaged"
+            path = self._store.values.path(min(stuck))
+            detail = f"{path} was not rewritten; run raftq cluster verify to find damaged values"
             raise BackendError(UNAVAILABLE, detail)
         await self._until(lambda: not files & inventory.garbage)
 
-    async def _free_value_files(self) -> set[int]:
+    async def _free_value_files(self, last_index: int) -> set[int]:
         """Take a snapshot, and try to turn the files with deleted values into garbage. Return their numbers."""
         inventory = self._store.inventory
         await self._spiller.finish_file()  # it may have a value that was deleted meanwhile
         usage = await self._compactor.next_snapshot()
         partly_used, garbage = inventory.partly_used(usage), set(inventory.garbage)
-        if partly_used:
-            with inventory.treated_as_sparse(partly_used):
-                await self._until(lambda: partly_used.isdisjoint(inventory.sparse))
-                await self._spiller.finish_file()
-            await self._compactor.next_snapshot()
+        self._compactor.discard_log(last_index)  # if possible now, to make room
+        remaining = set(partly_used)
+        while remaining := remaining & inventory.in_use:
+            # An export may keep the files of the last batch.
+            is_freed = partly_used.isdisjoint(inventory.garbage)
+            if is_freed and (batch := self._next_batch(sorted(remaining))):
+                await self._rewrite(batch)
+                remaining -= batch
+            else:
+                await self._next_tick()
         return partly_used | garbage
+
+    def _next_batch(self, numbers: list[int]) -> set[int]:
+        """Return the first files whose copies fit; none if these are too few to be worth the snapshot that frees them."""
+        totals = list(accumulate(map(self._store.inventory.size_of, numbers)))
+        max_bytes = self._room_bytes // 2
+        if max_bytes < min(totals[-1], self._compactor.last_snapshot_bytes):
+            return set()
+        return set(numbers[: bisect_right(totals, max_bytes)])
+
+    async def _rewrite(self, numbers: set[int]) -> None:
+        inventory = self._store.inventory
+        with inventory.treated_as_sparse(numbers):
+            await self._until(lambda: numbers.isdisjoint(inventory.sparse))
+            await self._spiller.finish_file()
+        await self._compactor.next_snapshot()
 
     def _discard_log(self, segment: int, last_index: int) -> bool:
         """Try to discard the entries up to an index. Return whether the segments before ``segment`` are deleted."""
@@ -83,5 +110,8 @@ class Purger:
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():
-            self._has_ticked.clear()
-            await self._has_ticked.wait()
+            await self._next_tick()
+
+    async def _next_tick(self) -> None:
+        self._has_ticked.clear()
+        await self._has_ticked.wait()

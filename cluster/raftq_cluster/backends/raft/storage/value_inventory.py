@@ -103,6 +103,10 @@ class ValueInventory:
         """The numbers of the files that are garbage, and are not deleted yet."""
         return self._garbage_since.keys()
 
+    def size_of(self, number: int) -> int:
+        """Return the size of a file that is in use."""
+        return self._sizes[number]
+
     def partly_used(self, usage: Usage) -> set[int]:
         """Return the files that are not garbage, but contain a value that a snapshot does not name."""
         values, heads = usage.bytes_by_file, usage.head_bytes_by_file
