@@ -90,10 +90,17 @@ def _export_raft(directory: Path, index: int | None, export: Path) -> None:
     salvaged = salvage(DiskFiles(), directory, recovery)
     machine = salvaged.state.machine
     with closing(salvaged.values):
+        stopped_at = None if recovery is None else recovery.stopped_at
+        last_index = salvaged.state.index if stopped_at is None else stopped_at - 1
+        _report_end(last_index, machine.now_ms)
         if salvaged.damage is not None:
-            _report_damage(salvaged.damage, salvaged.state.index, machine.now_ms)
+            _report_damage(salvaged.damage, last_index)
         for row in salvaged.delete_damaged_tasks():
             click.echo(f"NOT EXPORTED: task {row.id} in {row.queue}, because its value is damaged.")
+            for task in machine.links.dependents.get(row.id, {}).values():
+                click.echo(
+                    f"Task {task.id} in {task.queue.name} has waited for it, and will be cancelled or run without it."
+                )
         if recovery is None:
             click.echo(f"Recovered tasks: {len(machine.tasks)}.")
         else:
@@ -101,11 +108,16 @@ def _export_raft(directory: Path, index: int | None, export: Path) -> None:
         asyncio.run(_export(_Offline(machine, "raft", salvaged.cluster_id, salvaged.load), export))
 
 
-def _report_damage(damage: Damage, index: int, now_ms: int) -> None:
+def _report_end(index: int, now_ms: int) -> None:
+    """Say where the log ends even if it seems intact, because a lost tail looks like a write that was never synced."""
     when = f", written at {datetime.fromtimestamp(now_ms / 1000, UTC):%F %T} UTC" if now_ms else ""
+    click.echo(f"The export ends with log entry {index}{when}.")
+
+
+def _report_damage(damage: Damage, index: int) -> None:
     lost = f"entries {index + 1} to {damage.last_index}, and " if damage.last_index else ""
     click.echo(
-        f"{damage.error}.\nThe export ends with log entry {index}{when}.\n"
+        f"{damage.error}.\n"
         f"NOT EXPORTED: {lost}any later entries. Tasks that they inserted are missing, and tasks that they finished"
         " will run again."
     )

@@ -141,7 +141,9 @@ def test_recover_exports_a_state_whose_deferred_settings_raise(run, tmp_path, mo
     write_log(tmp_path, queues, [configure("/q/*", paused=True)], [put("late")])
     with monkeypatch.context() as patch:
         raise_before_operations(patch, lambda machine, _: bool(machine.pending_patterns))
-        assert "NOT APPLIED: entry 3 and all later" in run("3", "--export", "file").stdout
+        output = run("3", "--export", "file").stdout
+    assert "NOT APPLIED: entry 3 and all later" in output
+    assert "ends with log entry 2," in output
     machine = imported(tmp_path / "file")
     assert len(machine.tasks) == len(queues)
     assert not any(queue.claimable_count(machine.now_ms) for queue in machine.queues.values())
@@ -186,6 +188,15 @@ def test_recover_exports_the_log_before_the_damage_and_lists_the_rest(run, tmp_p
     assert "Entry 4: Modify(inserts=[['/q', 't4', <8 bytes>" in result.stdout
     assert "Entry 6: Modify(deletes=[['t1']])" in result.stdout
     assert contents(tmp_path / "old") == before
+
+
+def test_recover_says_where_a_log_ends_that_has_lost_its_tail(run, tmp_path):
+    write_log(tmp_path, [put("a")], [put("b", value=b"lost")], [put("c")])
+    (segment,) = (tmp_path / "old/journal").iterdir()
+    segment.write_bytes(segment.read_bytes().partition(b"lost")[0])
+    result = run("--export", "file")
+    assert set(imported(tmp_path / "file").tasks) == {"a"}
+    assert "ends with log entry 1, written at 2023-11-14 22:13:20 UTC" in result.stdout
 
 
 def test_recover_exports_past_a_poison_entry_up_to_the_damage(run, tmp_path):
@@ -249,6 +260,7 @@ def test_recover_exports_all_tasks_but_those_with_damaged_values(run, tmp_path, 
         next(one for one, data in contents(tmp_path / "old").items() if b"?alue" in data).unlink()
     result = run("--export", "file")
     assert "NOT EXPORTED: task b in /q, because its value is damaged" in result.stdout
+    assert "Task d in /q has waited for it" in result.stdout
     machine = imported(tmp_path / "file")
     values = {id_: task.value for id_, task in machine.tasks.items() if id_ in "abc"}
     assert (values, "late" in machine.tasks) == ({"a": b"value a", "c": b"value c"}, True)
