@@ -188,3 +188,16 @@ async def test_purge_waits_for_room_and_leaves_the_reserve_for_draining(
     await run(node, purge)
     assert (purge.result(), places_of_erased(node)) == (None, set())
     await node.die()
+
+
+async def test_purge_begins_no_segment_that_could_take_the_space_of_a_snapshot() -> None:
+    node = await node_with_deleted_task()
+    node.disk.room_bytes = running(node)._min_disk_left_bytes // 2
+    await settle(node)
+    paths = set(node.disk.paths())
+    await run(node, purge := asyncio.ensure_future(node.backend.purge()))
+    assert (purge.done(), set(node.disk.paths())) == (False, paths)
+    node.disk.room_bytes *= 4
+    await run(node, purge)
+    assert (purge.result(), places_of_erased(node)) == (None, set())
+    await node.die()

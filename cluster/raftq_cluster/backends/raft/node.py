@@ -268,7 +268,12 @@ class RaftNode:
             needed_from=self._needed_from,
         )
         self.purger = Purger(
-            files.store, self.applier, self._compactor, self._spiller, self.engine.wake
+            files.store,
+            self.applier,
+            self._compactor,
+            self._spiller,
+            self.engine.wake,
+            segment_bytes=env.segment_bytes,
         )
         self._receiver = SnapshotReceiver(
             files.store,

@@ -35,12 +35,15 @@ class Purger:
         compactor: Compactor,
         spiller: Spiller,
         wake: Callable[[], None],
+        *,
+        segment_bytes: int,
     ) -> None:
         self._store = store
         self._applier = applier
         self._compactor = compactor
         self._spiller = spiller
         self._wake = wake
+        self._segment_bytes = segment_bytes
         self._has_ticked = asyncio.Event()
         self._room_bytes = sys.maxsize
 
@@ -52,6 +55,8 @@ class Purger:
     async def purge(self) -> None:
         """See ``Backend.purge``."""
         journal, inventory = self._store.journal, self._store.inventory
+        # Deeper in the reserve, the new segment could take the space of the snapshot that must free the old one.
+        await self._until(lambda: self._room_bytes >= -self._segment_bytes)
         try:
             segment, last_index = journal.begin_segment(), journal.memory.last_index
             self._wake()
