@@ -8,8 +8,8 @@ from raftq.jobs.serialization.stored_errors import loaded_exceptions
 def without_unknown_classes(stored: Any) -> Any:
     """Return a stored exception in which it and its causes name a module only for a loaded exception class.
 
-    Whoever may write a result chooses these names, so the framework must look up no others. For a class without a
-    module, it makes a stand-in of that name.
+    Any client that may write a result chooses these names, so the framework must look up no others. For a class
+    without a module, it makes a stand-in of that name.
     """
     if not isinstance(stored, dict):
         return stored

@@ -143,7 +143,7 @@ def fork_step(old: wire.Task, entries: Sequence[workflows.Entry], step: int) -> 
 
 
 def succession(old: wire.Task, id_: str, step: int) -> wire.ModifyRequest:
-    """Return the modification that ends a workflow for good, and gives its key to the fork ``id_``.
+    """Return the modification that ends a workflow permanently, and gives its key to the fork ``id_``.
 
     It requires the version of ``old``, so of all forks, requeues and cancellations of that version only one happens.
     """
