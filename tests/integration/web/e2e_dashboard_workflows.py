@@ -93,6 +93,8 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     expect(summary).to_contain_text("finished")
     expect(page.locator(".record-steps tbody tr")).to_contain_text(["receipt for", "ship"])
     expect(page.locator(".signals tbody tr")).to_contain_text(["ada"])
+    page.set_viewport_size({"width": 1_100, "height": 800})
+    assert page.locator(".two > div").evaluate("it => it.scrollWidth <= it.clientWidth")
     assert Axe().run(page).response["violations"] == []
     page.get_by_role("button", name="Fork").click()
     expect(dialog.locator("h2 + .note")).not_to_contain_text("charge")
