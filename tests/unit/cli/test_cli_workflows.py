@@ -67,6 +67,18 @@ def test_token_for_one_function_cannot_skip_compensation(shop, monkeypatch):
     assert (handle.status().state, log) == ("cancelled", ["refund"])
 
 
+def test_fork_needs_no_permission_to_read(shop, monkeypatch):
+    jobs, handle, _ = shop
+    handle.cancel()
+    jobs.advance()
+    node = jobs.queue._node
+    operator = Principal("operator", parse_grants(["change,insert:/shop/order"]))
+    with monkeypatch.context() as patched:
+        patched.setattr(node, "_service", AuthorizedService(node._service, operator))
+        ran = invoke(Opened(jobs.queue), "fork", handle.id, "--yes")
+    assert (ran.code, ran.out.strip()) == (0, handle.read().successor)
+
+
 @pytest.mark.parametrize(
     "line",
     [
@@ -188,6 +200,7 @@ def test_fork_continues_the_workflows_that_requeue_has_skipped(selection):
         for flag in ("--dry-run", ""):
             said = run(f"requeue {selection} {flag}")
             assert (said.code, "2 workflows cannot be requeued" in said.err) == (4, True)
+        assert "--all" in run(f"fork {selection.split()[0]} --yes").err
         assert run(f"fork {selection} --step 2 --yes").code == 1  # step 1 was undone
         assert (run(f"fork {selection} --dry-run").out, run(f"fork {selection}").code) == ("", 2)
         assert len(run(f"fork {selection} --yes").out.split()) == 2

@@ -53,6 +53,10 @@ def command(
     with invocation.client() as client:
         if everything or errors.substring or errors.short_error:
             return _fork_all(invocation, client, _failed_ids(client, name, errors), step)
+        if name.startswith("/") and not client.workflows(id=name):
+            raise click.UsageError(
+                f"To fork the failed workflows of {name}, add --all or --err TEXT."
+            )
         client.fork_workflow(name, step, dry_run=True)
         invocation.say(_repeated(client, name, step))
         if invocation.dry_run:
@@ -66,7 +70,9 @@ def command(
 def _repeated(client: "Client", id_: str, step: int | None) -> str:
     from raftq.cli.workflow_details import repeated_steps
 
-    (workflow,) = client.workflows(id=id_)
+    workflow = next(iter(client.workflows(id=id_)), None)
+    if workflow is None:
+        return "the steps that run again cannot be shown without the permission read"
     if workflow.successor:
         return f"its interrupted fork {workflow.successor} is completed"
     steps = workflow.steps[(step or workflow.fork_step) - 1 :]
