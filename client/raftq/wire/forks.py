@@ -170,11 +170,24 @@ def default_step(entries: Sequence[Entry]) -> int:
     return step
 
 
-def failed_undo(entries: Sequence[Entry]) -> int:
+def has_failed(entries: Sequence[Entry]) -> bool:
+    """Return whether a journal ends with the workflow's failure. A dead letter without one was only interrupted."""
+    last = _events_of(entries[-1:])
+    return any(isinstance(event, wire.Redo) and not event.predecessors for event in last)
+
+
+def unfinished_undo(entries: Sequence[Entry]) -> int:
     """Return the number of the step whose compensation a requeue would retry, or 0."""
     rows = rows_of(entries)
     redos = [event for event in _events_of(entries[-1:]) if isinstance(event, wire.Redo)]
-    return max([rows[number - 1].undoes for redo in redos for number in redo.numbers], default=0)
+    numbers = _open_numbers(entries).union(*[redo.numbers for redo in redos])
+    return max([rows[number - 1].undoes for number in numbers], default=0)
+
+
+def deadline_of(entries: Sequence[Entry]) -> int | None:
+    """Return when the workflow's timeout expires, in the cluster's milliseconds, if it has one."""
+    times = [row.arguments for row in rows_of(entries) if wire.is_timeout(row)]
+    return times[-1] if times else None
 
 
 def forked_journal(entries: Sequence[Entry], id_: str, step: int, run: str) -> list[Entry]:

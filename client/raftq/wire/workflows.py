@@ -143,6 +143,8 @@ class Forked(_Event):
     """A fork has its first worker. It waits for a slot of its own if it needs one, and then its timers continue."""
 
     needs_slot: bool
+    timeout_ms: int = 0
+    """The timeout in that worker's code, or 0 for none. It replaces the original's."""
 
 
 class CommandEvent(_Event):

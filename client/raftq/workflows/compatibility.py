@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from raftq.jobs.serialization.header import read_header
 from raftq.model.tasks import Task
 from raftq.wire import workflows as wire
+from raftq.wire.forks import has_failed
 from raftq.wire.workflows import Entry, Event
 
 _FAILURES: Final = (wire.Failed, wire.Stopped)
@@ -129,9 +130,8 @@ def refuse_started_job(task: Task) -> None:
 
 def needs_no_code(entries: Sequence[Entry], mail: Sequence[Event]) -> bool:
     """Return whether the mail cancels a workflow that has failed, and has run all its undos."""
-    has_failed = any(not redo.predecessors for last in entries[-1:] for redo in _redos_in(last))
     rows = [row for entry in entries for row in entry.commands]
     undos = [number for number, row in enumerate(rows, 1) if row.undoes]
     done = {it.number for entry in entries for it in entry.events if isinstance(it, wire.Done)}
     is_cancelled = any(isinstance(event, wire.Cancel) for event in mail)
-    return is_cancelled and has_failed and done.issuperset(undos[-1:])
+    return is_cancelled and has_failed(entries) and done.issuperset(undos[-1:])

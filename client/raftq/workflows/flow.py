@@ -324,6 +324,7 @@ class AsyncFlow(BaseFlow):
 
         It first waits for running work that has an ``undo``. Each is undone at most once, even if the workflow fails
         later. An undo that has begun cannot be cancelled. If one fails permanently, its exception is raised here.
+        If the body then runs other steps, the next compensation tries it again, with the same idempotency key.
         """
         self._check_caller()
         await self._machine.compensate()

@@ -79,7 +79,8 @@ class WorkflowHandle(Job[R_co]):
 
         Raises:
             InvalidRequest: nothing would run, because it has ended or was forked, its child workflow has failed, or
-                something was begun after its failure, such as an undo. The message names the command to use.
+                something was begun after its failure, such as an undo, or its timeout has passed. The message names
+                the command to use.
             JobNotFound: the workflow is no longer kept.
         """
         report = await self._read(client)
@@ -110,12 +111,13 @@ class WorkflowHandle(Job[R_co]):
 
         ``read().steps`` has the numbers. By default, it continues where this workflow has failed or was cancelled, or
         at the first step that was undone. It takes over the key and the undos of the steps that it reuses. From there
-        on, it has new idempotency keys, new random values and today's patches, and needs its signals again. Its timeout
-        begins again, and other timers keep the time that they had left. A dead-lettered original becomes cancelled.
+        on, it has new idempotency keys, new random values and today's patches, and needs its signals again. Today's
+        timeout begins, and other timers keep the time that they had left. A dead-lettered original becomes cancelled.
 
         Raises:
             ValueError: the workflow is running, was already forked, or has lost its key to a newer one; a requeue must
-                first retry an undo; or there is no such step, or an earlier one cannot be reused.
+                first retry an undo; it is the child of a workflow that has failed, or was cancelled or forked; it only
+                lacks compatible code, and ``step`` is not given; or there is no such step, or an earlier one cannot be reused.
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)

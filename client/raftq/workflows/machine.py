@@ -374,12 +374,21 @@ class Machine:
         for command, result in reversed(list(self.undos.items())):
             if only_dropped and not command.cancelled():
                 continue
-            if command.undoing is None:
+            undoing = command.undoing
+            if undoing is None or self._is_beyond_requeue(undoing):
                 assert command.undo is not None
-                command.undoing = command.undo(result)
-                command.undoing.row.undoes = command.first_number
-            await command.undoing
+                key, undoing = undoing.key if undoing else "", command.undo(result)
+                command.undoing, undoing.key, undoing.row.undoes = (
+                    undoing,
+                    key,
+                    command.first_number,
+                )
+            await undoing
             self.undos.pop(command, None)
+
+    def _is_beyond_requeue(self, command: Command) -> bool:
+        """Return whether a command has failed, and other work was begun since, so that no requeue would repeat it."""
+        return any(it is command and at <= self._last_asked_at for at, it in self._failures)
 
     async def _until(self, is_met: Callable[[], bool]) -> None:
         """Wait for a condition, which is checked after each event."""
@@ -590,6 +599,7 @@ class Machine:
                 self.pending[command], command.must_stop = None, False
 
     def _on_forked(self, forked: wire.Forked) -> None:
+        self._timeout_ms = forked.timeout_ms
         if self._slot is None or self._slot.done():  # otherwise it was forked at its slot
             self._resume_timers(needs_slot=forked.needs_slot)
         self.fork_point.leave()

@@ -187,7 +187,8 @@ class Runner:
 
     def _resume(self) -> None:
         if self._machine.fork_point.is_passed:
-            self._events.append(TimedEvent(0, wire.Forked(self._program.needs_slot)))
+            forked = wire.Forked(self._program.needs_slot, self._program.timeout_ms)
+            self._events.append(TimedEvent(0, forked))
         if self._task.expired_leases:
             self._record_crash()
 

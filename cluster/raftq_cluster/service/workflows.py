@@ -40,6 +40,7 @@ from raftq_cluster.service.protocol.workflows import (
     header_of,
     mail_request,
     new_mailbox,
+    refuse_fork_of_child,
     succession,
     successor_of,
     sweeper,
@@ -376,6 +377,9 @@ async def _successor(store: _Store, request: api.ForkWorkflowRequest, receipt_ke
     if old.queue == function:
         raise Refusal("invalid", f"the workflow {old.id} has not ended: cancel it first")
     step = fork_step(old, await _whole_journal(store, old), request.step)
+    parent_id = header_of(old).get("parent")
+    for parent in await store.by_id(parent_id) if parent_id and isinstance(parent_id, str) else ():
+        refuse_fork_of_child(old, parent)
     latest = wire.TasksRequest(queue=function, key=old.key or "", omit_values=True)
     for newer in (await store.ask("tasks", latest)).tasks if old.key else ():
         if newer.id != old.id and not successor_of((await store.by_id(old.id) or [old])[0]):
@@ -461,7 +465,8 @@ async def _one(store: _Store, request: api.WorkflowsRequest) -> api.WorkflowsRep
     task = await store.find(request, permissions.READ)
     found = [] if task is None else await _documents(store, [task])
     if task is not None:
-        add_timeline(found[0], *await store.journal(task))
+        now_ms = (await store.ask("time", wire.TimeRequest())).now
+        add_timeline(found[0], *await store.journal(task), now_ms)
     return api.WorkflowsReply(workflows=found)
 
 

@@ -137,7 +137,8 @@ async def prepare(service: Any, known: Mapping[str, Any], stored: Mapping[str, R
     ).inserted
     uid = workflows.uid_of(id_, inserted.created)
     run = workflows.run_of(uid, {})
-    entry = workflows.Entry(START_MS, commands=known["Entry.commands"])
+    failure = workflows.Redo([], "")  # without it, a fork needs a step
+    entry = workflows.Entry(START_MS, [failure], known["Entry.commands"])
     docs = [
         (known["namespace"], "a", id_, 1),
         (

@@ -86,9 +86,19 @@ def test_obstacle_is_the_first_step_that_cannot_be_reused(entries, step, found):
     assert forks.obstacle(entries, step) == found
 
 
-def test_failed_undo_is_the_step_whose_undo_a_requeue_retries():
+def test_unfinished_undo_is_the_step_whose_undo_a_requeue_retries():
     retried = [*COMPENSATED[:3], *journal([failed(3)], [Redo([3], "")])]
-    assert (forks.failed_undo(retried), forks.failed_undo(COMPENSATED)) == (1, 0)
+    assert list(map(forks.unfinished_undo, [retried, COMPENSATED[:3], COMPENSATED])) == [1, 1, 0]
+
+
+def test_has_failed_only_if_the_journal_ends_with_the_failure():
+    fork = forks.forked_journal(COMPENSATED, "a", 1, "new")
+    assert list(map(forks.has_failed, [COMPENSATED, COMPENSATED[:4], fork])) == [True, False, False]
+
+
+def test_deadline_of_is_the_time_of_the_latest_timeout():
+    again = journal([START, TIMEOUT], [Row("timer", "timeout", 20), TIMER])
+    assert (forks.deadline_of(again), forks.deadline_of(COMPENSATED)) == (20, None)
 
 
 def test_forked_journal_keeps_only_events_after_the_fork_point():

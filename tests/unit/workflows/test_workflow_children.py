@@ -383,7 +383,8 @@ def test_failed_child_is_reported_as_failed(app, jobs):
         assert (status.state, status.error.partition("\n")[0]) == ("failed", "LookupError: -1")
         with pytest.raises(raftq.JobFailed, match="LookupError"):
             child.result()
-        with pytest.raises(raftq.InvalidRequest, match="requeue its workflow"):
+        advice = f"raftq fork {handle.id}" if child is middle else "requeue its workflow"
+        with pytest.raises(raftq.InvalidRequest, match=advice):
             child.requeue()
     assert list(app.jobs(state="cancelled")) == []
 

@@ -127,9 +127,8 @@ def fork_step(old: wire.Task, entries: Sequence[workflows.Entry], step: int) -> 
     is_finished = has_ended(old) and not old.cancelled
     if not has_ended(old) and "parent" in header_of(old):
         raise Refusal("invalid", f"a workflow waits for {old.id}: requeue it, or cancel it first")
-    if not has_ended(old) and (undone := forks.failed_undo(entries)):  # nothing else would retry it
-        requeue = command_line("raftq requeue", old.id)
-        raise Refusal("invalid", f"the undo of step {undone} has failed. Retry it first: {requeue}")
+    if not requeue_refusal(old):
+        _refuse_to_bypass_requeue(old, entries, step)
     if not (step or is_finished):
         return forks.default_step(entries)
     count = len(forks.rows_of(entries))
@@ -140,6 +139,26 @@ def fork_step(old: wire.Task, entries: Sequence[workflows.Entry], step: int) -> 
         detail = f"step {found.number} {found.reason}: fork at step {found.number} or earlier"
         raise Refusal("invalid", detail, field="step")
     return step
+
+
+def _refuse_to_bypass_requeue(
+    old: wire.Task, entries: Sequence[workflows.Entry], step: int
+) -> None:
+    requeue = command_line("raftq requeue", old.id)
+    if undone := forks.unfinished_undo(entries):  # nothing else would retry it
+        detail = f"the undo of step {undone} has not succeeded. Retry it first: {requeue}"
+        raise Refusal("invalid", detail)
+    # A fork would lose its unread signals, results of children and cancellation. Broken code would compensate it.
+    if not step and forks.rows_of(entries) and not forks.has_failed(entries):
+        detail = f"{old.id} was interrupted, and has not failed. Name a step, or fix the cause and run: {requeue}"
+        raise Refusal("invalid", detail, field="step")
+
+
+def refuse_fork_of_child(child: wire.Task, parent: wire.Task) -> None:
+    """Raise ``invalid`` if the parent may have compensated for the child, or its fork may run the child again."""
+    if parent.cancelled or parent.queue.endswith(DEAD_LETTER_SUFFIX) or successor_of(parent):
+        instead = command_line("raftq fork", successor_of(parent) or parent.id)
+        raise Refusal("invalid", f"{child.id} is a child. Fork its workflow instead: {instead}")
 
 
 def succession(old: wire.Task, id_: str, step: int) -> wire.ModifyRequest:
@@ -207,7 +226,8 @@ def requeue_refusal(task: wire.Task) -> str:
     if not task.cancelled:
         return forks.fork_advice(task.id, "it has finished") + " --step NUMBER"
     if task.cancelled.startswith(workflows.CHILD_FAILED):
-        return workflows.failed_child_refusal(task.id, str(header_of(task).get("parent", "")))
+        parent = str(header_of(task).get("parent", ""))
+        return forks.fork_advice(task.id, "it is a child that has failed", parent)
     return forks.fork_advice(task.id, "it was cancelled")
 
 
@@ -255,14 +275,22 @@ def for_msgpack(item: Any) -> Any:
     return max(-MAX_NUMBER, min(item, MAX_NUMBER)) if type(item) is int else item
 
 
+def _would_time_out(entries: Sequence[workflows.Entry], now_ms: int) -> bool:
+    """Return whether a requeue would only cancel a workflow. Its timeout keeps running in the dead-letter queue."""
+    is_late = (deadline := forks.deadline_of(entries)) is not None and deadline <= now_ms
+    return is_late and forks.has_failed(entries) and not forks.unfinished_undo(entries)
+
+
 def add_timeline(
-    workflow: WorkflowReport, entries: Sequence[workflows.Entry], is_whole: bool
+    workflow: WorkflowReport, entries: Sequence[workflows.Entry], is_whole: bool, now_ms: int
 ) -> None:
     """Add what the journal says to a workflow's document."""
     try:
         timeline = workflows.timeline(entries)
         if workflow.state in ("failed", "cancelled") and is_whole and not workflow.successor:
             workflow.fork_step = forks.default_step(entries)
+            if not workflow.requeue_refusal and _would_time_out(entries, now_ms):
+                workflow.requeue_refusal = forks.fork_advice(workflow.id, "its timeout has passed")
     except (MsgspecError, IndexError, TypeError, RecursionError):  # no worker has written this
         workflow.truncated = True
         return

@@ -1,0 +1,142 @@
+"""A fork or a requeue skips no compensation, and repeats no effect, where it meets deploys, children and timeouts."""
+
+import pytest
+from tests.unit.workflows.test_workflow_compatibility import deploy, pass_an_hour
+from tests.unit.workflows.test_workflow_forks import Shop, run
+
+import raftq
+
+
+@pytest.fixture
+def shop():
+    return Shop()
+
+
+def saga(shop, *, has_typo):
+    async def order(flow) -> None:
+        await flow.options(undo=shop.undo).step(shop.call, "charge")
+        if has_typo:
+            raise AttributeError
+        await flow.receive("go")
+        await flow.step(shop.call, "ship")
+
+    return order
+
+
+@pytest.mark.parametrize("step", [None, 1])
+def test_fork_is_refused_if_a_rollback_has_interrupted_a_compensation(app, jobs, shop, step):
+    shop.broken = {"undo charge"}
+    handle = deploy(app, saga(shop, has_typo=True)).enqueue()
+    jobs.advance()
+    shop.broken = set()
+    deploy(app, saga(shop, has_typo=False))
+    pass_an_hour(jobs)
+    pass_an_hour(jobs)
+    with pytest.raises(raftq.InvalidRequest, match=f"undo of step 1 .* raftq requeue {handle.id}"):
+        handle.fork(step)
+    deploy(app, saga(shop, has_typo=True))
+    handle.requeue()
+    run(jobs, handle).fork(step)
+    assert shop.names[:3] == ["charge", "undo charge", "undo charge"]
+
+
+def test_fork_needs_a_step_if_the_workflow_only_lacks_compatible_code(app, jobs, shop):
+    handle = run(jobs, deploy(app, saga(shop, has_typo=False)).enqueue())
+    deploy(app, saga(shop, has_typo=True))
+    handle.send("go")
+    pass_an_hour(jobs)
+    with pytest.raises(raftq.InvalidRequest, match=f"raftq requeue {handle.id}"):
+        handle.fork()
+    app.client.fork_workflow(handle.id, 1, dry_run=True)
+    deploy(app, saga(shop, has_typo=False))
+    handle.requeue()
+    assert (run(jobs, handle).status().state, shop.names) == ("finished", ["charge", "ship"])
+
+
+def test_compensation_is_retried_if_cleanup_has_followed_its_failure(app, jobs, shop):
+    @app.workflow(attempts=1)
+    def order(flow) -> None:
+        for name in "ab":
+            flow.options(undo=shop.undo).step(shop.call, name)
+        try:
+            flow.compensate()
+        finally:
+            flow.step(shop.call, "notify")
+
+    shop.broken = {"undo b"}
+    handle = run(jobs, order.enqueue())
+    shop.broken = set()
+    with pytest.raises(raftq.InvalidRequest, match="raftq requeue"):
+        handle.fork()
+    handle.requeue()
+    run(jobs, handle)
+    assert shop.names == ["a", "b", "undo b", "notify", "undo b", "undo b", "undo a"]
+    assert len({key for name, key in shop.calls if name == "undo b"}) == 1
+    assert run(jobs, handle.fork()).status().state == "finished"
+
+
+@pytest.mark.parametrize("step", [None, 1])
+@pytest.mark.parametrize("timeout", ["1d", None])
+def test_fork_gets_todays_timeout(app, jobs, shop, step, timeout):
+    async def order(flow) -> None:
+        await flow.sleep("3h")
+        await flow.step(shop.call, "ship")
+
+    handle = deploy(app, order, timeout="1h").enqueue()
+    jobs.advance("2h")
+    deploy(app, order, timeout=timeout)
+    fork = handle.fork(step)
+    jobs.advance("4h")
+    assert (fork.status().state, shop.names) == ("finished", ["ship"])
+
+
+@pytest.mark.parametrize("broken", ["ship", "undo charge"])
+def test_requeue_is_refused_after_the_timeout_unless_it_retries_an_undo(app, jobs, shop, broken):
+    @app.workflow(attempts=1, timeout="1h")
+    def order(flow) -> None:
+        flow.options(undo=None if broken == "ship" else shop.undo).step(shop.call, "charge")
+        flow.step(shop.call, "ship")
+
+    shop.broken = {"ship", broken}
+    handle = run(jobs, order.enqueue())
+    assert handle.read().requeue_refusal == ""
+    jobs.advance("2h")
+    shop.broken, shop.calls = set(), []
+    if broken == "ship":
+        with pytest.raises(raftq.InvalidRequest, match=f"timeout.* raftq fork {handle.id}"):
+            handle.requeue()
+        handle.fork()
+    else:
+        handle.requeue()
+    jobs.advance("1s")
+    assert shop.names == [broken]
+
+
+@pytest.mark.parametrize("is_handled", [False, True])
+def test_failed_child_is_forked_only_if_its_parent_has_handled_the_failure(
+    app, jobs, shop, is_handled
+):
+    @app.workflow(attempts=1)
+    def shipment(flow) -> None:
+        flow.step(shop.call, "ship")
+
+    @app.workflow
+    def order(flow) -> None:
+        flow.options(undo=shop.undo).step(shop.call, "charge")
+        try:
+            flow.child(shipment)
+        except OSError:
+            if not is_handled:
+                raise
+
+    shop.broken = {"ship"}
+    handle = run(jobs, order.enqueue())
+    shop.broken = set()
+    child = shipment.job(id=handle.read().steps[1].child)
+    with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id}"):
+        child.requeue()
+    if is_handled:
+        assert run(jobs, child.fork()).status().state == "finished"
+    else:
+        with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id}"):
+            child.fork()
