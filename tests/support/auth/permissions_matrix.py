@@ -103,7 +103,11 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "start_workflow": (requires({"workflow": "Q"}, "insert"),),
     "signal_workflow": (requires({"workflow": "Q", "key": "k", "name": "n"}, "signal|change"),),
     "cancel_workflow": (requires({"workflow": "Q", "key": "k"}, "change"),),
-    "fork_workflow": (requires({"workflow": "Q", "key": "k", "step": 1}, "change"),),
+    "fork_workflow": (
+        Rule(
+            {"workflow": "Q", "key": "k", "step": 1}, (Requirement("change"), Requirement("insert"))
+        ),
+    ),
     "workflows": (requires({"workflow": "Q"}, "read"), sees({"id": "T"})),
     "reason": (sees({"id": "T"}),),
     "failures": (sees({}), sees({"prefix": ["Q"]})),
