@@ -25,7 +25,6 @@ from raftq_cluster.core.operations import UNLIMITED, Operation
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX, companion_queue
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
-from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
@@ -501,11 +500,7 @@ async def _functions(store: _Store, name: str) -> list[str]:
 
 def _readable_prefixes(client: ServiceApi) -> list[str]:
     """Return prefixes of all functions that a client may read, so that other teams' namespaces do not count; [] for all."""
-    # Any other client has all permissions, or a policy agent that may grant more.
-    if type(client) is not AuthorizedService:
-        return []
-    grants = client.principal.grants
-    prefixes = [pattern.removesuffix("*") for pattern, bits in grants if bits & permissions.READ]
+    prefixes = [pattern.removesuffix("*") for pattern in client.readable_patterns()]
     return prefixes if all(prefixes) and len(prefixes) <= _MAX_PREFIXES else []
 
 

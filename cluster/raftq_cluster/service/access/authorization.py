@@ -217,6 +217,9 @@ class AuthorizedService:
         self.check_token()
         return allows(self._grants, wanted, queue)
 
+    def readable_patterns(self) -> list[str]:
+        return [pattern for pattern, granted in self._grants if granted & permissions.READ]
+
     def with_permissions(self, granted: int, /, *queues: str) -> "AuthorizedService":
         self.check_token()
         grants = tuple([(queue, granted) for queue in queues])
