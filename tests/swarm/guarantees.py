@@ -359,11 +359,9 @@ class GuaranteeChecker:
             first, replay = first.row[:3], replay.row[:3]
         elif not isinstance(first, Refused):
             inner = op.unwrap(operation)
-            parts = [*inner[4], *inner[5]] if inner[0] in (op.MODIFY, op.TRANSACT) else []
-            sent = {
-                part[1] if len(part) == len(op.Insert._fields) else part[-1] is not None and part[0]
-                for part in parts
-            }
+            inserts, changes = inner[4:6] if inner[0] in (op.MODIFY, op.TRANSACT) else ((), ())
+            sent = {op.Insert(*insert).id for insert in inserts}
+            sent |= {change[0] for change in changes if op.Change(*change).err is not None}
             first = tuple(tuple(self._replayed_row(row, sent) for row in field) for field in first)
         require(replay == first, "a retry gets another response", first, replay)
 
