@@ -337,6 +337,15 @@ def test_nack_of_cancelled_task_ends_it() -> None:
     assert table.task(held.id).queue == DONE
 
 
+def test_cancellation_with_lease_for_no_claimant_ends_last_task_of_limited_queue() -> None:
+    machine = Machine()
+    apply(machine, op.Configure(op.CONFIGURE, "", b"", "/q", "strict", None, None))
+    apply(machine, transact(op.Insert("/q", "a")))
+    lease = op.Change("a", 0, arrival=op.LEASE, ms=1_000)
+    cancel = transact(changes=[lease], cancels=[("a", "why")])._replace(claimant=" proxy")
+    assert [row.queue for row in apply(machine, cancel).changed] == [DONE]
+
+
 def test_failure_marks_dependents_in_portions_that_survive_a_restore(monkeypatch):
     monkeypatch.setattr(Machine, "max_ended_links", 1)
     machine, needs_success = Machine(), OptionalFields(after_needs="success")

@@ -174,13 +174,13 @@ def commit(state: State, operation: op.Modify) -> Modified:
     changed = _NO_ROWS
     if changes:
         # A change that makes a task newly held in a queue counts as a claim; see ``queue_limits``.
-        rate_tokens: Sequence[tuple[str, str]] = ()
+        rate_tokens: Sequence[tuple[int, str]] = ()
         if state.settings.has_limits:
             caller = claimant.partition(" ")[0] or ANONYMOUS
             rate_tokens = queue_limits.rate_tokens_needed(state, changes, caller)
         changed = tuple([_apply_change(state, change, claimant or ANONYMOUS) for change in changes])
         if rate_tokens:
-            queue_limits.consume_rate_tokens(state, rate_tokens)
+            queue_limits.consume_rate_tokens(state, rate_tokens, changed)
     inserted = _NO_ROWS
     if inserts:
         by = claimant.rpartition(" ")[2]

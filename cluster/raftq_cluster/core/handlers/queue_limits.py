@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import group_rates
-from raftq_cluster.core.outcomes import CHANGE, CLAIMED, FailedPart, Refused, store_full
+from raftq_cluster.core.outcomes import CHANGE, CLAIMED, FailedPart, Refused, TaskRow, store_full
 from raftq_cluster.core.patterns import INTERNAL_SUFFIXES
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue, Task
@@ -81,18 +81,23 @@ def max_tasks_refusal(state: State, operation: op.Modify) -> Refused | None:
 
 def rate_tokens_needed(
     state: State, changes: Sequence[op.Change], claimant: str
-) -> list[tuple[str, str]]:
-    """Return ``(queue, group)`` for each rate token that the changes need. Call this before they alter the tasks."""
+) -> list[tuple[int, str]]:
+    """Return ``(position, queue)`` for each change that needs a rate token. Call this before they alter the tasks."""
     newly_held = _newly_held(state, changes, claimant)
-    return [(name, task.traits.group) for _, task, name, needs_token in newly_held if needs_token]
+    return [(position, name) for position, _, name, needs_token in newly_held if needs_token]
 
 
-def consume_rate_tokens(state: State, needed: Iterable[tuple[str, str]]) -> None:
+def consume_rate_tokens(
+    state: State, needed: Iterable[tuple[int, str]], changed: Sequence[TaskRow]
+) -> None:
     """Use the tokens of ``rate_tokens_needed``. Call this after the changes, because a move may create its queue."""
-    for name, group in needed:
+    for position, name in needed:
+        row = changed[position]
+        if row.queue != name:  # it was cancelled and has ended, which may have removed that queue
+            continue
         queue = state.queues[name]
         queue.consume_token(state.now_ms)
-        group_rates.consume(state, queue, group)
+        group_rates.consume(state, queue, row.group)
         # If that was the last token, waiting claims must be woken at the next one.
         state.rate_limits.update_waiting(queue, state.now_ms)
 
