@@ -150,7 +150,7 @@ class Machine:
         self._signals_taken = Counter[str]()  # by name
         self._recorded_signals: dict[str, bool] = {}  # ``Entry.read`` of the replayed journal
         self._mismatch = ""  # found while the body ran, in which CodeChanged must not be raised
-        self._is_cancel_delivered = False
+        self._is_cancel_delivered = self._was_dead_lettered = False
         self._stopped: list[Command] = []  # children that the held cancellation has stopped
         self._overflow: Reject | None = None  # the error of a full journal
         self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}  # with their conditions
@@ -297,6 +297,9 @@ class Machine:
 
     def has_started(self) -> bool:
         return self._main is not None
+
+    def _has_failed(self) -> bool:
+        return self.outcome is not None and self.outcome.state == "failed"
 
     def is_over(self) -> bool:
         """Return whether the body, the work that it has begun, and the undos have ended."""
@@ -588,6 +591,7 @@ class Machine:
 
     def _on_redo(self, redo: wire.Redo) -> None:
         self._redone_ms = self.loop.now_ms
+        self._was_dead_lettered = self._has_failed() and not redo.predecessors
         if redo.predecessors:
             self.rerun, self.predecessors, self._run_name = None, redo.predecessors, self._seed
             for command in self.pending:  # the operator has asked for these again
@@ -633,9 +637,8 @@ class Machine:
         for command in self.open.values():
             if command.kind == "step" and 0 < cancel.at < command.at:
                 command.at = max(command.at, self.loop.now_ms + 1)  # its retry has not begun
-        has_failed = self.outcome is not None and self.outcome.state == "failed"
         # It comes from the dead-letter queue, perhaps with an undo to retry.
-        is_dead_lettered = has_failed and (self.is_over() or self._redone_ms > 0)
+        is_dead_lettered = self._has_failed() and (self.is_over() or self._was_dead_lettered)
         if is_dead_lettered or not self.has_started():
             self.outcome = Outcome("cancelled")
         self._request_cancel()

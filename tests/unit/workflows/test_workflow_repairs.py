@@ -140,3 +140,30 @@ def test_failed_child_is_forked_only_if_its_parent_has_handled_the_failure(
     else:
         with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id}"):
             child.fork()
+
+
+@pytest.mark.parametrize("repair", [None, "requeue", "fork"])
+def test_cancellation_during_the_undos_does_not_hide_a_failure(app, jobs, shop, repair):
+    @app.workflow
+    def order(flow) -> None:
+        flow.options(attempts=1).step(shop.call, "check")
+        flow.options(undo=shop.undo).step(shop.call, "charge")
+        flow.options(attempts=1).step(shop.call, "ship")
+
+    handle = order.enqueue()
+    if repair:
+        shop.broken = {"check"}
+        run(jobs, handle)
+    shop.broken = {"ship", "undo charge"}
+    if repair == "requeue":
+        handle.requeue()
+    elif repair == "fork":
+        handle = handle.fork()
+    jobs.advance()
+    assert shop.names[-2:] == ["ship", "undo charge"]
+    handle.cancel()
+    shop.broken = set()
+    pass_an_hour(jobs)
+    assert handle.read().state == "failed"
+    handle.cancel()  # now it is a dead letter
+    assert run(jobs, handle).read().state == "cancelled"
