@@ -144,11 +144,14 @@ class PlainFlow:
                 attempt += isinstance(error, raftq.RetryError)
                 await asyncio.sleep((error.delay_ms or 0) / 1_000)
 
-    async def receive(self, name: str, type_: type, timeout: float) -> object:
+    def send(self, name: str, value: object) -> None:
+        """Drop other types here. A receiver that dropped one would lose its place among those that wait."""
+        if isinstance(value, int):
+            self.signals[name].put_nowait(value)
+
+    async def receive(self, name: str, _type: type[int], timeout: float) -> object:
         async with asyncio.timeout(timeout):
-            while not isinstance(value := await self.signals[name].get(), type_):
-                pass
-            return value
+            return await self.signals[name].get()
 
 
 class Interpreter:

@@ -83,9 +83,7 @@ def run_plain(program: Program) -> list[Any]:
     async def run() -> list[Any]:
         flow = PlainFlow()
         for number, (at, name) in enumerate(program.mail):
-            asyncio.get_running_loop().call_at(
-                at, flow.signals[name].put_nowait, signal_value(number)
-            )
+            asyncio.get_running_loop().call_at(at, flow.send, name, signal_value(number))
         return await interpret(World(program).interpreter(flow), program.root)
 
     return _simulate(run())
