@@ -6,17 +6,20 @@ ends with the event ``Forked``, whose entry records the patches of this part. :m
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from typing import Generic
 
 from raftq.wire.workflows import Entry, Forked, Row
-from raftq.workflows.matching import is_optional
+from raftq.workflows.matching import C, is_optional
 
 
-class ForkPoint:
+class ForkPoint(Generic[C]):
     """Calls ``reseed`` with the fork's own seed at the fork point. ``pending`` returns the commands not yet recorded."""
 
-    def __init__(self, reseed: Callable[[str], None], pending: Callable[[], Iterable[Row]]) -> None:
+    def __init__(self, reseed: Callable[[str], None], pending: Callable[[], Iterable[C]]) -> None:
         self.is_passed = False
         """Whether the body is between the fork point and ``Forked``."""
+        self.asked: list[C] = []
+        """The commands that were pending at the fork point, if that is in the current entry."""
         self._reseed, self._pending = reseed, pending
         self._entries: Sequence[
             Entry
@@ -26,6 +29,7 @@ class ForkPoint:
 
     def look_in(self, entries: Sequence[Entry], index: int) -> None:
         """Call this before an entry of the journal is replayed."""
+        self.asked = []
         if entries[index].fork:
             self._expect(entries[index:])
 
@@ -34,7 +38,7 @@ class ForkPoint:
         if entries and not self.is_passed:  # otherwise that entry first ends an earlier fork's part
             rows = [row for row in entries[0].commands if not is_optional(row)]
             self._missing = Counter((row.kind, row.name) for row in rows)
-            self.note(*[row for row in self._pending() if not is_optional(row)])
+            self.note(*[it.row for it in self._pending() if not is_optional(it.row)])
 
     def note(self, *rows: Row) -> None:
         """Count commands that the body has asked for."""
@@ -48,7 +52,7 @@ class ForkPoint:
         if entries := self._entries:
             forked = (it for it in entries[1:] if any(isinstance(e, Forked) for e in it.events))
             self._recorded_patches = next((entry.patches for entry in forked), None)
-            self._entries, self.is_passed = (), True
+            self._entries, self.is_passed, self.asked = (), True, list(self._pending())
             self._reseed(entries[0].fork)
 
     def patched(self, name: str) -> bool:

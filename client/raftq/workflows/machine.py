@@ -128,7 +128,7 @@ class Machine:
         self.outcome: Outcome | None = None
         self.rerun: wire.Rerun | None = None
         self.is_cancel_requested = self.has_timed_out = self.is_restarted = False
-        self.fork_point = ForkPoint(self._reseed, lambda: [it.row for it in self.pending])
+        self.fork_point = ForkPoint[Command](self._reseed, lambda: self.pending)
         self.predecessors: list[str] = []  # if it is a fork
         self.undos: dict[Command, Any] = {}  # the results of the steps that may need their undo
         self.entry_count = self.event_count = self.command_count = 0
@@ -191,7 +191,10 @@ class Machine:
         has_all_timers = not is_superseded and len(entry.commands) < wire.MAX_ENTRY_COMMANDS
         timers = matching.timers_for(entry, self.pending, has_all_timers=has_all_timers)
         for index, row in enumerate(entry.commands):
-            self._open(timers.get(index) or self._command_for(row), row)
+            command = timers.get(index) or self._command_for(row)
+            self._open(command, row)
+            if command.kind == "timer" and command.cancelled():  # after the fork point
+                del self.open[command.number]
         self.entry_count, self.cancelled_timers = self.entry_count + 1, []
         if is_superseded:
             return
@@ -208,15 +211,26 @@ class Machine:
         self._clear_notes()
 
     def _command_for(self, row: Row) -> Command:
-        if is_optional(row):
-            return self.placeholder(row.digest)
         command = None if row.kind == "timer" else matching.command_for(row, self.pending)
+        if command is None and (command := self._cancelled_after_fork_point(row)):
+            self.pending[command] = None
+        if command is None and is_optional(row):
+            return self.placeholder(row.digest)
         if command is None:
             number = self.command_count + 1
             raise CodeChanged(
                 f"step {number} was {describe(row)}, but now {self._describe_state()}"
             )
         return command
+
+    def _cancelled_after_fork_point(self, row: Row) -> Command | None:
+        """A fork reuses a command even if today's patches cancel it before the end of its entry."""
+        dropped = [it for it in self.fork_point.asked if it.cancelled() and not it.number]
+        if row.kind != "timer":
+            return matching.command_for(row, dropped)
+        return next(
+            (it for it in dropped if (it.kind, it.row.digest) == ("timer", row.digest)), None
+        )
 
     def _drop_placeholders(self) -> None:
         self.pending = {command: None for command in self.pending if not command.is_placeholder}
@@ -548,7 +562,8 @@ class Machine:
         command = self.open.pop(done.number, None)
         if command is None:  # a timer that newer code has cancelled
             return
-        if command.is_placeholder and not command.is_observed():
+        # After a fork point, no reused command depends on the timeout.
+        if command.is_placeholder and not (command.is_observed() or self.fork_point.is_passed):
             raise CodeChanged(f"step {done.number}, a timeout, has expired, but the code has none")
         result, command.result_bytes = None, len(done.result)
         if command.kind == "timer":

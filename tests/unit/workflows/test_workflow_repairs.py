@@ -1,5 +1,7 @@
 """A fork or a requeue skips no compensation, and repeats no effect, where it meets deploys, children and timeouts."""
 
+import asyncio
+
 import pytest
 from tests.unit.workflows.test_workflow_compatibility import deploy, pass_an_hour
 from tests.unit.workflows.test_workflow_forks import Shop, run
@@ -167,3 +169,31 @@ def test_cancellation_during_the_undos_does_not_hide_a_failure(app, jobs, shop, 
     assert handle.read().state == "failed"
     handle.cancel()  # now it is a dead letter
     assert run(jobs, handle).read().state == "cancelled"
+
+
+@pytest.mark.parametrize("step", [2, 3, 4])
+def test_fork_continues_if_a_patch_ends_a_race_with_the_steps_that_it_reuses(app, jobs, shop, step):
+    def release(*, has_patch):
+        async def order(flow) -> None:
+            async def approval() -> None:
+                if not (has_patch and flow.patched("no approval")):
+                    await flow.receive("approved", timeout=1)
+
+            async def quote() -> None:
+                await flow.step(shop.call, "quote")
+                await flow.receive("never")
+
+            racers = [asyncio.ensure_future(it) for it in (flow.sleep(9), quote(), approval())]
+            await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
+            for racer in racers:
+                racer.cancel()
+            await asyncio.gather(*racers, return_exceptions=True)
+            await flow.step(shop.call, "ship")
+
+        return order
+
+    handle = deploy(app, release(has_patch=False)).enqueue()
+    pass_an_hour(jobs)
+    deploy(app, release(has_patch=True))
+    shop.calls.clear()
+    assert (run(jobs, handle.fork(step)).read().state, shop.names) == ("finished", ["ship"])
