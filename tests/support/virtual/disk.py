@@ -304,7 +304,9 @@ class VirtualDisk:
 
     def used_bytes(self) -> int:
         """Space taken by files that have a name or are open."""
-        inodes = {id(inode): inode for _, inode in self._named()}
+        # Not ``_named``, which sorts and builds paths: each write to a disk of limited size calls this.
+        directories = self._directories.values()
+        inodes = {id(inode): inode for each in directories for inode in each.live.values()}
         inodes |= {id(inode): inode for inode in self.opened}
         return sum(len(inode.reserved) for inode in inodes.values()) * PAGE_BYTES
 
