@@ -73,6 +73,18 @@ def test_backlog_of_tiny_tasks_drains_from_five_unequal_disks() -> None:
 
 
 @pytest.mark.slow
+def test_full_follower_without_state_gets_snapshot_of_drained_backlog() -> None:
+    """Its state is smaller than the leader's even after the drain, and the last snapshot still has the backlog."""
+    assert simulate(Options(93_000, 3, 60.0, faults=(), clients=())).broken == []
+
+
+@pytest.mark.slow
+def test_follower_that_fills_up_during_each_transfer_gets_newer_snapshot() -> None:
+    """Each attempt makes progress at first, so the transfer of the backlog's snapshot never counts as stalled."""
+    assert simulate(Options(93_019, 3, 60.0, faults=(), clients=())).broken == []
+
+
+@pytest.mark.slow
 def test_simulate_ends_a_long_run_with_a_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.simulation.simulation.BACKLOG_FROM_S", 3.0)
     result = simulate(Options(5, 3, 3.0, clients=(0, 4)))

@@ -531,7 +531,9 @@ class RaftNode:
             if progress is not None and progress.is_up and storage.is_stuck:
                 load = self.load()
                 its_bytes = (storage.memory_bytes or 0) + (storage.value_file_bytes or 0)
-                if load.memory_bytes + load.stored_bytes <= its_bytes * 3 // 4:
+                has_shrunk = load.memory_bytes + load.stored_bytes <= its_bytes * 3 // 4
+                # If it waits for a snapshot, its own state says nothing about the size that would fit.
+                if has_shrunk or progress.next < self._journal.memory.first_index:
                     self._compactor.serve_full_follower(progress.next)
 
     def _mark_idle_log(self) -> None:

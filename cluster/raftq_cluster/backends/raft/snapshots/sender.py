@@ -10,6 +10,7 @@ of one byte. Source: Raft, figure 13 (InstallSnapshot).
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from raftq_cluster.backends.raft.messages import Message, SnapshotAck, SnapshotChunk
@@ -156,6 +157,11 @@ class SnapshotSender:
         if ack.offset == stream.acked_offset:
             return  # no progress; the next probe recovers from a lost chunk
         has_started_over = ack.offset < stream.acked_offset  # the peer has deleted its partial file
+        if has_started_over:  # its disk may be full, and a newer snapshot may be smaller
+            with suppress(StorageFullError):  # the process has no file descriptor left
+                if (newest := self._switch_to_newest(peer, stream, term)) is not stream:
+                    self._fill_window(peer, newest, term)
+                    return
         # If the peer needed the byte of a probe, a chunk was lost. The peer drops all chunks that come after a gap.
         has_taken_probe = ack.offset == stream.probe_end
         if has_started_over or has_taken_probe:  # send everything after the offset again
