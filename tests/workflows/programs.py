@@ -4,6 +4,7 @@ The same interpreter runs as the body of a workflow, and on plain asyncio. Its r
 """
 
 import asyncio
+import sys
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from itertools import count
@@ -221,8 +222,15 @@ class Interpreter:
         return next(racer for racer in racers if racer in done).result()
 
     async def _group(self, node: Node) -> Any:
-        async with asyncio.TaskGroup() as group:
-            members = [group.create_task(self.run(part)) for part in node.parts]
+        group: Any = asyncio.TaskGroup()
+        try:
+            async with group:
+                members = [group.create_task(self.run(part)) for part in node.parts]
+        finally:
+            # Before Python 3.13, a group whose member fails during its exit leaves the task marked as
+            # cancelled. A timeout around it then raises CancelledError, on any event loop.
+            if sys.version_info < (3, 13) and group._parent_cancel_requested:
+                group._parent_task.uncancel()
         return [member.result() for member in members]
 
     async def _as_completed(self, node: Node) -> Any:

@@ -22,7 +22,7 @@ def _quiet(caplog):
     caplog.set_level(logging.CRITICAL, "raftq")
 
 
-@pytest.mark.parametrize("seed", [*range(30), 100_875])
+@pytest.mark.parametrize("seed", [*range(30), 100_875, 122_513])
 def test_random_workflow_equals_plain_asyncio_and_undoes_its_steps(seed):
     properties.check_uninterrupted(seed)
 

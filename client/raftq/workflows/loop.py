@@ -68,6 +68,8 @@ class _Ordered(asyncio.Future[Any]):
         return super().result()
 
     def __await__(self) -> Generator[Any, None, Any]:
+        if self.get_loop().is_closed():
+            raise GeneratorExit  # a ``finally`` block runs, which must end now
         self._observers += self.done()
         return super().__await__()
 

@@ -455,3 +455,30 @@ def test_retry_if_decides_by_exception(app, jobs, log):
     handle = order.enqueue()
     jobs.advance("1h")
     assert (handle.result(), log) == (404, [503, 503, 404])
+
+
+def test_waits_in_nested_finally_blocks_end_quietly_when_the_workflow_sleeps(
+    app, jobs, monkeypatch
+):
+    ignored: list[object] = []
+    monkeypatch.setattr("sys.unraisablehook", ignored.append)
+
+    async def clean_up() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.Event().wait()
+
+    async def wait(flow) -> None:
+        try:
+            await flow.receive("go")
+        finally:
+            await clean_up()
+
+    @app.workflow
+    async def order(flow) -> None:
+        await wait(flow)
+
+    handle = order.enqueue()
+    jobs.advance()
+    assert (handle.read().waits.signals, ignored) == (["go"], [])
