@@ -25,7 +25,10 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("name", nargs="*", help=f"which ones, default all: {', '.join(NAMES)}")
     parser.add_argument("--runs", type=int, default=3, help="runs of each [3]")
     parser.add_argument(
-        "--scale", type=float, default=1.0, help="for backlog: the fraction of its tasks [1]"
+        "--scale",
+        type=float,
+        default=1.0,
+        help="for backlog and workflow-costs: the fraction of their tasks [1]",
     )
     parser.add_argument("--save", type=Path, metavar="FILE", help="keep the medians as a baseline")
     parser.add_argument("--against", type=Path, metavar="FILE", help="compare with a baseline")

@@ -102,4 +102,5 @@ PROGRAMS = (
     Program("compare", "job_libraries.py", is_long=True),
     Program("compare", "rabbitmq.py", is_long=True),
     Program("workflows", "workflows.py", is_long=True),
+    Program("workflow-costs", "workflow_costs.py", is_long=True, takes_scale=True),
 )
