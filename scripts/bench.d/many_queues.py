@@ -151,7 +151,7 @@ def cases(node: RunningNode) -> Iterator[tuple[str, Callable[[], object]]]:
     yield "GET /v1/events, of a prefix", get("/v1/events", after="0", prefix="/none")
     yield "GET /v1/events, of 100 prefixes", get("/v1/events", after="0", prefix=[f"/x{n}" for n in range(100)])  # fmt: skip
     yield "GET /v1/events, counts", get("/v1/events", after="0", kind="counts")
-    yield "GET /v1/tasks/ID/history", get("/v1/tasks/none/history")
+    yield "GET /v1/tasks/ID/events", get("/v1/tasks/none/events")
     yield "GET /v1/namespaces", get("/v1/namespaces")
     yield "GET /v1/docs", get("/v1/docs", namespace="/docs")
     yield "GET /v1/docs, 10,000 of them", get("/v1/docs", namespace="/docs", limit=10_000)

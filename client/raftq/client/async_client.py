@@ -81,12 +81,12 @@ from raftq.wire.events import (
     DurationsRequest,
     EventsReply,
     EventsRequest,
-    HistoryReply,
-    HistoryRequest,
     Kind,
     QueueDurations,
     SeriesReply,
     SeriesRequest,
+    TaskEventsReply,
+    TaskEventsRequest,
 )
 from raftq.wire.forks import advice_in
 from raftq.wire.formats import encode
@@ -557,9 +557,9 @@ class AsyncClient:
             "events", request, EventsReply, duration_ms(wait), advance_and_check
         )
 
-    async def history(self, id: str) -> HistoryReply:  # noqa: A002 - the field's name
+    async def task_events(self, id: str) -> TaskEventsReply:  # noqa: A002 - the field's name
         """Return the recent events of a task, even if it was deleted."""
-        return await self._calls.reply("history", HistoryRequest(id=id), HistoryReply)
+        return await self._calls.reply("task_events", TaskEventsRequest(id=id), TaskEventsReply)
 
     async def search_history(  # noqa: PLR0913 - the filters
         self,

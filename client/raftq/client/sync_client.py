@@ -196,7 +196,7 @@ class Client:
     page = _blocking(AsyncClient.page)
     task = _blocking(AsyncClient.task)
     events = _blocking(AsyncClient.events)
-    history = _blocking(AsyncClient.history)
+    task_events = _blocking(AsyncClient.task_events)
     search_history = _blocking(AsyncClient.search_history)
     history_stats = _blocking(AsyncClient.history_stats)
     delete_history = _blocking(AsyncClient.delete_history)

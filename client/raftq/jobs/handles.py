@@ -121,7 +121,7 @@ async def job_not_found(
 ) -> JobNotFound:
     """Return the error for a missing job: with its end time if the events show it, else with ``default``."""
     with suppress(RaftqError):  # best effort
-        events = (await client.history(id_)).events
+        events = (await client.task_events(id_)).events
         if events and (last := events[-1]).kind == "done" and last.queue in queues:
             ago = format_duration(max(0, await client.time() - last.at))
             error = JobNotFound(f"a worker ended the job {id_!r} {ago} ago; {KEEP_HINT}")

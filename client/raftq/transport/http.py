@@ -7,9 +7,9 @@ takes several times the CPU time of the text protocol, so use it where only HTTP
 import asyncio
 import io
 import re
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 import aiohttp
@@ -32,6 +32,7 @@ from raftq.transport.tls import TlsContexts, explain_tls_error
 from raftq.transport.urls import Address
 from raftq.wire.documents import ProblemDetails
 from raftq.wire.formats import MalformedError, decode
+from raftq.wire.verbs import SPECS, VerbSpec
 
 CONNECT_S: Final = 3.0  # the connect timeout; a node on the same continent needs under a second
 # The read timeout of exports and imports. It is long, because a node may hash its whole state before it sends more.
@@ -51,82 +52,14 @@ _GATEWAY_STATUSES: Final = frozenset({502, 503, 504})  # a proxy got no response
 _NO_CREDENTIALS: Final = Credentials()
 
 
-class _Route(NamedTuple):
-    method: str
-    path: str
-    # For requests without a body: encodes the document's fields as the rest of the path and the query string.
-    url_suffix: Callable[[dict[str, Any]], str] | None = None
-
-
-def _query_suffix(fields: dict[str, Any]) -> str:
+def _target(spec: VerbSpec, fields: dict[str, Any]) -> str:
+    """Return the path and the query string of a request that has no body."""
+    path = spec.path.format(**{name: quote(fields.pop(name), safe="") for name in spec.path_fields})
     parameters = {
         name: str(value).lower() if isinstance(value, bool) else value
         for name, value in fields.items()
     }
-    return f"?{urlencode(parameters, doseq=True)}" if parameters else ""
-
-
-def _id_suffix(fields: dict[str, Any]) -> str:
-    id_ = fields.pop("id")
-    return f"/{quote(id_, safe='')}{_query_suffix(fields)}"
-
-
-# The next three are for requests whose only field is ``id``, because a query string would come before their suffix.
-def _promote_suffix(fields: dict[str, Any]) -> str:
-    return f"{_id_suffix(fields)}/promote"
-
-
-def _history_suffix(fields: dict[str, Any]) -> str:
-    return f"{_id_suffix(fields)}/history"
-
-
-def _reason_suffix(fields: dict[str, Any]) -> str:
-    return f"{_id_suffix(fields)}/reason"
-
-
-_ROUTES: Final[dict[str, _Route]] = {
-    "claim": _Route("POST", "/v1/claim"),
-    "modify": _Route("POST", "/v1/modify"),
-    "modify_and_claim": _Route("POST", "/v1/modify-and-claim"),
-    "renew": _Route("POST", "/v1/renew"),
-    "forget": _Route("POST", "/v1/forget"),
-    "configure": _Route("PUT", "/v1/settings"),
-    "queues": _Route("GET", "/v1/queues", _query_suffix),
-    "tasks": _Route("GET", "/v1/tasks", _query_suffix),
-    "task": _Route("GET", "/v1/tasks", _id_suffix),
-    "history": _Route("GET", "/v1/tasks", _history_suffix),
-    "search_history": _Route("GET", "/v1/history", _query_suffix),
-    "history_stats": _Route("GET", "/v1/history/stats", _query_suffix),
-    "delete_history": _Route("POST", "/v1/history/delete"),
-    "workflows": _Route("GET", "/v1/workflows", _query_suffix),
-    "start_workflow": _Route("POST", "/v1/workflows/start"),
-    "signal_workflow": _Route("POST", "/v1/workflows/signal"),
-    "cancel_workflow": _Route("POST", "/v1/workflows/cancel"),
-    "fork_workflow": _Route("POST", "/v1/workflows/fork"),
-    "reason": _Route("GET", "/v1/tasks", _reason_suffix),
-    "events": _Route("GET", "/v1/events", _query_suffix),
-    "failures": _Route("GET", "/v1/failures", _query_suffix),
-    "failure": _Route("GET", "/v1/failure", _query_suffix),
-    "problems": _Route("GET", "/v1/problems", _query_suffix),
-    "durations": _Route("GET", "/v1/durations", _query_suffix),
-    "series": _Route("GET", "/v1/series", _query_suffix),
-    "workers": _Route("GET", "/v1/workers", _query_suffix),
-    "docs": _Route("GET", "/v1/docs", _query_suffix),
-    "claim_docs": _Route("POST", "/v1/docs/claim"),
-    "namespaces": _Route("GET", "/v1/namespaces", _query_suffix),
-    "settings": _Route("GET", "/v1/settings", _query_suffix),
-    "time": _Route("GET", "/v1/time", _query_suffix),
-    "cluster": _Route("GET", "/v1/cluster", _query_suffix),
-    "add_member": _Route("POST", "/v1/cluster/members"),
-    "remove_member": _Route("DELETE", "/v1/cluster/members", _id_suffix),
-    "ban_member": _Route("POST", "/v1/cluster/ban"),
-    "promote_member": _Route("POST", "/v1/cluster/members", _promote_suffix),
-    "replace_member": _Route("POST", "/v1/cluster/replace"),
-    "transfer": _Route("POST", "/v1/cluster/transfer"),
-    "upgrade_cluster": _Route("POST", "/v1/cluster/upgrade"),
-    "move_prefix": _Route("POST", "/v1/cluster/move"),
-    "verify": _Route("POST", "/v1/cluster/verify"),
-}
+    return f"{path}?{urlencode(parameters, doseq=True)}" if parameters else path
 
 
 class HttpChannel:
@@ -170,16 +103,17 @@ class HttpChannel:
         return await self._pairing.send(verb, body, timeout_s)
 
     async def _request(self, verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:
-        method, path, url_suffix = _ROUTES[verb]
+        spec = SPECS[verb]
         data: io.BytesIO | bytes | None = None
-        if url_suffix is None:
+        if spec.takes_body:
+            path = spec.path
             data = io.BytesIO(body) if len(body) > _LARGE_BODY_BYTES else body
         else:
-            path += url_suffix(msgspec.json.decode(body))
+            path = _target(spec, msgspec.json.decode(body))
         timeout = aiohttp.ClientTimeout(total=timeout_s, connect=min(self._connect_s, timeout_s))
         try:
             async with self._get_session().request(
-                method,
+                spec.method,
                 URL(self._base + path, encoded=True),
                 data=data,
                 headers=self._auth_headers(),

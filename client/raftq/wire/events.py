@@ -125,13 +125,13 @@ class EventsReply(TopLevelReply, kw_only=True):
     cursor: str
 
 
-class HistoryRequest(Document):
+class TaskEventsRequest(Document):
     """The events of one task."""
 
     id: Id
 
 
-class HistoryReply(TopLevelReply, kw_only=True):
+class TaskEventsReply(TopLevelReply, kw_only=True):
     """The events of a task, oldest first. The node no longer has events before the time ``since``."""
 
     events: list[Event]

@@ -1,16 +1,17 @@
-"""The table of verbs, which the routes of HTTP and the text protocol's ``call`` share.
+"""The handler and the shard rule of each verb in ``raftq.wire.verbs``. HTTP and the text protocol share them.
 
 A verb is a kind of request, such as ``claim``. An operation verb has two functions: ``build`` turns the request
 document into one operation, and ``render`` turns its outcome into a reply. Both are synchronous, so that a server can
-submit many requests in one batch. A compound verb does the same with several independent operations. Every other verb,
-a read or a change of the members, is a query verb. It has a coroutine function, ``run``.
+submit many requests in one batch. A compound verb does the same with several independent operations. An operation goes
+to the shard that its queues and ids select. Every other verb is an async verb. It has a coroutine function, ``run``,
+and a rule that says in which shards it runs (``shard_rules``).
 
 The ``run`` functions are here, named after their verbs. ``requests`` has ``build``, and ``responses`` has ``render``.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -25,10 +26,10 @@ from raftq.wire import (
     queue_settings,
     queues,
     verification,
-    workflow_api,
 )
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format
+from raftq.wire.verbs import SPECS
 from raftq.wire.workflows import CHORES_SUFFIX
 from raftq_cluster.backends.api import (
     FIRST_PAGE,
@@ -48,6 +49,7 @@ from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, Outcome, TaskRow
 from raftq_cluster.core.patterns import INTERNAL_SUFFIXES
+from raftq_cluster.service import shard_rules as rules
 from raftq_cluster.service import workflows
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain
@@ -60,6 +62,7 @@ from raftq_cluster.service.protocol import jobs, requests, responses
 from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.protocol.requests import none_if_unset
 from raftq_cluster.service.refusals import Refusal, over_limit
+from raftq_cluster.service.shard_rules import LOCAL, Forward, Local
 
 Result: TypeAlias = tuple[int, wire.Reply]
 
@@ -67,8 +70,12 @@ Result: TypeAlias = tuple[int, wire.Reply]
 @dataclass(frozen=True, slots=True)
 class _Verb:
     name: str
-    request: type[wire.Document]
-    reply: type[wire.Reply]
+    request: type[wire.Document] = field(init=False)
+    reply: type[wire.Reply] = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "request", SPECS[self.name].request)
+        object.__setattr__(self, "reply", SPECS[self.name].reply)
 
     def wait_ms(self, document: Any) -> int:
         """Return how long the request may wait for a task or an event; 0 if it does not wait."""
@@ -98,14 +105,22 @@ class CompoundVerb(_Verb):
 
 
 @dataclass(frozen=True, slots=True)
-class QueryVerb(_Verb):
-    """A verb that is not an operation: it reads something, or changes the cluster's members."""
+class AsyncVerb(_Verb):
+    """A verb that is not an operation: it reads, is built on other verbs, or changes the cluster's members."""
 
     run: Callable[[ServiceApi, Any, Format], Awaitable[Result]]
     """Returns the log index and the reply, or raises ``Refusal``."""
+    shards: Forward | Local
 
 
-Verb: TypeAlias = OperationVerb | CompoundVerb | QueryVerb
+Verb: TypeAlias = OperationVerb | CompoundVerb | AsyncVerb
+
+
+def is_forwarded(verb: Verb) -> bool:
+    """Return whether a node may ask another shard to run a verb: as its rule says, or as a dry run."""
+    if isinstance(verb, AsyncVerb):
+        return isinstance(verb.shards, Forward)
+    return "dry_run" in verb.request.__struct_fields__
 
 
 async def call(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> Result:
@@ -117,7 +132,7 @@ async def call(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> R
     if isinstance(verb, CompoundVerb):
         index, outcomes = await service.run(verb.build(service, document, fmt))
         return index, verb.render(index, outcomes, fmt)
-    if isinstance(verb, QueryVerb) or not verb.is_operation(document):
+    if isinstance(verb, AsyncVerb) or not verb.is_operation(document):
         if not verb.wait_ms(document):
             return await _query(service, verb, document, fmt)
         async with service.while_authorized():
@@ -135,7 +150,7 @@ async def _query(service: ServiceApi, verb: Verb, document: Any, fmt: Format) ->
     service.check_token()  # also updates the permissions that are forwarded to other shards
     if service.shards is not None:
         return await service.shards.ask(service, verb, document, fmt)
-    run = verb.run if isinstance(verb, QueryVerb) else _dry_run
+    run = verb.run if isinstance(verb, AsyncVerb) else _dry_run
     return await run(service, document, fmt)
 
 
@@ -350,10 +365,12 @@ async def _events(service: ServiceApi, document: events.EventsRequest, _: Format
     return index, reply
 
 
-async def _history(service: ServiceApi, document: events.HistoryRequest, _: Format) -> Result:
+async def _task_events(
+    service: ServiceApi, document: events.TaskEventsRequest, _: Format
+) -> Result:
     check_id(document.id)
     view = service.events()
-    return view.index, await view.history(document.id)
+    return view.index, await view.task_events(document.id)
 
 
 async def _series(service: ServiceApi, document: events.SeriesRequest, _: Format) -> Result:
@@ -473,112 +490,67 @@ def _member_change_runner(
 # --- the table ------------------------------------------------------------------------------------
 
 
-_CHANGES_OF_MEMBERS: Final[
-    Sequence[tuple[str, type[wire.Document], Callable[[Any], MemberChange]]]
-] = (
-    ("add_member", membership.AddMemberRequest, lambda it: AddMember(it.peer, it.voter)),
-    ("remove_member", membership.RemoveMemberRequest, lambda it: RemoveMember(it.id)),
-    ("ban_member", membership.BanMemberRequest, lambda it: BanMember(it.id, it.undo)),
-    ("promote_member", membership.PromoteMemberRequest, lambda it: PromoteMember(it.id)),
-    ("replace_member", membership.ReplaceMemberRequest, lambda it: ReplaceMember(it.id, it.by)),
-    ("transfer", membership.TransferRequest, lambda it: TransferLeadership(it.to)),
-    ("upgrade_cluster", membership.UpgradeClusterRequest, lambda _: RaiseFormat()),
-)
+_CHANGES_OF_MEMBERS: Final[dict[str, Callable[[Any], MemberChange]]] = {
+    "add_member": lambda it: AddMember(it.peer, it.voter),
+    "remove_member": lambda it: RemoveMember(it.id),
+    "ban_member": lambda it: BanMember(it.id, it.undo),
+    "promote_member": lambda it: PromoteMember(it.id),
+    "replace_member": lambda it: ReplaceMember(it.id, it.by),
+    "transfer": lambda it: TransferLeadership(it.to),
+    "upgrade_cluster": lambda _: RaiseFormat(),
+}
 
 _ALL: Final[tuple[Verb, ...]] = (
-    OperationVerb(
-        "claim", wire.ClaimRequest, wire.ClaimReply, requests.claim_of, responses.render_claim
-    ),
-    OperationVerb(
-        "modify", wire.ModifyRequest, wire.ModifyReply, requests.modify_of, responses.render_modify
-    ),
+    OperationVerb("claim", requests.claim_of, responses.render_claim),
+    OperationVerb("modify", requests.modify_of, responses.render_modify),
     CompoundVerb(
-        "modify_and_claim",
-        wire.ModifyAndClaimRequest,
-        wire.ModifyAndClaimReply,
-        requests.modify_and_claim_of,
-        responses.render_modify_and_claim,
+        "modify_and_claim", requests.modify_and_claim_of, responses.render_modify_and_claim
     ),
-    OperationVerb(
-        "renew", wire.RenewRequest, wire.RenewReply, requests.renew_of, responses.render_renew
+    OperationVerb("renew", requests.renew_of, responses.render_renew),
+    OperationVerb("configure", requests.configure_of, responses.render_configure),
+    OperationVerb("forget", requests.forget_of, responses.render_forget),
+    OperationVerb("claim_docs", requests.claim_docs_of, responses.render_claim_docs),
+    OperationVerb("start_workflow", workflows.start_of, workflows.render_start),
+    # Built on other verbs, each of which finds its own shard.
+    AsyncVerb("signal_workflow", partial(workflows.signal, _call_by_name), LOCAL),
+    AsyncVerb("cancel_workflow", partial(workflows.cancel, _call_by_name), LOCAL),
+    AsyncVerb("fork_workflow", partial(workflows.fork, _call_by_name), LOCAL),
+    AsyncVerb("workflows", partial(workflows.read, _call_by_name), LOCAL),
+    AsyncVerb("job", _job, LOCAL),
+    # Stored data.
+    AsyncVerb("docs", _docs, Forward(by_queue="namespace")),
+    AsyncVerb("namespaces", _namespaces, Forward(merge=rules.namespaces, lists_data=True)),
+    AsyncVerb("queues", _queues, Forward(merge=rules.queues, lists_data=True)),
+    AsyncVerb(
+        "tasks",
+        _tasks,
+        Forward(by_queue="queue", by_id="after", merge=rules.tasks, lists_data=True),
     ),
-    OperationVerb(
-        "configure",
-        queue_settings.ConfigureRequest,
-        queue_settings.ConfigureReply,
-        requests.configure_of,
-        responses.render_configure,
-    ),
-    OperationVerb(
-        "forget", wire.ForgetRequest, wire.ForgetReply, requests.forget_of, responses.render_forget
-    ),
-    OperationVerb(
-        "claim_docs",
-        docs.ClaimDocsRequest,
-        docs.ClaimDocsReply,
-        requests.claim_docs_of,
-        responses.render_claim_docs,
-    ),
-    OperationVerb(
-        "start_workflow",
-        workflow_api.StartWorkflowRequest,
-        workflow_api.StartWorkflowReply,
-        workflows.start_of,
-        workflows.render_start,
-    ),
-    QueryVerb(
-        "signal_workflow",
-        workflow_api.SignalWorkflowRequest,
-        workflow_api.DeliveryReply,
-        partial(workflows.signal, _call_by_name),
-    ),
-    QueryVerb(
-        "cancel_workflow",
-        workflow_api.CancelWorkflowRequest,
-        workflow_api.DeliveryReply,
-        partial(workflows.cancel, _call_by_name),
-    ),
-    QueryVerb(
-        "fork_workflow",
-        workflow_api.ForkWorkflowRequest,
-        workflow_api.ForkWorkflowReply,
-        partial(workflows.fork, _call_by_name),
-    ),
-    QueryVerb(
-        "workflows",
-        workflow_api.WorkflowsRequest,
-        workflow_api.WorkflowsReply,
-        partial(workflows.read, _call_by_name),
-    ),
-    QueryVerb("docs", docs.DocsRequest, docs.DocsReply, _docs),
-    QueryVerb("namespaces", docs.NamespacesRequest, docs.NamespacesReply, _namespaces),
-    QueryVerb("queues", queues.QueuesRequest, queues.QueuesReply, _queues),
-    QueryVerb("tasks", wire.TasksRequest, wire.TasksReply, _tasks),
-    QueryVerb("task", wire.TaskRequest, wire.Task, _task),
-    QueryVerb("job", wire.JobRequest, wire.Job, _job),
-    QueryVerb("events", events.EventsRequest, events.EventsReply, _events),
-    QueryVerb("history", events.HistoryRequest, events.HistoryReply, _history),
-    QueryVerb("reason", diagnosis.ReasonRequest, diagnosis.Reason, _reason),
-    QueryVerb("failures", diagnosis.FailuresRequest, diagnosis.FailuresReply, _failures),
-    QueryVerb("failure", diagnosis.FailureRequest, diagnosis.FailureReply, _failure),
-    QueryVerb("problems", diagnosis.ProblemsRequest, diagnosis.ProblemsReply, _problems),
-    QueryVerb("workers", diagnosis.WorkersRequest, diagnosis.WorkersReply, _workers),
-    QueryVerb("series", events.SeriesRequest, events.SeriesReply, _series),
-    QueryVerb("durations", events.DurationsRequest, events.DurationsReply, _durations),
-    QueryVerb("search_history", history.SearchRequest, history.SearchReply, _search_history),
-    QueryVerb("history_stats", history.StatsRequest, history.StatsReply, _history_stats),
-    QueryVerb("delete_history", history.DeleteRequest, history.DeleteReply, _delete_history),
-    QueryVerb("settings", queue_settings.SettingsRequest, queue_settings.SettingsReply, _settings),
-    QueryVerb("time", wire.TimeRequest, wire.TimeReply, _time),
-    QueryVerb("cluster", membership.ClusterRequest, membership.ClusterReply, _cluster),
+    AsyncVerb("task", _task, Forward(by_id="id")),
+    AsyncVerb("settings", _settings, Forward(merge=rules.settings, lists_data=True)),
+    # Events, statistics and problems.
+    AsyncVerb("events", _events, Forward(follows_log=True)),
+    AsyncVerb("task_events", _task_events, Forward(by_id="id")),
+    AsyncVerb("reason", _reason, Forward(by_id="id")),
+    AsyncVerb("failures", _failures, Forward(merge=rules.failures, lists_data=True)),
+    AsyncVerb("failure", _failure, Forward(by_queue="queue")),
+    AsyncVerb("problems", _problems, Forward(merge=rules.problems, may_be_partial=True)),
+    AsyncVerb("workers", _workers, Forward(merge=rules.workers)),
+    AsyncVerb("series", _series, Forward(by_queue="queue", merge=rules.series)),
+    AsyncVerb("durations", _durations, Forward(merge=rules.durations)),
+    # Records of the history stay where they were written when their prefix moves, so no queue selects a shard.
+    AsyncVerb("search_history", _search_history, Forward(merge=rules.search_history)),
+    AsyncVerb("history_stats", _history_stats, Forward(merge=rules.history_stats)),
+    AsyncVerb("delete_history", _delete_history, Forward(merge=rules.delete_history, writes=True)),
+    # About the cluster that this node belongs to.
+    AsyncVerb("time", _time, LOCAL),
+    AsyncVerb("cluster", _cluster, LOCAL),
     *[
-        QueryVerb(name, request, membership.ClusterReply, _member_change_runner(change_of))
-        for name, request, change_of in _CHANGES_OF_MEMBERS
+        AsyncVerb(name, _member_change_runner(change_of), LOCAL)
+        for name, change_of in _CHANGES_OF_MEMBERS.items()
     ],
-    QueryVerb(
-        "move_prefix", membership.MovePrefixRequest, membership.MovePrefixReply, _move_prefix
-    ),
-    QueryVerb("verify", verification.VerifyRequest, verification.VerifyReply, _verify),
+    AsyncVerb("move_prefix", _move_prefix, LOCAL),
+    AsyncVerb("verify", _verify, LOCAL),
 )
 
 VERBS: Final[dict[str, Verb]] = {verb.name: verb for verb in _ALL}

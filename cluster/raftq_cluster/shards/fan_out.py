@@ -13,8 +13,8 @@ from typing import Any, TypeAlias
 from raftq_cluster.backends.api import UNKNOWN
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import MISSING, Claimed, Done, NotDone, Outcome, Refused, Renewed
+from raftq_cluster.service.shard_rules import in_order_of
 from raftq_cluster.service.waiters import found_nothing
-from raftq_cluster.shards.merging import in_order_of
 from raftq_cluster.shards.owners import Owners
 
 IndexedOutcome: TypeAlias = tuple[int, Outcome]  # with the log index of the shard that responded

@@ -35,7 +35,7 @@ from raftq_cluster.service.access.authorization import AuthorizedService, Author
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.service import Service, noop_cancel
-from raftq_cluster.service.verbs import VERBS, call, check_listing
+from raftq_cluster.service.verbs import VERBS, call, check_listing, is_forwarded
 from raftq_cluster.service.waiters import NO_TASKS, WOKEN
 from raftq_cluster.shards import wire
 from raftq_cluster.shards.connection import ShardConnection
@@ -262,9 +262,10 @@ class ShardServer:
     async def _call_verb(
         self, name: str, data: bytes, fmt: Format, token: Sequence[Any] | None
     ) -> tuple[int, bytes]:
-        if name not in wire.FORWARDED_VERBS:
+        verb = VERBS.get(name)
+        if verb is None or not is_forwarded(verb):  # so no shard changes another's members
             raise Refusal("forbidden", "this request cannot be forwarded between shards")
-        verb, service = VERBS[name], self.service_for(token)
+        service = self.service_for(token)
         index, reply = await call(service, verb, decode(data, verb.request, fmt), fmt)
         return index, encode(reply, fmt)
 

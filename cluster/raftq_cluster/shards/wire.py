@@ -74,11 +74,6 @@ ROWS: Final[Mapping[type, Any]] = {
     queries.QueueSettings: SettingsRow,
 }
 QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in (*ROWS, queries.Time)}
-# The verbs that another shard may forward. None changes the membership; "modify" is for dry runs.
-FORWARDED_VERBS: Final = {
-    "task", "reason", "history", "failure", "tasks", "queues", "namespaces", "docs", "settings", "failures", "problems",
-    "workers", "durations", "series", "events", "modify", "search_history", "history_stats", "delete_history",
-}  # fmt: skip
 
 
 class ShardStatus(NamedTuple):

@@ -309,7 +309,7 @@ async def test_events_report_history_of_task(client):
             events, cursor = [*events, *told.events], told.cursor
     assert [event.kind for event in events] == ["inserted", "claimed", "done"]
     assert {event.by for event in events} == {client.claimant}
-    assert (await client.history(task.id)).events == events
+    assert (await client.task_events(task.id)).events == events
     assert (await client.events(after=cursor, prefix="q/")).events == []
     assert sum((await client.series("q/a")).done) in {0, 1}  # its second may not be over
     (measured,) = await client.durations(exact="q/a")

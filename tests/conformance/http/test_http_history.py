@@ -11,7 +11,7 @@ async def test_history_and_series_report_task_events_and_work() -> None:
         task = {"queue": "/a", "id": "t"}
         await peer.ask("POST", "/v1/modify", document={"claimant": "w", "inserts": [task]})
         told = await peer.ask("GET", "/v1/events?after=0&prefix=/a&wait_ms=15000")
-        history = await peer.ask("GET", "/v1/tasks/t/history")
+        history = await peer.ask("GET", "/v1/tasks/t/events")
         node.pass_time(1_000)  # the second that is counted is over
         series = await peer.ask("GET", "/v1/series?queue=/a")
     (event,) = told.document()["events"]

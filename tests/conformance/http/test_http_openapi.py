@@ -9,9 +9,10 @@ from tests.support.in_process.http_node import serving
 
 from raftq.wire.codes import CODES
 from raftq.wire.formats import decode
+from raftq.wire.verbs import VerbSpec
 from raftq_cluster.servers.http.examples import EXAMPLES
 from raftq_cluster.servers.http.openapi import openapi_document, openapi_text
-from raftq_cluster.servers.http.routes import ROUTES, VERB_ROUTES, VerbRoute
+from raftq_cluster.servers.http.routes import ROUTES
 from raftq_cluster.service.verbs import VERBS
 
 
@@ -29,10 +30,6 @@ async def test_openapi_document_is_served() -> None:
         answer = await peer.ask("GET", "/openapi.json")
     assert answer.headers["content-type"] == "application/json"
     assert answer.document() == document()
-
-
-def test_verb_routes_cover_every_verb() -> None:
-    assert {route.verb for route in VERB_ROUTES} == VERBS.keys()
 
 
 def test_openapi_describes_every_route() -> None:
@@ -58,7 +55,7 @@ def test_authenticated_routes_declare_too_busy() -> None:
     silent = {
         route.path
         for route in ROUTES
-        if (isinstance(route, VerbRoute) or route.needs_token) and "too_busy" not in route.errors
+        if (isinstance(route, VerbSpec) or route.needs_token) and "too_busy" not in route.errors
     }
     assert silent == set()
 

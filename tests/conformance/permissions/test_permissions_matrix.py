@@ -25,6 +25,7 @@ from tests.support.protocols import grpc_peer, sqs_peer
 from tests.support.samples import bounded
 
 from raftq.wire.formats import decode, encode
+from raftq.wire.verbs import SPECS
 from raftq_cluster import dialects
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal, parse_grants
@@ -33,7 +34,7 @@ from raftq_cluster.dialects import taskq
 from raftq_cluster.dialects.entroq.handlers import METHODS
 from raftq_cluster.dialects.entroq.routes import ROUTES as ENTROQ_ROUTES
 from raftq_cluster.dialects.sqs.actions import ACTIONS as SQS_ACTIONS
-from raftq_cluster.servers.http.routes import OPERATOR_ROUTES, VERB_ROUTES
+from raftq_cluster.servers.http.routes import OPERATOR_ROUTES
 from raftq_cluster.servers.text.batch import HANDLERS
 from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
@@ -54,7 +55,7 @@ Ask = Callable[[str, Any], Awaitable[str]]
 
 
 async def ask_verb(peer: http_node.Peer, verb: str, document: dict[str, Any]) -> http_node.Answer:
-    (route,) = (route for route in VERB_ROUTES if route.verb == verb)
+    (route,) = (route for route in SPECS.values() if route.name == verb)
     path, fields = route.path, dict(document)
     for name in route.path_fields:
         path = path.replace(f"{{{name}}}", fields.pop(name))
@@ -303,7 +304,15 @@ async def test_sqs_action_enforces_its_permission_rule(tmp_path: Path, action: s
 
 
 # What a policy agent does not decide, because it names no queue, or needs admin.
-FILE_ALONE: Final = {"configure", "events", "history", "failures", "failure", "series", "durations"}
+FILE_ALONE: Final = {
+    "configure",
+    "events",
+    "task_events",
+    "failures",
+    "failure",
+    "series",
+    "durations",
+}
 FILE_ALONE.update(("search_history", "history_stats", "delete_history"))
 
 

@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raftq.wire.verbs import VerbSpec
 from raftq_cluster.dialects.entroq.routes import CONNECT, REST, ROUTES
 from raftq_cluster.servers.http.routes import ROUTES as V1
-from raftq_cluster.servers.http.routes import VerbRoute
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.verbs import VERBS
 from tests.fuzz.served import Served, Stage, settle
@@ -25,7 +25,7 @@ from tests.fuzz.trees import Odds, document, in_json, in_msgpack
 LIMITS: Final = Limits(
     max_body_bytes=20_000, max_value_bytes=10_000, max_err_bytes=100, max_operations=5
 )
-POSTED: Final = tuple(route for route in V1 if isinstance(route, VerbRoute) and route.takes_body)
+POSTED: Final = tuple(route for route in V1 if isinstance(route, VerbSpec) and route.takes_body)
 ENTROQ: Final = tuple(route for route in ROUTES if route.http_method == "POST")
 BEFORE: Final = (
     b'{"inserts":[{"queue":"q","id":"a","value":1},{"queue":"/q","id":"b","value_b64":"AA=="}],'
@@ -117,7 +117,7 @@ async def _on_new_node(node: Served, raw: bytes) -> Answer:
 
 async def _v1(source: Source, node: Served) -> None:
     route = source.pick(POSTED)
-    tree = document(VERBS[route.verb].request, Odds(source, source.pick((200, 30, 5))))
+    tree = document(VERBS[route.name].request, Odds(source, source.pick((200, 30, 5))))
     tree.pop("wait_ms", None)
     packed = in_msgpack(tree)
     if packed is None or _means_another(tree) or "{" in route.path or route.method != "POST":

@@ -89,7 +89,7 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "task": (sees({"id": "T"}),),
     "job": (sees({"id": "T"}),),
     "events": (sees({"after": "0"}), sees({"after": "0", "id": ["T"]})),
-    "history": (sees({"id": "T"}),),
+    "task_events": (sees({"id": "T"}),),
     "search_history": (
         requires({"queue": "Q"}, "read"),
         sees({}),

@@ -13,7 +13,7 @@ from typing import Any
 
 from raftq.model.tasks import Modified, Renewed, TaskPage
 from raftq.wire.diagnosis import Reason
-from raftq.wire.events import HistoryReply
+from raftq.wire.events import TaskEventsReply
 
 
 class RecordingClient:
@@ -70,7 +70,7 @@ class _Awaited:
 
 _EMPTY: dict[str, Any] = {
     "modify": lambda: Modified(inserted=[], changed=[]),
-    "history": lambda: HistoryReply(events=[], since=0),
+    "task_events": lambda: TaskEventsReply(events=[], since=0),
     "reason": lambda: Reason(code="busy", text="it is ready"),
     "renew": lambda: Renewed(renewed=[], lost=[]),
 }

@@ -71,7 +71,7 @@ class SharedNode:
             await ask("GET", "/v1/tasks?queue=/work"),
             await ask("GET", "/v1/tasks/w?newer_than=0&wait_ms=1"),
             await ask("GET", "/v1/events?after=0&prefix=/work&wait_ms=1"),
-            await ask("GET", "/v1/tasks/w/history"),
+            await ask("GET", "/v1/tasks/w/events"),
             await ask("POST", "/v1/claim", {"queues": ["/work"], "wait_ms": 60_000}),
             await ask("POST", "/v1/renew", {"tasks": [{"id": "w", "version": 1}]}),
             await ask("POST", "/v1/docs/claim", {"sets": [{"namespace": "/work", "key": "k"}]}),

@@ -9,7 +9,7 @@ from raftq import NotFound
 from raftq.cli.times import local_clock
 from raftq.model.tasks import TaskPage
 from raftq.wire.diagnosis import Reason
-from raftq.wire.events import Event, HistoryReply
+from raftq.wire.events import Event, TaskEventsReply
 
 
 def test_get_value_prints_only_value():
@@ -82,7 +82,7 @@ def test_get_history_collapses_consecutive_changes_and_renewals():
         Event(cursor=str(number), at=NOW_MS, kind=kind, id="t1", queue="emails", version=number)
         for number, kind in enumerate(kinds)
     ]
-    client = RecordingClient(tasks=[task()], history=HistoryReply(events=events, since=0))
+    client = RecordingClient(tasks=[task()], task_events=TaskEventsReply(events=events, since=0))
     _, _, history = invoke(client, "get", "t1", "-o", "table").out.partition("\nhistory")
     assert re.findall("inserted|claimed|changed|renewed|released", history) == [
         "inserted", "claimed", "changed", "released", "changed",

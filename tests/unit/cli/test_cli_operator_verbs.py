@@ -15,7 +15,7 @@ from raftq.cli.verbs import top as top_verb
 from raftq.cli.verbs.tail import KINDS
 from raftq.errors import ConnectionLost, CursorExpired, Unavailable
 from raftq.wire.diagnosis import Problem, Worker
-from raftq.wire.events import Event, EventsReply, HistoryReply, Kind, Percentiles, QueueDurations
+from raftq.wire.events import Event, EventsReply, Kind, Percentiles, QueueDurations, TaskEventsReply
 from raftq.wire.membership import MovePrefixReply
 from raftq.wire.queue_settings import Settings
 from raftq.wire.verification import MemberDigest, VerifyReply
@@ -453,7 +453,7 @@ def test_tail_follows_events_and_reports_gaps():
 
 
 def test_get_history_prints_events_as_text():
-    client = RecordingClient(history=HistoryReply(events=EVENTS, since=0))
+    client = RecordingClient(task_events=TaskEventsReply(events=EVENTS, since=0))
     lines = invoke(client, "get", "t", "--history", "-o", "table").out.splitlines()
     assert [line.split("  ", 1)[1] for line in lines] == [
         "claimed     t  a  by w1  after 2s",

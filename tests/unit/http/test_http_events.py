@@ -188,7 +188,7 @@ async def test_history_and_series_report_task_events_and_hourly_counts() -> None
         await modify(
             peer, changes=[{"id": "t1", "version": 0, "queue": "/a/err", "err": "no\nmore"}]
         )
-        history = (await peer.ask("GET", "/v1/tasks/t1/history")).document()
+        history = (await peer.ask("GET", "/v1/tasks/t1/events")).document()
         assert [event["kind"] for event in history["events"]] == ["inserted", "failed"]
         assert history["events"][1]["error"] == "no"
         node.clock.now_ms += 20_000

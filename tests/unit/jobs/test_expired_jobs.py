@@ -22,7 +22,7 @@ async def test_expires_cancels_job_without_any_worker(
         await gone.astatus()
     assert (await kept.astatus()).state == "cancelled"
     assert (await follower.astatus()).state == "waiting"
-    assert [event.error for event in (await client.history(gone.id)).events][-1] == (
+    assert [event.error for event in (await client.task_events(gone.id)).events][-1] == (
         "no worker started it in time"
     )
     await kept.arequeue()

@@ -17,12 +17,13 @@ from tests.support.in_process.shared_node import bearer
 from tests.support.protocols.http2_peer import HEALTH, MODIFY, http2_peer
 
 from raftq.testing.clock import settle
+from raftq.wire.verbs import SPECS
 from raftq_cluster import dialects
 from raftq_cluster.dialects.entroq import grpc_connection, protobuf
 from raftq_cluster.servers.http.admission import bearer_token
 from raftq_cluster.servers.http.context import Dialect, Route
 from raftq_cluster.servers.http.responses import Responses
-from raftq_cluster.servers.http.routes import OPERATOR_ROUTES, VERB_ROUTES
+from raftq_cluster.servers.http.routes import OPERATOR_ROUTES
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.slow_requests import MAX_THREADS, ThreadScheduler
 
@@ -36,7 +37,7 @@ PROTECTED: Final = [
     (route.method.replace("*", "POST"), re.sub(r"{\w+(?:[^{}]|{[^}]*})*}", "1", route.path))
     for route in list[Any](
         (
-            *VERB_ROUTES,
+            *SPECS.values(),
             *(route for route in OPERATOR_ROUTES if route.needs_token),
             *(route for route in DIALECT_ROUTES if not route.is_public),
         )

@@ -103,7 +103,7 @@ async def test_event_window_keeps_events_of_quiet_prefix_beside_busy_one(
     events = (await shop.read(EventsRequest(after="2-1"))).events
     assert [(it.id, it.cursor) for it in events] == [(f"t{n}", f"{n + 3}-151") for n in range(10)]
     assert (await shop.read(EventsRequest(after=events[-1].cursor))).events == []
-    assert len((await shop.history("first")).events) == 1
+    assert len((await shop.task_events("first")).events) == 1
     for reader in (blog, node.view):
         with pytest.raises(Refusal, match="are not kept any more"):
             await reader.read(EventsRequest(after="2-1"))
@@ -227,7 +227,7 @@ async def test_event_read_yields_between_scan_batches(
 
     monkeypatch.setattr(EventView, "_scan", counted)
     readers = [asyncio.create_task(node.view.read(EventsRequest(after="0"))) for _ in range(20)]
-    readers += [asyncio.create_task(node.view.history("t1")) for _ in range(3)]
+    readers += [asyncio.create_task(node.view.task_events("t1")) for _ in range(3)]
     while not all(reader.done() for reader in readers):
         await asyncio.sleep(0)
         served += 1
@@ -247,7 +247,7 @@ async def test_event_read_is_not_throttled_during_shutdown(
     node.feed.close()
     async with asyncio.timeout(60):
         assert (await node.view.read(EventsRequest(after="0", wait_ms=60_000))).cursor == "0-0"
-        assert len((await node.view.history("t")).events) == 1
+        assert len((await node.view.task_events("t")).events) == 1
 
 
 async def test_event_filters_do_not_leak_unreadable_queues() -> None:
@@ -273,7 +273,7 @@ async def test_event_history_decodes_only_entries_of_its_id(
     monkeypatch.setattr(
         window.Entry, "events", lambda entry: read.append(entry.log_index) or events(entry)
     )
-    assert len((await node.view.history("a")).events) == 2
+    assert len((await node.view.task_events("a")).events) == 2
     assert read == [2, 8]
 
 

@@ -20,8 +20,9 @@ from raftq.wire import workflows
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.documents import Target
 from raftq.wire.formats import Format, MalformedError, decode, encode
+from raftq.wire.verbs import SPECS
 from raftq_cluster.auth.tokens import Principal, parse_grants
-from raftq_cluster.servers.http.routes import OPERATOR_ROUTES, VERB_ROUTES
+from raftq_cluster.servers.http.routes import OPERATOR_ROUTES
 from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.refusals import Refusal
@@ -31,13 +32,13 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
 
 FORMATS: Final[tuple[Format, ...]] = ("json", "msgpack")
 LISTINGS: Final = {
-    route.verb: inspect.type_info(VERBS[route.verb].request)
-    for route in VERB_ROUTES
+    route.name: inspect.type_info(VERBS[route.name].request)
+    for route in SPECS.values()
     if route.method == "GET"
 }
 WRITES: Final = [
-    route.verb
-    for route in VERB_ROUTES
+    route.name
+    for route in SPECS.values()
     # Only operators change the cluster, and ``modify_and_claim`` consists of two other requests.
     if route.takes_body and not route.path.startswith(("/v1/cluster/", "/v1/modify-and-claim"))
 ]

@@ -164,7 +164,7 @@ async def test_fair_scheduler_schedules_tenants_round_robin() -> None:
 async def test_encoded_reserves_response_bytes_up_front() -> None:
     """If each of several reserved it chunk by chunk, all would begin, and none could end."""
     unread = Quota("max_sending_bytes", 3 * CHUNK_BYTES, "too much", HALF)
-    reply = events.HistoryReply(
+    reply = events.TaskEventsReply(
         events=[events.Event(cursor="1-1", at=1, kind="done", id="x" * CHUNK_BYTES)] * 4, since=0
     )
     unread.acquire("greedy", 10)

@@ -13,12 +13,13 @@ from tests.support.in_process.held_backend import START_MS, HeldBackend
 
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, decode, encode
+from raftq.wire.verbs import SPECS
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.core.outcomes import NotDone
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
-from raftq_cluster.service.verbs import VERBS, OperationVerb, QueryVerb, call
+from raftq_cluster.service.verbs import VERBS, AsyncVerb, OperationVerb, call
 
 pytestmark = pytest.mark.asyncio
 
@@ -262,21 +263,13 @@ async def test_verify_reports_state_of_every_member(caller):
     assert (await caller.refused("verify", entry=7)).code == "unavailable"
 
 
-async def test_verbs_table_lists_every_verb_by_name():
-    assert {name: verb.name for name, verb in VERBS.items()} == {name: name for name in VERBS}
-    assert set(VERBS) == {
-        "claim", "modify", "modify_and_claim", "job", "renew", "configure", "forget",
-        "queues", "tasks", "task", "settings", "time", "cluster", "docs", "claim_docs", "namespaces",
-        "add_member", "remove_member", "ban_member", "promote_member", "replace_member", "transfer", "upgrade_cluster",
-        "start_workflow", "signal_workflow", "cancel_workflow", "fork_workflow", "workflows",
-        "search_history", "history_stats", "delete_history", "move_prefix",
-        "verify", "events", "history", "reason", "series", "durations", "failures", "failure", "problems", "workers",
-    }  # fmt: skip
+async def test_verbs_table_has_a_handler_for_every_declared_verb():
+    assert VERBS.keys() == SPECS.keys()
 
 
 @pytest.mark.parametrize("verb", VERBS.values(), ids=VERBS)
 async def test_verbs_other_than_claim_do_not_wait(verb):
-    if isinstance(verb, QueryVerb):
+    if isinstance(verb, AsyncVerb):
         assert inspect.iscoroutinefunction(verb.run)
     else:
         assert ("wait_ms" in verb.request.__struct_fields__) == (verb.name == "claim")

@@ -7,7 +7,7 @@ from tests.support.in_process.shard_pair import client_of, joined_shards, put
 
 from raftq import Unavailable
 from raftq.wire.diagnosis import ProblemsRequest
-from raftq.wire.events import HistoryRequest
+from raftq.wire.events import TaskEventsRequest
 from raftq_cluster.core import queries
 from raftq_cluster.service.access.authentication import Unauthenticated
 from raftq_cluster.service.refusals import Refusal
@@ -33,7 +33,7 @@ async def test_history_is_unavailable_not_empty_during_shard_outage():
         await put(shards["mail"], ("/mail", "x"))
         shards.lose("mail")
         with pytest.raises(Refusal) as refused:
-            await call(shards["main"], VERBS["history"], HistoryRequest(id="x"), "json")
+            await call(shards["main"], VERBS["task_events"], TaskEventsRequest(id="x"), "json")
         assert refused.value.code == "unavailable"
 
 

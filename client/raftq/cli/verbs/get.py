@@ -45,7 +45,7 @@ def command(
     with invocation.client() as client:
         if history:
             for id_ in ids:
-                for event in client.history(id_).events:
+                for event in client.task_events(id_).events:
                     click.echo(event_text(event, for_people=printer.is_table))
             return
         tasks = read_tasks(client, ids, omit_values=False)
@@ -132,7 +132,7 @@ def _history(client: "Client", id_: str) -> str:
     events: list[Event] = []
     # Keep only the last of consecutive "changed" and "renewed" events, because a running job emits many of them when it
     # reports progress and renews its lease.
-    for event in client.history(id_).events:
+    for event in client.task_events(id_).events:
         if events and events[-1].kind in _PROGRESS_EVENTS and event.kind in _PROGRESS_EVENTS:
             events.pop()
         events.append(event)

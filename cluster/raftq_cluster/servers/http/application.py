@@ -17,6 +17,7 @@ from aiohttp import web
 from raftq.wire.codes import CODES
 from raftq.wire.events import EventsRequest
 from raftq.wire.formats import Format
+from raftq.wire.verbs import VerbSpec
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.servers.admission import LARGE_BODY_BYTES, AdmissionControl
 from raftq_cluster.servers.http import dashboard
@@ -41,7 +42,7 @@ from raftq_cluster.servers.http.requests import (
     take_key_header,
     unknown_parameter,
 )
-from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute, VerbRoute
+from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import VERBS, CompoundVerb, OperationVerb, call
@@ -193,11 +194,11 @@ def _stream_refusal(
     return _problem(context, request, refusal)
 
 
-def _methods(route: VerbRoute | OperatorRoute) -> tuple[str, ...]:
+def _methods(route: VerbSpec | OperatorRoute) -> tuple[str, ...]:
     return ("GET", "HEAD") if route.method == "GET" else (route.method,)
 
 
-def _handler(context: Context, route: VerbRoute | OperatorRoute) -> Handler:
+def _handler(context: Context, route: VerbSpec | OperatorRoute) -> Handler:
     if isinstance(route, OperatorRoute):
         return _operator_handler(context, route)
     if route.takes_body:
@@ -205,7 +206,7 @@ def _handler(context: Context, route: VerbRoute | OperatorRoute) -> Handler:
     return _query_handler(context, route)
 
 
-def _body_handler(context: Context, route: VerbRoute) -> Handler:
+def _body_handler(context: Context, route: VerbSpec) -> Handler:
     """Make the handler of a verb whose document is the request's body.
 
     A request reaches the service in one of three ways:
@@ -214,7 +215,7 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
     - A large request is queued round-robin by token, so that one client cannot keep the event loop busy.
     - All other requests, and any request that may wait, call the service directly.
     """
-    verb = VERBS[route.verb]
+    verb = VERBS[route.name]
     quotas = context.service.quotas
     has_key = KEY_FIELD in document_fields(verb.request)
     # Claims are not batched, because outside a batch a claim that finds nothing needs no log entry.
@@ -286,9 +287,9 @@ async def _wait_for_capacity(context: Context, tenant: str) -> None:
         await asyncio.sleep(UNREAD_POLL_S)
 
 
-def _query_handler(context: Context, route: VerbRoute) -> Handler:
+def _query_handler(context: Context, route: VerbSpec) -> Handler:
     """Make the handler of a verb whose fields come from the query string and the path."""
-    verb = VERBS[route.verb]
+    verb = VERBS[route.name]
     fields = document_fields(verb.request)
     template = route.path.split("/")[1:]
     # For each field in the path, such as ``{id}``, the index of its segment.

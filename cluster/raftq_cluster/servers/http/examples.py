@@ -226,7 +226,9 @@ EXAMPLES: Final[dict[str, Example]] = {
         {"prefix": ["/mail/"], "after": "40", "wait_ms": 10_000},
         {"events": [_INSERTED, _FAILED], "cursor": "42-1"},
     ),
-    "history": Example({"id": _ID}, {"events": [_INSERTED, _FAILED], "since": _NOW_MS - 60_000}),
+    "task_events": Example(
+        {"id": _ID}, {"events": [_INSERTED, _FAILED], "since": _NOW_MS - 60_000}
+    ),
     "search_history": Example(
         {"queue": "/mail/*", "text": "ada@example.org"},
         {

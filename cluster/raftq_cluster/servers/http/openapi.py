@@ -15,6 +15,7 @@ import msgspec
 from raftq.wire.codes import CODES
 from raftq.wire.documents import Document, ProblemDetails, Reply
 from raftq.wire.formats import MEDIA_TYPES
+from raftq.wire.verbs import VerbSpec
 from raftq_cluster.servers.http.events import MEDIA_TYPE as STREAM
 from raftq_cluster.servers.http.examples import EXAMPLES
 from raftq_cluster.servers.http.negotiation import PROBLEM_TYPES
@@ -24,7 +25,7 @@ from raftq_cluster.servers.http.requests import (
     KEY_HEADER,
     document_fields,
 )
-from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute, VerbRoute
+from raftq_cluster.servers.http.routes import ROUTES, OperatorRoute
 from raftq_cluster.service.verbs import VERBS
 
 Json: TypeAlias = dict[str, Any]
@@ -85,7 +86,7 @@ def openapi_document() -> Json:
     paths: Json = {}
     for route in ROUTES:
         operation = (
-            _verb_operation(route) if isinstance(route, VerbRoute) else _operator_operation(route)
+            _verb_operation(route) if isinstance(route, VerbSpec) else _operator_operation(route)
         )
         paths.setdefault(route.path, {})[route.method.lower()] = operation
     return {
@@ -120,11 +121,11 @@ def openapi_document() -> Json:
     }
 
 
-def _verb_operation(route: VerbRoute) -> Json:
-    verb = VERBS[route.verb]
-    example = EXAMPLES[route.verb]
+def _verb_operation(route: VerbSpec) -> Json:
+    verb = VERBS[route.name]
+    example = EXAMPLES[route.name]
     operation: Json = {
-        "operationId": route.verb,
+        "operationId": route.name,
         "tags": ["operations" if route.path.startswith("/v1/cluster") else "tasks"],
         "summary": route.summary,
         "description": _markdown(verb.request.__doc__ or ""),
@@ -183,9 +184,9 @@ def _operator_response(route: OperatorRoute) -> Json:
     return _response(_markdown(route.reply.__doc__ or ""), contents)
 
 
-def _parameters(route: VerbRoute) -> list[Json]:
+def _parameters(route: VerbSpec) -> list[Json]:
     """Return a path or query parameter for each field of the request of a verb that takes no body."""
-    request_type = VERBS[route.verb].request
+    request_type = VERBS[route.name].request
     schema = _schemas_of(request_type)[request_type.__name__]
     required = schema.get("required", ())
     return [
@@ -287,8 +288,8 @@ def _schemas() -> Json:
     """Return the schemas of all request bodies and responses, sorted by name."""
     types: list[type] = [ProblemDetails]
     for route in ROUTES:
-        if isinstance(route, VerbRoute):
-            verb = VERBS[route.verb]
+        if isinstance(route, VerbSpec):
+            verb = VERBS[route.name]
             types.append(verb.reply)
             if route.takes_body:
                 types.append(verb.request)

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, TypeAlias, get_args
 
 from msgspec import msgpack
 
-from raftq.wire.events import OTHERS, Event, EventsReply, EventsRequest, HistoryReply, Kind
+from raftq.wire.events import OTHERS, Event, EventsReply, EventsRequest, Kind, TaskEventsReply
 from raftq_cluster.core import events as ev
 from raftq_cluster.core.patterns import INTERNAL_SUFFIXES
 from raftq_cluster.core.permissions import EVERYWHERE, READ, Grants, allows, covers, overlaps
@@ -177,7 +177,7 @@ class EventView:
             why = f"the log does not reach {cursor_text(cursor)}: the cursor belongs to another cluster"
             raise Refusal(EVENTS_GONE, why, index=self.index)
 
-    async def history(self, id_: str) -> HistoryReply:
+    async def task_events(self, id_: str) -> TaskEventsReply:
         """Return the events of one task that this node still has."""
         event_filter = filter_of(EventsRequest(id=[id_]))
         events: list[Event] = []
@@ -188,7 +188,7 @@ class EventView:
                 begin = max(cursor, self._since)
                 found, cursor, is_end = self._scan(begin, event_filter, MAX_SCAN_EVENTS)
             events += [event for _, event in found]
-        return HistoryReply(events=events, since=self.since_ms)
+        return TaskEventsReply(events=events, since=self.since_ms)
 
     async def of_queue(
         self, queue: str, kind: Kind, begin_ms: int, limit: int, ids: Iterable[str] = ()

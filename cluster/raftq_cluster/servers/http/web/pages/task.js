@@ -143,7 +143,7 @@ class Task extends Page {
   // The request scans all events, so it is cached per version.
   async historyOf({ version }) {
     if (this.known?.version !== version) {
-      this.known = { version, history: await get(`${this.address}/history`) }
+      this.known = { version, history: await get(`${this.address}/events`) }
     }
     return this.known.history
   }
@@ -175,7 +175,7 @@ class Task extends Page {
       if (error.code !== 'task_not_found') throw error
       const [record] = await recordsOrNone({ id: this.taskId }, 1)
       if (record && this.isConnected) location.replace(recordPage(record))
-      const history = await get(`${this.address}/history`)
+      const history = await get(`${this.address}/events`)
       if (!history.events.length) throw error
       return { history, state: 'finished' }
     }

@@ -1,0 +1,152 @@
+"""Say in which shards a verb runs, and how their replies become one. Pure.
+
+Every async verb has a rule, ``LOCAL`` or a ``Forward``, which ``shards/verb_router.py`` carries out. The functions that
+merge replies are named after their verbs. They take the fields that they do not mention from the first reply. Each
+queue is in one shard, so most lists are only joined and sorted.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from operator import attrgetter
+from typing import Any, Final, TypeAlias
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from raftq.wire.documents import TasksReply, TasksRequest
+from raftq.wire.events import SeriesReply
+from raftq.wire.history import DeleteReply, SearchReply, SearchRequest, StatsReply
+from raftq.wire.queue_settings import SettingsReply
+from raftq.wire.queues import QueuesReply, QueuesRequest
+from raftq_cluster.service.history import add_periods
+
+Merge: TypeAlias = Callable[[Any, Sequence[Any]], Any]
+"""Takes the request and the replies of several shards, and returns one reply."""
+
+# The fields that are added up: of the total of all queues, and of a reply to "series".
+_TOTALS: Final = ("queues", "ready", "paused", "claimed", "delayed", "failed", "finished")
+_SERIES: Final = ("inserted", "claimed", "done", "retried", "failed")
+
+
+class Local:
+    """The verb runs on the node that has received it: it is about that node's shard, or is built on other verbs."""
+
+
+LOCAL: Final = Local()
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Forward:
+    """The verb runs in the shards that can have its data.
+
+    That is one shard if the request has a value in the field ``by_queue`` or ``by_id``. Otherwise it is all shards, or
+    those that the request's fields ``exact`` and ``prefix`` select.
+    """
+
+    by_queue: str = ""
+    """The field of the request that names a queue or a namespace."""
+    by_id: str = ""
+    """The field of the request that names a task."""
+    merge: Merge | None = None
+    """None for a verb about one item: the shard that has the item responds alone."""
+    lists_data: bool = False
+    """Whether a merged reply must be complete, which it may not be if a prefix has moved meanwhile."""
+    may_be_partial: bool = False
+    """Whether the reply omits unreachable shards. A program would mistake most partial results for complete ones."""
+    writes: bool = False
+    """Whether the verb changes something, so that the failure of one shard makes the outcome unknown."""
+    follows_log: bool = False
+    """Whether the request has a position in a log, so that only the first shard that it leads to is asked."""
+
+
+def _joined(field: str, sort_key: Callable[[Any], Any]) -> Merge:
+    def merge(request: Any, replies: Sequence[Any]) -> Any:
+        items = sorted(chain(*[getattr(reply, field) for reply in replies]), key=sort_key)
+        return replace(replies[0], **{field: items[: getattr(request, "limit", None)]})
+
+    return merge
+
+
+_by_name: Final = attrgetter("name")
+namespaces: Final = _joined("namespaces", _by_name)
+durations: Final = _joined("queues", _by_name)
+failures: Final = _joined("failures", lambda failure: -failure.tasks)
+problems: Final = _joined("problems", lambda it: ("critical", "warning", "note").index(it.severity))
+workers: Final = _joined("workers", lambda worker: -worker.last_seen_at)
+
+
+def in_order_of(ids: Sequence[str], lists: Iterable[Iterable[Any]]) -> list[Any]:
+    """Join lists of tasks. If the request has named ``ids``, the tasks get that order."""
+    if not ids:
+        return list(chain(*lists))
+    positions = {id_: position for position, id_ in enumerate(ids)}
+    return sorted(chain(*lists), key=lambda task: positions[task.id])
+
+
+def tasks(request: TasksRequest, replies: Sequence[TasksReply]) -> TasksReply:
+    """Merge lists of tasks."""
+    found = in_order_of(request.id, [reply.tasks for reply in replies])
+    is_paged = bool(request.cursor)  # a client asks for the first page with the cursor "0"
+    # A page can exceed the limit. If it were cut, the next page would skip the dropped tasks.
+    limit = None if is_paged else request.limit
+    # The request names ids, which have no pages, or lists the tasks that wait for one task, which share its shard.
+    cursor = next((reply.next for reply in replies if reply.next), UNSET)
+    return replace(replies[0], tasks=found[:limit], next=cursor)
+
+
+def queues(request: QueuesRequest, replies: Sequence[QueuesReply]) -> QueuesReply:
+    """Merge lists of queues, and add up their totals."""
+    merged = replies[0]
+    found = sorted(chain(*[reply.queues for reply in replies]), key=_by_name)
+    if request.sort == "tasks":  # the largest queues come first, and the reply has a total
+        found.sort(key=lambda queue: -queue.tasks)
+        totals: list[Any] = [reply.total for reply in replies]
+        sums = {name: sum(getattr(total, name) for total in totals) for name in _TOTALS}
+        oldest = min(filter(None, [total.oldest_ready_at for total in totals]), default=None)
+        merged = replace(merged, total=replace(totals[0], **sums, oldest_ready_at=oldest))
+    return replace(merged, queues=found[: request.limit])
+
+
+def settings(_request: Any, replies: Sequence[SettingsReply]) -> SettingsReply:
+    """Merge lists of settings. A pattern such as ``*`` is set in each shard, and is listed once."""
+    by_pattern = {item.pattern: item for reply in replies for item in reply.settings}
+    return replace(replies[0], settings=[by_pattern[key] for key in sorted(by_pattern)])
+
+
+def series(_request: Any, replies: Sequence[SeriesReply]) -> SeriesReply:
+    """Add up each list of the replies, item by item."""
+    lists = {name: [getattr(reply, name) for reply in replies] for name in _SERIES}
+    return replace(
+        replies[0], **{name: list(map(sum, zip(*lists[name], strict=True))) for name in _SERIES}
+    )
+
+
+def delete_history(_request: Any, replies: Sequence[DeleteReply]) -> DeleteReply:
+    """Add up the numbers of deleted records."""
+    return replace(replies[0], deleted=sum(reply.deleted for reply in replies))
+
+
+def history_stats(_request: Any, replies: Sequence[StatsReply]) -> StatsReply:
+    """Add up the statistics of equal periods."""
+    periods = add_periods(chain(*[reply.periods for reply in replies]))
+    return replace(
+        replies[0], periods=periods, gaps=[gap for reply in replies for gap in reply.gaps]
+    )
+
+
+def search_history(request: SearchRequest, replies: Sequence[SearchReply]) -> SearchReply:
+    """Merge pages of the history. The result ends where the first shard stopped, because it may have more there."""
+
+    def order(cursor: str) -> list[int]:
+        return [int(part) for part in cursor.split("-", 1) if part]
+
+    cursor = max((reply.next for reply in replies), key=order)
+    records = [it for reply in replies for it in reply.records if order(it.cursor) >= order(cursor)]
+    records.sort(key=lambda record: order(record.cursor), reverse=True)
+    if len(records) > request.limit:
+        cursor = records[request.limit - 1].cursor
+    # Two shards can have a record at the same cursor. The next page begins after both.
+    records = [it for it in records if order(it.cursor) >= order(cursor)]
+    gaps = [gap for reply in replies for gap in reply.gaps]
+    return replace(replies[0], records=records, gaps=gaps, next=cursor)
