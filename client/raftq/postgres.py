@@ -24,6 +24,7 @@ from msgspec import UNSET
 
 from raftq.errors import InvalidRequest
 from raftq.model.values import MAX_VALUE_BYTES, encode_value
+from raftq.wire.documents import TaskKind
 from raftq.wire.durations import Duration, duration_ms
 
 # The SQL types of the parameters of the SQL functions, other than ``value``, whose type is json or bytea.
@@ -40,6 +41,7 @@ _PARAMETER_TYPES: Final = {
     "keep_ms": "bigint",
     "headers": "json",
     "task_key": "text",
+    "kind": "text",
 }
 _SCHEMA: Final = "raftq"
 
@@ -59,6 +61,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
     keep: Duration | None = None,
     headers: Mapping[str, str] | None = None,
     key: str = "",
+    kind: TaskKind = "task",
     wake: bool = False,
     schema: str = "",
     max_value_bytes: int = MAX_VALUE_BYTES,
@@ -80,6 +83,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
         keep: how long to keep an expired task in ``QUEUE/done/gc=0``.
         headers: metadata beside the value: up to 64 strings by name.
         key: if a task of the queue has this key when your transaction commits, in any state, nothing is inserted.
+        kind: whether the task is a ``job`` or a ``workflow``.
         wake: notify waiting workers at the commit; otherwise they find the task within a second. PostgreSQL commits
             only one notifying transaction at a time, so use this only in programs that insert rarely.
         schema: the database schema that has raftq's tables. Default: ``RAFTQ_POSTGRES_SCHEMA``, or ``raftq``.
@@ -110,6 +114,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
         "keep_ms": None if keep is None else duration_ms(keep),
         "headers": json.dumps(dict(headers)) if headers else None,
         "task_key": key,
+        "kind": kind,
     }
     if value_bytes is not UNSET:
         call = _FunctionCall(f"{schema}.insert_bytes", arguments, value_type="bytea")

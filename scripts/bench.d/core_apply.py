@@ -62,7 +62,7 @@ class Log:
 
 
 def insert(id_: str) -> op.Insert:
-    return op.Insert(QUEUE, id_, value=bytes(VALUE_BYTES), kind=op.BYTES)
+    return op.Insert(QUEUE, id_, value=bytes(VALUE_BYTES), encoding=op.BYTES)
 
 
 def modify(

@@ -28,7 +28,7 @@ CLAIM = op.Claim(op.CLAIM, "", b"", "bench", (QUEUE,), 30_000, 1, False)
 
 
 def insert(id_: str) -> op.Modify:
-    new = op.Insert(QUEUE, id_, value=VALUE, kind=op.BYTES)
+    new = op.Insert(QUEUE, id_, value=VALUE, encoding=op.BYTES)
     return op.Modify(op.MODIFY, "", b"", "", (new,), (), (), ())
 
 

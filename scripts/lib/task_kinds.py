@@ -12,7 +12,7 @@ from raftq_cluster.backends.api import Load
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.codec.snapshots import decode_local_chunk, encode_local_chunk
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.field_types import JOB, OptionalFields
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Claimed, Refused, TaskRow
 from raftq_cluster.core.restore import restore
@@ -144,6 +144,7 @@ _FINISH: Final = _moving(f"{QUEUE}/done/gc=0")
 
 KINDS: Final[dict[str, Sequence[Step]]] = {
     "plain": [_PLAIN],
+    "job": [_inserting(lambda _: {"kind": JOB})],
     "value on disk": [_inserting(lambda _: {"value": bytes(512)}), _spill],
     "delayed": [_inserting(lambda n: {"arrival": op.DELAY, "ms": DAY_MS + 1_000 * n})],
     "own priority": [_inserting(lambda n: {"priority": n + 1})],

@@ -134,7 +134,7 @@ class Backlog:
     async def _insert(self, node: SimNode) -> Outcome | None:
         size = self._shape.value_bytes
         ids = [f"backlog{next(self._ids)}" for _ in range(BATCH_BYTES // (size + 60))]
-        inserts = [op.Insert(QUEUE, id_, value=bytes(size), kind=op.BYTES) for id_ in ids]
+        inserts = [op.Insert(QUEUE, id_, value=bytes(size), encoding=op.BYTES) for id_ in ids]
         return await self._request(node, modify(inserts=inserts))
 
     async def _drain(self) -> None:

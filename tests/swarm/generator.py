@@ -13,7 +13,14 @@ from typing import Any, Final, get_args, get_type_hints
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
-from raftq_cluster.core.field_types import AfterNeeds, OptionalFields, Order
+from raftq_cluster.core.field_types import (
+    JOB,
+    WORKFLOW,
+    AfterNeeds,
+    OptionalFields,
+    Order,
+    ReasonCode,
+)
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
 from raftq_cluster.core.tables.settings import SettingsRow
@@ -38,9 +45,9 @@ _SPECIAL_QUEUES: Final = (
     SQS_QUEUE,
 )  # fmt: skip
 _OPTIONAL_FIELDS: Final = (
-    "key", "token", "group", "priority", "attempt", "err", "value", "kind", "arrival", "serial", "is_new_id", "optional",
+    "key", "token", "group", "priority", "attempt", "err", "value", "encoding", "arrival", "serial", "is_new_id", "optional",
     "queue", "links", "docs", "resets", "queues", "conflicts", "proxy", "batches", "forgery", "task_keys", "cancels",
-    "batches_groups",
+    "batches_groups", "kind", "reason_code",
 )  # fmt: skip
 _FEATURES: Final = (
     *[kind.__name__ for kind in (*OPERATIONS, Retry, *_FAULTS)], *SETTINGS, *_SPECIAL_QUEUES, *_OPTIONAL_FIELDS,
@@ -51,7 +58,7 @@ _FEATURES: Final = (
 _PREREQUISITES: Final = {
     "Settle": "serial", "SkipSerials": "serial", "Retry": "key", "Forget": "key", "Withdraw": "key", "token": "key",
     "ClaimDocs": "docs", "CollectDocs": "docs /a/done/gc=0", "Collect": "/a/done/gc=0", "forgery": "Import", "docs": "value arrival",
-    "rate_per_group": "group batches", "max_running_per_group": "group", "priority": "order", "kind": "value",
+    "rate_per_group": "group batches", "max_running_per_group": "group", "priority": "order", "encoding": "value", "reason_code": "err",
     "paused": "optional", "/a/err": "queue err", "/a/done/gc=0": "queue", "/a/after": "links",
     "/a/after;gc=0": "links queue", "Import": "key Forget", "Restricted": "queue", "MovePrefix": "queue key",
     "task_keys": "optional links", "cancels": "optional links",
@@ -344,7 +351,9 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "arrival": lambda g, _: g._arrival(),
     "ms": lambda g, earlier: g._ms(earlier.get("arrival", op.DELAY)),
     "value": lambda g, _: g._pick((g._number, b"[22]")),
-    "kind": _one_of(op.BYTES),
+    "encoding": _one_of(op.BYTES),
+    "kind": _one_of(JOB, WORKFLOW),
+    "reason_code": _one_of(*get_args(ReasonCode)[1]),
     "attempt": _one_of(1, 2),
     "priority": _one_of(-1, 1, 2),
     "expired_leases": lambda _generator, values: values["attempt"],  # None, 1 or 2
@@ -356,7 +365,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "expires_ms": lambda g, _: g._pick((0, *g._durations_ms * 2)),
     "OptionalFields.key": lambda g, _: g._pick("xxy") if g._uses("task_keys", 2) else "",
     "after_needs": _one_of(*get_args(AfterNeeds)[1]),
-    # The state machine must ignore these five in an insert.
+    # The state machine must ignore these five in an insert, and ``reason_code``.
     "key_queue": _one_of("", "/b"),
     "replaced": _one_of(False, True),
     "cancelled": _one_of("", "forged"),

@@ -387,6 +387,7 @@ def insert_document(insert: Insert, max_value_bytes: int) -> documents.Insert:
         key=insert.key or "",
         if_key_exists=insert.if_key_exists,
         after_needs=insert.after_needs,
+        kind=insert.kind,
         headers=dict(insert.headers) if insert.headers else {},
     )
 
@@ -434,4 +435,5 @@ def change_document(change: Change, max_value_bytes: int) -> documents.Change:
         reset_claims=change.reset_claims,
         after=list(change.after),
         cancel=change.cancel,
+        reason_code=change.reason_code,
     )

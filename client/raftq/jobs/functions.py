@@ -260,6 +260,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             keep=insert.keep,
             headers=insert.headers,
             key=insert.key,
+            kind=insert.kind,
         )
 
     # --- the task of a new job ------------------------------------------------------------------
@@ -298,6 +299,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             after_needs=self._after_needs(has_parents=bool(parents)),
             key=key,
             if_key_exists="replace" if job.is_rerun else "replace_failed",
+            kind="workflow" if self.is_workflow else "job",
             **self._retention(can_be_cancelled=bool(dependencies or key)),
         )
         return job, insert

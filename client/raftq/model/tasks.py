@@ -46,6 +46,10 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     ``cancelled`` says why the task was cancelled, and ``replaced`` that a later task has taken its key. ``duplicate``
     marks the result of an insert whose key was in use; only its ``id``, ``version`` and ``key`` describe that task.
 
+    ``kind`` is ``task``, ``job`` or ``workflow``. ``reason_code`` is the cause of ``cancelled``, or else of ``err``:
+    ``cancelled`` (on request), ``expired``, ``replaced``, ``dependency_failed``, ``timed_out``, ``forked``, ``failed``,
+    ``needs_fork``, ``leases_expired`` or ``incompatible``. Compare it, and not the texts, which can change.
+
     Two tasks are equal if their values and all fields except ``claimed_at`` are equal.
     """
 
@@ -73,6 +77,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     replaced: bool = False
     after_needs: str = ""
     cancelled: str = ""
+    reason_code: str = ""
+    kind: str = "task"
     duplicate: bool = False
     value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
     value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")
@@ -142,6 +148,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         reset_claims: bool = False,
         after: Sequence[str] = (),
         cancel: str = "",
+        reason_code: documents.ReasonCode = "",
     ) -> "Change":
         """Return a change of this task, for ``modify(changes=[…])``.
 
@@ -155,7 +162,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         ``expires`` has passed does not run.
 
         ``cancel`` cancels the task with this reason, of up to 200 characters. It moves to ``QUEUE/done/gc=0`` as soon
-        as no client holds it.
+        as no client holds it. ``reason_code`` goes with ``cancel`` or ``err``.
         """
         return Change(
             id=self.id,
@@ -172,6 +179,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
             reset_claims=reset_claims,
             after=after,
             cancel=cancel,
+            reason_code=reason_code,
             task=self,
         )
 
@@ -207,6 +215,8 @@ class Insert:
     task and return it as ``duplicate``, ``replace`` it atomically, ``replace_failed`` only if it is dead-lettered or
     cancelled, or ``fail`` with ``DependencyError``. With ``after_needs="success"``, the task is cancelled unless all
     tasks in ``after`` succeed; with ``"result"``, also if one of them is replaced.
+
+    ``kind`` says whether the task is a job or a workflow; ``enqueue`` sets it.
     """
 
     queue: str
@@ -226,6 +236,7 @@ class Insert:
     key: str = ""
     if_key_exists: documents.KeyRule = "replace_failed"
     after_needs: documents.AfterNeeds = "end"
+    kind: documents.TaskKind = "task"
 
     @property
     def delay_ms(self) -> int | None:
@@ -261,6 +272,7 @@ class Change:
     reset_claims: bool = False
     after: Sequence[str] = ()
     cancel: str = ""
+    reason_code: documents.ReasonCode = ""
     task: Task | None = field(default=None, repr=False, compare=False)
     """The task before the change. It is not sent; it supplies the fields that the response leaves out."""
 

@@ -5,7 +5,7 @@ a request are refused, so that a typo is noticed. The value of a task is either 
 (``value_b64``: base64 in JSON, ``bin`` in MessagePack).
 """
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal, get_args
 
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
@@ -34,6 +34,12 @@ MAX_TASK_KEY_BYTES = 256
 TaskKey = Annotated[str, Meta(max_length=MAX_TASK_KEY_BYTES, pattern=r"^[^\x00]*$")]
 KeyRule = Literal["replace_failed", "keep", "replace", "fail"]
 AfterNeeds = Literal["end", "success", "result"]
+TaskKind = Literal["task", "job", "workflow"]
+KINDS: Final[tuple[TaskKind, ...]] = get_args(TaskKind)
+ReasonCode = Literal[
+    "", "cancelled", "expired", "replaced", "dependency_failed", "timed_out", "forked", "failed", "needs_fork",
+    "leases_expired", "incompatible",
+]  # fmt: skip
 TaskState = Literal["", "ready", "claimed", "delayed", "blocked", "retrying", "scheduled"]
 Part = Literal[
     "insert", "change", "delete", "depend",
@@ -91,6 +97,8 @@ class Task(TopLevelReply, kw_only=True):
     replaced: bool | UnsetType = UNSET  # a later task has taken its key
     after_needs: str | UnsetType = UNSET  # as in the insert, until the dependencies have succeeded
     cancelled: str | UnsetType = UNSET  # why the task was cancelled
+    reason_code: str | UnsetType = UNSET  # the cause of ``cancelled``, or else of ``err``
+    kind: str | UnsetType = UNSET  # ``job`` or ``workflow``; missing for a plain task
     duplicate: bool | UnsetType = UNSET  # nothing was inserted; ``id`` is the task with the key
     value: Raw | UnsetType = UNSET
     value_b64: bytes | UnsetType = UNSET
@@ -147,6 +155,8 @@ class Insert(Document):
     ``keep_ms`` too, an expired task is first kept in ``QUEUE/done/gc=0`` for that time.
 
     ``headers`` is metadata beside the value, such as a trace context: up to 64 strings by name. They never change.
+
+    ``kind`` says whether the task is a job or a workflow.
     """
 
     queue: QueueName
@@ -166,6 +176,7 @@ class Insert(Document):
     key: TaskKey = ""
     if_key_exists: KeyRule = "replace_failed"
     after_needs: AfterNeeds = "end"
+    kind: TaskKind = "task"
 
 
 class Change(Document):
@@ -178,6 +189,8 @@ class Change(Document):
 
     ``cancel`` cancels the task with this reason. It moves to ``QUEUE/done/gc=0`` for its ``keep_ms`` or an hour: at once,
     or, if it stays held, when its holder releases it or the lease expires.
+
+    ``reason_code`` tells programs the cause of ``cancel``, or else of ``err``. It lasts as long as that text.
     """
 
     id: Id
@@ -194,6 +207,7 @@ class Change(Document):
     expired_leases: Attempt | UnsetType = UNSET
     reset_claims: bool = False
     cancel: Annotated[str, Meta(max_length=200)] = ""
+    reason_code: ReasonCode = ""
     after: Annotated[list[Id], Meta(max_length=1_000)] = []
 
 

@@ -24,11 +24,21 @@ Count: TypeAlias = Annotated[int, Bounds(0, MAX_NUMBER)]
 Positive: TypeAlias = Annotated[int, Bounds(1, MAX_NUMBER)]
 # A time in ms since 1970. Its range is doubled because it can be the sum of the current time and a duration.
 Moment: TypeAlias = Annotated[int, Bounds(-2 * MAX_NUMBER, 2 * MAX_NUMBER)]
-ValueKind: TypeAlias = Annotated[int, Bounds(0, 1)]  # ``operations.JSON`` or ``BYTES``
+Encoding: TypeAlias = Annotated[int, Bounds(0, 1)]  # ``operations.JSON`` or ``BYTES``
+# What a task is; the numbers are the positions of the names in ``raftq.wire.documents.KINDS``.
+PLAIN_TASK: Final = 0
+JOB: Final = 1
+WORKFLOW: Final = 2
+Kind: TypeAlias = Annotated[int, Bounds(PLAIN_TASK, WORKFLOW)]
 Order: TypeAlias = Annotated[str, ("random", "fifo", "priority", "strict")]
 Rate: TypeAlias = Annotated[str, RATE_MARKER]
 NEEDS_RESULT: Final = "result"
 AfterNeeds: TypeAlias = Annotated[str, ("", "success", NEEDS_RESULT)]  # "" is any end
+ReasonCode: TypeAlias = Annotated[
+    str,
+    ("", "cancelled", "expired", "replaced", "dependency_failed", "timed_out", "forked", "failed", "needs_fork",
+     "leases_expired", "incompatible"),
+]  # fmt: skip
 
 
 class OptionalFields(NamedTuple):
@@ -51,6 +61,8 @@ class OptionalFields(NamedTuple):
     cancelled: str = ""  # why the task was cancelled; see ``handlers/cancellation``
     duplicate: bool = False  # in an outcome: the row stands for an insert whose key was in use
     moved_at: Moment = 0  # when the task was last moved into an SQS queue; see ``handlers/expiry``
+    # The cause, for programs, of ``cancelled``, or else of the task's ``err``. It is set and cleared with that text.
+    reason_code: ReasonCode = ""
 
 
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
@@ -58,6 +70,7 @@ OptionalTuple: TypeAlias = OptionalFields | tuple[()]
 _HEADERS: Final = OptionalFields._fields.index("headers")
 _KEY: Final = OptionalFields._fields.index("key")
 _MOVED_AT: Final = OptionalFields._fields.index("moved_at")
+_REASON_CODE: Final = OptionalFields._fields.index("reason_code")
 _SET_BY_MACHINE: Final = OptionalFields._fields.index("key_queue")
 
 
@@ -74,6 +87,11 @@ def key_of(optional: Sequence[Any]) -> str:
 def moved_at_of(optional: Sequence[Any]) -> int:
     """Return ``moved_at`` among the optional fields of a task; 0 if it has none."""
     return optional[_MOVED_AT] if len(optional) > _MOVED_AT else 0
+
+
+def reason_code_of(optional: Sequence[Any]) -> str:
+    """Return the reason code among the optional fields of a task; "" if it has none."""
+    return optional[_REASON_CODE] if len(optional) > _REASON_CODE else ""
 
 
 def expires_ms_of(optional: Sequence[Any]) -> int:

@@ -6,8 +6,7 @@ classes below name the positions for code that builds operations. The state mach
 by position, so a new field needs a new log format.
 
 These classes are the only definition of the fields. :mod:`raftq_cluster.codec.checks` generates its validation from
-their annotations. In an operation, ``kind`` is annotated with its number. Beside a ``value``, ``kind`` says how the
-value is encoded: ``JSON`` or ``BYTES``.
+their annotations. In an operation, ``kind`` is annotated with its number.
 
 Most operations continue with ``key`` and ``fingerprint``. This ``key`` is the caller's idempotency key, or "".
 ``fingerprint`` is a hash of the request: a key that is reused with another fingerprint is refused. For a caller with a
@@ -26,14 +25,17 @@ from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from raftq_cluster.core.dialect_operations import HOLD_UNTIL, Settle
 from raftq_cluster.core.field_types import (
+    PLAIN_TASK,
     Bounds,
     Count,
+    Encoding,
+    Kind,
     Number,
     OptionalTuple,
     Order,
     Positive,
     Rate,
-    ValueKind,
+    ReasonCode,
 )
 
 RESTRICTED: Final = 0
@@ -95,7 +97,7 @@ class Insert(NamedTuple):
     arrival: Arrival = KEEP
     ms: Number = 0
     value: bytes = b""
-    kind: ValueKind = JSON
+    encoding: Encoding = JSON
     attempt: Number = 0
     priority: Number = 0
     err: str = ""
@@ -103,6 +105,7 @@ class Insert(NamedTuple):
     is_new_id: bool = False
     group: str = ""
     optional: OptionalTuple = ()
+    kind: Kind = PLAIN_TASK
 
 
 class Change(NamedTuple):
@@ -117,11 +120,12 @@ class Change(NamedTuple):
     arrival: Arrival = KEEP
     ms: Number = 0
     value: bytes | None = None
-    kind: ValueKind = JSON
+    encoding: Encoding = JSON
     attempt: Number | None = None
     priority: Number | None = None
     err: str | None = None
     expired_leases: Count | None = None
+    reason_code: ReasonCode = ""  # of the cancellation, or else of ``err``
 
 
 class Target(NamedTuple):
@@ -253,7 +257,7 @@ class DocInsert(NamedTuple):
     arrival: Arrival = KEEP
     ms: Number = 0
     value: bytes = b""
-    kind: ValueKind = JSON
+    encoding: Encoding = JSON
 
 
 class DocChange(NamedTuple):
@@ -265,7 +269,7 @@ class DocChange(NamedTuple):
     arrival: Arrival = KEEP
     ms: Number = 0
     value: bytes | None = None
-    kind: ValueKind = JSON
+    encoding: Encoding = JSON
 
 
 class DocTarget(NamedTuple):

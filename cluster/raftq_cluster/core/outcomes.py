@@ -7,7 +7,15 @@ refusal is an outcome too, not an exception.
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftq_cluster.core.field_types import Count, Moment, Number, OptionalTuple, ValueKind
+from raftq_cluster.core.field_types import (
+    PLAIN_TASK,
+    Count,
+    Encoding,
+    Kind,
+    Moment,
+    Number,
+    OptionalTuple,
+)
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 from raftq_cluster.core.stored_value import Stored, UnloadedValueError, Value
 
@@ -55,7 +63,7 @@ class TaskRow(NamedTuple):
     queue: str
     at: Moment
     value: Value
-    kind: ValueKind
+    encoding: Encoding
     claimant: str
     claims: Count
     attempt: Number
@@ -68,6 +76,7 @@ class TaskRow(NamedTuple):
     expired_leases: Count = 0
     after: str = ""
     group: str = ""
+    kind: Kind = PLAIN_TASK
     optional: OptionalTuple = ()
 
     @property
@@ -97,7 +106,7 @@ class DocRow(NamedTuple):
     claimant: str
     at: Moment
     value: bytes
-    kind: ValueKind
+    encoding: Encoding
     created: Number
     modified: Number
 

@@ -52,7 +52,13 @@ from raftq_cluster.core.tables.queue import Queue, Task
 from raftq_cluster.core.tables.rate_tokens import RateLimits
 from raftq_cluster.core.tables.settings import SettingsRow, SettingsTable
 from raftq_cluster.core.tables.sorted_list import Deadlines
-from raftq_cluster.core.tables.task_fields import NO_WORK, PLAIN, Work, traits_of, traits_with
+from raftq_cluster.core.tables.task_fields import (
+    NO_WORK,
+    PLAIN,
+    Work,
+    traits_of,
+    traits_with,
+)
 from raftq_cluster.core.tables.task_keys import TaskKeys
 from raftq_cluster.core.tables.task_lists import DELETED, WAITING
 from raftq_cluster.core.tables.timers import Timers
@@ -64,8 +70,6 @@ MAX_MOVED: Final = 600
 MAX_SORTED: Final = 2_000  # tasks that one entry sorts at most after a queue's order has changed
 # ``expired_leases`` stops at the most that a change can set, so that a worker can always write it back.
 HIGHEST_COUNT: Final = 2**31 - 1
-EXPIRY_REASON: Final = "no worker started it in time"  # the field ``cancelled`` of an expired task
-RETENTION_REASON: Final = "its retention period has ended"  # likewise
 
 
 class MachineError(Exception):
@@ -254,7 +258,7 @@ class State:
         ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
         ``make_task`` and ``place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
         """
-        name, id_, arrival, ms, value, kind, attempt, priority, err, needs_serial, is_new_id, group, optional = insert  # fmt: skip
+        name, id_, arrival, ms, value, encoding, attempt, priority, err, needs_serial, is_new_id, group, optional, kind = insert  # fmt: skip
         now_ms = self.now_ms
         queue = self.queues.get(name)
         if queue is None:
@@ -280,7 +284,7 @@ class State:
             self.offered.add(task, value)
         if attempt or priority or err or group or optional:
             optional = as_inserted(optional, queue.name) if optional else optional
-            task.traits = traits_with(kind, attempt, priority, group, err, optional)
+            task.traits = traits_with(kind, encoding, attempt, priority, group, optional, err)
             self.overhead.size_bytes += traits_bytes(task.traits)
             if group:
                 self.rate_limits.prepare_group(queue, group)
@@ -291,7 +295,7 @@ class State:
                 self.count_bytes(task, len(err))
                 self.retried_failures.add(task)
         else:
-            task.traits = PLAIN[kind]
+            task.traits = PLAIN[kind][encoding]
         if queue.can_expire:
             queue.start_retention(task)
         if at <= now_ms:
@@ -477,7 +481,8 @@ class State:
         self.first_versions.end(task.id, task.version)
         del self.tasks[task.id]
         value, traits = task.value, task.traits
-        if traits is PLAIN[traits.kind] and type(value) is bytes:  # ``uncount_contents`` inlined
+        # ``uncount_contents`` inlined
+        if traits is PLAIN[traits.kind][traits.encoding] and type(value) is bytes:
             self.value_bytes -= len(value)
             task.queue.usage.size_bytes -= len(value)
             task.queue.size_bytes -= len(value)
@@ -512,7 +517,7 @@ class State:
         """Describe the end of a task that has not succeeded."""
         fields = OptionalFields(*task.traits.optional)
         how = "was deleted"
-        if fields.cancelled in (EXPIRY_REASON, RETENTION_REASON):
+        if fields.reason_code == "expired":
             how = "has expired"
         elif fields.replaced:
             how = "was replaced"
@@ -529,7 +534,7 @@ class State:
             return  # it has only waited for the earlier use of its key to stop
         self.save(dependent)
         reason = f"its dependency {failure.id} {failure.how}"
-        dependent.traits.optional = own._replace(cancelled=reason)
+        dependent.traits.optional = own._replace(cancelled=reason, reason_code="dependency_failed")
 
     def relink(self, task: Task, old_id: str, new_id: str) -> None:
         """Make a blocked task wait for ``new_id`` instead of ``old_id``. The caller renumbers it."""

@@ -176,7 +176,7 @@ def _value_and_header(task: TaskRow, details: Details) -> tuple[bytes, _Header]:
     if isinstance(value, Stored):  # its file is damaged, or the recorder has omitted it
         details.truncated.append("value")
         return b"", _NO_HEADER
-    if task.kind == BYTES:
+    if task.encoding == BYTES:
         return _bytes_as_json(value, details), _NO_HEADER
     if b'"#"' in value:
         try:

@@ -101,7 +101,7 @@ def file_of(
     return b"".join([*pieces, writer.footer(RecordCounts(), digest)])
 
 
-ROW = ("x", 0, "/a", 1, b"", 0, "", 0, 0, 0, "", 1, 1, 0, "", 0, "", "")
+ROW = ("x", 0, "/a", 1, b"", 0, "", 0, 0, 0, "", 1, 1, 0, "", 0, "", "", 0)
 
 
 async def test_backup_is_complete_and_importable() -> None:

@@ -58,7 +58,7 @@ async def claimed(
 ) -> list[tuple[str, bytes, int]]:
     claiming = submitted(backend.submit, [claim(queue, limit=limit)])
     _, (outcome,) = await asyncio.wait_for(claiming, ANSWER_S)
-    return sorted((row.id, row.value, row.kind) for row in outcome.tasks)
+    return sorted((row.id, row.value, row.encoding) for row in outcome.tasks)
 
 
 async def test_insert_creates_task_only_if_transaction_commits(person, database, backend):

@@ -26,7 +26,7 @@ UNION ALL SELECT pg_listening_channels() UNION ALL SELECT name FROM pg_cursors W
 
 
 def insert(id_: str, size: int = 0) -> op.Modify:
-    return modify(inserts=[op.Insert("/a", id_, value=bytes(size), kind=op.BYTES)])
+    return modify(inserts=[op.Insert("/a", id_, value=bytes(size), encoding=op.BYTES)])
 
 
 async def test_snapshot_load_leaves_no_session_state_behind_a_pooler(

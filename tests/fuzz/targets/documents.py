@@ -130,8 +130,8 @@ def _without_values(operation: Any) -> Any:
     return (operation[:2], operation[3], inserts, changes, operation[6:10])
 
 
-def _meaning(value: bytes, kind: int) -> str:
-    return repr(json.loads(value, parse_int=float)) if value and kind == 0 else repr(value)
+def _meaning(value: bytes, encoding: int) -> str:
+    return repr(json.loads(value, parse_int=float)) if value and encoding == 0 else repr(value)
 
 
 def _value(_verb: Verb, data: bytes, fmt: Format) -> None:

@@ -71,7 +71,7 @@ async def execute(dsn: str, sql: str, *values: Any) -> None:
 
 
 def insert(id_: str, value: bytes = b"") -> op.Modify:
-    return modify(inserts=[op.Insert("/a", id_, value=value, kind=op.BYTES)])
+    return modify(inserts=[op.Insert("/a", id_, value=value, encoding=op.BYTES)])
 
 
 async def finish_all(node: Subject, queue: str) -> list[str]:

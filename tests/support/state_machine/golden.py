@@ -61,7 +61,7 @@ def entry_vectors() -> list[EntryVector]:
         "deq": op.Claim(op.CLAIM, "", b"", op.ANONYMOUS, ("q",), 0, 1, True),
         "insert": modify(inserts=[op.Insert("/a", "id1", op.AT, 2**53, b'{"n":1}', op.JSON, 2**31 - 1,
                                             -(2**31), "boom\n", False)]),
-        "enq": modify(inserts=[op.Insert("q", "id2", value=bytes(range(256)), kind=op.BYTES, serial=True)]),
+        "enq": modify(inserts=[op.Insert("q", "id2", value=bytes(range(256)), encoding=op.BYTES, serial=True)]),
         "change nothing": modify(changes=[op.Change("id1", 0)]),
         "change everything": modify(changes=[op.Change("id1", 2**31 - 1, "/b", op.LEASE, 1, b"", op.BYTES,
                                                        0, 0, "", 2)], key=KEY[0], fingerprint=KEY[1]),
@@ -74,7 +74,7 @@ def entry_vectors() -> list[EntryVector]:
         "transact": transact(
             key=KEY[0], fingerprint=KEY[1], inserts=[op.Insert("/a", "id1")], changes=[op.Change("id2", 1)],
             deletes=[op.Target("id3", 2)], depends=[op.Target("id4", 3)], queues=[("id2", "/é")],
-            resets=["id2"], doc_inserts=[doc("d1", "k", "s", arrival=op.LEASE, ms=5, value=b"\xff", kind=op.BYTES)],
+            resets=["id2"], doc_inserts=[doc("d1", "k", "s", arrival=op.LEASE, ms=5, value=b"\xff", encoding=op.BYTES)],
             doc_changes=[op.DocChange("/ns", "d2", 7, dialect.HOLD_UNTIL, 2**53, b"1")],
             doc_deletes=[op.DocTarget("/ns", "d3", 0)],
             doc_depends=[op.DocTarget("/ns", "d4", 1), op.DocTarget("/ns", "", 2, "é")],
@@ -144,7 +144,7 @@ def snapshot_records() -> list[tuple[Any, ...]]:
     """Give a small state that has something of everything."""
     table = DocTable()
     table.configure("/b*", order="fifo", paused=False, lease_ms=5)
-    table.insert("/a", "ready", value=b"\xff", kind=op.BYTES, attempt=1, priority=-1, err="é")
+    table.insert("/a", "ready", value=b"\xff", encoding=op.BYTES, attempt=1, priority=-1, err="é")
     table.insert("/b", "other")
     table.insert("/a", "late", arrival=op.DELAY, ms=9_000, value=b"null")
     table.enq("q", b"1")
@@ -152,7 +152,7 @@ def snapshot_records() -> list[tuple[Any, ...]]:
     table.do(claim("/a", key=KEY[0], fingerprint=KEY[1]))
     table.do(modify(deletes=[op.Target("none", 0)], key="refused"))
     table.do(configure("/c", lease_ms=1, key="done"))
-    table.put_doc("d1", "k", "s", value=b"\xff", kind=op.BYTES)
+    table.put_doc("d1", "k", "s", value=b"\xff", encoding=op.BYTES)
     table.put_doc("d2", "", namespace="/é")
     table.do(claim_docs(held("k"), held("empty"), key="held"))
     table.do(transact(doc_deletes=[op.DocTarget("/ns", "d1", 0)], key="stale"))

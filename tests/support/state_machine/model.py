@@ -10,6 +10,7 @@ from typing import Any
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import with_fields
 from raftq_cluster.core.outcomes import (
     Claimed,
     Done,
@@ -61,7 +62,9 @@ class Model:
         )
         if row.err:
             err += f"\nlast error: {row.err.splitlines()[0]}"
-        given = op.Change(row.id, row.version, f"{row.queue}/err", op.DELAY, err=err)
+        given = op.Change(
+            row.id, row.version, f"{row.queue}/err", op.DELAY, err=err, reason_code="leases_expired"
+        )
         self._change(given, row.claimant)
 
     def check_outcome(self, operation: Any, answer: Any) -> None:
@@ -253,7 +256,7 @@ class Model:
             insert.arrival
         ]
         serial = self._next_serial(insert.queue) if insert.serial else 0
-        row = TaskRow(insert.id, version, insert.queue, at, insert.value, insert.kind, "", 0, insert.attempt,
+        row = TaskRow(insert.id, version, insert.queue, at, insert.value, insert.encoding, "", 0, insert.attempt,
                       insert.priority, insert.err, now_ms, now_ms, serial, "", 0)  # fmt: skip
         self.rows[row.id] = row
         return row
@@ -270,7 +273,9 @@ class Model:
         given = {name: getattr(change, name) for name in ("value", "attempt", "priority", "err")
                  if getattr(change, name) is not None}  # fmt: skip
         if change.value is not None:
-            given["kind"] = change.kind
+            given["encoding"] = change.encoding
+        if change.err is not None:
+            given["optional"] = with_fields((), reason_code=change.reason_code)
         queue = row.queue if change.queue is None else change.queue
         if row.claimant == me or queue != row.queue or change.expired_leases is not None:
             given["expired_leases"] = change.expired_leases or 0

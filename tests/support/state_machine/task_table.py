@@ -65,7 +65,7 @@ class TaskTable:
         return modified.inserted[0]
 
     def enq(self, queue: str, value: bytes = b"") -> TaskRow:
-        return self.insert(queue, value=value, kind=op.BYTES, serial=True)
+        return self.insert(queue, value=value, encoding=op.BYTES, serial=True)
 
     def claim(self, *queues: str, claimant: str = "w1", **fields: Any) -> tuple[TaskRow, ...]:
         claimed = self.do(claim(*queues, claimant=claimant, **fields))

@@ -8,7 +8,7 @@ from raftq_cluster.core.outcomes import Outcome
 
 def put(id_: str, queue: str = "/q", *, value: bytes = b"", at_ms: int | None = None) -> Modify:
     arrival, ms = (0, 0) if at_ms is None else (1, at_ms)
-    insert = Insert(queue, id_, arrival, ms, value=value, kind=BYTES)
+    insert = Insert(queue, id_, arrival, ms, value=value, encoding=BYTES)
     return Modify(MODIFY, "", b"", "", (insert,), (), (), ())
 
 

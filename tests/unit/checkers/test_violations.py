@@ -19,7 +19,7 @@ QUEUE = "/chaos/1/1/t"
 
 def row(id_: str, version: int, tag: str = "", **fields: Any) -> TaskRow:
     plain: dict[str, Any] = {
-        "queue": QUEUE, "at": 1_000, "value": value_of(tag, "..").encode() if tag else b"", "kind": 0,
+        "queue": QUEUE, "at": 1_000, "value": value_of(tag, "..").encode() if tag else b"", "encoding": 0,
         "claimant": "", "claims": version, "attempt": 0, "priority": 0, "err": "", "created": 1_000,
         "modified": 1_000, "serial": 0,
     }  # fmt: skip

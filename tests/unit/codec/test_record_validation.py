@@ -27,7 +27,7 @@ from raftq_cluster.core.snapshots.snapshot import (
 )
 from raftq_cluster.core.tables.settings import SettingsRow
 
-ROW = ("x", 0, "/q", 1, b"", 0, "", 0, 0, 0, "", 1, 1, 0, "", 0, "", "")
+ROW = ("x", 0, "/q", 1, b"", 0, "", 0, 0, 0, "", 1, 1, 0, "", 0, "", "", 0)
 DOC_ROW = ("/ns", "d", 1, "k", "", "", 1, b"", 0, 1, 1)
 SET_ROW = ("/ns", "k", 1, "", 1, 0)
 PART = ("insert", 0, "x", "exists", -1, "", 0)

@@ -24,7 +24,7 @@ def target(row: DocRow) -> op.DocTarget:
 
 
 def test_doc_insert_sets_all_fields_and_version_0() -> None:
-    row = DocTable().put_doc("d", "k", "s", value=b"1", kind=op.BYTES)
+    row = DocTable().put_doc("d", "k", "s", value=b"1", encoding=op.BYTES)
     assert row == DocRow(NS, "d", 0, "k", "s", "", START_MS, b"1", op.BYTES, START_MS, START_MS)
 
 
@@ -77,10 +77,10 @@ def test_transact_bumps_set_version_once() -> None:
 
 def test_doc_change_without_value_keeps_value() -> None:
     table = DocTable()
-    row = table.put_doc("a", value=b"1", kind=op.BYTES)
+    row = table.put_doc("a", value=b"1", encoding=op.BYTES)
     table.pass_ms(10)
     changed = table.change_doc(row)
-    assert (changed.value, changed.kind) == (b"1", op.BYTES)
+    assert (changed.value, changed.encoding) == (b"1", op.BYTES)
     assert (changed.created, changed.modified) == (START_MS, START_MS + 10)
 
 

@@ -361,7 +361,7 @@ def test_retry_does_not_report_an_error_that_the_request_sent_in_vain() -> None:
 def test_cached_outcomes_of_every_kind_survive_restore() -> None:
     table = TaskTable()
     for id_ in ("a1", "a2", "a3"):
-        table.insert("/a", id_, value=b"\x00", kind=op.BYTES)
+        table.insert("/a", id_, value=b"\x00", encoding=op.BYTES)
     table.enq("q")
     table.deq("q")
     (held,) = table.do(claim("/a", key="claim", serial=True)).tasks

@@ -32,7 +32,7 @@ def test_deq_returns_body_byte_for_byte(body: bytes) -> None:
     table = TaskTable()
     table.enq("q", body)
     row = table.deq("q")
-    assert (row.value, row.kind) == (body, op.BYTES)
+    assert (row.value, row.encoding) == (body, op.BYTES)
 
 
 def test_deq_of_empty_or_unknown_queue_returns_nothing() -> None:

@@ -21,8 +21,10 @@ def test_insert_returns_tasks_in_request_order() -> None:
 
 
 def test_insert_keeps_attempt_error_priority_and_kind() -> None:
-    row = TaskTable().insert("/a", attempt=3, err="boom", priority=-2, kind=op.BYTES, value=b"\x00")
-    assert (row.attempt, row.err, row.priority, row.kind, row.value) == (
+    row = TaskTable().insert(
+        "/a", attempt=3, err="boom", priority=-2, encoding=op.BYTES, value=b"\x00"
+    )
+    assert (row.attempt, row.err, row.priority, row.encoding, row.value) == (
         3,
         "boom",
         -2,
@@ -189,8 +191,8 @@ def test_empty_change_only_bumps_version() -> None:
 def test_change_can_clear_value_and_error() -> None:
     table = TaskTable()
     row = table.insert("/a", value=b"1", attempt=2, err="boom", priority=4)
-    changed = table.change(row, value=b"", kind=op.BYTES, attempt=0, err="", priority=0)
-    assert (changed.value, changed.kind, changed.attempt, changed.err, changed.priority) == (
+    changed = table.change(row, value=b"", encoding=op.BYTES, attempt=0, err="", priority=0)
+    assert (changed.value, changed.encoding, changed.attempt, changed.err, changed.priority) == (
         b"", op.BYTES, 0, "", 0,
     )  # fmt: skip
     assert table.machine.usage()[1] == 0
@@ -198,8 +200,8 @@ def test_change_can_clear_value_and_error() -> None:
 
 def test_change_sets_kind_only_with_value() -> None:
     table = TaskTable()
-    row = table.insert("/a", value=b"\xff", kind=op.BYTES)
-    assert table.change(row, kind=op.JSON).kind == op.BYTES
+    row = table.insert("/a", value=b"\xff", encoding=op.BYTES)
+    assert table.change(row, encoding=op.JSON).encoding == op.BYTES
 
 
 HELD = ("w1", 1)

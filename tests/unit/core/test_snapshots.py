@@ -31,7 +31,7 @@ def filled() -> TaskTable:
     table = TaskTable()
     table.configure("/b*", order="priority", lease_ms=5)
     for number in range(6):
-        table.insert("/a", f"a{number}", value=b"\xff", kind=op.BYTES)
+        table.insert("/a", f"a{number}", value=b"\xff", encoding=op.BYTES)
         table.insert("/b", f"b{number}", priority=number)
     table.insert("/a", "late", arrival=op.DELAY, ms=9_000)
     table.enq("q", b"1")

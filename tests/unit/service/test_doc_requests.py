@@ -47,7 +47,7 @@ def test_modify_of_builds_every_doc_part() -> None:
     )
     assert built.docs == op.DocParts(
         [op.DocInsert("/ns", "k k", "", "id1", op.LEASE, 5, b"[1]")],
-        [op.DocChange("/ns", "d", 3, value=b"\0", kind=op.BYTES)],
+        [op.DocChange("/ns", "d", 3, value=b"\0", encoding=op.BYTES)],
         [],
         [op.DocTarget("/ns", "", 1, "")],
         [op.SetLease("/ns", "k", 1)],

@@ -119,11 +119,11 @@ def test_modify_of_maps_each_arrival_field(field: str, arrival: int) -> None:
 @pytest.mark.parametrize("fmt", FORMATS)
 def test_modify_of_stores_values_as_json_or_bytes(fmt: Format) -> None:
     assert insert(fmt, value={"a": [1, None]}).value == b'{"a":[1,null]}'
-    assert insert(fmt, value={"a": 1}).kind == op.JSON
+    assert insert(fmt, value={"a": 1}).encoding == op.JSON
     built = insert(fmt, value_b64=b"\x00\xff")
-    assert (built.value, built.kind) == (b"\x00\xff", op.BYTES)
+    assert (built.value, built.encoding) == (b"\x00\xff", op.BYTES)
     empty = insert(fmt, value_b64=b"")
-    assert (empty.value, empty.kind) == (b"", op.BYTES)
+    assert (empty.value, empty.encoding) == (b"", op.BYTES)
 
 
 def test_modify_of_keeps_json_value_verbatim() -> None:
@@ -134,7 +134,7 @@ def test_modify_of_keeps_json_value_verbatim() -> None:
 
 
 def test_modify_of_treats_absent_value_as_empty_or_unchanged() -> None:
-    assert (insert().value, insert().kind) == (b"", op.JSON)
+    assert (insert().value, insert().encoding) == (b"", op.JSON)
     assert change().value is None
 
 

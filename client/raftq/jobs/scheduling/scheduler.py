@@ -96,7 +96,8 @@ class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         header: dict[str, object] = {IS_WORKFLOW: True} if self.is_workflow else {}
         if self.expires_ms is not None and self.due is not None:
             header[START_DEADLINE] = self._last_run_ms(self.due, now_ms) + self.expires_ms
-        return Insert(self.queue, self.arguments | ({HEADER: header} if header else {}), id=id_)
+        value = self.arguments | ({HEADER: header} if header else {})
+        return Insert(self.queue, value, id=id_, kind="workflow" if self.is_workflow else "job")
 
     def _last_run_ms(self, due_ms: int, now_ms: int) -> int:
         """Return a recent one of the runs from ``due_ms`` to now. The search doubles its range, to skip long outages."""

@@ -48,11 +48,14 @@ def adjusted(old: TaskRow, new: TaskRow, now_ms: int) -> TaskRow:
     if not (fields.cancelled or fields.replaced) or gc_after_ms(new.queue) == 0:
         return new
     if gc_after_ms(old.queue) == 0:  # it is requeued
-        return new._replace(optional=with_fields(old.optional, cancelled=""))
+        return new._replace(optional=with_fields(old.optional, cancelled="", reason_code=""))
     if new.claimant and new.at > now_ms:
         return new
     # The request does not name the origin, so the fence has not checked it, and another shard may own its prefix.
     origin = old.origin if prefix_of(old.origin) == prefix_of(old.queue) else ""
+    optional = old.optional
+    if not fields.cancelled:
+        optional = with_fields(optional, cancelled=REPLACED, reason_code="replaced")
     return new._replace(
         queue=companion_queue(working_queue(old.queue, origin), FINISHED_SUFFIX),
         at=now_ms + (fields.keep_ms or DEFAULT_KEEP_MS),
@@ -61,7 +64,7 @@ def adjusted(old: TaskRow, new: TaskRow, now_ms: int) -> TaskRow:
         serial=0,
         origin="",
         after="",
-        optional=with_fields(old.optional, cancelled=fields.cancelled or REPLACED),
+        optional=optional,
     )
 
 

@@ -33,7 +33,13 @@ def dead_letter_expired(state: State) -> None:
     for task in filter(is_last_lease, expired):
         dead_letter_queue = companion_queue(task.queue.name, DEAD_LETTER_SUFFIX)
         change = op.Change(
-            task.id, task.version, dead_letter_queue, op.DELAY, ms=0, err=_reason(task)
+            task.id,
+            task.version,
+            dead_letter_queue,
+            op.DELAY,
+            ms=0,
+            err=_reason(task),
+            reason_code="leases_expired",
         )
         modification.commit_change(state, change, task.work.claimant)
 

@@ -159,14 +159,14 @@ def plan(store: DocStore, parts: op.DocParts, claimant: str, now_ms: int) -> Pla
     inserts, changes, deletes, _, leases = parts
     writes = _SetWrites(store, claimant, now_ms)
     inserted = []
-    for namespace, key, secondary_key, id_, arrival, ms, value, kind in inserts:
-        inserted.append((namespace, Doc(id_, key, secondary_key, value, kind, now_ms, now_ms)))
+    for namespace, key, secondary_key, id_, arrival, ms, value, encoding in inserts:
+        inserted.append((namespace, Doc(id_, key, secondary_key, value, encoding, now_ms, now_ms)))
         writes.add((namespace, key), arrival, ms, docs_added=1)
     changed = []
-    for namespace, id_, _, arrival, ms, new_value, kind in changes:
+    for namespace, id_, _, arrival, ms, new_value, encoding in changes:
         doc = _existing_doc(store, namespace, id_)._replace(modified=now_ms)
         if new_value is not None:
-            doc = doc._replace(value=new_value, kind=kind)
+            doc = doc._replace(value=new_value, encoding=encoding)
         changed.append((namespace, doc))
         writes.add((namespace, doc.key), arrival, ms)
     for namespace, id_, *_ in deletes:

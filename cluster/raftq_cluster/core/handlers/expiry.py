@@ -19,10 +19,12 @@ from raftq_cluster.core.events import Event
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import modification
 from raftq_cluster.core.patterns import FINISHED_SUFFIX, companion_queue
-from raftq_cluster.core.state import EXPIRY_REASON, RETENTION_REASON, State
+from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
 MAX_EXPIRED_TASKS: Final = 600  # per entry without inserts (a few milliseconds of work)
+EXPIRY_REASON: Final = "no worker started it in time"  # the field ``cancelled`` of an expired task
+RETENTION_REASON: Final = "its retention period has ended"  # likewise
 _ON_BEHALF: Final = " "  # two empty names, so that no holder counts as having done the task
 
 
@@ -50,7 +52,7 @@ def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
 def _expire(state: State, task: Task, reason: str) -> None:
     """Delete a task, or move it to ``QUEUE/done/gc=0`` with a delay of ``keep_ms``, where ``queue_gc`` deletes it."""
     keep_ms = OptionalFields(*task.traits.optional).keep_ms
-    state.set_fields(task, cancelled=reason)
+    state.set_fields(task, cancelled=reason, reason_code="expired")
     if keep_ms:
         finished_queue = companion_queue(task.queue.name, FINISHED_SUFFIX)
         change = op.Change(task.id, task.version, finished_queue, op.DELAY, keep_ms)

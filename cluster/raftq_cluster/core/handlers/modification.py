@@ -36,7 +36,14 @@ from raftq_cluster.core.events import (
     Raw,
     first_line,
 )
-from raftq_cluster.core.field_types import OptionalFields, as_inserted, key_of, with_fields
+from raftq_cluster.core.field_types import (
+    OptionalFields,
+    OptionalTuple,
+    as_inserted,
+    key_of,
+    reason_code_of,
+    with_fields,
+)
 from raftq_cluster.core.handlers import cancellation, queue_limits
 from raftq_cluster.core.handlers.named_ids import can_use_id
 from raftq_cluster.core.operations import ANONYMOUS
@@ -228,7 +235,7 @@ def _new_row(state: State, insert: op.Insert) -> TaskRow:
         queue=new.queue,
         at=op.arrival_ms(new.arrival, new.ms, now_ms),
         value=new.value,
-        kind=new.kind,
+        encoding=new.encoding,
         claimant="",
         claims=0,
         attempt=new.attempt,
@@ -238,6 +245,7 @@ def _new_row(state: State, insert: op.Insert) -> TaskRow:
         modified=now_ms,
         serial=0,
         group=new.group,
+        kind=new.kind,
         optional=as_inserted(new.optional, new.queue),
     )
 
@@ -377,7 +385,7 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
     A move clears ``serial``, TaskQ's integer id within the old queue. If the move sets ``err``, ``origin`` becomes the
     old queue; any other move clears it. For ``expired_leases``, see ``dead_lettering``.
     """
-    _, _, queue, arrival, ms, value, kind, attempt, priority, err, expired_leases = change
+    _, _, queue, arrival, ms, value, encoding, attempt, priority, err, expired_leases, code = change  # fmt: skip
     if expired_leases is None:
         is_kept = row.claimant != caller and (queue is None or queue == row.queue)
         expired_leases = row.expired_leases if is_kept else 0
@@ -403,7 +411,7 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
         queue=row.queue if queue is None else queue,
         at=at,
         value=row.value if value is None else value,
-        kind=row.kind if value is None else kind,
+        encoding=row.encoding if value is None else encoding,
         claimant=holder,
         claims=row.claims,
         attempt=row.attempt if attempt is None else attempt,
@@ -416,10 +424,18 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
         expired_leases=expired_leases,
         after=row.after if arrival == op.KEEP else "",
         group=row.group,
-        optional=row.optional,
+        kind=row.kind,
+        optional=row.optional if err is None else _with_reason_code(row.optional, code),
     )
     changed = cancellation.adjusted(row, changed, now_ms) if row.optional else changed
     return changed if changed.queue == row.queue else _with_time_of_move(changed, now_ms)
+
+
+def _with_reason_code(optional: OptionalTuple, code: str) -> OptionalTuple:
+    """Return the optional fields of a task that gets a new error. The code of a cancellation takes precedence."""
+    if code == reason_code_of(optional) or OptionalFields(*optional).cancelled:
+        return optional
+    return with_fields(optional, reason_code=code)
 
 
 def _with_time_of_move(row: TaskRow, now_ms: int) -> TaskRow:

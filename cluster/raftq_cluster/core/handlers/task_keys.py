@@ -152,7 +152,8 @@ def retire(state: State, operation: op.Transact, keys: Plan) -> None:
         if budget > 0 and _passes_on_dependents(state, old) and not new.has_ended():
             budget -= _pass_on_dependents(state, old, new)
     for old in deleted_by(keys):
-        state.set_fields(old, cancelled=REPLACED)  # the reason that its remaining dependents get
+        # The reason is for its remaining dependents.
+        state.set_fields(old, cancelled=REPLACED, reason_code="replaced")
         state.delete(old, operation.claimant.rpartition(" ")[2])
         state.events[-1] = Event(*state.events[-1])._replace(error=REPLACED)
 
@@ -199,7 +200,7 @@ def duplicate_rows(keys: Plan) -> dict[int, TaskRow]:
     for position, old in keys.duplicates.items():
         fields = OptionalFields(*old.traits.optional)
         rows[position] = TaskRow(
-            id=old.id, version=old.version, queue=fields.key_queue, at=0, value=b"", kind=op.JSON, claimant="",
+            id=old.id, version=old.version, queue=fields.key_queue, at=0, value=b"", encoding=op.JSON, claimant="",
             claims=0, attempt=0, priority=0, err="", created=old.created, modified=old.created, serial=0,
             optional=OptionalFields(key=fields.key, duplicate=True),
         )  # fmt: skip

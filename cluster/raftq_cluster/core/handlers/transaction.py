@@ -56,9 +56,12 @@ def transact(
     planned = doc_modification.plan(state.docs, operation.docs, caller, state.now_ms)
     for id_ in operation.resets:
         state.reset_claims(state.tasks[id_])
+    codes = {change[0]: change[11] for change in operation.changes}  # Change.reason_code
     for id_, reason in operation.cancels:
         if not state.tasks[id_].has_ended():
-            state.set_fields(state.tasks[id_], cancelled=reason)
+            state.set_fields(
+                state.tasks[id_], cancelled=reason, reason_code=codes[id_] or "cancelled"
+            )
     task_keys.release_keys(state, keys)
     first_mark = len(state.history.marks)
     if links := operation.links:

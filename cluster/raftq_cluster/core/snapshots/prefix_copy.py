@@ -208,7 +208,8 @@ class PrefixLoader(RecordLoader):
         ]
         if ended and (own := OptionalFields(*row.optional)).after_needs and not own.cancelled:
             reason = f"its dependency {ended[0]} has expired"
-            row = row._replace(optional=with_fields(row.optional, cancelled=reason))
+            optional = with_fields(row.optional, cancelled=reason, reason_code="dependency_failed")
+            row = row._replace(optional=optional)
         task = super()._create_task((kind, state.seq + 1, row))
         state.seq += 1
         for id_ in ended:

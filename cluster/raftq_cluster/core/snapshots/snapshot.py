@@ -14,7 +14,7 @@ from itertools import chain, islice
 from types import GenericAlias
 from typing import Annotated, Any, Final, TypeAlias, get_type_hints
 
-from raftq_cluster.core.field_types import Bounds, Count, Moment, Number, Positive, ValueKind
+from raftq_cluster.core.field_types import Bounds, Count, Encoding, Moment, Number, Positive
 from raftq_cluster.core.operations import Configure
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import matches
@@ -82,7 +82,7 @@ RECORDS: Final[Mapping[int, Any]] = {
     KEY: tuple[str, bytes, Moment, _SizeBytes, int, tuple[Any, ...]],  # key, *IdempotencyRecord
     END: tuple[Count],  # the number of records before this one
     DOC_SET: tuple[str, str, Count, str, Moment, Number],  # namespace, key, *Lock
-    DOC: tuple[str, str, bytes, ValueKind, Number, Number],  # a Doc without its key
+    DOC: tuple[str, str, bytes, Encoding, Number, Number],  # a Doc without its key
     IMPORT: tuple[str, Count, str, bool],  # file id, parts imported, failure, whether finished
     # the first version of new sets of docs, first versions by task id, first serials by queue name
     FIRST_VERSIONS: tuple[Count, _BySlot, _BySlot],

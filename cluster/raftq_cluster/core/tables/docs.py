@@ -47,7 +47,7 @@ class Doc(NamedTuple):
     key: str
     secondary_key: str
     value: bytes
-    kind: int  # of the value: ``JSON`` or ``BYTES``
+    encoding: int  # of the value: ``JSON`` or ``BYTES``
     created: int
     modified: int
 
@@ -137,7 +137,7 @@ def declared_retention_ms(value: bytes) -> int:
 def doc_row(namespace: str, doc: Doc, lock: Lock) -> DocRow:
     """Return the row of a doc, with the version, claimant and lease of its set's lock."""
     version, claimant, at, _ = lock
-    # ``doc[3:]`` is value, kind, created and modified.
+    # ``doc[3:]`` is value, encoding, created and modified.
     return DocRow(namespace, doc.id, version, doc.key, doc.secondary_key, claimant, at, *doc[3:])
 
 

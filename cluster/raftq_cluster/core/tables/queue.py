@@ -85,7 +85,7 @@ class Task(Item):
                 self.queue.name,
                 self.at,
                 self.value,
-                traits.kind,
+                traits.encoding,
                 work.claimant,
                 work.claims,
                 traits.attempt,
@@ -98,6 +98,7 @@ class Task(Item):
                 work.expired_leases,
                 " ".join(traits.after) if traits.after else "",
                 traits.group,
+                traits.kind,
                 traits.optional,
             ),
         )

@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final
 
 from raftq_cluster.core.compiler_hints import mypyc_attr
-from raftq_cluster.core.field_types import OptionalTuple
+from raftq_cluster.core.field_types import JOB, PLAIN_TASK, WORKFLOW, OptionalTuple
 from raftq_cluster.core.operations import BYTES, JSON
 from raftq_cluster.core.outcomes import TaskRow
 
@@ -22,9 +22,20 @@ class Traits:
     Only ``after`` and ``optional`` change in place, and only in a task with links, which shares its traits with none.
     """
 
-    __slots__ = ("after", "attempt", "err", "group", "kind", "optional", "origin", "priority")
+    __slots__ = (
+        "after",
+        "attempt",
+        "encoding",
+        "err",
+        "group",
+        "kind",
+        "optional",
+        "origin",
+        "priority",
+    )
 
-    kind: int  # of the value: ``JSON`` or ``BYTES``
+    kind: int  # ``PLAIN_TASK``, ``JOB`` or ``WORKFLOW``
+    encoding: int  # of the value: ``JSON`` or ``BYTES``
     attempt: int
     priority: int
     err: str
@@ -48,47 +59,62 @@ class Work:
 
 def traits_of(row: TaskRow) -> Traits:
     """Return the traits of the task that a row describes."""
+    kind, encoding = row.kind, row.encoding
     if not (row.origin or row.after):
-        return traits_with(row.kind, row.attempt, row.priority, row.group, row.err, row.optional)
-    traits = _new_traits(row.kind, row.attempt, row.priority, row.group, row.err, row.optional)
+        return traits_with(
+            kind, encoding, row.attempt, row.priority, row.group, row.optional, row.err
+        )
+    traits = _new_traits(kind, encoding, row.attempt, row.priority, row.group, row.optional)
+    traits.err = row.err
     traits.origin = row.origin
     traits.after = dict.fromkeys(row.after.split()) if row.after else None
     return traits
 
 
 def traits_with(
-    kind: int, attempt: int, priority: int, group: str, err: str, optional: OptionalTuple
+    kind: int,
+    encoding: int,
+    attempt: int,
+    priority: int,
+    group: str,
+    optional: OptionalTuple,
+    err: str,
 ) -> Traits:
     """Return the traits, shared if possible, for a task without ``origin`` and ``after``."""
     if err or optional:
-        return _new_traits(kind, attempt, priority, group, err, optional)
+        traits = _new_traits(kind, encoding, attempt, priority, group, optional)
+        traits.err = err
+        return traits
     if attempt or priority or group:
-        return _shared_traits(kind, attempt, priority, group)
-    return PLAIN[kind]
+        return _shared_traits(kind, encoding, attempt, priority, group)
+    return PLAIN[kind][encoding]
 
 
 @lru_cache(maxsize=MAX_SHARED)
-def _shared_traits(kind: int, attempt: int, priority: int, group: str) -> Traits:
-    return _new_traits(kind, attempt, priority, group, "", ())
+def _shared_traits(kind: int, encoding: int, attempt: int, priority: int, group: str) -> Traits:
+    return _new_traits(kind, encoding, attempt, priority, group, ())
 
 
 def _new_traits(
-    kind: int, attempt: int, priority: int, group: str, err: str, optional: OptionalTuple
+    kind: int, encoding: int, attempt: int, priority: int, group: str, optional: OptionalTuple
 ) -> Traits:
     traits = Traits()
     traits.kind = kind
+    traits.encoding = encoding
     traits.attempt = attempt
     traits.priority = priority
     traits.group = group
-    traits.err = err
     traits.optional = optional
-    traits.origin = ""
+    traits.err = traits.origin = ""
     traits.after = None
     return traits
 
 
-PLAIN: Final = {kind: _shared_traits(kind, 0, 0, "") for kind in (JSON, BYTES)}
-"""The traits of most tasks, by the kind of their value."""
+PLAIN: Final = [
+    [_shared_traits(kind, encoding, 0, 0, "") for encoding in (JSON, BYTES)]
+    for kind in (PLAIN_TASK, JOB, WORKFLOW)
+]
+"""The traits of most tasks, by their kind and the encoding of their value."""
 
 
 NO_WORK: Final = Work()

@@ -135,7 +135,7 @@ async def _with_stored_values(
         raise Refusal(code, detail) from refusal
     stored = {row.id: row for row in stored_rows}
     return [
-        row._replace(value=stored[row.id].value, kind=stored[row.id].kind)
+        row._replace(value=stored[row.id].value, encoding=stored[row.id].encoding)
         if row.id in stored and stored[row.id].version == row.version
         else row
         for row in filled

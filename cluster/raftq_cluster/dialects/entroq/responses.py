@@ -20,7 +20,7 @@ def task_json(row: TaskRow) -> Json:
         "version": row.version,
         "atMs": str(row.at),
         "claimantId": row.claimant,
-        "value": _value(row.data, row.kind),
+        "value": _value(row.data, row.encoding),
         "createdMs": str(row.created),
         "modifiedMs": str(row.modified),
         "claims": row.claims,
@@ -44,7 +44,7 @@ def doc_json(row: DocRow) -> Json:
         "atMs": str(row.at),
         "key": row.key,
         "secondaryKey": row.secondary_key,
-        "content": _value(row.value, row.kind),
+        "content": _value(row.value, row.encoding),
         "createdMs": str(row.created),
         "modifiedMs": str(row.modified),
     }
@@ -89,8 +89,8 @@ def namespace_json(stats: NamespaceStats) -> Json:
     return {"name": stats.name, "numDocs": stats.docs, "numClaimed": stats.claimed}
 
 
-def _value(value: bytes, kind: int) -> Raw | str | None:
+def _value(value: bytes, encoding: int) -> Raw | str | None:
     """Return a stored value for a response. Unless it is bytes, it is JSON text, and empty text means null."""
-    if kind == BYTES:  # inserted by another protocol; protobuf-JSON writes bytes as base64
+    if encoding == BYTES:  # inserted by another protocol; protobuf-JSON writes bytes as base64
         return b64encode(value).decode()
     return Raw(value) if value else None

@@ -96,7 +96,7 @@ def _move_of(row: TaskRow, target: str) -> op.Operation:
             op.TRANSACT, "", b"", "", (), [change], (), (), (), [row.id], op.DocParts()
         )
     insert = op.Insert(
-        target, uuid_of(token_hex(16)), value=row.data, kind=row.kind, priority=row.priority,
+        target, uuid_of(token_hex(16)), value=row.data, encoding=row.encoding, priority=row.priority,
         serial=target.endswith(".fifo"), is_new_id=True, group=row.group,
         optional=with_fields((), headers=headers_of(row.optional)),
     )  # fmt: skip

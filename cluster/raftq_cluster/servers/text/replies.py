@@ -60,7 +60,7 @@ def deqed(rid: bytes, queue: bytes, _index: int, outcome: Outcome) -> bytes:
         return b"%b error %b\n" % (rid, _NO_TASK)
     row = outcome.tasks[0]
     body = row.data
-    if row.kind == JSON and not body:
+    if row.encoding == JSON and not body:
         body = _NULL
     return b"%b deqed %b %d %d %b\n" % (rid, queue, row.serial, len(body), body)
 

@@ -40,7 +40,9 @@ _decode_object: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 
 def is_worker_insert(insert: op.Insert) -> bool:
     """Return whether only workers may make this insert."""
-    return is_worker_queue(insert.queue) or (insert.kind == op.JSON and _has_fields(insert.value))
+    return is_worker_queue(insert.queue) or (
+        insert.encoding == op.JSON and _has_fields(insert.value)
+    )
 
 
 def is_worker_namespace(namespace: str) -> bool:

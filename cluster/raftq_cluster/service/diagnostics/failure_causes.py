@@ -110,7 +110,7 @@ async def _read_tasks(service: ServiceApi, queue: str, ids: tuple[str, ...] = ()
 
 
 def _traits_of_task(row: TaskRow) -> Traits:
-    return list(_traits(row.group, row.data if row.kind == op.JSON else b""))
+    return list(_traits(row.group, row.data if row.encoding == op.JSON else b""))
 
 
 async def _traits_of_successes(service: ServiceApi, queue: str) -> list[Traits]:

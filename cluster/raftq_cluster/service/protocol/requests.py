@@ -333,7 +333,7 @@ def _insert_of(
         check_id(id_, f"{path}.id")
     generated_id = new_id() if id_ is None and new_id is not None else ""
     arrival, ms = _arrival_of(document.at, document.delay_ms, UNSET, path)
-    value, kind = value_of(document.value, document.value_b64, path, limits, fmt)
+    value, encoding = value_of(document.value, document.value_b64, path, limits, fmt)
     check_err(document.err, limits, path)
     check_group(document.group, f"{path}.group")
     fields = (
@@ -342,7 +342,7 @@ def _insert_of(
         arrival,
         ms,
         value or b"",
-        kind,
+        encoding,
         document.attempt,
         document.priority,
         document.err,
@@ -350,6 +350,7 @@ def _insert_of(
         bool(generated_id),  # is_new_id
         document.group,
         _optional_fields_of(document, limits, path),
+        wire.KINDS.index(document.kind),
     )
     return _new(op.Insert, fields)
 
@@ -416,9 +417,11 @@ def _change_of(document: wire.Change, path: str, limits: Limits, fmt: Format) ->
         check_queue(queue, f"{path}.queue")
     check_id(document.id, f"{path}.id")
     arrival, ms = _arrival_of(document.at, document.delay_ms, document.lease_ms, path)
-    value, kind = value_of(document.value, document.value_b64, path, limits, fmt)
+    value, encoding = value_of(document.value, document.value_b64, path, limits, fmt)
     err = none_if_unset(document.err)
     check_err(err or "", limits, path)
+    if document.reason_code and not (err or document.cancel):
+        raise Refusal("invalid", "a reason_code needs err or cancel", field=f"{path}.reason_code")
     return op.Change(
         document.id,
         document.version,
@@ -426,11 +429,12 @@ def _change_of(document: wire.Change, path: str, limits: Limits, fmt: Format) ->
         arrival,
         ms,
         value,
-        kind,
+        encoding,
         none_if_unset(document.attempt),
         none_if_unset(document.priority),
         err,
         none_if_unset(document.expired_leases),
+        document.reason_code,
     )
 
 
@@ -516,7 +520,7 @@ def _doc_insert_of(
     id_ = none_if_unset(document.id)
     if id_ is not None:
         check_id(id_, f"{path}.id")
-    value, kind = value_of(document.value, document.value_b64, path, limits, fmt)
+    value, encoding = value_of(document.value, document.value_b64, path, limits, fmt)
     return op.DocInsert(
         namespace=document.namespace,
         key=document.key,
@@ -525,7 +529,7 @@ def _doc_insert_of(
         arrival=_doc_arrival_of(document.lease_ms),
         ms=document.lease_ms,
         value=value or b"",
-        kind=kind,
+        encoding=encoding,
     )
 
 
@@ -533,7 +537,7 @@ def _doc_change_of(
     document: wire.DocChange, path: str, limits: Limits, fmt: Format
 ) -> op.DocChange:
     target = _target_of(document, path)
-    value, kind = value_of(document.value, document.value_b64, path, limits, fmt)
+    value, encoding = value_of(document.value, document.value_b64, path, limits, fmt)
     return op.DocChange(
         namespace=target.namespace,
         id=target.id,
@@ -541,7 +545,7 @@ def _doc_change_of(
         arrival=_doc_arrival_of(document.lease_ms),
         ms=document.lease_ms,
         value=value,
-        kind=kind,
+        encoding=encoding,
     )
 
 
@@ -602,7 +606,7 @@ def value_of(
     limits: Limits,
     fmt: Format,
 ) -> tuple[bytes | None, int]:
-    """Return the bytes to store (None if no value was given) and their kind, JSON or BYTES.
+    """Return the bytes to store (None if no value was given) and their encoding, JSON or BYTES.
 
     Raises:
         Refusal: ``invalid``, ``too_large``.

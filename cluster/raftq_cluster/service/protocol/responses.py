@@ -63,6 +63,7 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
         # The first line of ``err``, with its variable parts masked, by which failures are grouped.
         error=mask_error(first_line(row.err)) if row.err else UNSET,
         group=row.group or UNSET,
+        kind=wire.KINDS[row.kind] if row.kind else UNSET,
     )
     if row.optional:
         optional = OptionalFields(*row.optional)
@@ -70,10 +71,11 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
         task.key, task.cancelled = optional.key or UNSET, optional.cancelled or UNSET
         task.replaced, task.duplicate = optional.replaced or UNSET, optional.duplicate or UNSET
         task.after_needs = optional.after_needs or UNSET
+        task.reason_code = optional.reason_code or UNSET
         if with_value and optional.headers:
             task.headers = decode_headers(optional.headers)
     if with_value:
-        _embed_value(task, row.data, row.kind, fmt)
+        _embed_value(task, row.data, row.encoding, fmt)
     return task
 
 
@@ -193,7 +195,7 @@ def doc_document(row: DocRow, fmt: Format, *, with_value: bool) -> wire.Doc:
         modified=row.modified,
     )
     if with_value:
-        _embed_value(doc, row.value, row.kind, fmt)
+        _embed_value(doc, row.value, row.encoding, fmt)
     return doc
 
 
@@ -206,8 +208,8 @@ def _docs(rows: Iterable[DocRow], fmt: Format, *, with_value: bool) -> list[wire
     return [doc_document(row, fmt, with_value=with_value) for row in rows]
 
 
-def _embed_value(document: wire.Task | wire.Doc, value: bytes, kind: int, fmt: Format) -> None:
-    if kind == BYTES:
+def _embed_value(document: wire.Task | wire.Doc, value: bytes, encoding: int, fmt: Format) -> None:
+    if encoding == BYTES:
         document.value_b64 = value
     else:
         text = value or _NULL

@@ -469,6 +469,7 @@ BEGIN
             OR jsonb_path_exists(task->'headers', 'strict $.* ? (@.type() != "string")')
             OR octet_length(task->>'headers') > 262144 THEN 'headers has up to 64 strings, and 256 KiB'
         WHEN octet_length(task->>'key') > 256 THEN 'a key has up to 256 bytes'
+        WHEN task->>'kind' NOT IN ('job', 'workflow') THEN 'kind is task, job or workflow'
         WHEN (task->'attempt')::integer < 0 THEN 'attempt is 0 or more'
         WHEN v_id LIKE '/%:%' AND NOT (starts_with(v_id, v_queue || ':') AND v_id <> v_queue || ':schedule')
             AND NOT (v_id LIKE '%:schedule' AND v_queue LIKE '%/schedules' AND starts_with(v_id, left(v_queue, -9)))
@@ -571,13 +572,15 @@ END $$;
 CREATE FUNCTION raftq.insert(
     queue text, value json, id text DEFAULT NULL, at bigint DEFAULT NULL, delay_ms bigint DEFAULT 0,
     priority integer DEFAULT 0, attempt integer DEFAULT 0, wake boolean DEFAULT false, task_group text DEFAULT '',
-    expires_ms bigint DEFAULT NULL, keep_ms bigint DEFAULT NULL, headers json DEFAULT NULL, task_key text DEFAULT ''
+    expires_ms bigint DEFAULT NULL, keep_ms bigint DEFAULT NULL, headers json DEFAULT NULL, task_key text DEFAULT '',
+    kind text DEFAULT 'task'
 ) RETURNS text LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     RETURN raftq.add_to_inbox(
         jsonb_build_object(
             'queue', queue, 'id', id, 'at', at, 'priority', priority, 'attempt', attempt, 'group', nullif(task_group, ''),
-            'expires_ms', expires_ms, 'keep_ms', keep_ms, 'headers', headers, 'key', nullif(task_key, '')),
+            'expires_ms', expires_ms, 'keep_ms', keep_ms, 'headers', headers, 'key', nullif(task_key, ''),
+            'kind', nullif(kind, 'task')),
         delay_ms, convert_to(value::text, 'UTF8'), value::text, wake);
 END $$;
 
@@ -585,13 +588,15 @@ END $$;
 CREATE FUNCTION raftq.insert_bytes(
     queue text, value bytea, id text DEFAULT NULL, at bigint DEFAULT NULL, delay_ms bigint DEFAULT 0,
     priority integer DEFAULT 0, attempt integer DEFAULT 0, wake boolean DEFAULT false, task_group text DEFAULT '',
-    expires_ms bigint DEFAULT NULL, keep_ms bigint DEFAULT NULL, headers json DEFAULT NULL, task_key text DEFAULT ''
+    expires_ms bigint DEFAULT NULL, keep_ms bigint DEFAULT NULL, headers json DEFAULT NULL, task_key text DEFAULT '',
+    kind text DEFAULT 'task'
 ) RETURNS text LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     RETURN raftq.add_to_inbox(
         jsonb_build_object(
             'queue', queue, 'id', id, 'at', at, 'priority', priority, 'attempt', attempt, 'group', nullif(task_group, ''),
-            'expires_ms', expires_ms, 'keep_ms', keep_ms, 'headers', headers, 'key', nullif(task_key, '')),
+            'expires_ms', expires_ms, 'keep_ms', keep_ms, 'headers', headers, 'key', nullif(task_key, ''),
+            'kind', nullif(kind, 'task')),
         delay_ms, value, NULL, wake);
 END $$;
 
