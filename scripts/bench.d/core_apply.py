@@ -49,14 +49,14 @@ class Log:
 
     def cycles(self, rounds: int) -> Iterator[None]:
         """Insert, claim and delete ``BATCH`` tasks a round."""
-        claim = op.Claim(op.CLAIM, "", b"", "bench", (QUEUE,), 30_000, 1, False)
+        claim = op.Claim(op.CLAIM, (), "bench", (QUEUE,), 30_000, 1, False)
         for _ in range(rounds):
             self.insert(BATCH)
             outcomes = self.apply([claim] * BATCH)
             targets = []
             for outcome in outcomes:
                 assert isinstance(outcome, Claimed)
-                targets.append(op.Target(outcome.tasks[0].id, outcome.tasks[0].version))
+                targets.append(op.Delete(outcome.tasks[0].id, outcome.tasks[0].version))
             self.apply([modify(deletes=(target,)) for target in targets])
             yield
 
@@ -66,9 +66,9 @@ def insert(id_: str) -> op.Insert:
 
 
 def modify(
-    *, inserts: tuple[op.Insert, ...] = (), deletes: tuple[op.Target, ...] = ()
+    *, inserts: tuple[op.Insert, ...] = (), deletes: tuple[op.Delete, ...] = ()
 ) -> op.Operation:
-    return op.Modify(op.MODIFY, "", b"", "bench", inserts, (), deletes, ())
+    return op.Modify(op.MODIFY, (), "bench", inserts, (), deletes, ())
 
 
 def resident_bytes() -> int:

@@ -24,16 +24,16 @@ RUN_S = 2.0
 LOADS = ((64, 16), (1_024, 64))  # operations in flight, and how many a submission has
 IDLE_S = 2.0
 SWITCH_INTERVAL_S = 0.0005  # as a node sets it: the sync thread must get the GIL quickly
-CLAIM = op.Claim(op.CLAIM, "", b"", "bench", (QUEUE,), 30_000, 1, False)
+CLAIM = op.Claim(op.CLAIM, (), "bench", (QUEUE,), 30_000, 1, False)
 
 
 def insert(id_: str) -> op.Modify:
     new = op.Insert(QUEUE, id_, value=VALUE, encoding=op.BYTES)
-    return op.Modify(op.MODIFY, "", b"", "", (new,), (), (), ())
+    return op.Modify(op.MODIFY, (), "", (new,), (), (), ())
 
 
 def delete(id_: str, version: int) -> op.Modify:
-    return op.Modify(op.MODIFY, "", b"", "bench", (), (), (op.Target(id_, version),), ())
+    return op.Modify(op.MODIFY, (), "bench", (), (), (op.Delete(id_, version),), ())
 
 
 async def submit(backend: RaftBackend, operations: Sequence[op.Operation]) -> Sequence[Outcome]:

@@ -38,15 +38,21 @@ class Filler:
         return outcome
 
     def modify(self, inserts: Sequence[op.Insert] = (), changes: Sequence[op.Change] = ()) -> None:
-        self.apply(op.Modify(op.MODIFY, "", b"", WORKER, inserts, changes, (), ()))
+        self.apply(op.Modify(op.MODIFY, (), WORKER, inserts, changes, (), ()))
 
-    def transact(self, inserts: Sequence[op.Insert] = (), **fields: Any) -> None:
-        empty: Any = dict.fromkeys(op.Transact._fields[5:], ()) | {"docs": ((),) * 5}
-        self.apply(op.Transact(op.TRANSACT, "", b"", WORKER, inserts, **(empty | fields)))
+    def insert_linked(
+        self, inserts: Sequence[op.Insert], links: Sequence[tuple[int, tuple[str, ...]]]
+    ) -> None:
+        after = dict(links)
+        options = [op.InsertOptions(after.get(position, ())) for position in range(len(inserts))]
+        self.modify([one._replace(options=it) for one, it in zip(inserts, options, strict=True)])
+
+    def insert_docs(self, inserts: Sequence[op.DocInsert]) -> None:
+        self.apply(op.Modify(op.MODIFY, (), WORKER, more=op.More(op.DocParts(inserts))))
 
     def claim(self) -> Sequence[TaskRow]:
         claimed: Claimed = self.apply(
-            op.Claim(op.CLAIM, "", b"", WORKER, (QUEUE,), DAY_MS, BATCH, False)
+            op.Claim(op.CLAIM, (), WORKER, (QUEUE,), DAY_MS, BATCH, False)
         )
         return claimed.tasks
 
@@ -90,7 +96,7 @@ def _moving(queue: str | None, error_of: Callable[[TaskRow], str | None] = lambd
 def _depend(filler: Filler, numbers: range) -> None:
     """Make a chain, in which each task waits for the one before."""
     links = [(position, (_id(n - 1),)) for position, n in enumerate(numbers) if n]
-    filler.transact([_insert(n) for n in numbers], links=links)
+    filler.insert_linked([_insert(n) for n in numbers], links)
 
 
 def _fan_in(count: int) -> Step:
@@ -98,7 +104,7 @@ def _fan_in(count: int) -> Step:
 
     def step(filler: Filler, numbers: range) -> None:
         links = [(at, tuple(map(_id, range(count)))) for at, n in enumerate(numbers) if n >= BATCH]
-        filler.transact([_insert(n) for n in numbers], links=links)
+        filler.insert_linked([_insert(n) for n in numbers], links)
 
     return step
 
@@ -123,7 +129,7 @@ def _docs(
             )
             for n in numbers
         ]
-        filler.transact(docs=(inserts, (), (), (), ()))
+        filler.insert_docs(inserts)
 
     return step
 

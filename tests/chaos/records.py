@@ -20,7 +20,7 @@ def write(history: History, path: Path) -> None:
 
 
 def _line(call: Call) -> dict[str, Any]:
-    deletes = call.operation[6] if call.kind == "modify" and call.operation else ()
+    deletes = call.operation[5] if call.kind == "modify" and call.operation else ()
     return {
         "client": call.client, "kind": call.kind, "began_ns": call.began_ns, "ended_ns": call.ended_ns,
         "status": call.status, "index": call.index, "node": call.node, "attempts": call.attempts,

@@ -6,7 +6,7 @@ Each check takes a ``History`` and gives a sentence for each violation.
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from raftq_cluster.core.operations import TRANSACT, unwrap
+from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import TaskRow
 from tests.checkers.history import REFUSED, Call, History
 from tests.checkers.tasks import deleted, is_made, made
@@ -37,21 +37,21 @@ def links(history: History) -> Iterator[str]:
 
 def links_of(call: Call) -> Iterator[tuple[str, Sequence[str]]]:
     """What a call has inserted with others that must end before."""
-    if is_made(call) and call.operation and unwrap(call.operation)[0] == TRANSACT:
-        for position, ids in unwrap(call.operation)[11]:
+    if is_made(call) and call.operation and call.operation[0] == op.MODIFY:
+        for position, ids in op.links_of(call.operation):
             yield call.outcome.inserted[position].id, ids
 
 
 def running(history: History) -> Iterator[str]:
     """Of a queue with a limit, no more tasks are held at once."""
-    known = [call.index for call in history.done("configure") if call.operation[3] == LIMITED]
+    known = [call.index for call in history.done("configure") if call.operation[2] == LIMITED]
     if known:
         yield from above_limit(history, LIMITED, min(known))
 
 
 def set_aside(history: History) -> Iterator[str]:
     """Of a queue with ``max_expired_leases``, no task is claimed again whose leases have expired so often in a row."""
-    known = [call.index for call in history.done("configure") if call.operation[3] == LIMITED]
+    known = [call.index for call in history.done("configure") if call.operation[2] == LIMITED]
     since = min(known, default=0)
     is_old = {
         row.id
@@ -88,7 +88,7 @@ def above_limit(history: History, queue: str, since: int = 0) -> Iterator[str]:
 def _ended_by(call: Call) -> list[str]:
     if call.status == REFUSED or call.kind != "modify" or not call.operation:
         return []
-    return [target[0] for target in (*call.operation[5], *call.operation[6])]
+    return [target[0] for target in (*call.operation[4], *call.operation[5])]
 
 
 def _is_held(
@@ -112,7 +112,7 @@ def full(history: History) -> Iterator[str]:
 
 
 def _may_grow(call: Call) -> bool:
-    return call.kind == "modify" and bool(call.operation[4])
+    return call.kind == "modify" and bool(call.operation[3])
 
 
 CHECKS: Final = (links, running, set_aside, full)

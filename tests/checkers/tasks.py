@@ -16,7 +16,6 @@ from raftq_cluster.core.outcomes import (
     Renewed,
     Settled,
     TaskRow,
-    Transacted,
 )
 from tests.checkers.history import DONE, REFUSED, SQL_INSERT, UNKNOWN, Call, History
 from tests.clients import values
@@ -37,7 +36,7 @@ def made(call: Call) -> tuple[TaskRow, ...]:
         return ()
     if isinstance(outcome, Claimed):
         return outcome.tasks
-    if isinstance(outcome, Modified | Transacted):
+    if isinstance(outcome, Modified):
         return outcome.inserted + outcome.changed
     return outcome.renewed if isinstance(outcome, Renewed) else ()
 
@@ -46,13 +45,13 @@ def deleted(call: Call) -> list[str]:
     """The ids of tasks that a call deletes."""
     if call.kind == "settle":
         return list(call.deletes)
-    return [target[0] for target in call.operation[6]] if call.operation else []
+    return [target[0] for target in call.operation[5]] if call.operation else []
 
 
 def is_made(call: Call) -> bool:
     """Whether tasks were inserted, changed or deleted by it, certainly."""
     return call.status == DONE and (
-        (call.kind == "modify" and isinstance(call.outcome, Modified | Transacted))
+        (call.kind == "modify" and isinstance(call.outcome, Modified))
         or (call.kind == "settle" and isinstance(call.outcome, Settled))
     )
 
@@ -156,7 +155,7 @@ def _is_same_answer(first: Any, again: Any) -> bool:
 
 def _plain(outcome: Any) -> Any:
     """An answer without what a repeated one leaves out: values, and the errors of tasks that have changed since."""
-    if isinstance(outcome, Modified | Transacted):
+    if isinstance(outcome, Modified):
         return [[row._replace(value=b"", err="") for row in rows] for rows in outcome[:2]]
     if isinstance(outcome, Renewed):
         return [row._replace(value=b"", err="") for row in outcome.renewed], outcome.lost

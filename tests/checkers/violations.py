@@ -7,7 +7,7 @@ dialects in all.
 from collections.abc import Iterator
 from typing import Any, Final
 
-from raftq_cluster.core.operations import MODIFY, Modify, Target
+from raftq_cluster.core.operations import MODIFY, Delete, Modify
 from raftq_cluster.core.outcomes import Claimed, Modified, TaskRow
 from tests.checkers import linearizability, queues, tasks
 from tests.checkers.history import DONE, Call, History
@@ -142,11 +142,11 @@ def _as_others(call: Call, row_of: Any, by_number: dict[tuple[str, int], str]) -
             outcome = Modified((row_of(outcome, call.tags[0]),), ())
     else:
         task: Numbered = call.operation
-        operation = _modify((Target(by_number[task.queue, task.number], 0),))
+        operation = _modify((Delete(by_number[task.queue, task.number], 0),))
         outcome = Modified((), ()) if isinstance(outcome, Numbered) else outcome
     return Call(call.client, kind, call.began_ns, operation, call.tags, call.ended_ns, call.status,
                 call.index, outcome, call.node, call.attempts, call.repeats)  # fmt: skip
 
 
-def _modify(deletes: tuple[Target, ...]) -> Modify:
-    return Modify(MODIFY, "", b"", "", (), (), deletes, ())
+def _modify(deletes: tuple[Delete, ...]) -> Modify:
+    return Modify(MODIFY, (), "", (), (), deletes, ())

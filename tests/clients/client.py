@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Final, Protocol
 
-from raftq_cluster.core.operations import TRANSACT, Change, DocParts, Insert, Target, Transact
+from raftq_cluster.core.operations import MODIFY, Change, Delete, Insert, InsertOptions, Modify
 from tests.checkers.history import DONE, HARNESS_ERROR, REFUSED, UNKNOWN, Call, History
 from tests.clients.speaking import Speaker, SurpriseError, Told
 
@@ -176,25 +176,14 @@ def _operation(verb: str, document: dict[str, Any]) -> Any:
     """As far as checkers look at it: what a modify inserts, changes and deletes, and which of its inserts wait."""
     if verb != "modify":
         return None
-    deletes = tuple(Target(part["id"], part["version"]) for part in document.get("deletes", ()))
+    deletes = tuple(Delete(part["id"], part["version"]) for part in document.get("deletes", ()))
     changes = tuple(Change(part["id"], part["version"]) for part in document.get("changes", ()))
     parts = document.get("inserts", ())
-    inserts = [Insert(part["queue"], part.get("id", "")) for part in parts]
-    links = [(position, part["after"]) for position, part in enumerate(parts) if "after" in part]
-    return Transact(
-        TRANSACT,
-        "",
-        b"",
-        document["claimant"],
-        inserts,
-        changes,
-        deletes,
-        (),
-        (),
-        (),
-        DocParts(),
-        links,
-    )
+    inserts = [
+        Insert(part["queue"], part.get("id", ""), options=InsertOptions(part.get("after", ())))
+        for part in parts
+    ]
+    return Modify(MODIFY, (), document["claimant"], inserts, changes, deletes)
 
 
 Maker = Callable[[Surroundings, str, Random], Client]

@@ -7,7 +7,7 @@ a few tasks that are inserted and claimed permanently. After some calls the grou
 from random import Random
 from typing import Any, Final
 
-from raftq_cluster.core.outcomes import Claimed, Modified, Transacted
+from raftq_cluster.core.outcomes import Claimed, Modified
 from tests.checkers.history import DONE, REFUSED
 from tests.checkers.linearizability import FOREVER_NS
 from tests.clients.client import DocumentClient, Surroundings
@@ -99,7 +99,7 @@ class RegisterClient(Small):
         is_known = told.status == DONE
         return (
             *step,
-            isinstance(told.outcome, Modified | Transacted) if is_known else None,
+            isinstance(told.outcome, Modified) if is_known else None,
         ), is_known
 
     async def _read(self, name: str) -> Step:

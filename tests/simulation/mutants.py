@@ -190,7 +190,7 @@ def pass_over_keys(patch: Any) -> None:
 
 
 def share_keys_between_tokens(patch: Any) -> None:
-    patch(idempotency, "record_key", lambda full_key: full_key.partition(" ")[0])
+    patch(idempotency, "record_key", lambda key, _token: key)
 
 
 def members_of_now_in_snapshots(patch: Any) -> None:

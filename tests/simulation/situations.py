@@ -178,7 +178,7 @@ def workers_wait_and_leave() -> str:
         def meet(number: int) -> None:
             name, node = f"w{number}", nodes[number % 3]
             key = name if number % 5 else ""
-            claim = Claim(CLAIM, key, b"", name, (f"/{name}",), 60_000, 1, False)
+            claim = Claim(CLAIM, op.Header(key, b""), name, (f"/{name}",), 60_000, 1, False)
             delay_ms = 20 if number % 4 == 0 else 0
             insert = wire.Insert(queue=f"/{name}", id=name, delay_ms=delay_ms)
 
@@ -225,7 +225,7 @@ def workers_ask_again_while_their_task_comes() -> str:
 
         def meet(number: int) -> None:
             name = f"w{number}"
-            claim = Claim(CLAIM, name, b"", name, (f"/{name}",), 60_000, 1, False)
+            claim = Claim(CLAIM, op.Header(name, b""), name, (f"/{name}",), 60_000, 1, False)
             insert = wire.ModifyRequest(inserts=[wire.Insert(queue=f"/{name}", id=name)])
             first, second, third = (nodes[number // 3**place % 3] for place in range(3))
             leaves_s = 0.1 + 0.0001 * number
@@ -372,7 +372,7 @@ def a_task_ends_its_worker() -> str:
     """The worker of a task that may be claimed only once dies, and another worker asks."""
 
     async def work(_simulation: Simulation, ask: Callable[..., Any]) -> str:
-        await ask(op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, max_expired_leases=1))
+        await ask(op.Configure(op.CONFIGURE, (), "/a", None, None, None, max_expired_leases=1))
         await ask(modify(inserts=[op.Insert("/a", "t")]))
         await ask(claim("/a", lease_ms=300))
         await asyncio.sleep(1.0)
@@ -386,7 +386,7 @@ def the_cluster_is_away_for_longer_than_a_lease() -> str:
     """A healthy worker has a task that may be claimed only once, and all nodes are away for a while."""
 
     async def work(simulation: Simulation, ask: Callable[..., Any]) -> str:
-        await ask(op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, max_expired_leases=1))
+        await ask(op.Configure(op.CONFIGURE, (), "/a", None, None, None, max_expired_leases=1))
         await ask(modify(inserts=[op.Insert("/a", "t")]))
         (row,) = (await ask(claim("/a", lease_ms=2_000))).tasks
         for node in simulation.cluster.nodes.values():

@@ -19,7 +19,7 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, record_key_of
 from tests.swarm.moves import OtherShard
 from tests.swarm.steps import Retry
 
@@ -45,7 +45,7 @@ class Binder:
         self._other_shard = other_shard
         self._now_ms = 0
         self._new_ids = 0
-        self._sent: dict[str, Any] = {}  # by idempotency key
+        self._sent: dict[str, Any] = {}  # by ``record_key``
         self.backup = self.importing = Export("empty", 0, [], "")
 
     def bind(self, operation: Any, now_ms: int) -> Any:
@@ -58,12 +58,17 @@ class Binder:
             return self._other_shard.next_step(operation.step)
         self._now_ms = now_ms
         bound = self._bind(operation)
-        if hasattr(bound, "fingerprint") and bound.key:
+        if (
+            type(bound) not in (op.Forget, op.Withdraw)
+            and hasattr(bound, "header")
+            and bound.header
+        ):
             fingerprint = blake2b(repr(bound).encode(), digest_size=FINGERPRINT_BYTES).digest()
             # Derived from the hash, so that shrinking an episode keeps the choice.
             if type(bound) is op.Modify and fingerprint[0] % 3 == 0:
                 fingerprint = DEDUPLICATE
-            bound = self._sent[bound.key] = bound._replace(fingerprint=fingerprint)
+            if key := record_key_of(bound):
+                bound = self._sent[key] = op.with_header(bound, fingerprint=fingerprint)
         return bound
 
     def _bind(self, value: Any) -> Any:
@@ -73,7 +78,7 @@ class Binder:
                 fields[name] = [
                     self._bind(part) if hasattr(part, "_fields") else part for part in item
                 ]
-            elif name in ("operation", "docs", "settings"):
+            elif name in ("more", "docs", "settings") and item:
                 fields[name] = self._bind(item)
         if "version" in fields:
             fields["version"] += self._version(value)
@@ -82,8 +87,8 @@ class Binder:
         if fields.get("is_new_id"):
             self._new_ids += 1
             fields["id"] = f"{NEW_ID}{self._new_ids}"
-        if HOLDER in fields.get("claimant", ""):
-            fields["claimant"] = fields["claimant"].replace(HOLDER, self._holder(fields))
+        if fields.get("claimant") == HOLDER:
+            fields["claimant"] = self._holder(fields)
         if "task" in fields and (task := self._machine.tasks.get(value.task[0])):
             fields["task"] = (task.id, task.version, "")
         if type(value) is dialect.Settle and (queue := self._machine.queues.get(value.queue)):

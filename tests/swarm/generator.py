@@ -23,6 +23,8 @@ from raftq_cluster.core.field_types import (
 )
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
+from raftq_cluster.core.request_header import HeaderTuple
+from raftq_cluster.core.tables.idempotency import record_key
 from raftq_cluster.core.tables.settings import SettingsRow
 from tests.swarm import steps
 from tests.swarm.binding import HOLDER, START_MS
@@ -35,10 +37,6 @@ OPERATIONS: Final[tuple[Any, ...]] = get_args(op.Operation)
 # The history changes no state, so it is no feature to draw: every other episode has it throughout.
 SETTINGS: Final = tuple(name for name in SettingsRow._fields[1:] if name != "history_ms")
 _IDS: Final = ("a", "b", "a" + WATCHER_SUFFIX, "b" + WATCHER_SUFFIX, *"efgh")
-_WRAPPERS: Final = {
-    wrapper: get_args(get_type_hints(wrapper)["operation"])
-    for wrapper in (op.Restricted, op.WhenFull)
-}
 _FAULTS: Final = (steps.Outage, steps.ConcurrentSnapshot, steps.Migrate)
 _SPECIAL_QUEUES: Final = (
     "/a/err", "/a/done/gc=0", "/a/after", "/a/after;gc=0", f"/b/gc={START_MS // 1_000 + 30}",
@@ -47,12 +45,13 @@ _SPECIAL_QUEUES: Final = (
 _OPTIONAL_FIELDS: Final = (
     "key", "token", "group", "priority", "attempt", "err", "value", "encoding", "arrival", "serial", "is_new_id", "optional",
     "queue", "links", "docs", "resets", "queues", "conflicts", "proxy", "batches", "forgery", "task_keys", "cancels",
-    "batches_groups", "kind", "reason_code",
+    "grants", "ceilings", "batches_groups", "kind", "reason_code",
 )  # fmt: skip
 _FEATURES: Final = (
     *[kind.__name__ for kind in (*OPERATIONS, Retry, *_FAULTS)], *SETTINGS, *_SPECIAL_QUEUES, *_OPTIONAL_FIELDS,
     # Those with tables and deferred work of their own are drawn more often.
-    *("Import", "Retry", "links", "optional", "task_keys", "cancels", "rate", "rate_per_group", "/a/after") * 2,
+    *("Import", "Retry", "links", "optional", "task_keys", "cancels", "rate", "rate_per_group", "/a/after",
+      "reason_code") * 2,
 )  # fmt: skip
 # What a feature needs to have an effect.
 _PREREQUISITES: Final = {
@@ -60,7 +59,7 @@ _PREREQUISITES: Final = {
     "ClaimDocs": "docs", "CollectDocs": "docs /a/done/gc=0", "Collect": "/a/done/gc=0", "forgery": "Import", "docs": "value arrival",
     "rate_per_group": "group batches", "max_running_per_group": "group", "priority": "order", "encoding": "value", "reason_code": "err",
     "paused": "optional", "/a/err": "queue err", "/a/done/gc=0": "queue", "/a/after": "links",
-    "/a/after;gc=0": "links queue", "Import": "key Forget", "Restricted": "queue", "MovePrefix": "queue key",
+    "/a/after;gc=0": "links queue", "Import": "key Forget", "grants": "queue", "MovePrefix": "queue key",
     "task_keys": "optional links", "cancels": "optional links",
     "retention_ms": "/sqs/a queue", "/sqs/a": "retention_ms", "batches_groups": "order group batches max_running",
 }  # fmt: skip
@@ -118,14 +117,14 @@ class Generator:
         self._parts: list[Any] = [op.Insert] * pick((0, 2, 2, 2, 3, 3, 5)) + [op.Change] * pick(
             (0, 1, 3)
         )
-        self._parts += [op.Target] * pick((1, 1, 2))
+        self._parts += [op.Delete] * pick((1, 1, 2))
         special = [name for name in _SPECIAL_QUEUES if name in enabled]
         self._queues = special + pick((["/a"], ["/a"], ["/a", "/b"], [])) or ["/a"]
         self._patterns = pick((self._queues, self._queues, ["*"], [*self._queues, "/a*", "*"]))
         self._ids = _IDS[: pick((4, 8) if "links" in enabled else (1, 2, 4, 4, 8, 8))]
         self._groups = pick((["g"], ["g", "h"], list("ghij"), list("ghij")))
         self._keys = [f"k{number}" for number in range(pick((2, 5, 30)))]
-        self._used_keys = [self._keys[0]]
+        self._used_keys = [(self._keys[0], "")]  # each with its token
         self._jumps_ms = [0] * pick((1, 6)) + random.sample(_TIME_JUMPS_MS, pick((1, 1, 2, 4)))
         self._durations_ms = random.sample(_DURATIONS_MS, 2)
         self._restore_rate = pick((0.05, 0.15, 0.5))
@@ -136,7 +135,7 @@ class Generator:
         if not self._enabled.isdisjoint(SETTINGS):
             kinds += [op.Configure] * pick((1, 3, 6))
         for kind in (*OPERATIONS, Retry, *_FAULTS):
-            if kind.__name__ in self._enabled and kind not in _WRAPPERS:
+            if kind.__name__ in self._enabled:
                 kinds += [kind] * pick((1, 3))
         return kinds
 
@@ -187,7 +186,7 @@ class Generator:
                 return None
             if task.is_held():  # its lease expires, and the others of its group compete with it
                 rival = op.Insert(queue.name, "", group=group, is_new_id=True)
-                insert = op.Modify(op.MODIFY, "", b"", "", [rival], [], [], [])
+                insert = op.Modify(op.MODIFY, (), "", [rival], [], [], [])
                 claim = self._draw(op.Claim, queues=(queue.name,), claimant="w2")
                 return Entry([[insert, claim]], max(0, task.at - self._machine.now_ms))
             target = op.Target(task.id, 0)
@@ -197,9 +196,9 @@ class Generator:
     def _finish_task(self) -> Iterator[Entry]:
         """Insert and delete a task. The outcome of the delete names no queue, but a move must copy its key."""
         insert = self._draw(op.Insert, id=self._task_id(exists=False), is_new_id=False)
-        yield Entry([[op.Modify(op.MODIFY, "", b"", "", [insert], [], [], [])]])
-        delete = op.Target(insert.id, 0)
-        yield Entry([[op.Modify(op.MODIFY, self._key(), b"", HOLDER, [], [], [delete], [])]])
+        yield Entry([[op.Modify(op.MODIFY, (), "", [insert], [], [], [])]])
+        delete = op.Delete(insert.id, 0)
+        yield Entry([[op.Modify(op.MODIFY, self._header(), HOLDER, [], [], [delete], [])]])
 
     def _entry(self, first: Any) -> Entry:
         kinds = [first, *[self._pick(self._kinds) for _ in range(3) if self._uses("batches", 0.6)]]
@@ -216,21 +215,23 @@ class Generator:
 
     def _operation(self, kind: Any) -> Any:
         if kind is Retry:
-            return Retry(self._pick(self._used_keys[-3:]))
+            return Retry(record_key(*self._pick(self._used_keys[-3:])))
         if kind is op.MovePrefix:  # mostly the next step of the move; see ``moves``
             return op.MovePrefix(
                 op.MOVE_PREFIX, self._pick(("part",) * 9 + ("cancel", "begin", "drop")), "", 0
             )
-        operation = (
-            self._modification(kind) if kind in (op.Modify, op.Transact) else self._draw(kind)
-        )
-        for wrapper, can_wrap in _WRAPPERS.items():
-            if type(operation) in can_wrap and self._uses(wrapper.__name__, 0.6):
-                operation = self._draw(wrapper, key=operation.key, operation=operation)
+        if kind is op.Forget:
+            key, token = self._pick(self._used_keys)
+            return op.Forget(op.FORGET, op.Header(token=token), (key, self._pick(self._keys)))
+        operation = self._modification() if kind is op.Modify else self._draw(kind)
+        if kind in (op.Modify, op.Renew, op.ClaimDocs) and self._uses("grants", 0.6):
+            operation = op.with_header(operation, grants=self._pick(_GRANTS))
+        if kind is op.Modify and self._uses("ceilings", 0.6):
+            operation = op.with_header(operation, ceilings=(("max_stored_bytes", 1),))
         return operation
 
-    def _modification(self, kind: Any) -> Any:
-        """Draw the parts first, because they must not share ids, and other fields refer to them."""
+    def _modification(self) -> Any:
+        """Draw the parts first, because they must not share ids."""
         parts: dict[str, Any] = {"inserts": [], "changes": [], "deletes": [], "depends": []}
         ids: list[str] = []
         for _ in range(self._pick((1, 1, 2, 4)) if "batches" in self._enabled else 1):
@@ -238,34 +239,17 @@ class Generator:
             id_ = self._task_id(exists=part is not op.Insert)
             if id_ not in ids or self._uses("conflicts", 0.1):
                 ids.append(id_)
-                name = {op.Insert: "inserts", op.Change: "changes"}.get(part)
-                name = name or ("depends" if self._uses("conflicts", 0.5) else "deletes")
-                parts[name].append(self._draw(part, id=id_))
-        changed = [change.id for change in parts["changes"]]
-        written = range(len(parts["inserts"]) + len(changed))
-        extras = {
-            "queues": [(id_, self._pick(self._queues)) for id_ in ids if self._uses("queues", 0.5)],
-            "resets": [id_ for id_ in changed if self._uses("resets")],
-            "docs": self._draw(op.DocParts) if self._uses("docs") else op.DocParts(),
-            "links": [(at, self._some(self._awaited_id)) for at in written if self._uses("links")],
-            "key_rules": [
-                (at, self._pick(get_args(op.KeyRule)[1]))
-                for at in range(len(parts["inserts"]))
-                if self._uses("task_keys", 2)
-            ],
-            "cancels": [(id_, "why") for id_ in changed if self._uses("cancels")],
-        }
-        if kind is op.Modify and not any(
-            [*extras["docs"], *[extras[name] for name in extras if name != "docs"]]
-        ):
-            extras = {}
-        else:
-            extras["results"] = [(id_, b'{"result":1}') for id_ in ids if self._has_history]
-        claimant = self._claimant()
-        if (changed or parts["deletes"]) and self._uses("proxy", 0.5):
-            claimant += " alice"
-        return self._draw(
-            op.Transact if extras else op.Modify, claimant=claimant, **parts, **extras
+                part = op.Depend if part is op.Delete and self._uses("conflicts", 0.5) else part
+                parts[f"{part.__name__.lower()}s"].append(self._draw(part, id=id_))
+        modify = self._draw(op.Modify, **parts)
+        is_proxy = (parts["changes"] or parts["deletes"]) and self._uses("proxy", 0.5)
+        return op.with_header(modify, by="alice") if is_proxy else modify
+
+    def _group(self, kind: Any) -> Any:
+        """Draw options or ``More``. As in the service, they are () if no field is set."""
+        drawn = self._draw(kind)
+        return (
+            drawn if any(one and one != it for one, it in zip(drawn, kind(), strict=True)) else ()
         )
 
     def _draw(self, kind: Any, **given: Any) -> Any:
@@ -315,12 +299,16 @@ class Generator:
     def _claimant(self) -> str:
         return str(self._pick(("", "w1", "w2")) if self._uses("conflicts", 0.4) else HOLDER)
 
-    def _key(self) -> str:
+    def _header(self) -> HeaderTuple:
+        token = self._pick(("shop", "mail", "*ops")) if "token" in self._enabled else ""
         if not self._uses("key", 1.5):
-            return ""
-        token = self._pick((" shop", " mail", " *ops")) if "token" in self._enabled else ""
-        self._used_keys.append(self._pick(self._keys) + token)
-        return self._used_keys[-1]
+            return op.Header(token=token) if token else ()
+        self._used_keys.append((self._pick(self._keys), token))
+        return op.Header(self._used_keys[-1][0], b"", token)
+
+    def _withdrawn(self) -> op.Header:
+        key, token = self._pick(self._used_keys[-3:])
+        return op.Header(key, b"", token)
 
     def _arrival(self) -> int:
         return int(self._pick((op.AT, op.DELAY, op.DELAY, op.LEASE, dialect.HOLD_UNTIL)))
@@ -342,8 +330,20 @@ def _one_of(*values: Any) -> Callable[[Generator, Any], Any]:
 
 # "field" or "Class.field" -> a function of the generator and the earlier fields, which draws the value.
 _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
-    "key": lambda g, _: g._key(),
-    "fingerprint": _one_of(b""),
+    "header": lambda g, _: g._header(),
+    "more": lambda g, _: g._group(op.More),
+    "docs": lambda g, _: g._draw(op.DocParts),
+    "Insert.options": lambda g, _: g._group(op.InsertOptions),
+    "Change.options": lambda g, _: g._group(op.ChangeOptions),
+    "Delete.options": lambda g, _: g._group(op.DeleteOptions),
+    "after": lambda g, _: g._some(g._awaited_id) if g._uses("links") else (),
+    "key_rule": lambda g, _: (
+        g._pick(get_args(op.KeyRule)[1]) if g._uses("task_keys", 2) else op.FAIL
+    ),
+    "cancel": lambda g, _: "why" * g._uses("cancels"),
+    "reset_claims": lambda g, _: g._uses("resets"),
+    "expected_queue": lambda g, _: g._pick(g._queues) if g._uses("queues", 0.5) else "",
+    "result": lambda g, _: g._pick((b"", b'{"result":1}')) if g._has_history else b"",
     "claimant": lambda g, _: g._claimant(),
     "queue": lambda g, _: g._pick(g._queues),
     "id": lambda g, _: g._task_id(),
@@ -386,13 +386,10 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "pattern": lambda g, _: g._pick(g._patterns),
     "Configure.claimant": _one_of("", "", "alice"),
     "fields": lambda g, _: g._some(lambda: g._pick(list(g._settings))),
-    "settings": lambda g, _: g._draw(op.Configure, key=""),
-    "keys": lambda g, _: g._some(lambda: g._pick(g._used_keys)),
-    "Withdraw.key": lambda g, _: g._pick(g._used_keys[-3:]),
+    "settings": lambda g, _: g._draw(op.Configure, header=()),
+    "Withdraw.header": lambda g, _: g._withdrawn(),
     "InsertCommitted.inserts": lambda g, _: [g._draw(op.Insert, id=g._task_id(exists=False))],
     "skipped": _one_of(10),
-    "grants": _one_of(*_GRANTS),
-    "WhenFull.limit": _one_of(("max_stored_bytes", 1)),
     "step": lambda g, _: g._import_step(),
     "Import.id": _one_of(""),
     "number": _one_of(0),

@@ -11,7 +11,7 @@ from itertools import combinations, starmap, zip_longest
 from typing import Any, ClassVar, Final
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.dialect_operations import DEDUPLICATE
+from raftq_cluster.core.dialect_operations import DEDUPLICATE, SETTLE
 from raftq_cluster.core.field_types import OptionalFields, key_of
 from raftq_cluster.core.handlers.fencing import misses_tasks
 from raftq_cluster.core.machine import ApplyResult, Machine
@@ -25,8 +25,8 @@ from raftq_cluster.core.outcomes import (
     Renewed,
     Settled,
     TaskRow,
-    Transacted,
 )
+from raftq_cluster.core.tables.idempotency import record_key, record_key_of
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.rates import parse_rate
 from raftq_cluster.core.tables.task_lists import DELETED
@@ -39,6 +39,9 @@ SQS_QUEUE: Final = "/sqs/a"
 _KEY_WINDOW_MS: Final = 300_000
 _MAX_GRACE_MS: Final = 30_000
 # Not from clients, or from the PostgreSQL backend, which has no shards.
+_KEYED: Final = frozenset({
+    op.CLAIM, op.MODIFY, op.RENEW, SETTLE, op.CONFIGURE, op.CHANGE_SETTINGS, op.CLAIM_DOCS,
+})  # fmt: skip
 _PASS_THE_FENCE: Final = {
     op.MOVE_PREFIX,
     op.IMPORT,
@@ -312,12 +315,11 @@ class GuaranteeChecker:
         outcome = run(operation)
         if isinstance(outcome, Refused) and outcome.code == "unavailable":  # its prefix is moving
             return outcome
-        if operation[0] in (op.FORGET, op.WITHDRAW):
-            for key in operation[1] if operation[0] == op.FORGET else [operation[1]]:
-                self._responses.pop(key, None)
-        if len(operation) < 4 or not isinstance(operation[2], bytes) or not operation[1]:
+        for key in _deleted_keys(operation):
+            self._responses.pop(key, None)
+        if operation[0] not in _KEYED or not (key := record_key_of(operation)):
             return outcome
-        key, fingerprint = operation[1:3]
+        fingerprint = op.header_of(operation).fingerprint
         first_fingerprint, first_ms, first = self._responses.get(key, (b"", 0, None))
         if now_ms < first_ms + _KEY_WINDOW_MS:
             require(calls == self._handler_calls, "a retry is executed", operation)
@@ -358,8 +360,7 @@ class GuaranteeChecker:
         elif isinstance(first, Settled):  # TaskQ's responses show nothing but the ids
             first, replay = first.row[:3], replay.row[:3]
         elif not isinstance(first, Refused):
-            inner = op.unwrap(operation)
-            inserts, changes = inner[4:6] if inner[0] in (op.MODIFY, op.TRANSACT) else ((), ())
+            inserts, changes = op.inserts_and_changes(operation)
             sent = {op.Insert(*insert).id for insert in inserts}
             sent |= {change[0] for change in changes if op.Change(*change).err is not None}
             first = tuple(tuple(self._replayed_row(row, sent) for row in field) for field in first)
@@ -382,8 +383,8 @@ class GuaranteeChecker:
         self._handler_calls += 1
         was_behind = operation[0] == op.CLAIM and machine.has_work_due(machine.now_ms)
         held = self._held()
-        inner, away = op.unwrap(operation), machine.prefixes.away
-        is_fenced = machine.prefixes.moving and inner[0] not in _PASS_THE_FENCE
+        away = machine.prefixes.away
+        is_fenced = machine.prefixes.moving and operation[0] not in _PASS_THE_FENCE
         fenced = is_fenced and moves.contents(machine)
         outcome: Outcome = handler(machine, operation)
         if is_fenced:
@@ -392,19 +393,19 @@ class GuaranteeChecker:
                 "an operation changes a prefix that is moving",
                 operation,
             )
-        if inner[0] == op.IMPORT or away != machine.prefixes.away:
+        if operation[0] == op.IMPORT or away != machine.prefixes.away:
             self._forget_history()
             self._rows = {task.id: task.row() for task in self._served()}
             return outcome
         before, after = self._observe()
         if isinstance(outcome, Refused):
             require(before == after, "a refused operation changes tasks", operation)
-        if inner[0] == op.CLAIM:
+        if operation[0] == op.CLAIM:
             assert isinstance(outcome, Claimed)
-            self._check_claim(op.Claim(*inner), outcome, before, is_complete=not was_behind)
-        elif inner[0] in (op.MODIFY, op.TRANSACT):
-            self._check_modify(op.Modify(*inner[:8]), outcome, before, after)
-        elif inner[0] in (op.CONFIGURE, op.CHANGE_SETTINGS):
+            self._check_claim(op.Claim(*operation), outcome, before, is_complete=not was_behind)
+        elif operation[0] == op.MODIFY:
+            self._check_modify(op.Modify(*operation), outcome, before, after)
+        elif operation[0] in (op.CONFIGURE, op.CHANGE_SETTINGS):
             self._buckets = {
                 key: old for key, old in self._buckets.items() if old[0] == self._rate(*key)
             }
@@ -413,11 +414,13 @@ class GuaranteeChecker:
         return outcome
 
     def _check_modify(self, modify: op.Modify, outcome: Outcome, before: Rows, after: Rows) -> None:
-        caller, now_ms = modify.claimant.partition(" ")[0] or op.ANONYMOUS, self._machine.now_ms
+        caller, now_ms = modify.claimant or op.ANONYMOUS, self._machine.now_ms
         written: list[Any] = [part[:2] for part in (*modify.changes, *modify.deletes)]
         conflicts: set[Any] = {insert[1] for insert in modify.inserts if insert[1] in before}
         conflicts |= {
-            part[0] for part in (*written, *modify.depends) if part != before.get(part[0], ())[:2]
+            part[0]
+            for part in (*written, *modify.depends)
+            if part[:2] != before.get(part[0], ())[:2]
         }
         for id_, _ in written:
             if id_ in before and _is_held(before[id_], now_ms) and before[id_].claimant != caller:
@@ -427,11 +430,11 @@ class GuaranteeChecker:
             require(outcome.code != "dependency" or not unlisted, "a refusal omits a part", outcome)
             return
         require(not conflicts, "a modify is done despite a conflict", modify, conflicts)
-        assert isinstance(outcome, Modified | Transacted)
+        assert isinstance(outcome, Modified)
         inserts = self._check_keys(modify, outcome, before, after)
         expected = {id_: row.version for id_, row in before.items()}
         expected |= {change[0]: change[1] + 1 for change in modify.changes}
-        for id_, _ in modify.deletes:
+        for id_, _, _ in modify.deletes:
             del expected[id_]
         expected |= {
             insert.id: after[insert.id].version for insert in inserts if insert.id in after
@@ -447,7 +450,7 @@ class GuaranteeChecker:
         require(is_whole and versions == expected, "a modify is not atomic", modify, versions)
 
     def _check_keys(
-        self, modify: op.Modify, outcome: Modified | Transacted, before: Rows, after: Rows
+        self, modify: op.Modify, outcome: Modified, before: Rows, after: Rows
     ) -> list[op.Insert]:
         """Check the duplicates among a modification's inserts, and return the other inserts."""
         inserts = []
@@ -564,6 +567,13 @@ class GuaranteeChecker:
                 queue,
                 group,
             )
+
+
+def _deleted_keys(operation: Any) -> list[str]:
+    if operation[0] == op.FORGET:
+        token = op.header_of(operation).token
+        return [record_key(key, token) for key in op.Forget(*operation).keys]
+    return [record_key_of(operation)] if operation[0] == op.WITHDRAW else []
 
 
 def _is_stored(outcome: Outcome) -> bool:

@@ -67,7 +67,7 @@ def _simpler(value: Any) -> Iterator[Any]:
         for position, item in enumerate(value):
             yield from ([*value[:position], one, *value[position + 1 :]] for one in _simpler(item))
     elif hasattr(value, "_fields"):
-        defaults = value._field_defaults | ({"key": ""} if hasattr(value, "fingerprint") else {})
+        defaults = value._field_defaults | ({"header": ()} if hasattr(value, "header") else {})
         for name, item in value._asdict().items():
             if name != "ms" and item != defaults.get(name, item):
                 yield value._replace(**{name: defaults[name]})

@@ -30,6 +30,7 @@ def declared_fields(declared: Any) -> Iterator[str]:
     """Yield "Class.field" for each field within a type, and "Class.field=value" for each value of an enumeration."""
     for argument in get_args(declared):
         yield from declared_fields(argument)
+    defaults = getattr(declared, "_field_defaults", {})
     if isinstance(declared, type) and hasattr(declared, "_fields"):
         yield declared.__name__
         for position, (name, hint) in enumerate(
@@ -39,7 +40,8 @@ def declared_fields(declared: Any) -> Iterator[str]:
                 yield f"{declared.__name__}.{name}"
                 yield from declared_fields(hint)
             if type(values := getattr(hint, "__metadata__", [None])[0]) is tuple:
-                yield from (f"{declared.__name__}.{name}={value}" for value in values if value)
+                others = set(values) - {"", defaults.get(name)}
+                yield from (f"{declared.__name__}.{name}={value}" for value in others)
 
 
 def used_fields(value: Any) -> Iterator[str]:

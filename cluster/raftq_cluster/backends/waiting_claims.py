@@ -9,7 +9,7 @@ Fields are read by position, because operations that were decoded from another n
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
-from raftq_cluster.core.operations import MODIFY, TRANSACT, Claim, Operation, unwrap
+from raftq_cluster.core.operations import Claim, Operation, inserts_and_changes
 from raftq_cluster.core.tables.queue import Queue
 
 ClaimKey: TypeAlias = tuple[int, int]
@@ -26,7 +26,7 @@ class WaitingClaims:
     def add(self, key: ClaimKey, claim: Claim) -> None:
         """Register a claim under each of its queues."""
         self.claims[key] = claim
-        for name in claim[4]:  # Claim.queues
+        for name in claim[3]:  # Claim.queues
             self._by_queue.setdefault(name, {})[key] = claim
 
     def remove(self, key: ClaimKey) -> None:
@@ -34,7 +34,7 @@ class WaitingClaims:
         claim = self.claims.pop(key, None)
         if claim is None:
             return
-        for name in dict.fromkeys(claim[4]):  # Claim.queues, which can repeat a name
+        for name in dict.fromkeys(claim[3]):  # Claim.queues, which can repeat a name
             waiting = self._by_queue[name]
             del waiting[key]
             if not waiting:
@@ -61,7 +61,7 @@ class WaitingClaims:
                 key, claim = next(iter(self._by_queue[name].items()))
                 self.remove(key)
                 taken.append((key, claim))
-                unclaimed -= claim[6]  # Claim.limit
+                unclaimed -= claim[5]  # Claim.limit
         return taken
 
 
@@ -69,10 +69,8 @@ def _count_ready_inserts(operations: Iterable[Operation]) -> dict[str, int]:
     """Estimate how many inserted tasks are ready at once, by queue: count those without a delay or arrival time."""
     counts: dict[str, int] = {}
     for operation in operations:
-        inner = unwrap(operation)
-        if inner[0] in (MODIFY, TRANSACT):
-            for insert in inner[4]:  # Modify.inserts or Transact.inserts
-                if not insert[3]:  # Insert.ms
-                    name = insert[0]  # Insert.queue
-                    counts[name] = counts.get(name, 0) + 1
+        for insert in inserts_and_changes(operation)[0]:
+            if not insert[3]:  # Insert.ms
+                name = insert[0]  # Insert.queue
+                counts[name] = counts.get(name, 0) + 1
     return counts

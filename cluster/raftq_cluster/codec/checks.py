@@ -14,7 +14,7 @@ The data consists of plain tuples, so ``type_of`` translates each declared type 
     one whose first field is its kind          an array with that number as its tag, which selects it in a union
     ``TaskRow``                                an array that may lack its last field; see ``TaskRow.stored``
     a union of named tuples without tags       any tuple; ``_check_stored_outcome`` checks those of ``Refused.failed``
-    ``OptionalTuple``                          an array that may end after any field of ``OptionalFields``
+    a named tuple or ``tuple[()]``             an array that may end after any of its fields
     ``Annotated[int, Bounds(…)]`` and so on    the type with that constraint; see ``core.field_types``
 """
 
@@ -38,7 +38,7 @@ import msgspec
 from raftq.wire.queue_settings import RATE_PATTERN
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import RATE_MARKER, Bounds, OptionalFields, OptionalTuple
+from raftq_cluster.core.field_types import RATE_MARKER, Bounds
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import EXPORTED
@@ -59,10 +59,9 @@ class _Layout(NamedTuple):
 @cache
 def type_of(declared: Any) -> Any:
     """Turn the declared type of a field into the one that msgspec checks."""
-    if declared == OptionalTuple:
-        return _array_type(
-            "OptionalFields", required=(), optional=_layout_of(OptionalFields).fields
-        )
+    if tuple[()] in get_args(declared):  # as in ``Header | tuple[()]``
+        group, _ = get_args(declared)
+        return _array_type(group.__name__, required=(), optional=_layout_of(group).fields)
     if declared == Value:
         return bytes  # a reference from outside could name the value of another task
     if _is_named_tuple(declared):

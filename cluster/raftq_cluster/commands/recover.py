@@ -33,7 +33,7 @@ from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.settings import Settings
 from raftq_cluster.core.handlers import prefix_moves
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.operations import Operation, unwrap
+from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.history.recovery import ReplayedMarks
 from raftq_cluster.service.backup import export_file
@@ -221,9 +221,8 @@ def _report(recovery: Recovery, machine: Machine) -> None:
 
 def _describe(operation: Operation) -> str:
     """Return an operation with its non-empty fields. Values of tasks and docs are omitted: they may be confidential."""
-    fields = unwrap(operation)
-    cls = _OPERATION_CLASSES[fields[0]]
-    pairs = zip(cls._fields[1:], fields[1:], strict=False)
+    cls = _OPERATION_CLASSES[operation[0]]
+    pairs = zip(cls._fields[1:], operation[1:], strict=False)
     text = ", ".join(f"{name}={_without_bytes(value)}" for name, value in pairs if value)
     return f"{cls.__name__}({text})"[:_MAX_DESCRIPTION_CHARS]
 

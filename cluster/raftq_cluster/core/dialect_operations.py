@@ -9,16 +9,17 @@ A *dialect* is the protocol of another task queue that a node also speaks. Some 
 - ``lease_ms`` of Claim is 0: the lease comes from the queue's settings (TaskQ).
 - ``lease_ms`` of Claim is negative: the lease is the absolute value, but at least one second unless the queue's
   settings have another minimum (EntroQ).
-- ``queues`` of Transact: pairs ``(id, queue)``. A task that is not in the given queue is treated as missing.
-- ``arrival`` of an Insert in a Transact: HOLD_UNTIL and LEASE act like AT and DELAY, and the task shows the inserting
-  client as its claimant until it is claimed or changed. The task is not held, because its version is 0 (EntroQ).
-- ``fingerprint`` is ``DEDUPLICATE``: of a successful modification only the key is stored, and a retry gets ``Done``.
-  That takes a quarter of the memory, and suffices if the caller has chosen the ids (SQS).
+- ``expected_queue`` of a change, delete or depend: a task that is in another queue is treated as missing (EntroQ).
+- ``arrival`` of an Insert: HOLD_UNTIL and LEASE act like AT and DELAY, and the task shows the inserting client as
+  its claimant until it is claimed or changed. The task is not held, because its version is 0 (EntroQ).
+- ``Header.fingerprint`` is ``DEDUPLICATE``: of a successful modification only the key is stored, and a retry gets
+  ``Done``. That takes a quarter of the memory, and suffices if the caller has chosen the ids (SQS).
 """
 
 from typing import Annotated, Final, NamedTuple
 
 from raftq_cluster.core.field_types import Number
+from raftq_cluster.core.request_header import HeaderTuple
 
 # ``operations`` has the other kinds of operations and the other arrival modes, and uses the number 4 for neither.
 SETTLE: Final = 4  # the ``kind`` of ``Settle``
@@ -37,12 +38,11 @@ class Settle(NamedTuple):
     """Complete (ack), renew (touch) or release (nack) a task by its queue and integer id, regardless of its claimant.
 
     ``ms`` is the delay of a nack. A touch takes the lease from the queue's settings. The task must have been claimed
-    before. It can still be completed after its lease has expired. For ``key`` and ``fingerprint``, see ``operations``.
+    before. It can still be completed after its lease has expired.
     """
 
     kind: Annotated[int, SETTLE]
-    key: str
-    fingerprint: bytes
+    header: HeaderTuple
     action: str
     queue: str
     serial: Number

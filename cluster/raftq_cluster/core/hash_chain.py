@@ -19,13 +19,15 @@ digest of the whole state does (:mod:`raftq_cluster.core.snapshots.digest`).
 from collections.abc import Sequence
 from hashlib import blake2b
 from struct import Struct, pack
-from typing import Final
+from typing import Final, get_args
 
-from raftq_cluster.core.outcomes import Outcome
+from raftq_cluster.core.outcomes import ClaimReplayed, Outcome
 from raftq_cluster.core.state import State
 
 _BYTES: Final = 8
 _MASK: Final = 2 ** (8 * _BYTES) - 1
+_CLASSES: Final = (*get_args(Outcome), ClaimReplayed)
+_class_number = {cls: number for number, cls in enumerate(_CLASSES)}.__getitem__
 _pack_counters = Struct("<13Q").pack
 
 
@@ -60,8 +62,11 @@ def extend_hash(
         ),
         pack(f"<{len(touched)}Q", *touched),
     ]
-    # For each segment: the number of its outcomes, and one byte for each outcome with the number of its fields.
-    parts += [b"%d:%b" % (len(segment), bytes(map(len, segment))) for segment in outcomes]
+    # For each segment: the number of its outcomes, and one byte for each outcome with the number of its class.
+    parts += [
+        b"%d:%b" % (len(segment), bytes(map(_class_number, map(type, segment))))
+        for segment in outcomes
+    ]
     parts.append("".join([f"{queue}={ready[queue]};" for queue in sorted(ready)]).encode())
     return int.from_bytes(blake2b(b"".join(parts), digest_size=_BYTES).digest(), "little")
 

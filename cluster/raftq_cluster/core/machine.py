@@ -39,7 +39,6 @@ from raftq_cluster.core.handlers import (
     state_import,
     transaction,
     unblocking,
-    wrapped,
 )
 from raftq_cluster.core.handlers.growth import growth_by_prefix
 from raftq_cluster.core.hash_chain import extend_hash, extend_hash_without_effects
@@ -51,7 +50,7 @@ from raftq_cluster.core.snapshots.snapshot import Snapshot
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables import overhead
 from raftq_cluster.core.tables.history import Mark
-from raftq_cluster.core.tables.idempotency import record_key
+from raftq_cluster.core.tables.idempotency import record_key, record_key_of
 from raftq_cluster.core.tables.usage import Growth
 
 # The only operations that are allowed during an import.
@@ -70,10 +69,9 @@ _KEYLESS: Final = _WHILE_IMPORTING | frozenset(
 )
 # The most frequent operations, which ``_run_segment`` passes straight to their handlers if it can.
 _FREQUENT: Final = frozenset({op.CLAIM, op.MODIFY, dialect.SETTLE})
-# The machine gets operations as plain tuples. Position 0 is the kind. Unless that is ``_KEYLESS``, 1 is the idempotency
-# key, and 2 the request's fingerprint.
+# The machine gets operations as plain tuples. Position 0 is the kind. Unless that is ``_KEYLESS``, 1 is the header,
+# which begins with the idempotency key.
 _CLAIM_QUEUES: Final = op.Claim._fields.index("queues")
-_RESTRICTED_OPERATION: Final = op.Restricted._fields.index("operation")
 _DONE: Final = Done()
 _UNKNOWN_KIND: Final = Refused("invalid", "unknown kind of operation")
 
@@ -105,22 +103,19 @@ def _verify(state: State, _operation: op.Verify) -> Outcome:
 
 def _forget(state: State, operation: op.Forget) -> Outcome:
     """Delete idempotency keys. An access token can delete only its own."""
-    _, full_keys = operation
-    for full_key in full_keys:
-        state.keys.forget(record_key(full_key))
+    token = op.header_of(operation).token
+    for key in operation[2]:  # Forget.keys
+        state.keys.forget(record_key(key, token))
     return _DONE
 
 
 Handler: TypeAlias = Callable[[State, Any], Outcome]
 _HANDLERS: Final[dict[int, Handler]] = {
-    op.RESTRICTED: wrapped.run_restricted,
-    op.WHEN_FULL: wrapped.run_when_full,
     op.CLAIM: leases.claim,
     op.WITHDRAW: leases.withdraw,
-    op.MODIFY: modification.modify,
+    op.MODIFY: transaction.modify,
     op.RENEW: leases.renew,
     dialect.SETTLE: numbered_tasks.settle,
-    op.TRANSACT: transaction.transact,
     op.CLAIM_DOCS: doc_claims.claim_docs,
     op.IMPORT: state_import.run_import,
     op.MOVE_PREFIX: prefix_moves.move_prefix,
@@ -266,7 +261,7 @@ class Machine(State):
         outcomes = [
             handlers[operation[0]](self, operation)
             if operation[0] in _FREQUENT
-            and not operation[1]
+            and not (operation[1] and operation[1][0])
             and not (self.pending_patterns or self.prefixes.closed)
             else self._run_operation(operation)
             for operation in segment
@@ -290,13 +285,13 @@ class Machine(State):
             if type(operation) is Refused:
                 return operation
         segment_needs_rows, self.needs_rows = self.needs_rows, True
-        if kind in _KEYLESS or not operation[1]:
+        if kind in _KEYLESS or not (operation[1] and operation[1][0]):
             outcome = handler(self, operation)
         else:
             outcome = idempotency.run_once(self, handler, operation)
             if self.prefixes.closed and type(outcome) is Refused and fencing.misses_tasks(outcome):
                 # The tasks may come back before the retry.
-                self.keys.forget(record_key(operation[1]))
+                self.keys.forget(record_key_of(operation))
         self.needs_rows = segment_needs_rows
         return outcome
 
@@ -329,15 +324,16 @@ class Machine(State):
         if kind == op.CLAIM:
             if self.claim_needs_entry(operation[_CLAIM_QUEUES], now_ms):
                 return None
-        else:
-            inner = operation[_RESTRICTED_OPERATION] if kind == op.RESTRICTED else operation
-            if inner[0] != op.RENEW or self.import_progress is not None:
-                return None
-            if self.prefixes.moving or not leases.holds_none(self, inner):
-                return None
+        elif (
+            kind != op.RENEW
+            or self.import_progress is not None
+            or self.prefixes.moving
+            or not leases.holds_none(self, operation)
+        ):
+            return None
         # A retry must get its stored response, whatever is in the queues now. So any record, even an expired
         # one, sends the operation through the log, where ``idempotency`` decides.
-        if operation[1] and self.keys.get(record_key(operation[1])) is not None:
+        if operation[1] and self.keys.get(record_key_of(operation)) is not None:
             return None
         # The handler can run outside ``apply`` here, because a renewal that renews no task changes nothing.
         return leases.NOTHING if kind == op.CLAIM else self.handlers[kind](self, operation)

@@ -8,14 +8,12 @@ by position, so a new field needs a new log format.
 These classes are the only definition of the fields. :mod:`raftq_cluster.codec.checks` generates its validation from
 their annotations. In an operation, ``kind`` is annotated with its number.
 
-Most operations continue with ``key`` and ``fingerprint``. This ``key`` is the caller's idempotency key, or "".
-``fingerprint`` is a hash of the request: a key that is reused with another fingerprint is refused. For a caller with a
-token, ``key`` has the form "KEY TOKEN", where TOKEN is the name of the caller's access token. If the token has all
-permissions, its name is prefixed with ``UNLIMITED``, which exempts it from the per-token quotas of idempotency keys and
-locks.
+The operations of clients continue with a :class:`Header`, which says who sends them and under which conditions.
 
-A ``key`` that follows a ``namespace`` is something else: the docs of a namespace that have the same key form a doc set,
-which has one version and one lease.
+Fields that few operations use are grouped in a tuple that is usually ``()``: ``header``, ``options`` and ``more``. Once
+decoded, such a tuple may lack trailing fields. So read it through its class, as in ``ChangeOptions(*change[-1])``.
+
+The docs of a namespace that have the same ``key`` form a doc set, which has one version and one lease.
 
 :mod:`raftq_cluster.core.dialect_operations` has what only the protocols of other queues need.
 """
@@ -37,8 +35,10 @@ from raftq_cluster.core.field_types import (
     Rate,
     ReasonCode,
 )
+from raftq_cluster.core.request_header import UNLIMITED as UNLIMITED  # noqa: PLC0414 - re-exported
+from raftq_cluster.core.request_header import Header as Header  # noqa: PLC0414 - re-exported
+from raftq_cluster.core.request_header import HeaderTuple
 
-RESTRICTED: Final = 0
 CLAIM: Final = 1
 MODIFY: Final = 2
 RENEW: Final = 3
@@ -46,13 +46,11 @@ RENEW: Final = 3
 CONFIGURE: Final = 5
 TICK: Final = 6
 FORGET: Final = 7
-TRANSACT: Final = 8
 CLAIM_DOCS: Final = 9
 VERIFY: Final = 10
 IMPORT: Final = 11
 COLLECT: Final = 12
 COLLECT_DOCS: Final = 13
-WHEN_FULL: Final = 14
 CHANGE_SETTINGS: Final = 15
 WITHDRAW: Final = 16
 MOVE_PREFIX: Final = 30
@@ -60,7 +58,6 @@ MOVE_PREFIX: Final = 30
 INSERT_COMMITTED: Final = 64
 SKIP_SERIALS: Final = 65
 
-UNLIMITED: Final = "*"
 ANONYMOUS: Final = "anonymous"  # the claimant of operations that name none
 
 # How a task's value is stored.
@@ -82,6 +79,17 @@ REPLACE_FAILED: Final = "replace_failed"
 REPLACE: Final = "replace"
 REPLACING_RULES: Final = (REPLACE_FAILED, REPLACE)
 KeyRule: TypeAlias = Annotated[str, (FAIL, KEEP_OLD, REPLACE_FAILED, REPLACE)]
+
+
+class InsertOptions(NamedTuple):
+    """What few inserts ask for.
+
+    The task is blocked until the tasks with the ids in ``after`` have ended, and then arrives after its delay; see
+    ``handlers/job_links``. ``key_rule`` says what the insert does if its key is in use.
+    """
+
+    after: tuple[str, ...] = ()
+    key_rule: KeyRule = FAIL
 
 
 class Insert(NamedTuple):
@@ -106,6 +114,17 @@ class Insert(NamedTuple):
     group: str = ""
     optional: OptionalTuple = ()
     kind: Kind = PLAIN_TASK
+    options: InsertOptions | tuple[()] = ()
+
+
+class ChangeOptions(NamedTuple):
+    """What few changes ask for."""
+
+    after: tuple[str, ...] = ()  # as in ``InsertOptions``; replaces what the task has waited for
+    cancel: str = ""  # the reason for which the task is cancelled; see ``handlers/cancellation``
+    reset_claims: bool = False  # whether the counts of claims and of expired leases restart at 0
+    expected_queue: str = ""  # see ``dialect_operations``
+    result: bytes = b""  # a JSON object for the task's record in the job history
 
 
 class Change(NamedTuple):
@@ -126,6 +145,30 @@ class Change(NamedTuple):
     err: str | None = None
     expired_leases: Count | None = None
     reason_code: ReasonCode = ""  # of the cancellation, or else of ``err``
+    options: ChangeOptions | tuple[()] = ()
+
+
+class DeleteOptions(NamedTuple):
+    """What few deletes ask for. The fields are as in :class:`ChangeOptions`."""
+
+    expected_queue: str = ""
+    result: bytes = b""
+
+
+class Delete(NamedTuple):
+    """Delete a task, which must have this version."""
+
+    id: str
+    version: Number
+    options: DeleteOptions | tuple[()] = ()
+
+
+class Depend(NamedTuple):
+    """Require that a task has this version. For ``expected_queue``, see ``dialect_operations``."""
+
+    id: str
+    version: Number
+    expected_queue: str = ""
 
 
 class Target(NamedTuple):
@@ -143,8 +186,7 @@ class Claim(NamedTuple):
     """
 
     kind: Annotated[int, CLAIM]
-    key: str
-    fingerprint: bytes
+    header: HeaderTuple
     claimant: str
     queues: tuple[str, ...]
     lease_ms: Number
@@ -153,29 +195,11 @@ class Claim(NamedTuple):
     batches_groups: bool = False
 
 
-class Modify(NamedTuple):
-    """Inserts, changes, deletes and depends that are applied atomically.
-
-    ``claimant`` has the form "HOLDER BY" if the client BY acts on behalf of the task's holder, for example to cancel
-    the task. This is unambiguous because names contain no spaces.
-    """
-
-    kind: Annotated[int, MODIFY]
-    key: str
-    fingerprint: bytes
-    claimant: str
-    inserts: Sequence[Insert]
-    changes: Sequence[Change]
-    deletes: Sequence[Target]
-    depends: Sequence[Target]
-
-
 class Renew(NamedTuple):
     """Extend leases to ``lease_ms`` after the entry's time. Each task is renewed or refused separately."""
 
     kind: Annotated[int, RENEW]
-    key: str
-    fingerprint: bytes
+    header: HeaderTuple
     claimant: str
     targets: Sequence[Target]
     lease_ms: Number
@@ -188,8 +212,7 @@ class Configure(NamedTuple):
     """
 
     kind: Annotated[int, CONFIGURE]
-    key: str
-    fingerprint: bytes
+    header: HeaderTuple
     pattern: str
     order: Order | None
     paused: bool | None
@@ -214,12 +237,11 @@ _SETTING_NAMES: Final = Configure._fields[Configure._fields.index("order") : SET
 class ChangeSettings(NamedTuple):
     """Change some settings of a pattern, and keep the current values of the others.
 
-    ``fields`` names the fields of ``settings`` to apply. ``settings.key`` and ``settings.fingerprint`` are ignored.
+    ``fields`` names the fields of ``settings`` to apply. ``settings.header`` is ignored.
     """
 
     kind: Annotated[int, CHANGE_SETTINGS]
-    key: str
-    fingerprint: bytes
+    header: HeaderTuple
     fields: Sequence[Annotated[str, _SETTING_NAMES]]  # each is one of these names
     settings: Configure
 
@@ -231,9 +253,10 @@ class Tick(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """Delete idempotency keys whose responses have arrived."""
+    """Delete idempotency keys of the header's token whose responses have arrived."""
 
     kind: Annotated[int, FORGET]
+    header: HeaderTuple
     keys: tuple[str, ...]
 
 
@@ -241,10 +264,11 @@ class Withdraw(NamedTuple):
     """Release the tasks of a claim whose client has disconnected, and delete the claim's idempotency key.
 
     If the claim has been retried, nothing happens, because the client may have received the tasks from another node.
+    ``header`` is that of the claim.
     """
 
     kind: Annotated[int, WITHDRAW]
-    key: str
+    header: HeaderTuple
 
 
 class DocInsert(NamedTuple):
@@ -292,7 +316,7 @@ class SetLease(NamedTuple):
 
 
 class DocParts(NamedTuple):
-    """The parts of a transaction that concern docs.
+    """The parts of a modification that concern docs.
 
     The version of each set that is written grows by one. Afterwards the caller holds the set until the latest time that
     any part asks for with ``LEASE`` or ``HOLD_UNTIL``. If there is no such time, or it has passed, the set is released.
@@ -305,33 +329,23 @@ class DocParts(NamedTuple):
     leases: Sequence[SetLease] = ()
 
 
-class Transact(NamedTuple):
-    """An atomic modification like :class:`Modify` that can also change docs and make tasks wait for other tasks.
+class More(NamedTuple):
+    """The parts that few modifications have. Each field is a list of parts, or a tuple of such lists."""
 
-    For ``queues``, see ``dialect_operations``. ``resets`` are the ids of changed tasks whose claim count is reset to 0.
-    Each link is ``(position, ids)``: the task at that position is blocked until the tasks with these ids have ended,
-    and then arrives after its delay. Positions count the inserts first, then the changes.
+    docs: DocParts = DocParts()
 
-    ``results`` are pairs of the id of a changed or deleted task and a JSON object for its record in the job history.
-    ``key_rules`` says by position what inserts do if their key is in use. ``cancels`` has the id and the reason of each
-    changed task that is cancelled.
-    """
 
-    kind: Annotated[int, TRANSACT]
-    key: str
-    fingerprint: bytes
+class Modify(NamedTuple):
+    """Inserts, changes, deletes, depends and ``more`` parts, which are applied atomically."""
+
+    kind: Annotated[int, MODIFY]
+    header: HeaderTuple
     claimant: str
-    inserts: Sequence[Insert]
-    changes: Sequence[Change]
-    deletes: Sequence[Target]
-    depends: Sequence[Target]
-    queues: Sequence[tuple[str, str]]
-    resets: Sequence[str]
-    docs: DocParts
-    links: Sequence[tuple[Count, tuple[str, ...]]] = ()
-    results: Sequence[tuple[str, bytes]] = ()
-    key_rules: Sequence[tuple[Count, KeyRule]] = ()
-    cancels: Sequence[tuple[str, str]] = ()
+    inserts: Sequence[Insert] = ()
+    changes: Sequence[Change] = ()
+    deletes: Sequence[Delete] = ()
+    depends: Sequence[Depend] = ()
+    more: More | tuple[()] = ()
 
 
 class SetClaim(NamedTuple):
@@ -351,8 +365,7 @@ class ClaimDocs(NamedTuple):
     """
 
     kind: Annotated[int, CLAIM_DOCS]
-    key: str
-    fingerprint: bytes
+    header: HeaderTuple
     claimant: str
     sets: Sequence[SetClaim]
     lease_ms: Number
@@ -434,109 +447,70 @@ class SkipSerials(NamedTuple):
     skipped: Number
 
 
-class Restricted(NamedTuple):
-    """A wrapper that runs an operation with the permissions of a token that does not have all permissions everywhere.
-
-    ``key`` and ``fingerprint`` replace those of ``operation``, which are ignored. ``grants`` are pairs of a pattern and
-    permissions; see :mod:`raftq_cluster.core.permissions`.
-    """
-
-    kind: Annotated[int, RESTRICTED]
-    key: str
-    fingerprint: bytes
-    grants: Sequence[tuple[str, Number]]
-    operation: Modify | Renew | Transact | ClaimDocs
-
-
-class WhenFull(NamedTuple):
-    """A wrapper for a modification in a full store. The modification is applied only if the stored data does not grow.
-
-    ``key`` and ``fingerprint`` replace those of ``operation``, as in :class:`Restricted`. ``limit`` is the name and the
-    value of the limit that was reached, for the refusal.
-    """
-
-    kind: Annotated[int, WHEN_FULL]
-    key: str
-    fingerprint: bytes
-    limit: tuple[str, Number]
-    operation: Modify | Transact | Restricted
-
-
 Proposed: TypeAlias = (
-    Claim | Modify | Renew | Settle | Configure | ChangeSettings | Tick | Forget | Withdraw | Transact
-    | ClaimDocs | Verify | Import | Collect | CollectDocs | Restricted | WhenFull | MovePrefix
+    Claim | Modify | Renew | Settle | Configure | ChangeSettings | Tick | Forget | Withdraw | ClaimDocs
+    | Verify | Import | Collect | CollectDocs | MovePrefix
 )  # fmt: skip
 """What a node may propose to the leader."""
 Operation: TypeAlias = Proposed | InsertCommitted | SkipSerials
 
-_WRAPPERS: Final = frozenset({RESTRICTED, WHEN_FULL})
-_MODIFICATIONS: Final = frozenset({MODIFY, TRANSACT})
+NO_HEADER: Final = Header()
+NO_DOCS: Final = DocParts()
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
+_HEADER_FIELDS: Final = len(Header._fields)
+
+# The functions below also read plain tuples.
 
 
-# The functions below read plain tuples. In a wrapper, position 4 is ``operation``. In a modification, positions 4, 5,
-# 6 and 10 are ``inserts``, ``changes``, ``deletes`` and ``docs``. In a change, position 5 is ``value``.
+def header_of(operation: Any) -> Header:
+    """Return the header of an operation that has one, with defaults for the fields that it lacks."""
+    header = operation[1]
+    if len(header) == _HEADER_FIELDS:
+        return _new(Header, header)
+    return Header(*header) if header else NO_HEADER
 
 
-def unwrap(operation: Any) -> Any:
-    """Return the operation inside :class:`Restricted` and :class:`WhenFull` wrappers, or the operation itself."""
-    while operation[0] in _WRAPPERS:
-        operation = operation[4]
-    return operation
+def with_header(operation: Any, **fields: Any) -> Any:
+    """Return an operation with new values for some fields of its header. The operation keeps its class."""
+    header = header_of(operation)._replace(**fields)
+    return _new(type(operation), (operation[0], header, *operation[2:]))
 
 
-def rewrap(operation: Any, inner: Any) -> Any:
-    """Return ``inner`` inside the wrappers of ``operation``, if it has any."""
-    if operation[0] not in _WRAPPERS:
-        return inner
-    wrapper: Any = Restricted if operation[0] == RESTRICTED else WhenFull
-    return wrapper(*operation)._replace(operation=rewrap(operation[4], inner))
+def docs_of(modify: Any) -> DocParts:
+    """Return the parts of a modification that concern docs."""
+    more = modify[-1]
+    return _new(DocParts, more[0]) if more else NO_DOCS
 
 
-def token_with_quota(key: str) -> str:
-    """Return the token name from a "KEY TOKEN" string, or "" if there is none or the token has no quota."""
-    token = key.partition(" ")[2]
-    return "" if token.startswith(UNLIMITED) else token
+def links_of(modify: Any) -> list[tuple[int, tuple[str, ...]]]:
+    """Return ``(position, after)`` for each task that is to wait. Positions count the inserts, then the changes."""
+    parts = enumerate((*modify[3], *modify[4]))  # both kinds of options begin with ``after``
+    return [(position, part[-1][0]) for position, part in parts if part[-1] and part[-1][0]]
 
 
-def is_unlimited(key: str) -> bool:
-    """Return whether a "KEY TOKEN" string names a token that has all permissions."""
-    return key.partition(" ")[2].startswith(UNLIMITED)
-
-
-def inserts_and_changes(operation: Operation) -> tuple[Sequence[Insert], Sequence[Change]]:
+def inserts_and_changes(operation: Any) -> tuple[Sequence[Insert], Sequence[Change]]:
     """Return the inserts and changes of tasks in any operation."""
-    inner = unwrap(operation)
-    if inner[0] == INSERT_COMMITTED:
-        return inner[1], ()
-    return (inner[4], inner[5]) if inner[0] in _MODIFICATIONS else ((), ())
+    if operation[0] == INSERT_COMMITTED:
+        return operation[1], ()
+    return (operation[3], operation[4]) if operation[0] == MODIFY else ((), ())
 
 
-def is_new_work(operation: Operation) -> bool:
+def is_new_work(operation: Any) -> bool:
     """Return whether an operation only inserts tasks or docs. A full store refuses such new work first."""
-    inner = unwrap(operation)
-    if inner[0] not in _MODIFICATIONS:
+    if operation[0] != MODIFY:
         return False
-    inserts, changes, deletes = inner[4], inner[5], inner[6]
-    if changes or deletes:
-        return False
-    if inner[0] == MODIFY:
-        return bool(inserts)
-    doc_inserts, doc_changes, doc_deletes, _, _ = inner[10]
-    return bool(inserts or doc_inserts) and not (doc_changes or doc_deletes)
+    modify, docs = _new(Modify, operation), docs_of(operation)
+    has_others = modify.changes or modify.deletes or docs.changes or docs.deletes
+    return bool(modify.inserts or docs.inserts) and not has_others
 
 
-def can_grow(operation: Operation) -> bool:
-    """Return whether an operation is a modification that inserts or writes a value. Only these get ``WhenFull``."""
-    inner = unwrap(operation)
-    if inner[0] not in _MODIFICATIONS:
+def can_grow(operation: Any) -> bool:
+    """Return whether an operation is a modification that inserts or writes a value."""
+    if operation[0] != MODIFY:
         return False
-    inserts, changes = inner[4], inner[5]
-    if inserts or any(change[5] is not None for change in changes):
-        return True
-    if inner[0] == MODIFY:
-        return False
-    doc_inserts, doc_changes, *_ = inner[10]
-    return bool(doc_inserts) or any(change[5] is not None for change in doc_changes)
+    modify, docs = _new(Modify, operation), docs_of(operation)
+    changes: Sequence[Any] = (*modify.changes, *docs.changes)  # position 5 of both is ``value``
+    return bool(modify.inserts or docs.inserts) or any(one[5] is not None for one in changes)
 
 
 def arrival_ms(arrival: int, ms: int, now_ms: int) -> int:

@@ -138,20 +138,16 @@ class ClaimReplayed(Claimed):
 
 
 class Modified(NamedTuple):
-    """The new rows, in the order of the request. In the response to a retry, the rows have no values."""
+    """The new rows, each list in the order of the request. In the response to a retry, the rows have no values.
 
-    inserted: tuple[TaskRow, ...]
-    changed: tuple[TaskRow, ...]
+    ``sets`` has one row for each ``SetLease``.
+    """
 
-
-class Transacted(NamedTuple):
-    """The new rows, each list in the order of the request. ``sets`` has one row for each ``SetLease``."""
-
-    inserted: tuple[TaskRow, ...]
-    changed: tuple[TaskRow, ...]
-    docs_inserted: tuple[DocRow, ...]
-    docs_changed: tuple[DocRow, ...]
-    sets: tuple[SetRow, ...]
+    inserted: tuple[TaskRow, ...] = ()
+    changed: tuple[TaskRow, ...] = ()
+    docs_inserted: tuple[DocRow, ...] = ()
+    docs_changed: tuple[DocRow, ...] = ()
+    sets: tuple[SetRow, ...] = ()
 
 
 class DocsClaimed(NamedTuple):
@@ -274,7 +270,6 @@ Outcome: TypeAlias = (
     | Settled
     | Done
     | Imported
-    | Transacted
     | DocsClaimed
     | Collected
     | Refused

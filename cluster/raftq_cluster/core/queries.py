@@ -2,7 +2,7 @@
 
 from typing import Final, NamedTuple, TypeAlias
 
-from raftq_cluster.core.operations import Modify, Transact
+from raftq_cluster.core.operations import Modify
 from raftq_cluster.core.permissions import Grants
 
 
@@ -131,13 +131,9 @@ class Time(NamedTuple):
 
 
 class DryRun(NamedTuple):
-    """The outcome that a modification would have now. Result: ``Outcome``.
+    """The outcome that a modification would have now, with the permissions in its header. Result: ``Outcome``."""
 
-    ``grants`` are the caller's permissions, None for all permissions.
-    """
-
-    modify: Modify | Transact
-    grants: Grants | None = None
+    modify: Modify
 
 
 class Failures(NamedTuple):

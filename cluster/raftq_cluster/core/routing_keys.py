@@ -4,17 +4,15 @@ Here, each of them is a ``Part`` of the operation. For example, a modification t
 ``t2`` into ``/mail`` has the parts ``Part("", "t1")`` and ``Part("/mail", "t2", insert_position=0)``.
 
 An operation can be a plain tuple, whose first item is its kind. So the functions that
-read an operation put it into its class first, as in ``op.Claim(*inner)``.
+read an operation put it into its class first, as in ``op.Claim(*operation)``.
 """
 
 from itertools import chain, starmap
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import SETTLE, Settle
 from raftq_cluster.core.outcomes import DocRow, SetRow, Settled, TaskRow
-
-_MODIFY_FIELDS: Final = len(op.Modify._fields)  # a ``Transact`` begins with the same fields
 
 
 class Part(NamedTuple):
@@ -36,34 +34,29 @@ def parts_of(operation: Any) -> list[Part]:
     Other kinds give [], because the router has special rules for them: it divides a renewal by the ids of its
     tasks, for example.
     """
-    inner = op.unwrap(operation)
-    match inner[0]:
+    match operation[0]:
         case op.MODIFY:
-            return _modification_parts(op.Modify(*inner), [])
-        case op.TRANSACT:
-            # The inserts, changes, deletes and so on of docs.
-            docs: Any = chain(*op.Transact(*inner).docs)
-            namespaces = [namespace for namespace, *_ in docs]
-            return _modification_parts(op.Modify(*inner[:_MODIFY_FIELDS]), namespaces)
+            return _modification_parts(op.Modify(*operation))
         case op.CLAIM:
-            return list(map(Part, op.Claim(*inner).queues))
+            return list(map(Part, op.Claim(*operation).queues))
         case op.CLAIM_DOCS:
-            doc_claim = op.ClaimDocs(*inner)
+            doc_claim = op.ClaimDocs(*operation)
             parts = [Part(namespace) for namespace, *_ in doc_claim.sets]
             task_id, _version, _queue = doc_claim.task  # the task whose lease the docs share
             return [*parts, Part("", task_id)] if task_id else parts
         case kind if kind == SETTLE:  # completes, renews or releases a task by its integer id
-            return [Part(Settle(*inner).queue)]
+            return [Part(Settle(*operation).queue)]
         case _:
             return []
 
 
-def _modification_parts(modify: op.Modify, namespaces: list[str]) -> list[Part]:
+def _modification_parts(modify: op.Modify) -> list[Part]:
     """Return the existing tasks first, so that it is the inserts that are refused if there are two shards."""
     changes: Any = modify.changes
     parts = [Part("", id_) for id_, *_ in (*changes, *modify.deletes, *modify.depends)]
     parts += [Part(new_queue, id_) for id_, _version, new_queue, *_ in changes if new_queue]
-    parts += map(Part, namespaces)
+    docs: Any = chain(*op.docs_of(modify))  # their inserts, changes, deletes and so on
+    parts += [Part(namespace) for namespace, *_ in docs]
     for position, insert in enumerate(starmap(op.Insert, modify.inserts)):
         parts.append(Part(insert.queue, insert.id, position))
     return parts
@@ -71,8 +64,7 @@ def _modification_parts(modify: op.Modify, namespaces: list[str]) -> list[Part]:
 
 def awaited_by(operation: Any) -> set[str]:
     """Return the ids of the tasks that the operation's tasks wait for (``after``)."""
-    inner = op.unwrap(operation)
-    links = op.Transact(*inner).links if inner[0] == op.TRANSACT else ()
+    links = op.links_of(operation) if operation[0] == op.MODIFY else []
     return {id_ for _position, ids in links for id_ in ids}
 
 

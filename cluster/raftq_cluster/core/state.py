@@ -258,7 +258,7 @@ class State:
         ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
         ``make_task`` and ``place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
         """
-        name, id_, arrival, ms, value, encoding, attempt, priority, err, needs_serial, is_new_id, group, optional, kind = insert  # fmt: skip
+        name, id_, arrival, ms, value, encoding, attempt, priority, err, needs_serial, is_new_id, group, optional, kind, _ = insert  # fmt: skip
         now_ms = self.now_ms
         queue = self.queues.get(name)
         if queue is None:
@@ -404,20 +404,17 @@ class State:
         if not queue.paused:
             self.claims_to_wake[queue.name] = self.claims_to_wake.get(queue.name, 0) + 1
 
-    def delete(self, task: Task, claimant: str) -> None:
+    def delete(self, task: Task, claimant: str, is_proxy: bool = False) -> None:
         """Delete a task. The event is ``DONE`` if its holder deletes it, and ``DELETED_EVENT`` otherwise.
 
-        A client can act for the holder, for example to cancel the task. ``claimant`` then has both names, which contain
-        no spaces themselves: "HOLDER CLIENT" (see ``operations.Modify``). Such a task is not done.
+        With ``is_proxy``, ``claimant`` only acts for the holder, for example to cancel the task. Such a task is not done.
         """
         if self.copies is not None:
             self.save(task)
         queue = task.queue
         has_lease = task.work.claimant and task.version  # it may have expired
         kind = DELETED_EVENT
-        if " " in claimant:  # the event names the client that acts
-            claimant = claimant.rpartition(" ")[2]
-        elif has_lease and task.work.claimant == (claimant or ANONYMOUS):
+        if has_lease and not is_proxy and task.work.claimant == (claimant or ANONYMOUS):
             kind = DONE
         self.events.append((kind, queue.name, task.id, task.version, claimant))
         if queue.history_ms or self.history.claimed_at or queue.name in self.docs.function_queues:

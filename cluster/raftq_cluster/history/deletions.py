@@ -146,8 +146,8 @@ class Deletions:
                     raise
 
     async def _transact(self, docs: op.DocParts) -> None:
-        transact = op.Transact(op.TRANSACT, "", b"", "", (), (), (), (), (), (), docs)
-        _, (outcome,) = await submitted(self._backend.submit, [transact])
+        modify = op.Modify(op.MODIFY, (), "", more=op.More(docs))
+        _, (outcome,) = await submitted(self._backend.submit, [modify])
         if isinstance(outcome, Refused | NotDone):
             raise BackendError(outcome.code, outcome.detail)
 

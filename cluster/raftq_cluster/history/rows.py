@@ -85,7 +85,7 @@ class Details(Struct, omit_defaults=True):
 
 
 class _Header(Struct):
-    """The fields that a job's header and ``Transact.results`` have about the end of a task."""
+    """The fields that a job's header and the commit's ``result`` have about the end of a task."""
 
     result: Raw = Raw()
     truncated: Any = False

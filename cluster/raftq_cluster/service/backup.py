@@ -347,7 +347,7 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         names.check_doc_key(secondary_key, "secondary_key")
     elif kind == snapshot.KEY:
         _, name, *_ = record
-        key, _, _token_name = name.partition(" ")  # "KEY" or "KEY TOKEN"; see ``idempotency``
+        key, _, _token_name = name.partition(" ")  # see ``idempotency.record_key``
         _check_name(key, "an idempotency key", names.MAX_KEY_BYTES, is_optional=True)
 
 

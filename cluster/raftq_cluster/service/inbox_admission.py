@@ -43,7 +43,7 @@ class InboxAdmission:
         if storage is None or not storage.applies_to(()):
             return [True] * len(inserts)
         charged: list[Growth] = []
-        modifies = [op.Modify(op.MODIFY, "", b"", "", (insert,), (), (), ()) for insert in inserts]
+        modifies = [op.Modify(op.MODIFY, (), "", (insert,)) for insert in inserts]
         fits = [not isinstance(storage.charge(modify, charged), Refused) for modify in modifies]
         storage.release(charged)  # the backend applies a portion before it reads the next one
         return fits
@@ -71,7 +71,7 @@ class InboxAdmission:
         modify = modify_of(self, wire.ModifyRequest(inserts=[document]), "json")
         (insert,) = modify.inserts
         granted = permissions.INSERT | (permissions.CHANGE if task.may_change else 0)
-        refused = id_refusal(modify[:8])  # type: ignore[arg-type] # a Transact begins like a Modify
+        refused = id_refusal(modify)
         for _, permission, queue, _ in required_permissions(modify, lambda _id: ""):
             if queue != insert.queue or not permission & granted:
                 refused = forbidden(permission, queue)
@@ -79,4 +79,4 @@ class InboxAdmission:
             refused = forbidden(permissions.CHANGE, insert.queue)
         if refused is not None:
             raise Refusal(refused.code, refused.detail)
-        return insert._replace(is_new_id=task.is_new_id)
+        return insert._replace(is_new_id=task.is_new_id, options=())

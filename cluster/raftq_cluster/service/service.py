@@ -165,7 +165,7 @@ class Service:
         if self.quotas.waiters.used:  # some claim waits
             for operation in operations:
                 if isinstance(operation, Forget):
-                    self._waiters.end_waits_of(operation.keys)
+                    self._waiters.end_waits_of(operation)
         if self._stopping:
             sink(self._backend.status().index, [STOPPING] * len(operations))
             return

@@ -98,12 +98,12 @@ class StorageQuotas:
         """Check an operation, and count it as in flight. Pass ``charged`` to :meth:`release` after its outcome.
 
         Returns:
-            The operation, a refusal, or the operation in a ``WhenFull``, so that it runs only without growth.
+            The operation, a refusal, or the operation with a ceiling, so that it runs only without growth.
         """
         if (over_key_share := self._over_key_share(operation)) is not None:
             return over_key_share
         growths = self._backend.growth(operation)
-        is_operator = bool(growths) and op.is_unlimited(operation[1])
+        is_operator = bool(growths) and op.header_of(operation).is_operator
         refused = self._refusal(growths, is_operator, _QUOTA)
         if refused is not None:
             self._warns_until_ms = self._backend.now_ms() + WARNING_MS
@@ -165,15 +165,16 @@ class StorageQuotas:
 
     def _over_key_share(self, operation: op.Operation) -> Refused | None:
         """Check a token's share of the keys. The state machine's quota is too high for a node with little memory."""
-        key, _, token = getattr(operation, "key", "").partition(" ")
-        if not key:
+        header = op.Header(*getattr(operation, "header", ()))
+        token = header.token
+        if not header.key or operation[0] == op.WITHDRAW:
             return None
         load = self._backend.load()
         held = load.key_bytes_by_token.get(token.encode(), 0)
         quota = self._team_key_bytes - load.key_bytes
         if not starts_work(operation):
             quota = max(HARD_KEY_RATIO * quota, self.max_key_bytes // MIN_KEY_SHARE_DIVISOR)
-        if held <= quota or op.is_unlimited(f"{key} {token}"):
+        if held <= quota or header.is_operator:
             return None
         advice = f", and the token {token} has used its quota of it for idempotency keys"
         return store_full("max_stored_bytes", self._limits.max_stored_bytes, advice)
@@ -227,8 +228,8 @@ def starts_work(operation: op.Operation) -> bool:
 
     A workflow's entries and signals depend on its task. A Celery worker inserts a doc before it deletes its task.
     """
-    inner = op.unwrap(operation)
-    return op.is_new_work(inner) and bool(inner[4]) and not inner[7]  # ``inserts`` and ``depends``
+    fields: Any = operation
+    return op.is_new_work(fields) and bool(fields.inserts) and not fields.depends
 
 
 def _groups_of(operation: op.Operation) -> list[tuple[str, str]]:
@@ -238,10 +239,5 @@ def _groups_of(operation: op.Operation) -> list[tuple[str, str]]:
 
 
 def forbid_growth(operation: op.Operation, limit: tuple[str, int]) -> op.Operation:
-    """Wrap a modification so that the state machine refuses it if it would make the stored data larger."""
-    if not isinstance(operation, op.Modify | op.Transact | op.Restricted) or not op.can_grow(
-        operation
-    ):
-        return operation
-    bare = operation._replace(key="", fingerprint=b"")  # the wrapper carries the idempotency fields
-    return op.WhenFull(op.WHEN_FULL, operation.key, operation.fingerprint, limit, bare)
+    """Give a modification a ceiling, so that the state machine refuses it if it would make the stored data larger."""
+    return op.with_header(operation, ceilings=(limit,)) if op.can_grow(operation) else operation

@@ -35,6 +35,7 @@ from raftq_cluster.backends.api import Backend, Ready, Sink, WorkerStatus
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, NotDone, Outcome
+from raftq_cluster.core.tables.idempotency import record_key, record_key_of
 from raftq_cluster.service.quotas import NO_TOKEN, Quota
 from raftq_cluster.service.workers import Wait, Workers
 
@@ -188,8 +189,8 @@ class Waiters:
             self._backend.on_ready(self.on_ready)
         for name in claim.queues:
             self._by_queue.setdefault(name, {})[waiter.order] = waiter
-        if claim.key:
-            self._by_key.setdefault(claim.key, set()).add(waiter)
+        if key := record_key_of(claim):
+            self._by_key.setdefault(key, set()).add(waiter)
         loop = asyncio.get_running_loop()
         waiter.timer = loop.call_later(wait_ms / 1000, self._end_wait, waiter)
         if claim.limit:
@@ -223,25 +224,27 @@ class Waiters:
         elif waiter.in_flight:
             # The waiter was woken meanwhile, and the claim in flight will answer it. With an idempotency key, that
             # claim is a retry and gets these same tasks. Without a key, nobody would ever receive them.
-            if not claim.key:
+            if not record_key_of(claim):
                 self.give_back(claim, outcome)
         else:
             waiter.last_attempt = self._clock  # the backend has just tried for it
             self._on_outcome(waiter, index, outcome)
 
-    def end_waits_of(self, keys: Sequence[str]) -> None:
-        """End the waits with these idempotency keys, because a client cancels its wait with a ``Forget`` of its key.
+    def end_waits_of(self, forget: op.Forget) -> None:
+        """End the waits with the idempotency keys of a ``Forget``, because that is how a client cancels its wait.
 
         Call it before you submit the ``Forget``, which deletes the keys. The backend may just be handing tasks to such
         a waiter, and the ``Withdraw`` that releases them needs the key to find them.
         """
-        for key in keys:
-            for waiter in list(self._by_key.get(key, ())):
+        token = op.header_of(forget).token
+        for key in forget.keys:
+            for waiter in list(self._by_key.get(record_key(key, token), ())):
                 may_be_handed_tasks = not (waiter.in_flight or waiter.only_watches)
                 self.workers.note_cancelled(waiter.claim.claimant, waiter.wait, waiter.tenant)
                 self._end_wait(waiter)
                 if may_be_handed_tasks:
-                    self._backend.submit([op.Withdraw(op.WITHDRAW, key)], discard_outcomes)
+                    withdraw = op.Withdraw(op.WITHDRAW, waiter.claim.header)
+                    self._backend.submit([withdraw], discard_outcomes)
 
     def end_all(self) -> None:
         """End every wait as if it had timed out."""
@@ -367,10 +370,11 @@ class Waiters:
             if not waiting:
                 del self._by_queue[name]
                 self._arrivals.pop(name, None)
-        same_key = self._by_key.get(waiter.claim.key, set())
-        same_key.discard(waiter)
-        if not same_key:
-            self._by_key.pop(waiter.claim.key, None)
+        if key := record_key_of(waiter.claim):
+            same_key = self._by_key.get(key, set())
+            same_key.discard(waiter)
+            if not same_key:
+                self._by_key.pop(key, None)
 
 
 def release_operations(claim: op.Claim, outcome: Outcome) -> list[op.Operation]:
@@ -381,11 +385,11 @@ def release_operations(claim: op.Claim, outcome: Outcome) -> list[op.Operation]:
     """
     if not _is_fresh_claim(outcome) or not outcome.tasks:
         return []
-    if claim.key:
-        return [op.Withdraw(op.WITHDRAW, claim.key)]
+    if record_key_of(claim):
+        return [op.Withdraw(op.WITHDRAW, claim.header)]
     # Keep each task in its queue (None), and make it ready after a delay of 0.
     changes = [op.Change(row.id, row.version, None, op.DELAY, 0) for row in outcome.tasks]
-    return [op.Modify(op.MODIFY, "", b"", claim.claimant, (), changes, (), ())]
+    return [op.Modify(op.MODIFY, (), claim.claimant, changes=changes)]
 
 
 def _is_fresh_claim(outcome: Outcome) -> TypeGuard[Claimed]:

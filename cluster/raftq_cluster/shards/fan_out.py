@@ -27,7 +27,7 @@ def claims_by_shard(claim: op.Claim, owners: Owners) -> dict[str, op.Claim]:
     for name in claim.queues:
         queues[owners.of(name)].append(name)
     claims = [(shard, claim._replace(queues=tuple(names))) for shard, names in queues.items()]
-    Random(claim.key or None).shuffle(claims)  # noqa: S311 - not used for security
+    Random(op.header_of(claim).key or None).shuffle(claims)  # noqa: S311 - not used for security
     return dict(claims)
 
 
@@ -55,8 +55,7 @@ async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -
     outcome is ``Renewed``, even if another shard has refused or is unavailable. The tasks of that other shard, and
     those that were not located, are listed neither as renewed nor as lost: their versions and leases stay as they were.
     """
-    renewal = op.unwrap(operation)
-    targets = renewal.targets
+    targets = operation.targets
     by_shard = defaultdict[str, list[Any]](list)
     for id_, version in targets:
         if id_ in task_shards:
@@ -64,10 +63,7 @@ async def renew(run_in: RunIn, operation: Any, task_shards: Mapping[str, str]) -
     if not by_shard:
         return 0, NotDone("unavailable", "no shard is available")
     responses = await asyncio.gather(
-        *[
-            run_in(shard, op.rewrap(operation, renewal._replace(targets=some)))
-            for shard, some in by_shard.items()
-        ]
+        *[run_in(shard, operation._replace(targets=some)) for shard, some in by_shard.items()]
     )
     for index, outcome in responses:
         if is_unknown(outcome):

@@ -11,59 +11,56 @@ from typing import Any, Final
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core.dialect_operations import SETTLE
-from raftq_cluster.core.permissions import Grants
 from raftq_cluster.core.routing_keys import Part, awaited_by, parts_of
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.shards.owners import IN_TRANSIT
 from raftq_cluster.shards.task_locator import Locator, holder_of
 
 # The kinds of operations that can concern another shard, but that ``known_shards`` does not examine.
-_SLOW_PATH_KINDS: Final = {op.TRANSACT, op.CLAIM_DOCS, op.CONFIGURE, op.CHANGE_SETTINGS, op.FORGET}
+_SLOW_PATH_KINDS: Final = {op.CLAIM_DOCS, op.CONFIGURE, op.CHANGE_SETTINGS, op.FORGET}
 
 
-def known_shards(
-    locator: Locator, operations: Iterable[Any], grants: Grants | None = None
-) -> list[str]:
+def known_shards(locator: Locator, operations: Iterable[Any]) -> list[str]:
     """Return the shard of each operation, or "" if it is not known at once.
 
-    It is not known for ``_SLOW_PATH_KINDS``, for a task that must be searched for, and for parts in different shards.
+    It is not known for ``_SLOW_PATH_KINDS``, for docs and links, for a task that must be searched for, and for parts in
+    different shards.
     """
     owner = locator.owners.of
     targets = []
     for operation in operations:
         kind = operation[0]
         if kind == op.MODIFY:
-            target = _known_modify_shard(locator, operation, grants)
+            target = _known_modify_shard(locator, operation)
         elif kind == op.CLAIM:
             target = common_shard(map(owner, operation.queues))
         elif kind == SETTLE:
             target = owner(operation.queue)
         elif kind == op.RENEW:
-            holder = holder_of(operation.claimant)
+            holder, grants = holder_of(operation), op.header_of(operation).grants
             target = common_shard(
                 [locator.shard_to_change(id_, holder, grants) for id_, _ in operation.targets]
             )
-        elif kind == op.RESTRICTED:
-            (target,) = known_shards(locator, [op.unwrap(operation)], operation.grants)
         else:  # the remaining kinds, such as a tick, are for this node's shard
             target = "" if kind in _SLOW_PATH_KINDS else locator.owners.own
         targets.append(target)
     return targets
 
 
-def _known_modify_shard(locator: Locator, modify: op.Modify, grants: Grants | None) -> str:
-    _kind, _key, _fingerprint, claimant, inserts, changes, deletes, depends = modify
+def _known_modify_shard(locator: Locator, modify: op.Modify) -> str:
+    _kind, header, _claimant, inserts, changes, deletes, depends, more = modify
+    if more or op.links_of(modify):
+        return ""
+    holder, grants = holder_of(modify), op.header_of(modify).grants if header else None
     queue_shard, task_shard = locator.owners.of, locator.shard_to_change
     if len(inserts) + len(deletes) == 1 and not (changes or depends):  # the usual case
         return (
-            queue_shard(inserts[0].queue)
-            if inserts
-            else task_shard(deletes[0].id, holder_of(claimant), grants)
+            queue_shard(inserts[0].queue) if inserts else task_shard(deletes[0].id, holder, grants)
         )
     with_queue: tuple[Any, ...] = (*inserts, *changes)
     with_id: tuple[Any, ...] = (*changes, *deletes, *depends)
     queues = [part.queue for part in with_queue if part.queue]
-    tasks = [task_shard(part.id, holder_of(claimant), grants) for part in with_id]
+    tasks = [task_shard(part.id, holder, grants) for part in with_id]
     return common_shard([*map(queue_shard, queues), *tasks])
 
 
@@ -73,7 +70,7 @@ def common_shard(targets: Iterable[str]) -> str:
     return different.pop() if len(different) == 1 else ""
 
 
-async def find_shard(locator: Locator, operation: Any, grants: Grants | None) -> str:
+async def find_shard(locator: Locator, operation: Any) -> str:
     """Return the shard of an atomic operation, and ask all shards for its tasks if necessary.
 
     Return "" if none of its parts was found, or if one of its tasks may be in a shard that did not respond. The router
@@ -87,10 +84,8 @@ async def find_shard(locator: Locator, operation: Any, grants: Grants | None) ->
     # A task that the operation inserts is not searched for, because its queue gives its shard.
     new_ids = {part.id for part in parts if part.insert_position is not None}
     to_change = {part.id for part in parts if part.is_task_by_id}
-    holder, version = (
-        holder_of(getattr(op.unwrap(operation), "claimant", "")),
-        locator.owners.version,
-    )
+    holder, version = holder_of(operation), locator.owners.version
+    grants = op.header_of(operation).grants
     task_shards, undecided = await locator.locate(
         to_change - new_ids, awaited - new_ids, holder, grants
     )

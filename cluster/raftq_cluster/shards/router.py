@@ -32,7 +32,7 @@ from raftq_cluster.shards.link import Connect, Link
 from raftq_cluster.shards.owners import IN_TRANSIT, Owners
 from raftq_cluster.shards.placement import common_shard, find_shard, known_shards
 from raftq_cluster.shards.shard_file import ShardFile
-from raftq_cluster.shards.task_locator import Locator, grants_of, holder_of
+from raftq_cluster.shards.task_locator import Locator, holder_of
 from raftq_cluster.shards.wire import refusal_as_outcome
 
 _log = structlog.get_logger(__name__)
@@ -181,7 +181,7 @@ class Router:
 
     async def _execute(self, operation: Any) -> IndexedOutcome:
         """Execute an operation for which the fast path has found no single shard."""
-        kind = op.unwrap(operation)[0]
+        kind = operation[0]
         # These four kinds can concern several shards.
         if kind == op.CLAIM:
             claims = fan_out.claims_by_shard(operation, self.owners)
@@ -202,16 +202,15 @@ class Router:
                 link.submit([operation], discard_outcomes)
             return await self.run_in(self.file.own, operation)
         # Any other operation is atomic, so one shard must execute all of it.
-        if shard := await find_shard(self.locator, operation, grants_of(operation)):
+        if shard := await find_shard(self.locator, operation):
             return await self.run_in(shard, operation)
         leaders_first = dict.fromkeys([*self.with_leader(self.file.shards), *self.file.shards])
         return await fan_out.try_each(self.run_in, operation, leaders_first)
 
     async def _renewal_shards(self, renewal: Any) -> dict[str, str]:
         """Return the shard for each id in a renewal. Omit the tasks that may be in a shard that does not respond."""
-        renew = op.unwrap(renewal)
-        ids, holder = [id_ for id_, _version in renew.targets], holder_of(renew.claimant)
-        shards, undecided = await self.locator.locate(ids, (), holder, grants_of(renewal))
+        ids, holder = [id_ for id_, _version in renewal.targets], holder_of(renewal)
+        shards, undecided = await self.locator.locate(ids, (), holder, op.header_of(renewal).grants)
         # A task that no shard has goes to this node's shard, which reports it as lost.
         return {id_: shards.get(id_, self.file.own) for id_ in ids if id_ not in undecided}
 

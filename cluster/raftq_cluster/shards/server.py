@@ -5,7 +5,7 @@ A forwarded request is never forwarded again, so that it cannot loop.
 The forwarding node has authenticated the client. Who applies the client's permissions depends on the kind of request:
 
 - ``SUBMIT`` (operations): the forwarding node has checked them. If the permissions depend on where a task is, it has
-  wrapped the operation in ``Restricted``, which the state machine checks.
+  put them into the operation's header, which the state machine checks.
 - ``READ`` (a query): the forwarding node has checked the query, and filters the rows.
 - ``CALL`` (a verb): the permissions come with the request, and this node applies them.
 

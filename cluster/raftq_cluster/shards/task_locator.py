@@ -30,7 +30,7 @@ from raftq_cluster.shards.scatter_gather import gather_responses
 
 MAX_SEEN: Final = 100_000  # tasks in the cache; when it is full, the older half is dropped
 # Outcomes with tasks in the first field.
-_WITH_TASKS: Final = frozenset({out.Claimed, out.ClaimReplayed, out.Modified, out.Transacted})
+_WITH_TASKS: Final = frozenset({out.Claimed, out.ClaimReplayed, out.Modified})
 
 
 class Located(NamedTuple):
@@ -40,14 +40,9 @@ class Located(NamedTuple):
     undecided: set[str]  # the ids that were not found while a shard was unavailable
 
 
-def holder_of(claimant: str) -> str:
-    """Return the claimant under whose name an operation changes tasks; see ``op.Modify``."""
-    return claimant.partition(" ")[0] or op.ANONYMOUS
-
-
-def grants_of(operation: Any) -> Grants | None:
-    """Return the permissions of an operation's caller, or None if they cover its tasks in all queues."""
-    return operation.grants if isinstance(operation, op.Restricted) else None
+def holder_of(operation: Any) -> str:
+    """Return the claimant under whose name an operation changes tasks."""
+    return getattr(operation, "claimant", "") or op.ANONYMOUS
 
 
 class Locator:

@@ -16,6 +16,7 @@ from raftq.wire.events import TaskEventsReply
 from raftq.wire.formats import Format
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import UNKNOWN
+from raftq_cluster.core.operations import with_header
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.permissions import Grants
 from raftq_cluster.service.access.authorization import AuthorizedService
@@ -96,11 +97,9 @@ class VerbSpecr:
         shards: Collection[str]
         if isinstance(verb, OperationVerb):
             operation = verb.build(client, document, fmt)
-            if type(client) is not AuthorizedService:  # a policy agent may grant more
-                grants = None
-            shards = [
-                await find_shard(self._router.locator, operation, grants) or self._router.file.own
-            ]
+            if type(client) is AuthorizedService:  # a policy agent may grant more
+                operation = with_header(operation, grants=grants)
+            shards = [await find_shard(self._router.locator, operation) or self._router.file.own]
         else:
             shards = self._shards_for(rule, document, grants)
         requests = {

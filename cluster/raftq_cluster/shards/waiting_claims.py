@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftq_cluster.backends.api import Sink
-from raftq_cluster.core.operations import Claim
+from raftq_cluster.core.operations import Claim, header_of
 from raftq_cluster.core.outcomes import NotDone, Outcome
 from raftq_cluster.service.service import STOPPING, noop_cancel
 from raftq_cluster.service.waiters import NO_TASKS, WOKEN, found_nothing
@@ -148,7 +148,7 @@ class CrossShardWait:
             self._woken.add(shard)
         if is_unknown(outcome):
             self._unknown[shard] = outcome
-        elif claim.key and found_nothing(outcome):
+        elif header_of(claim).key and found_nothing(outcome):
             # An earlier claim with an unknown outcome took nothing, or this one would have replayed its outcome.
             self._unknown.pop(shard, None)
         return index, outcome

@@ -58,12 +58,12 @@ LEAVING: Final = "leaving"  # unsolicited: this node is stopping, so use another
 
 # The number of each class of outcomes. ``OUTCOMES`` lacks ``NotDone``, because the state machine never returns that.
 _NUMBERS: Final = {out.NotDone: 0} | {type_: number for number, (type_, _) in OUTCOMES.items()}
-_WITHOUT_VALUES: Final = frozenset({out.Modified, out.Transacted, out.Renewed})
+_WITHOUT_VALUES: Final = frozenset({out.Modified, out.Renewed})
 # The classes of the operations that other shards can submit, by kind.
 _OPERATIONS: Final[Mapping[int, Any]] = {
     op.CLAIM: op.Claim, op.MODIFY: op.Modify, op.RENEW: op.Renew, SETTLE: Settle, op.CONFIGURE: op.Configure,
-    op.CHANGE_SETTINGS: op.ChangeSettings, op.FORGET: op.Forget, op.TRANSACT: op.Transact,
-    op.CLAIM_DOCS: op.ClaimDocs, op.RESTRICTED: op.Restricted, op.WITHDRAW: op.Withdraw, op.MOVE_PREFIX: op.MovePrefix,
+    op.CHANGE_SETTINGS: op.ChangeSettings, op.FORGET: op.Forget,
+    op.CLAIM_DOCS: op.ClaimDocs, op.WITHDRAW: op.Withdraw, op.MOVE_PREFIX: op.MovePrefix,
 }  # fmt: skip
 # The queries that another shard may send, with the class of their rows.
 ROWS: Final[Mapping[type, Any]] = {

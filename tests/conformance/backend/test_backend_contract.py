@@ -216,7 +216,9 @@ async def test_full_store_accepts_operations_without_growth(subject: Subject) ->
         inserts = [op.Insert("/sums", "sum", value=b"x" * size)]
         inner = modify(inserts=inserts, deletes=[op.Target("page", 0)])
         limit = ("max_stored_bytes", 1)
-        outcome = await subject.do(op.WhenFull(op.WHEN_FULL, "k", b"m", limit, inner))
+        outcome = await subject.do(
+            op.with_header(inner, key="k", fingerprint=b"m", ceilings=[limit])
+        )
         assert getattr(outcome, "code", "") == code
     assert (await ids_in(subject), await ids_in(subject, "/sums")) == ([], ["sum"])
 
@@ -370,7 +372,7 @@ async def test_load_reports_state_size(subject: Subject) -> None:
     load = subject.backend.load()
     assert (load.tasks, load.value_bytes, load.keys) == (1, 5, 1)
     assert load.key_bytes > 0
-    await subject.do(op.Forget(op.FORGET, ("k",)))
+    await subject.do(op.Forget(op.FORGET, (), ("k",)))
     assert subject.backend.load()[:4] == (1, 5, 0, 0)
 
 

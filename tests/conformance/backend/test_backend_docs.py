@@ -14,10 +14,10 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import (
     DocRow,
     DocsClaimed,
+    Modified,
     NamespaceStats,
     Refused,
     SetRow,
-    Transacted,
 )
 
 pytestmark = pytest.mark.asyncio
@@ -37,7 +37,7 @@ async def test_transact_inserts_changes_and_deletes_docs_with_tasks(subject: Sub
         subject,
         transact(inserts=[op.Insert("/q", "t")], doc_inserts=[doc("d", "k", "s", value=b"1")]),
     )
-    assert isinstance(made, Transacted)
+    assert isinstance(made, Modified)
     row = DocRow(NS, "d", 0, "k", "s", "", START_MS, b"1", op.JSON, START_MS, START_MS)
     assert made.docs_inserted == (row,)
     assert await subject.ask(ALL_DOCS) == [row]
@@ -98,7 +98,7 @@ async def test_transact_retry_is_applied_once(subject: Subject) -> None:
     operation = transact(key="k", fingerprint=b"m", doc_inserts=[doc("d")])
     first = await subject.do(operation)
     assert await subject.do(operation) == first
-    assert isinstance(first, Transacted)
+    assert isinstance(first, Modified)
 
 
 async def test_transact_resets_claim_count(subject: Subject) -> None:
@@ -145,7 +145,7 @@ async def test_concurrent_doc_increments_lose_no_update(subject: Subject) -> Non
                 (row,) = await subject.ask(ALL_DOCS._replace(ids=(id_,)))
                 value = b"%d" % (int(row.value) + 1)
                 change = op.DocChange(NS, id_, row.version, value=value)
-                if isinstance(await subject.do(transact(doc_changes=[change])), Transacted):
+                if isinstance(await subject.do(transact(doc_changes=[change])), Modified):
                     break
 
     await asyncio.gather(*(write(writer) for writer in range(20)))

@@ -172,7 +172,7 @@ async def test_import_keeps_order_integer_ids_leases_and_cached_outcomes(
 @pytest.mark.parametrize(("source", "target"), PAIRS)
 async def test_import_keeps_lease_bounds_and_inserter(source: str, target: str) -> None:
     async with KINDS[source].open() as one, KINDS[target].open() as other:
-        bounds = op.Configure(op.CONFIGURE, "", b"", "/q*", None, None, None, 5_000, 9_000)
+        bounds = op.Configure(op.CONFIGURE, (), "/q*", None, None, None, 5_000, 9_000)
         inserts = [op.Insert("/q", "now", op.LEASE), op.Insert("/q", "later", op.LEASE, 10**9)]
         await one.do(bounds)
         await one.do(transact(claimant="maker", inserts=inserts))
@@ -334,7 +334,7 @@ async def test_import_keeps_docs_and_locks(source: str, target: str) -> None:
         docs = [doc(f"d{number}", f"k{number % 3}", value=b"%d" % number) for number in range(300)]
         await one.do(transact(doc_inserts=docs))
         claim_set = op.ClaimDocs(
-            op.CLAIM_DOCS, "c", b"m", "w1", (op.SetClaim("/ns", "k1"), op.SetClaim("/ns", "none")),
+            op.CLAIM_DOCS, op.Header("c", b"m"), "w1", (op.SetClaim("/ns", "k1"), op.SetClaim("/ns", "none")),
             60_000, ("", 0, ""),
         )  # fmt: skip
         held = await one.do(claim_set)
@@ -346,7 +346,7 @@ async def test_import_keeps_docs_and_locks(source: str, target: str) -> None:
         assert await other.ask(query) == await one.ask(query)
         assert await other.do(claim_set) == held
         assert other.backend.load()[:4] == one.backend.load()[:4]
-        refused = await other.do(claim_set._replace(key="", claimant="w2"))
+        refused = await other.do(claim_set._replace(header=(), claimant="w2"))
         assert refused.code == "dependency"
 
 
@@ -407,7 +407,7 @@ def forget(patch: pytest.MonkeyPatch, kind: int) -> None:
 @pytest.mark.parametrize(("source", "target"), RING)
 async def test_import_keeps_usage_of_limits(source: str, target: str) -> None:
     async with KINDS[source].open() as one, KINDS[target].open() as other:
-        limit = op.Configure(op.CONFIGURE, "", b"", "/rate", None, None, None, rate="1/h")
+        limit = op.Configure(op.CONFIGURE, (), "/rate", None, None, None, rate="1/h")
         groups = limit._replace(pattern="/groups", rate=None, max_running_per_group=1)
         inserts = [op.Insert("/rate", "r1"), op.Insert("/rate", "r2")]
         inserts += [op.Insert("/groups", f"{n}", group="xxy"[n]) for n in range(3)]

@@ -107,8 +107,7 @@ async def test_task_pages_continue_past_task_that_becomes_blocked(
     ids = await fill(subject, 9)
     rows, cursor = await subject.ask(page_of(limit=1))
     (last,) = await subject.ask(queries.Tasks("/a", "", (ids[3],), 1, True))
-    fields = modify(changes=[change(last)])[1:]
-    waits = op.Transact(op.TRANSACT, *fields, (), (), ((),) * 5, links=[(0, (ids[8],))])
+    waits = modify(changes=[change(last, options=op.ChangeOptions(after=(ids[8],)))])
     assert (await subject.do(waits)).changed[0].after == ids[8]
     seen = [row.id for row in rows]
     while cursor:

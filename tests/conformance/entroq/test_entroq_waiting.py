@@ -92,7 +92,7 @@ class ScriptedService:
         self.waits_ms: list[int] = []
 
     async def wait_claim(self, claim: Any, wait_ms: int) -> tuple[int, Any]:
-        self.keys.append(claim.key)
+        self.keys.append(claim.header.key)
         self.waits_ms.append(wait_ms)
         return 1, self.outcomes.pop(0)
 

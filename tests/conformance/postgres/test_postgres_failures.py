@@ -12,7 +12,7 @@ from tests.support.in_process.backend_subjects import ANSWER_S, Subject
 from tests.support.postgres.cutting_proxy import CuttingProxy
 from tests.support.postgres.nodes import node_over, person_at, until
 from tests.support.postgres.server import PostgresServer, shared_server
-from tests.support.state_machine.task_table import claim, modify
+from tests.support.state_machine.task_table import claim, header, modify
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.postgres import backend, notifications, snapshots
@@ -103,7 +103,7 @@ async def test_append_that_cannot_be_looked_up_is_outcome_unknown(
     database: Database, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with node_over(behind(database, proxy)) as subject:
-        keyed = insert("the-task")._replace(key="k", fingerprint=b"m")
+        keyed = insert("the-task")._replace(header=header("k", b"m"))
         proxy.cut_after(b"the-task", permanently=True)
         sent = asyncio.ensure_future(subject.do(keyed))
         await until(lambda: proxy.cuts and not subject.backend.status().ready)

@@ -11,7 +11,7 @@ from tests.support.postgres.backends import postgres_backend
 from tests.support.postgres.nodes import node_over, person_at, until
 from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.moves import cut
-from tests.support.state_machine.task_table import TaskTable, claim, modify
+from tests.support.state_machine.task_table import TaskTable, claim, header, modify
 
 from raftq.postgres import insert as insert_in_own_transaction
 from raftq_cluster.backends.api import BackendError, RaiseFormat, WorkerStatus
@@ -51,7 +51,7 @@ async def test_nodes_share_ids_and_idempotency_keys(database: Database) -> None:
             same_id = insert(f"x{number}"), insert(f"x{number}")
             outcomes = await asyncio.gather(one.do(same_id[0]), two.do(same_id[1]))
             assert {type(outcome) for outcome in outcomes} == {Modified, Refused}
-            keyed = insert(f"y{number}")._replace(key=f"k{number}", fingerprint=b"m")
+            keyed = insert(f"y{number}")._replace(header=header(f"k{number}", b"m"))
             first, second = await asyncio.gather(one.do(keyed), two.do(keyed))
             assert first == second
             assert isinstance(first, Modified)
@@ -60,7 +60,7 @@ async def test_nodes_share_ids_and_idempotency_keys(database: Database) -> None:
 async def test_nodes_enforce_max_running_together(database: Database) -> None:
     async with AsyncExitStack() as stack:
         subjects = [await stack.enter_async_context(node_over(database)) for _ in range(3)]
-        limit = op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, max_running=4)
+        limit = op.Configure(op.CONFIGURE, (), "/a", None, None, None, max_running=4)
         await subjects[0].do(limit)
         await subjects[1].do(modify(inserts=[op.Insert("/a", f"t{n}") for n in range(40)]))
         ended: Counter[str] = Counter()

@@ -90,7 +90,7 @@ def _command(data: bytes) -> None:
 
 def seeds() -> Iterator[bytes]:
     """Each kind as nodes write it."""
-    segment = encode_segment([op.Tick(), op.Forget(op.FORGET, ("k",))])
+    segment = encode_segment([op.Tick(), op.Forget(op.FORGET, (), ("k",))])
     entry = encode_entry(1_800_000_000_000, 2**63 + 1, [segment, segment])
     yield b"\0" + entry
     yield b"\1" + entry

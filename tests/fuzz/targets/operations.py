@@ -112,7 +112,7 @@ def fuzz(data: bytes) -> None:
     is_raw = source.below(3) == 2
     if is_raw:
         _apply(
-            machine, [(op.MODIFY, "", b"", "w1", (_insert("a"), _insert("b")), (), (), ())], source
+            machine, [(op.MODIFY, (), "w1", (_insert("a"), _insert("b")), (), (), (), ())], source
         )
     for _ in range(1 + source.below(6)):
         if is_raw:
@@ -154,7 +154,7 @@ def _copy(machine: Machine) -> Machine:
 def _compare(machine: Machine, copy: Machine) -> None:
     assert copy.digest() == machine.digest()
     later_ms = machine.now_ms + 1_000_000
-    claim = op.Claim(op.CLAIM, "", b"", "w", ("/q", "a", "b"), 1, 9, True)
+    claim = op.Claim(op.CLAIM, (), "w", ("/q", "a", "b"), 1, 9, True)
     for one in (machine, copy):
         one.apply(one.index + 1, later_ms, 7, [[op.Tick(), claim]])
     for query in QUERIES:
@@ -167,35 +167,29 @@ def seeds() -> Iterator[bytes]:
     """Segments as nodes make them, and scripts of several kinds of operations."""
     insert = _insert("c")
     operations: list[Any] = [
-        (op.CLAIM, "k1", b"m", "w1", ("/q", "a"), 1_000, 2, True, True),
+        (op.CLAIM, op.Header("k1", b"m"), "w1", ("/q", "a"), 1_000, 2, True, True),
         (
             op.MODIFY,
-            "",
-            b"",
+            (),
             "w1",
             (insert,),
             (tuple(op.Change("a", 1)),),
-            (("b", 1),),
-            (("a", 1),),
+            (("b", 1, ("/q", b"{}")),),
+            (("a", 1, "/q"),),
+            (),
         ),
-        (op.RENEW, "", b"", "w1", (("a", 1),), 1_000),
-        (dialect.SETTLE, "", b"", dialect.ACK, "/q", 1, 0),
-        (op.CONFIGURE, "", b"", "/q*", "fifo", True, 1_000),
+        (op.RENEW, (), "w1", (("a", 1),), 1_000),
+        (dialect.SETTLE, (), dialect.ACK, "/q", 1, 0),
+        (op.CONFIGURE, (), "/q*", "fifo", True, 1_000),
         (op.TICK,),
-        (op.FORGET, ("k1",)),
-        (op.TRANSACT, "", b"", "w", (), (), (), (), (("a", "/q"),), ("a",), ((), (), (), (), ())),
-        (op.CLAIM_DOCS, "", b"", "w", (("n", "k", False),), 1_000, ("", 0, "")),
+        (op.FORGET, (), ("k1",)),
+        op.Modify(op.MODIFY, (), "w", more=op.More()),
+        (op.CLAIM_DOCS, (), "w", (("n", "k", False),), 1_000, ("", 0, "")),
         (op.VERIFY,),
     ]
     for operation in operations:
         yield bytes((2, 0, 0)) + encode_segment([operation])
-    guarded: Any = (
-        op.RESTRICTED,
-        "",
-        b"",
-        (("/q", 7),),
-        (op.RENEW, "", b"", "w1", (("a", 1),), 1_000),
-    )
+    guarded = op.Renew(op.RENEW, op.Header(grants=(("/q", 7),)), "w1", (op.Target("a", 1),), 1_000)
     yield bytes((2, 0, 0)) + encode_segment([guarded])
     yield bytes((2, 0, 0)) + encode_segment(operations)
     for kind in range(len(OPERATIONS)):

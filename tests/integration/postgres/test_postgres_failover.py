@@ -17,7 +17,7 @@ from tests.support.in_process.backend_subjects import Subject
 from tests.support.postgres.nodes import node_over
 from tests.support.postgres.standby import PostgresPair
 from tests.support.processes.node import NodeProcess
-from tests.support.state_machine.task_table import claim, modify
+from tests.support.state_machine.task_table import claim, header, modify
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.postgres.log_rows import SERIALS_SKIPPED
@@ -37,7 +37,7 @@ def insert(id_: str, queue: str = "/a", **fields: Any) -> op.Modify:
 
 
 def configure(pattern: str, order: str | None, paused: bool | None = None) -> op.Configure:
-    return op.Configure(op.CONFIGURE, "", b"", pattern, order, paused, None)
+    return op.Configure(op.CONFIGURE, (), pattern, order, paused, None)
 
 
 async def done(subject: Subject, operation: Any) -> Any:
@@ -102,7 +102,7 @@ async def lose(one: Subject, two: Subject) -> int:
     for order in ("priority", "fifo", "priority"):
         await two.do(configure("/a", order))
     await one.do(configure("/f", "fifo", paused=True))
-    await two.do(insert("keyed", "/k")._replace(key="k", fingerprint=b"m"))
+    await two.do(insert("keyed", "/k")._replace(header=header("k", b"m")))
     for subject in (one, two):  # both know of all that
         assert (await subject.do(claim("/f"))).tasks == ()
     return lost
@@ -118,7 +118,7 @@ async def go_on(one: Subject, two: Subject, listed: set[str], lost: int) -> None
     # An integer id that was given is not given again; a key that is lost does its work again.
     given = await done(two, insert("n3", "q", serial=True))
     assert given.inserted[0].serial == 2 + SERIALS_SKIPPED > lost
-    keyed = await done(one, insert("keyed", "/k")._replace(key="k", fingerprint=b"m"))
+    keyed = await done(one, insert("keyed", "/k")._replace(header=header("k", b"m")))
     assert [row.id for row in keyed.inserted] == ["keyed"]
 
 
@@ -163,7 +163,7 @@ async def test_failover_applies_unreplicated_commit_once() -> None:
         await pair.catch_up()
         pair.cut_off()
         # Its commit waits for the standby, and ends with the primary.
-        waiting = asyncio.create_task(subject.do(insert("y")._replace(key="k", fingerprint=b"m")))
+        waiting = asyncio.create_task(subject.do(insert("y")._replace(header=header("k", b"m"))))
         person = await asyncpg.connect(pair.primary.dsn)
         ended = 0
         async with asyncio.timeout(WAIT_S):
@@ -177,7 +177,7 @@ async def test_failover_applies_unreplicated_commit_once() -> None:
         await pair.promote()
         outcome = await waiting
         if isinstance(outcome, NotDone):
-            outcome = await done(subject, insert("y")._replace(key="k", fingerprint=b"m"))
+            outcome = await done(subject, insert("y")._replace(header=header("k", b"m")))
         assert [row.id for row in outcome.inserted] == ["y"]
         rows = await asked(subject, queries.Tasks("/a", "", (), 9, omit_values=True))
         assert sorted(row.id for row in rows) == ["x", "y"]

@@ -22,7 +22,7 @@ def raise_on_poison_tasks(
     def with_bug(handler: Any) -> Any:
         def run(state: State, operation: Any) -> Any:
             outcome = handler(state, operation)
-            inserts = operation[4 if operation[0] == op.MODIFY else 1]
+            inserts = op.inserts_and_changes(operation)[0]
             if any(insert[0] == "/poison" for insert in inserts) and where(state):
                 raise ValueError("injected")
             return outcome

@@ -34,7 +34,7 @@ class Maker:
         chance = self.random.random()
         made = self.claim() if chance < 0.3 else self.transact()
         if chance < 0.05 or chance > 0.95:
-            return op.Restricted(op.RESTRICTED, made[1], made[2], [("/*", PERMISSIONS)], made)
+            return op.with_header(made, grants=[("/*", PERMISSIONS)])
         return made
 
     def claim(self) -> op.ClaimDocs:
@@ -48,7 +48,7 @@ class Maker:
             task=("", 0, "") if task is None else (task.id, task.version, pick(("", "/a"))),
         )  # fmt: skip
 
-    def transact(self) -> op.Transact:
+    def transact(self) -> op.Modify:
         pick = self.random.choice
         parts: dict[str, Any] = {}
         for id_ in self.random.sample(IDS, self.random.randrange(1, 4)):

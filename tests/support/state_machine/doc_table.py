@@ -5,32 +5,52 @@ from typing import Any
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
-from raftq_cluster.core.outcomes import DocRow, DocsClaimed, Refused, SetRow, Transacted
-from tests.support.state_machine.task_table import TaskTable
+from raftq_cluster.core.outcomes import DocRow, DocsClaimed, Modified, Refused, SetRow
+from tests.support.state_machine.task_table import TaskTable, header, modify
 
 NS = "/ns"
 
 
 def transact(
     *,
-    claimant: str = "w1",
-    key: str = "",
-    fingerprint: bytes = b"",
-    inserts: Sequence[op.Insert] = (),
-    changes: Sequence[op.Change] = (),
-    deletes: Sequence[op.Target] = (),
-    depends: Sequence[op.Target] = (),
     queues: Sequence[tuple[str, str]] = (),
     resets: Sequence[str] = (),
     links: Sequence[tuple[int, tuple[str, ...]]] = (),
-    **docs: Sequence[Any],
-) -> op.Transact:
-    """A transaction; what begins with ``doc_`` is a part about docs: ``doc_inserts``, ``doc_leases``, …"""
-    parts = op.DocParts(**{name.removeprefix("doc_"): tuple(items) for name, items in docs.items()})
-    return op.Transact(
-        op.TRANSACT, key, fingerprint, claimant, tuple(inserts), tuple(changes), tuple(deletes),
-        tuple(depends), tuple(queues), tuple(resets), parts, tuple(links),
-    )  # fmt: skip
+    key_rules: Sequence[tuple[int, str]] = (),
+    cancels: Sequence[tuple[str, str]] = (),
+    results: Sequence[tuple[str, bytes]] = (),
+    **fields: Any,
+) -> op.Modify:
+    """A ``modify`` with docs (``doc_inserts``, ``doc_leases``, …), and with the options of its parts in lists.
+
+    ``links`` and ``key_rules`` are by position, which counts the inserts and then the changes. The others are by id.
+    """
+    docs = {name[4:]: tuple(fields.pop(name)) for name in list(fields) if name.startswith("doc_")}
+    if docs:
+        fields["docs"] = op.DocParts(**docs)
+    made = modify(**fields)
+    after, queue, result = dict(links), dict(queues), dict(results)
+
+    def with_options(part: Any, options: Any) -> Any:
+        return part if options == type(options)() else part._replace(options=options)
+
+    inserts = [
+        with_options(one, op.InsertOptions(after.get(at, ()), dict(key_rules).get(at, op.FAIL)))
+        for at, one in enumerate(made.inserts)
+    ]
+    changes = [
+        with_options(one, op.ChangeOptions(
+            after.get(at, ()), dict(cancels).get(one.id, ""), one.id in resets, queue.get(one.id, ""),
+            result.get(one.id, b""),
+        ))
+        for at, one in enumerate(made.changes, len(inserts))
+    ]  # fmt: skip
+    deletes = [
+        with_options(one, op.DeleteOptions(queue.get(one.id, ""), result.get(one.id, b"")))
+        for one in made.deletes
+    ]
+    depends = [op.Depend(one.id, one.version, queue.get(one.id, "")) for one in made.depends]
+    return made._replace(inserts=inserts, changes=changes, deletes=deletes, depends=depends)
 
 
 def claim_docs(
@@ -41,7 +61,7 @@ def claim_docs(
     key: str = "",
     fingerprint: bytes = b"",
 ) -> op.ClaimDocs:
-    return op.ClaimDocs(op.CLAIM_DOCS, key, fingerprint, claimant, sets, lease_ms, task)
+    return op.ClaimDocs(op.CLAIM_DOCS, header(key, fingerprint), claimant, sets, lease_ms, task)
 
 
 def held(key: str, *, omit_docs: bool = False, namespace: str = NS) -> op.SetClaim:
@@ -55,9 +75,9 @@ def doc(id_: str, key: str = "k", secondary_key: str = "", **fields: Any) -> op.
 class DocTable(TaskTable):
     """A task table with docs in one namespace."""
 
-    def transact(self, **parts: Any) -> Transacted:
+    def transact(self, **parts: Any) -> Modified:
         outcome = self.do(transact(**parts))
-        assert isinstance(outcome, Transacted), outcome
+        assert isinstance(outcome, Modified), outcome
         return outcome
 
     def refusal(self, operation: Any) -> Refused:

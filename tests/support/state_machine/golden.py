@@ -57,8 +57,8 @@ class EntryVector(NamedTuple):
 def entry_vectors() -> list[EntryVector]:
     """Every kind of operation, with fields at their edges."""
     operations = {
-        "claim": op.Claim(op.CLAIM, *KEY, "w1", ("/a", "/é"), 30_000, 10, False),
-        "deq": op.Claim(op.CLAIM, "", b"", op.ANONYMOUS, ("q",), 0, 1, True),
+        "claim": op.Claim(op.CLAIM, op.Header(*KEY), "w1", ("/a", "/é"), 30_000, 10, False),
+        "deq": op.Claim(op.CLAIM, (), op.ANONYMOUS, ("q",), 0, 1, True),
         "insert": modify(inserts=[op.Insert("/a", "id1", op.AT, 2**53, b'{"n":1}', op.JSON, 2**31 - 1,
                                             -(2**31), "boom\n", False)]),
         "enq": modify(inserts=[op.Insert("q", "id2", value=bytes(range(256)), encoding=op.BYTES, serial=True)]),
@@ -67,14 +67,15 @@ def entry_vectors() -> list[EntryVector]:
                                                        0, 0, "", 2)], key=KEY[0], fingerprint=KEY[1]),
         "delete and depend": modify(deletes=[op.Target("id1", 3)], depends=[op.Target("id2", 0)]),
         "renew": renew(op.Target("id1", 1), op.Target("id2", 2), lease_ms=604_800_000),
-        "ack": dialect.Settle(dialect.SETTLE, "", b"", dialect.ACK, "q", 2**63 - 1, 0),
-        "nack": dialect.Settle(dialect.SETTLE, *KEY, dialect.NACK, "q", 1, 5_000),
+        "ack": dialect.Settle(dialect.SETTLE, (), dialect.ACK, "q", 2**63 - 1, 0),
+        "nack": dialect.Settle(dialect.SETTLE, op.Header(*KEY), dialect.NACK, "q", 1, 5_000),
         "configure": configure("/a*", order="priority", paused=True, lease_ms=1_000),
         "remove settings": configure("*"),
         "transact": transact(
             key=KEY[0], fingerprint=KEY[1], inserts=[op.Insert("/a", "id1")], changes=[op.Change("id2", 1)],
             deletes=[op.Target("id3", 2)], depends=[op.Target("id4", 3)], queues=[("id2", "/é")],
-            resets=["id2"], doc_inserts=[doc("d1", "k", "s", arrival=op.LEASE, ms=5, value=b"\xff", encoding=op.BYTES)],
+            links=[(0, ("id4",)), (1, ("id1",))], key_rules=[(0, op.REPLACE)], cancels=[("id2", "why")],
+            results=[("id2", b"{}"), ("id3", b"{}")], resets=["id2"], doc_inserts=[doc("d1", "k", "s", arrival=op.LEASE, ms=5, value=b"\xff", encoding=op.BYTES)],
             doc_changes=[op.DocChange("/ns", "d2", 7, dialect.HOLD_UNTIL, 2**53, b"1")],
             doc_deletes=[op.DocTarget("/ns", "d3", 0)],
             doc_depends=[op.DocTarget("/ns", "d4", 1), op.DocTarget("/ns", "", 2, "é")],
@@ -83,12 +84,11 @@ def entry_vectors() -> list[EntryVector]:
         "transact nothing": transact(claimant=""),
         "claim docs": claim_docs(held("k"), held("", omit_docs=True), key=KEY[0], fingerprint=KEY[1]),
         "claim docs for a task": claim_docs(held("k"), lease_ms=0, task=("id1", 3, "/é")),
-        "guarded transaction": op.Restricted(op.RESTRICTED, *KEY, (("/a*", 9),), transact()),
-        "modification of a full store": op.WhenFull(
-            op.WHEN_FULL, *KEY, ("max_stored_bytes", 2**32), modify(inserts=[op.Insert("/a", "id1")])
+        "whole header": modify()._replace(
+            header=op.Header(*KEY, "shop", (("/a*", 9),), "alice", (("max_stored_bytes", 2**32),))
         ),
         "tick": op.Tick(),
-        "forget": op.Forget(op.FORGET, ("k1", "k2")),
+        "forget": op.Forget(op.FORGET, (), ("k1", "k2")),
         "verify": op.Verify(),
         **_later_operations(),
     }  # fmt: skip
@@ -107,10 +107,12 @@ def entry_vectors() -> list[EntryVector]:
 
 def _later_operations() -> dict[str, Any]:
     return {
-        "bounded leases": op.Configure(op.CONFIGURE, *KEY, "/a*", None, None, 5_000, 1_000, 2**53),
+        "bounded leases": op.Configure(
+            op.CONFIGURE, op.Header(*KEY), "/a*", None, None, 5_000, 1_000, 2**53
+        ),
         "limits": op.Configure(
             op.CONFIGURE,
-            *KEY,
+            op.Header(*KEY),
             "/a*",
             None,
             None,
@@ -121,9 +123,9 @@ def _later_operations() -> dict[str, Any]:
         ),
         "some settings": op.ChangeSettings(
             op.CHANGE_SETTINGS,
-            *KEY,
+            op.Header(*KEY),
             ("paused", "order"),
-            op.Configure(op.CONFIGURE, "", b"", "/a*", "fifo", None, None),
+            op.Configure(op.CONFIGURE, (), "/a*", "fifo", None, None),
         ),
         "collect": op.Collect(op.COLLECT, "/a/gc=0", 200),
         "collect docs": op.CollectDocs(op.COLLECT_DOCS, "/ns/gc=0", "k", ("d1", "é")),
@@ -133,7 +135,7 @@ def _later_operations() -> dict[str, Any]:
         ),
         "import ends": op.Import(op.IMPORT, state_import.END, EXPORT_ID, 1),
         "import is abandoned": op.Import(op.IMPORT, state_import.ABANDON, ""),
-        "withdraw": op.Withdraw(op.WITHDRAW, "k1"),
+        "withdraw": op.Withdraw(op.WITHDRAW, op.Header("k1")),
         "move a prefix": op.MovePrefix(
             op.MOVE_PREFIX, "begin", "é", 1, "main", "mail", START_MS, 2**48
         ),
@@ -160,8 +162,7 @@ def snapshot_records() -> list[tuple[Any, ...]]:
     table.do(
         op.Configure(
             op.CONFIGURE,
-            "",
-            b"",
+            (),
             "/r",
             None,
             None,

@@ -23,6 +23,7 @@ from raftq_cluster.core.outcomes import (
     Settled,
     TaskRow,
 )  # fmt: skip
+from raftq_cluster.core.tables.idempotency import record_key, record_key_of
 from raftq_cluster.core.tables.settings import SettingsRow
 
 KEY_WINDOW_MS = 300_000
@@ -71,12 +72,13 @@ class Model:
         """Fail unless ``answer`` is one that the operation may have; then follow it."""
         if operation[0] in (op.TICK, op.FORGET):
             for key in operation.keys if operation[0] == op.FORGET else ():
-                self.keys.pop(key, None)
+                self.keys.pop(record_key(key, op.header_of(operation).token), None)
             assert answer == Done()
             return
-        if operation.key in self.keys:
-            fingerprint, _, first = self.keys[operation.key]
-            if fingerprint == operation.fingerprint:
+        key, sent_fingerprint = record_key_of(operation), op.header_of(operation).fingerprint
+        if key in self.keys:
+            fingerprint, _, first = self.keys[key]
+            if fingerprint == sent_fingerprint:
                 assert answer == self.still(first, operation)
             else:
                 assert isinstance(answer, Refused)
@@ -87,9 +89,9 @@ class Model:
                 op.CHANGE_SETTINGS: self._change_settings}  # fmt: skip
         does[operation[0]](operation, answer)
         is_empty = isinstance(answer, Renewed) and not answer.renewed
-        if operation.key and answer != Claimed(()) and not is_empty:
-            self.keys[operation.key] = (
-                operation.fingerprint,
+        if key and answer != Claimed(()) and not is_empty:
+            self.keys[key] = (
+                sent_fingerprint,
                 self.now_ms + KEY_WINDOW_MS,
                 repeated(answer),
             )

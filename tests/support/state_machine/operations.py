@@ -9,7 +9,9 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.request_header import HeaderTuple
 from tests.support.state_machine.model import Model
+from tests.support.state_machine.task_table import header
 
 T = TypeVar("T")
 Pick: TypeAlias = Callable[[Sequence[Any]], Any]
@@ -49,10 +51,11 @@ class Maker:
     def operation(self) -> Any:
         return self.pick(self._makers)()
 
-    def _head(self, kind: int) -> tuple[int, str, bytes]:
+    def _head(self, kind: int) -> tuple[int, HeaderTuple]:
         key, fingerprint = self.pick((*NO_KEYS, *self.keys)), self.pick(FINGERPRINTS)
         token = key.partition(" ")[2].encode()
-        return kind, key, (fingerprint + token).ljust(8, b".")[:8] if token else fingerprint
+        fingerprint = (fingerprint + token).ljust(8, b".")[:8] if token else fingerprint
+        return kind, header(key, fingerprint) if key else ()
 
     def _some(self, items: Sequence[T], most: int) -> list[T]:
         return [self.pick(items) for _ in range(self.pick(range(1, most + 1)))]
@@ -75,12 +78,16 @@ class Maker:
             fitting = ("change", "change", "delete", "depend") if exists else ("insert",) * 4
             part = self.pick((*fitting, *fitting, *parts))
             parts[part].append(self._part(part, id_))
-        return op.Modify(*self._head(op.MODIFY), self._holder(ids[0]), *parts.values())
+        inserts, changes, deletes, depends = parts.values()
+        head = self._head(op.MODIFY)
+        return op.Modify(*head, self._holder(ids[0]), inserts, changes, deletes, depends)
 
-    def _part(self, part: str, id_: str) -> op.Insert | op.Change | op.Target:
+    def _part(self, part: str, id_: str) -> op.Insert | op.Change | op.Delete | op.Depend:
         if part == "insert":
             return self._insert(id_)
-        return self._change(id_) if part == "change" else op.Target(id_, self._version(id_))
+        if part == "change":
+            return self._change(id_)
+        return (op.Delete if part == "delete" else op.Depend)(id_, self._version(id_))
 
     def _insert(self, id_: str) -> op.Insert:
         arrival = self.pick((op.KEEP, op.KEEP, op.AT, op.DELAY))
@@ -136,8 +143,10 @@ class Maker:
         if self.pick((True, False)):
             return settings
         fields = self._some(("order", "paused", "lease_ms", "max_expired_leases"), 3)
-        return op.ChangeSettings(op.CHANGE_SETTINGS, head[1], head[2], tuple(fields), settings)
+        return op.ChangeSettings(op.CHANGE_SETTINGS, head[1], tuple(fields), settings)
 
     def _rest(self) -> op.Tick | op.Forget:
-        rest: op.Tick | op.Forget = self.pick((op.Tick(), op.Forget(op.FORGET, ("k1", "unknown"))))
+        rest: op.Tick | op.Forget = self.pick(
+            (op.Tick(), op.Forget(op.FORGET, (), ("k1", "unknown")))
+        )
         return rest

@@ -20,6 +20,8 @@ from raftq_cluster.core.outcomes import (
     Settled,
     TaskRow,
 )
+from raftq_cluster.core.permissions import Grants
+from raftq_cluster.core.request_header import HeaderTuple
 
 START_MS: Final = 1_700_000_000_000
 LEASE_MS: Final = 30_000
@@ -79,13 +81,13 @@ class TaskTable:
     def deq(self, queue: str) -> TaskRow:
         return self.claim_one(queue, claimant="", lease_ms=0, serial=True)
 
-    def change(self, row: TaskRow, *, claimant: str = "w1", **fields: Any) -> TaskRow:
-        modified = self.do(modify(changes=[change(row, **fields)], claimant=claimant))
+    def change(self, row: TaskRow, *, claimant: str = "w1", by: str = "", **fields: Any) -> TaskRow:
+        modified = self.do(modify(changes=[change(row, **fields)], claimant=claimant, by=by))
         assert isinstance(modified, Modified)
         return modified.changed[0]
 
-    def delete(self, row: TaskRow, *, claimant: str = "w1") -> None:
-        assert self.do(modify(deletes=[target(row)], claimant=claimant)) == Modified((), ())
+    def delete(self, row: TaskRow, *, claimant: str = "w1", by: str = "") -> None:
+        assert self.do(modify(deletes=[target(row)], claimant=claimant, by=by)) == Modified((), ())
 
     def refused(self, operation: op.Modify) -> tuple[Failed, ...]:
         """Do what must fail, and give the failing parts."""
@@ -141,21 +143,44 @@ class TaskTable:
         return row
 
 
+def header(key: str = "", fingerprint: bytes = b"", **fields: Any) -> HeaderTuple:
+    """A header, or none if it would be empty. The key "k shop" is the key "k" of the token "shop"."""
+    key, _, token = key.partition(" ")
+    made = op.Header(key, fingerprint, token, **fields)
+    return () if made == op.NO_HEADER else made
+
+
 def claim(
     *queues: str, claimant: str = "w1", lease_ms: int = LEASE_MS, limit: int = 1, serial: bool = False,
     key: str = "", fingerprint: bytes = b"", batches_groups: bool = False,
 ) -> op.Claim:  # fmt: skip
     return op.Claim(
-        op.CLAIM, key, fingerprint, claimant, queues, lease_ms, limit, serial, batches_groups
+        op.CLAIM,
+        header(key, fingerprint),
+        claimant,
+        queues,
+        lease_ms,
+        limit,
+        serial,
+        batches_groups,
     )
 
 
 def modify(
     *, inserts: Sequence[op.Insert] = (), changes: Sequence[op.Change] = (),
-    deletes: Sequence[op.Target] = (), depends: Sequence[op.Target] = (), claimant: str = "w1",
-    key: str = "", fingerprint: bytes = b"",
+    deletes: Sequence[op.Target | op.Delete] = (), depends: Sequence[op.Target | op.Depend] = (),
+    claimant: str = "w1", key: str = "", fingerprint: bytes = b"", by: str = "", **more: Any,
 ) -> op.Modify:  # fmt: skip
-    return op.Modify(op.MODIFY, key, fingerprint, claimant, inserts, changes, deletes, depends)
+    """A modification. Other arguments are fields of ``op.More``."""
+    return op.Modify(
+        op.MODIFY, header(key, fingerprint, by=by), claimant, inserts, changes,
+        [op.Delete(*one) for one in deletes], [op.Depend(*one) for one in depends], op.More(**more) if more else (),
+    )  # fmt: skip
+
+
+def restricted(grants: Grants, operation: Any) -> Any:
+    """The operation of a token that has only these permissions."""
+    return op.with_header(operation, grants=grants)
 
 
 def renew(
@@ -165,25 +190,25 @@ def renew(
     key: str = "",
     fingerprint: bytes = b"",
 ) -> op.Renew:
-    return op.Renew(op.RENEW, key, fingerprint, claimant, targets, lease_ms)
+    return op.Renew(op.RENEW, header(key, fingerprint), claimant, targets, lease_ms)
 
 
 def settle(action: str, queue: str, serial: int, ms: int = 0) -> dialect.Settle:
-    return dialect.Settle(dialect.SETTLE, "", b"", action, queue, serial, ms)
+    return dialect.Settle(dialect.SETTLE, (), action, queue, serial, ms)
 
 
 def configure(
     pattern: str, *, order: str | None = None, paused: bool | None = None, lease_ms: int | None = None,
     key: str = "", fingerprint: bytes = b"",
 ) -> op.Configure:  # fmt: skip
-    return op.Configure(op.CONFIGURE, key, fingerprint, pattern, order, paused, lease_ms)
+    return op.Configure(op.CONFIGURE, header(key, fingerprint), pattern, order, paused, lease_ms)
 
 
 def change_settings(pattern: str, *fields: str, **settings: Any) -> op.ChangeSettings:
     """Change the settings that are given, and remove the others that ``fields`` names."""
-    configure_ = op.Configure(op.CONFIGURE, "", b"", pattern, None, None, None)
+    configure_ = op.Configure(op.CONFIGURE, (), pattern, None, None, None)
     named = (*fields, *settings)
-    return op.ChangeSettings(op.CHANGE_SETTINGS, "", b"", named, configure_._replace(**settings))
+    return op.ChangeSettings(op.CHANGE_SETTINGS, (), named, configure_._replace(**settings))
 
 
 def target(row: TaskRow) -> op.Target:

@@ -11,7 +11,7 @@ from tests.clients.speaking import Refusal
 from tests.clients.text import Numbered
 from tests.clients.values import is_whole, tag_of, value_of
 
-from raftq_cluster.core.operations import MODIFY, Modify, Target
+from raftq_cluster.core.operations import MODIFY, Delete, Modify
 from raftq_cluster.core.outcomes import Claimed, Modified, TaskRow
 
 QUEUE = "/chaos/1/1/t"
@@ -72,7 +72,7 @@ class Story:
 
 
 def deleting(*targets: tuple[str, int]) -> Modify:
-    return Modify(MODIFY, "", b"", "c1", (), (), [Target(*target) for target in targets], ())
+    return Modify(MODIFY, (), "c1", (), (), [Delete(*target) for target in targets], ())
 
 
 @pytest.fixture

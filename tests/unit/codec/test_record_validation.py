@@ -51,7 +51,7 @@ GOOD = [
     key(3, (ROW, ("x", "missing"))),
     key(4, (ROW,)),
     key(6, ("dependency", "", (PART, (*PART, "/ns", "k")), "", 0)),
-    key(7, (ROW, ROW, DOC_ROW, DOC_ROW, SET_ROW)),
+    key(2, (ROW, ROW, DOC_ROW, DOC_ROW, SET_ROW)),
     key(8, (SET_ROW, DOC_ROW)),
 ]
 

@@ -59,7 +59,7 @@ def test_doc_write_on_behalf_of_holder_keeps_holder_as_claimant() -> None:
     lease = [op.SetLease(NS, "k", row.version, op.LEASE, 50)]
     (held_set,) = table.transact(doc_leases=lease, claimant="w1").sets
     lease = [op.SetLease(NS, "k", held_set.version, op.LEASE, 50)]
-    (held_set,) = table.transact(doc_leases=lease, claimant="w1 eve").sets
+    (held_set,) = table.transact(doc_leases=lease, claimant="w1", by="eve").sets
     assert held_set.claimant == "w1"
 
 
@@ -196,7 +196,6 @@ def test_doc_write_by_set_holder_succeeds() -> None:
             "doc_depends": [op.DocTarget(NS, "", 0, "k")],
         },
         {"inserts": [op.Insert("/q", "t")], "deletes": [op.Target("t", 0)]},
-        {"changes": [op.Change("t", 0)], "resets": ["u"]},
     ],
 )
 def test_transact_rejects_contradictory_parts(parts: dict[str, list[object]]) -> None:

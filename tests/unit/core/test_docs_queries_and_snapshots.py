@@ -136,7 +136,9 @@ def test_transact_retry_returns_first_outcome() -> None:
     assert again == first._replace(
         docs_inserted=tuple(row._replace(value=b"") for row in first.docs_inserted)
     )
-    assert table.refusal(operation._replace(fingerprint=b"n")).code == "idempotency_key_reused"
+    assert (
+        table.refusal(op.with_header(operation, fingerprint=b"n")).code == "idempotency_key_reused"
+    )
     assert table.machine.usage()[3] > 700
 
 

@@ -71,10 +71,10 @@ def test_events_report_done_when_holder_deletes_or_moves_task() -> None:
 def test_events_omit_done_when_acting_on_behalf_of_holder() -> None:
     table = TaskTable()
     table.insert(Q, "a")
-    table.delete(table.claim_one(Q), claimant="w1 eve")
+    table.delete(table.claim_one(Q), claimant="w1", by="eve")
     assert table.events == [Event(ev.DELETED, Q, "a", 1, "eve")]
     table.insert(Q, "b")
-    table.change(table.claim_one(Q), claimant="w1 eve", queue=NEXT, arrival=op.DELAY)
+    table.change(table.claim_one(Q), claimant="w1", by="eve", queue=NEXT, arrival=op.DELAY)
     assert table.events == [Event(ev.MOVED, Q, "b", 2, "eve", 0, NEXT)]
 
 

@@ -157,6 +157,6 @@ def test_requeue_is_refused_if_the_error_says_so_of_this_task(named: str) -> Non
 def test_requeue_is_refused_after_a_fork() -> None:
     table, reason = TaskTable(), forks.FORKED_AS + "b"
     fail(table, "a", "OSError")
-    table.do(transact(changes=[change(table.task("a"))])._replace(cancels=[("a", reason)]))
+    table.do(transact(changes=[change(table.task("a"))], cancels=[("a", reason)]))
     (outcome,) = table.entry(modify(changes=[change(table.task("a"), queue="/q")]))
     assert outcome == Refused("invalid", f"the task a cannot be requeued: {reason}")

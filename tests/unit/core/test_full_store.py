@@ -4,18 +4,25 @@ from typing import Any
 
 import pytest
 from tests.support.state_machine.doc_table import DocTable, doc, transact
-from tests.support.state_machine.task_table import TaskTable, change, modify, target
+from tests.support.state_machine.task_table import (
+    TaskTable,
+    change,
+    header,
+    modify,
+    restricted,
+    target,
+)
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.field_types import OptionalFields
-from raftq_cluster.core.outcomes import Modified, Refused, Transacted
+from raftq_cluster.core.outcomes import Modified, Refused
 
 LIMIT = ("max_stored_bytes", 7)
 
 
-def when_full(operation: Any, key: str = "") -> op.WhenFull:
-    return op.WhenFull(op.WHEN_FULL, key, b"", LIMIT, operation)
+def when_full(operation: Any, key: str = "") -> Any:
+    return op.with_header(operation, key=key, ceilings=[LIMIT])
 
 
 def is_store_full(outcome: Any) -> bool:
@@ -53,7 +60,7 @@ def test_when_full_rejection_can_be_retried_with_same_key() -> None:
     table = TaskTable()
     insert = modify(inserts=[op.Insert("/a", "x")])
     assert is_store_full(table.do(when_full(insert, key="k")))
-    assert isinstance(table.do(insert._replace(key="k")), Modified)
+    assert isinstance(table.do(insert._replace(header=header("k"))), Modified)
 
 
 def test_when_full_reports_missing_task_as_dependency_error() -> None:
@@ -106,7 +113,7 @@ def test_when_full_does_not_leak_size_of_unreadable_task() -> None:
         insert = op.Insert("/own", "x", value=b"x" * size)
         inner = modify(inserts=[insert], deletes=[target(secret)])
         grants = (("/own", permissions.ALL),)
-        outcome = table.do(when_full(op.Restricted(op.RESTRICTED, "", b"", grants, inner)))
+        outcome = table.do(when_full(restricted(grants, inner)))
         assert isinstance(outcome, Refused)
         assert outcome.code == "dependency"
 
@@ -122,7 +129,7 @@ def test_when_full_accepts_replacing_docs_with_smaller_ones() -> None:
         doc_inserts=[doc("f")],
         doc_changes=[grown._replace(value=b"10")],
     )
-    assert isinstance(table.do(when_full(smaller)), Transacted)
+    assert isinstance(table.do(when_full(smaller)), Modified)
 
 
 def test_when_full_counts_the_id_of_a_new_doc_as_growth() -> None:
@@ -137,10 +144,10 @@ def test_when_full_counts_the_id_of_a_new_doc_as_growth() -> None:
 def test_when_full_passes_through_operation_that_cannot_grow() -> None:
     table = TaskTable()
     row = table.insert("/a")
-    renew = op.Renew(op.RENEW, "", b"", "w1", (target(row),), 5)
+    renew = op.Renew(op.RENEW, (), "w1", (target(row),), 5)
     for inner in (
         modify(),
-        op.Restricted(op.RESTRICTED, "", b"", (("*", permissions.ALL),), renew),
+        restricted((("*", permissions.ALL),), renew),
     ):
         assert table.do(when_full(inner)) == table.do(inner)
 
@@ -159,12 +166,7 @@ def test_when_full_passes_through_operation_that_cannot_grow() -> None:
         (transact(doc_changes=[op.DocChange("/ns", "d", 0)]), False, False),
     ],
 )
-def test_is_new_work_and_can_grow_classify_wrapped_operations(
+def test_is_new_work_and_can_grow_classify_operations(
     operation: Any, is_new: bool, grows: bool
 ) -> None:
-    for wrapped in (
-        operation,
-        op.Restricted(op.RESTRICTED, "", b"", (), operation),
-        when_full(operation),
-    ):
-        assert (op.is_new_work(wrapped), op.can_grow(wrapped)) == (is_new, grows)
+    assert (op.is_new_work(operation), op.can_grow(operation)) == (is_new, grows)

@@ -16,7 +16,7 @@ LEASE = {"arrival": op.LEASE, "ms": 5_000}
 
 
 def set_rate(table: TaskTable, rate: str | None, pattern: str = "/a") -> None:
-    configure = op.Configure(op.CONFIGURE, "", b"", pattern, "fifo", None, None)
+    configure = op.Configure(op.CONFIGURE, (), pattern, "fifo", None, None)
     table.do(configure._replace(rate_per_group=rate))
 
 
@@ -49,7 +49,7 @@ def test_group_use_reports_usage_of_limits() -> None:
     assert table.ask(GroupUse("/a", "x")) == (0, 0)
     table.claim_one("/a")
     assert table.ask(GroupUse("/a", "x")) == (0, table.now_ms + 60_000)
-    configure = op.Configure(op.CONFIGURE, "", b"", "/a", "fifo", None, None)
+    configure = op.Configure(op.CONFIGURE, (), "/a", "fifo", None, None)
     table.do(configure._replace(max_running_per_group=5))
     assert table.ask(GroupUse("/a", "x")) == (1, 0)
     assert table.ask(GroupUse("/b", "x")) == (0, 0)

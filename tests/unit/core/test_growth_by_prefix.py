@@ -2,7 +2,6 @@
 
 from typing import Any
 
-import pytest
 from tests.support.state_machine.doc_table import DocTable, doc, transact
 from tests.support.state_machine.task_table import (
     TaskTable,
@@ -11,6 +10,7 @@ from tests.support.state_machine.task_table import (
     claim,
     configure,
     modify,
+    restricted,
     target,
 )
 
@@ -88,10 +88,7 @@ def test_growth_counts_links_for_the_prefix_of_the_waiting_task() -> None:
 def test_growth_omits_prefixes_that_the_token_may_not_write() -> None:
     grants = (("/mine", permissions.INSERT), ("/others", permissions.READ))
     inserts = modify(inserts=[op.Insert("/mine", "1"), op.Insert("/others", "2")])
-    restricted = op.Restricted(op.RESTRICTED, "", b"", grants, inserts)
-    when_full = op.WhenFull(op.WHEN_FULL, "", b"", ("max_stored_bytes", 7), restricted)
-    for operation in (restricted, when_full):
-        assert added(TaskTable(), operation) == {"mine": Amount(1, TASK_BYTES)}
+    assert added(TaskTable(), restricted(grants, inserts)) == {"mine": Amount(1, TASK_BYTES)}
 
 
 def test_growth_of_settings_counts_only_new_patterns() -> None:
@@ -108,11 +105,6 @@ def test_growth_of_settings_counts_only_new_patterns() -> None:
 def test_amount_adds_and_subtracts_each_field() -> None:
     assert Amount(5, 50, 500).plus(Amount(1, 2, 3)) == Amount(6, 52, 503)
     assert Amount(5, 50, 500).plus(Amount(1, 2, 3), -1) == Amount(4, 48, 497)
-
-
-@pytest.mark.parametrize(("key", "expected"), [("k *ops", True), ("k shop", False), ("*k", False)])
-def test_is_unlimited_reads_the_token_and_not_the_key(key: str, expected: bool) -> None:
-    assert op.is_unlimited(key) is expected
 
 
 def test_growth_gives_no_credit_for_another_version() -> None:
@@ -135,10 +127,10 @@ def test_growth_of_unknown_task_counts_wherever_the_token_may_change_it() -> Non
         ("/c/*", permissions.INSERT),
     )
 
-    def restricted(change: op.Change) -> op.Restricted:
-        return op.Restricted(op.RESTRICTED, "", b"", grants, modify(changes=[change]))
+    def changing(change: op.Change) -> Any:
+        return restricted(grants, modify(changes=[change]))
 
     enlarge = op.Change("in flight", 0, value=b"12")
-    assert added(TaskTable(), restricted(enlarge)) == {"a": Amount(0, 2), "b": Amount(0, 2)}
+    assert added(TaskTable(), changing(enlarge)) == {"a": Amount(0, 2), "b": Amount(0, 2)}
     move = enlarge._replace(queue="/c/x")
-    assert added(TaskTable(), restricted(move)) == {"c": Amount(1, TASK_BYTES + 2)}
+    assert added(TaskTable(), changing(move)) == {"c": Amount(1, TASK_BYTES + 2)}

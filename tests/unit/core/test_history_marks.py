@@ -13,9 +13,8 @@ from raftq_cluster.core.snapshots.prefix_copy import prefix_records
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.settings import SettingsRow
 
-MODIFY = op.Modify(op.MODIFY, "", b"", "w", (), (), (), ())
-TRANSACT = op.Transact(op.TRANSACT, "", b"", "w", (), (), (), (), (), (), op.DocParts())
-CLAIM = op.Claim(op.CLAIM, "", b"", "w", ("q",), 100, 9, False)
+MODIFY = op.Modify(op.MODIFY, (), "w", (), (), (), ())
+CLAIM = op.Claim(op.CLAIM, (), "w", ("q",), 100, 9, False)
 
 
 def marks_of(machine: Machine, now_ms: int, *operations: op.Operation) -> list[Mark]:
@@ -33,8 +32,8 @@ def running(*ids: str) -> Machine:
 
 
 def test_transact_attaches_each_result_to_its_task() -> None:
-    finish = TRANSACT._replace(
-        deletes=[op.Target("a", 1), op.Target("b", 1)], results=[("b", b"{}")]
+    finish = MODIFY._replace(
+        deletes=[op.Delete("a", 1), op.Delete("b", 1, op.DeleteOptions(result=b"{}"))]
     )
     marks = marks_of(running("a", "b"), 20, finish)
     assert [(it.kind, it.before.id, it.started, it.result) for it in marks] == [
@@ -49,19 +48,19 @@ def test_marks_keep_start_for_late_holder_and_skip_plain_changes() -> None:
     failure = op.Change("a", 2, "q/err", op.DELAY, err="no")
     marks = marks_of(machine, 500, MODIFY._replace(changes=[failure], deletes=()))
     assert [(it.kind, it.started) for it in marks] == [(events.EXPIRED, 10), (events.FAILED, 10)]
-    assert marks_of(machine, 600, MODIFY._replace(deletes=[op.Target("a", 3)])) == []
+    assert marks_of(machine, 600, MODIFY._replace(deletes=[op.Delete("a", 3)])) == []
 
 
 def test_delete_forgets_claim_time_after_history_is_turned_off() -> None:
     machine = running("a")
-    off, delete = SettingsRow("*").operation("me"), MODIFY._replace(deletes=[op.Target("a", 1)])
+    off, delete = SettingsRow("*").operation("me"), MODIFY._replace(deletes=[op.Delete("a", 1)])
     assert (marks_of(machine, 20, off, delete), machine.history.claimed_at) == ([], {})
 
 
 def test_keys_of_lists_sets_in_range() -> None:
     machine = Machine()
     docs = op.DocParts([op.DocInsert("n", key, "", key) for key in "abcd"])
-    marks_of(machine, 10, TRANSACT._replace(docs=docs))
+    marks_of(machine, 10, MODIFY._replace(more=op.More(docs)))
     query = Docs("n", (), None, "b", "d", limit=9, omit_values=True)
     assert machine.docs.keys_of(query) == ["b", "c"]
     assert machine.docs.keys_of(query._replace(namespace="other")) == []
@@ -93,12 +92,12 @@ def test_marks_skip_task_that_expires_in_the_copy_of_a_moving_prefix() -> None:
 def test_marks_have_the_retention_that_a_doc_declares(value, expected) -> None:
     machine = Machine()
     declare = op.DocParts([op.DocInsert("/shop/raftq-history", "mail", "", "mail", value=value)])
-    marks_of(machine, 10, TRANSACT._replace(docs=declare))
+    marks_of(machine, 10, MODIFY._replace(more=op.More(declare)))
     machine = restore(machine.snapshot())
 
     def retentions(id_: str) -> list[int]:
         inserts = [op.Insert("/shop/mail", id_), op.Insert("/shop/plain", f"{id_}-plain")]
-        deletes = [op.Target(it.id, 0) for it in inserts]
+        deletes = [op.Delete(it.id, 0) for it in inserts]
         operations = MODIFY._replace(inserts=inserts), MODIFY._replace(deletes=deletes)
         return [mark.retention_ms for mark in marks_of(machine, 20, *operations)]
 

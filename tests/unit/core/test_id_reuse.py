@@ -9,7 +9,7 @@ from tests.support.state_machine.task_table import TaskTable, modify, target
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
-from raftq_cluster.core.outcomes import VERSION, DocsClaimed, Refused, Transacted
+from raftq_cluster.core.outcomes import VERSION, DocsClaimed, Modified, Refused
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables.docs import EMPTY_WINDOW_MS
 from raftq_cluster.core.tables.first_versions import SLOTS, FirstVersions
@@ -73,7 +73,7 @@ def test_doc_insert_continues_version_of_dropped_set() -> None:
     table.pass_ms(EMPTY_WINDOW_MS)
     table.machine = restore(table.machine.snapshot())
     renewed = table.do(transact(doc_inserts=[doc("balance", "k", value=b"1000")]))
-    assert isinstance(renewed, Transacted)
+    assert isinstance(renewed, Modified)
     assert renewed.docs_inserted[0].version > old.version
     late = transact(doc_changes=[op.DocChange("/ns", "balance", old.version, value=b"2")])
     assert isinstance(table.do(late), Refused)

@@ -204,7 +204,7 @@ def test_rejected_enq_consumes_no_id() -> None:
     table = TaskTable()
     table.insert("other", "mine")
     serial = op.Insert("q", "mine", serial=True)
-    assert isinstance(table.do(op.Modify(op.MODIFY, "", b"", "", [serial], (), (), ())), Refused)
+    assert isinstance(table.do(op.Modify(op.MODIFY, (), "", [serial], (), (), ())), Refused)
     assert table.enq("q").serial == 1
 
 

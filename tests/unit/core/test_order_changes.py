@@ -71,7 +71,7 @@ def test_order_change_is_deterministic_across_restore(seed: int, groups: list[st
                 inserts=[op.Insert("/a", f"{step}.{n}", priority=n % 3, group=random.choice(groups)) for n in range(9)],
                 deletes=[op.Target(id_, tasks[id_].version) for id_ in random.sample(sorted(tasks), min(2, len(tasks)))],
             ),
-            op.Claim(op.CLAIM, "", b"", "w", ("/a",), 60_000, random.randrange(1, 4), False),
+            op.Claim(op.CLAIM, (), "w", ("/a",), 60_000, random.randrange(1, 4), False),
         ]  # fmt: skip
         if random.random() < 0.3:
             operations.append(configure("/a", order=random.choice(["fifo", "priority", "random"])))

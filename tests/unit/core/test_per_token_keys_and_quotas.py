@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from tests.support.state_machine.doc_table import DocTable, claim_docs, held
 from tests.support.state_machine.moves import cut
-from tests.support.state_machine.task_table import TaskTable, configure, modify, renew
+from tests.support.state_machine.task_table import TaskTable, configure, header, modify, renew
 from tests.unit.core.test_state_import import moved
 
 from raftq_cluster.core import operations as op
@@ -56,9 +56,10 @@ def test_forget_drops_only_own_tokens_keys() -> None:
     table = TaskTable()
     table.do(insert("x", "k guest", OTHER))
     first = table.do(insert("y", "k shop"))
-    table.do(op.Forget(op.FORGET, ("k guest", "k *ops", "k")))
+    for token in ("guest", "*ops", ""):
+        table.do(op.Forget(op.FORGET, op.Header(token=token), ("k",)))
     assert table.do(insert("y", "k shop")) == first
-    table.do(op.Forget(op.FORGET, ("k shop",)))
+    table.do(op.Forget(op.FORGET, op.Header(token="shop"), ("k",)))
     assert len(table.machine.keys) == 0
 
 
@@ -73,11 +74,11 @@ def test_key_quota_stops_one_token_filling_key_table(monkeypatch: pytest.MonkeyP
     )
     # It inserts nothing, so the higher quota applies.
     done = configure("/a", paused=True, fingerprint=FINGERPRINT)
-    assert table.do(done._replace(key="c guest")) == Done()
+    assert table.do(done._replace(header=header("c guest"))) == Done()
     restored(table)
     assert table.do(insert("y", "k guest")) == refused
     assert isinstance(table.do(insert("y", "k shop")), Modified)
-    table.do(op.Forget(op.FORGET, ("k0 guest", "k1 guest")))
+    table.do(op.Forget(op.FORGET, op.Header(token="guest"), ("k0", "k1")))
     assert isinstance(table.do(insert("x", "k guest", OTHER)), Modified)
 
 
@@ -95,8 +96,8 @@ def test_renew_of_only_lost_tasks_is_not_cached() -> None:
     assert len(table.machine.keys) == 0
 
 
-def guarded(operation: Any, key: str) -> op.Restricted:
-    return op.Restricted(op.RESTRICTED, key, b"", (("/ns", permissions.CLAIM),), operation)
+def guarded(operation: Any, key: str) -> Any:
+    return operation._replace(header=header(key, grants=(("/ns", permissions.CLAIM),)))
 
 
 def test_empty_set_quota_stops_one_token_taking_all_locks(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,8 +10,10 @@ from tests.support.state_machine.task_table import (
     change_settings,
     claim,
     configure,
+    header,
     modify,
     renew,
+    restricted,
     settle,
     target,
 )
@@ -55,8 +57,8 @@ def move(old: DocTable, new: DocTable | None = None, epoch: int = 1) -> DocTable
     return new
 
 
-def waiting(queue: str, id_: str, after: str) -> op.Transact:
-    return transact()._replace(inserts=[op.Insert(queue, id_)], links=[(0, (after,))])
+def waiting(queue: str, id_: str, after: str) -> op.Modify:
+    return transact(inserts=[op.Insert(queue, id_)], links=[(0, (after,))])
 
 
 def test_prefix_copy_has_every_exported_kind_of_record():
@@ -76,7 +78,7 @@ def test_fence_refuses_every_operation_on_the_prefix_without_storing_its_key():
         waiting("/b", "x", row.id),
         claim("/ns"),
         claim("/b", **KEY),
-        op.Withdraw(op.WITHDRAW, "k"),
+        op.Withdraw(op.WITHDRAW, op.Header("k")),
         renew(target(row)),
         settle(dialect.ACK, "/ns", 1),
         transact(doc_inserts=[doc("d")]),
@@ -106,7 +108,7 @@ def test_fence_lets_claims_and_renewals_continue_in_other_prefixes(is_restricted
     staying = table.claim_one("/ns", "/b", limit=9)
     renewal: Any = renew(target(moving), target(staying))
     if is_restricted:
-        renewal = op.Restricted(op.RESTRICTED, "", b"", (("*", permissions.ALL),), renewal)
+        renewal = restricted((("*", permissions.ALL),), renewal)
     renewed, lost = table.do(renewal)
     assert ([row.id for row in renewed], lost) == ([staying.id], ())
 
@@ -203,7 +205,7 @@ def test_move_copies_the_idempotency_keys_that_retries_need():
     first = old.do(insert)
     delete = modify(deletes=[target(first.inserted[0])], key="delete", fingerprint=b"22222222")
     old.do(delete)
-    old.do(delete._replace(key="refused"))
+    old.do(delete._replace(header=header("refused")))
     old.do(modify(inserts=[op.Insert("/b", "y")], key="elsewhere"))
     old.do(modify(inserts=[op.Insert("/ns", "z")], key="taken", fingerprint=b"33333333"))
     own = modify(inserts=[op.Insert("/c", "c")], key="taken", fingerprint=b"44444444")
@@ -341,7 +343,7 @@ def test_copy_cancels_task_whose_dependency_expires_in_the_target_before_it_arri
     old, new = DocTable(), DocTable()
     old.insert("/ns", "x", optional=(5,))
     needs_success = op.Insert("/ns/next", "y", optional=OptionalFields(after_needs="success"))
-    old.do(waiting("/ns/next", "y", "x")._replace(inserts=[needs_success]))
+    old.do(transact(inserts=[needs_success], links=[(0, ("x",))]))
     step(old, "fence")
     step(new, "begin")
     records = [record for batch in prefix_records(old.machine, "ns") for record in batch]
@@ -394,5 +396,5 @@ def test_cancelled_task_stays_in_its_prefix_although_it_came_from_a_moved_one():
     old.transact(changes=[change(old.insert("/ns"), queue="/failed", err="boom")])
     move(old)
     (row,) = old.tasks("/failed")
-    old.do(transact(changes=[change(row)])._replace(cancels=[(row.id, "why")]))
+    old.do(transact(changes=[change(row)], cancels=[(row.id, "why")]))
     assert list(old.machine.queues) == ["/failed/done/gc=0"]

@@ -56,7 +56,7 @@ FOREIGN = op.Insert("/blog/comments", "/shop/send_mail:7")
     ],
 )
 def test_insert_rejects_foreign_id_without_revealing_existence(
-    operation: op.Modify | op.Transact,
+    operation: op.Modify,
 ) -> None:
     table = DocTable()
     refused = table.refusal(operation)

@@ -88,7 +88,7 @@ def test_import_forgets_the_same_refusals_after_a_restore(monkeypatch: pytest.Mo
     table = TaskTable()
     for key in "abcde":
         table.refused(modify(deletes=[op.Target("gone", 0)], key=key))
-    table.do(op.Forget(op.FORGET, ("a",)))
+    table.do(op.Forget(op.FORGET, (), ("a",)))
     begin = op.Import(op.IMPORT, "begin", "file")
     assert [one.do(begin) for one in (restored(table), table)] == [Imported(0)] * 2
 

@@ -23,12 +23,12 @@ PARTS = {
 
 def guarded(
     grants: permissions.Grants, operation: Any, key: str = "", fingerprint: bytes = b""
-) -> op.Restricted:
-    return op.Restricted(op.RESTRICTED, key, fingerprint, grants, operation)
+) -> Any:
+    return op.with_header(operation, key=key, fingerprint=fingerprint, grants=grants)
 
 
 def renew(*targets: op.Target) -> op.Renew:
-    return op.Renew(op.RENEW, "", b"", "w", targets, 1_000)
+    return op.Renew(op.RENEW, (), "w", targets, 1_000)
 
 
 @pytest.mark.parametrize("part", PARTS)
@@ -137,7 +137,7 @@ def test_restricted_modify_checks_current_queue_of_reused_id() -> None:
 def test_restricted_renew_reports_unreadable_task_as_missing() -> None:
     table = TaskTable()
     mine, other = table.insert("/mine", "m"), table.insert("/others", "o")
-    rows = table.do(op.Claim(op.CLAIM, "", b"", "w", ("/mine", "/others"), 1_000, 2, False)).tasks
+    rows = table.do(op.Claim(op.CLAIM, (), "w", ("/mine", "/others"), 1_000, 2, False)).tasks
     assert {row.id for row in rows} == {mine.id, other.id}
     targets = [op.Target(id_, 1) for id_ in ("m", "o")]
     outcome = table.do(guarded(ALL_OF_MINE, renew(*targets)))
@@ -172,7 +172,7 @@ def test_restricted_operation_rejects_key_with_other_fingerprint() -> None:
 def test_restricted_dry_run_matches_real_outcome() -> None:
     table = TaskTable()
     row = table.insert("/others", "t")
-    question = queries.DryRun(modify(deletes=[target(row)]), ALL_OF_MINE)
+    question = queries.DryRun(op.with_header(modify(deletes=[target(row)]), grants=ALL_OF_MINE))
     outcome = table.machine.query(question, table.machine.now_ms)
     assert isinstance(outcome, Refused)
     assert outcome.failed == (FailedPart("delete", 0, "t", "missing"),)
@@ -189,13 +189,7 @@ def test_restricted_grants_round_trip_through_log() -> None:
 
 @pytest.mark.parametrize(
     "bad",
-    [
-        (op.RESTRICTED, "", b"", (("/a", "all"),), modify()),
-        (op.RESTRICTED, "", b"", (("/a",),), modify()),
-        (op.RESTRICTED, "", b"", (), (op.TICK,)),
-        (op.RESTRICTED, "", b"", (), (op.RESTRICTED, "", b"", (), modify())),
-        (op.RESTRICTED, "", b"", ()),
-    ],
+    [op.with_header(modify(), grants=grants) for grants in ((("/a", "all"),), (("/a",),), "/a")],
 )
 def test_check_segment_rejects_malformed_restricted_operation(bad: Any) -> None:
     with pytest.raises(CodecError):

@@ -33,7 +33,7 @@ def full() -> DocTable:
     table = DocTable()
     table.configure("/fifo*", order="fifo")
     table.configure("/paused", paused=True, lease_ms=5_000)
-    bounds = op.Configure(op.CONFIGURE, "", b"", "/bounded", None, None, None, 1_000, 90_000)
+    bounds = op.Configure(op.CONFIGURE, (), "/bounded", None, None, None, 1_000, 90_000)
     assert table.do(bounds) == Done()
     for number in range(5):
         table.insert("/a", f"a{number}", value=b"%d" % number, priority=number)
@@ -175,7 +175,7 @@ def test_import_blocks_other_operations_until_end() -> None:
         assert target.ready == {}
         for operation in (
             claim("/a"), modify(inserts=[op.Insert("/a", "x")], key="k1"), configure("/x", paused=True),
-            transact(doc_inserts=[doc("dx")]), op.Forget(op.FORGET, ("k1",)), (99,),
+            transact(doc_inserts=[doc("dx")]), op.Forget(op.FORGET, (), ("k1",)), (99,),
         ):  # fmt: skip
             assert target.do(operation) == UNFINISHED
         assert target.machine.claim_needs_entry(("/nowhere",), target.now_ms)
@@ -493,5 +493,5 @@ def test_import_round_trips_random_state(seed: int) -> None:
     pair.maker.model.begin(target.now_ms)
     for _ in range(20):  # a claim of a queue in order, and all else, goes on alike
         operation = pair.maker.operation()
-        if operation[0] != op.CLAIM and operation[0] != op.RESTRICTED:
+        if operation[0] != op.CLAIM:
             assert target.do(operation) == source.do(operation)

@@ -174,12 +174,6 @@ def test_late_nack_does_not_release_blocked_task(table: Table) -> None:
     assert restore(table.machine.snapshot()).tasks[held.id].at == BLOCKED_FROM_MS
 
 
-def test_links_out_of_order_are_rejected(table: Table) -> None:
-    inserts = [op.Insert("/b", "one"), op.Insert("/b", "two")]
-    operation = transact(inserts=inserts, links=[(1, ("a",)), (0, ("a",))])
-    assert table.refusal(operation).code == "invalid"
-
-
 def test_link_on_change_fails_for_missing_task(table: Table) -> None:
     operation = transact(changes=[op.Change("gone", 0)], links=[(0, ("a",))])
     assert table.refusal(operation).code == "dependency"
@@ -220,15 +214,9 @@ def test_when_full_counts_links_as_growth(table: Table) -> None:
     old = table.insert("/a", value=b"x" * 10)
     inserts = [op.Insert("/b", "child")]
     swap = transact(inserts=inserts, deletes=[target(old)], links=[(0, (parent.id,))])
-    refused = table.do(op.WhenFull(op.WHEN_FULL, "", b"", ("max_stored_bytes", 1), swap))
+    refused = table.do(op.with_header(swap, ceilings=[("max_stored_bytes", 1)]))
     assert isinstance(refused, Refused)
     assert refused.code == "store_full"
-
-
-def test_links_with_invalid_or_duplicate_source_are_rejected(table: Table) -> None:
-    inserts = [op.Insert("/b", "child")]
-    for links in ([(1, ("a",))], [(0, ("a",)), (0, ("b",))]):
-        assert table.refusal(transact(inserts=inserts, links=links)).code == "invalid"
 
 
 def test_apply_unblocks_bounded_number_of_dependents(

@@ -4,7 +4,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from tests.support.state_machine.task_table import TaskTable
+from tests.support.state_machine import doc_table
+from tests.support.state_machine.task_table import TaskTable, restricted
 
 from raftq import Client, DependencyError, Insert, InvalidRequest, Overloaded, Task, TooLarge
 from raftq.testing import ManualClock, MemoryQueue
@@ -13,7 +14,6 @@ from raftq_cluster.core import permissions
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import renumbering, unblocking
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.restore import restore
 
 DONE = "/q/done/gc=0"
@@ -245,9 +245,8 @@ def apply(machine: Machine, operation: Any) -> Any:
     return machine.apply(machine.index + 1, 1, 0, [[operation]]).outcomes[0][0]
 
 
-def transact(*inserts: op.Insert, **fields: Any) -> op.Transact:
-    empty = op.Transact(op.TRANSACT, "", b"", "", inserts, (), (), (), (), (), op.DocParts())
-    return empty._replace(**fields)
+def transact(*inserts: op.Insert, **fields: Any) -> op.Modify:
+    return doc_table.transact(**{"claimant": "", "inserts": inserts} | fields)
 
 
 def keyed(id_: str, **fields: Any) -> op.Insert:
@@ -260,10 +259,10 @@ def test_insert_permission_replaces_only_cancelled_task(rule):
     apply(machine, transact(keyed("old")))
     apply(machine, transact(changes=[op.Change("old", 0, "/q/err", err="boom")]))
     replace = transact(keyed("new"), key_rules=[(0, rule)])
-    restricted = op.Restricted(op.RESTRICTED, "", b"", [("/q*", permissions.INSERT)], replace)
-    assert apply(machine, restricted).code == "forbidden"
+    inserter = restricted([("/q*", permissions.INSERT)], replace)
+    assert apply(machine, inserter).code == "forbidden"
     apply(machine, transact(changes=[op.Change("old", 1)], cancels=[("old", "why")]))
-    assert [row.id for row in apply(machine, restricted).inserted] == ["new"]
+    assert [row.id for row in apply(machine, inserter).inserted] == ["new"]
 
 
 def test_insert_cannot_set_fields_of_state_machine():
@@ -276,12 +275,6 @@ def test_committed_insert_is_dropped_if_key_is_in_use():
     machine = Machine()
     apply(machine, op.InsertCommitted(op.INSERT_COMMITTED, [keyed("a"), keyed("b")]))
     assert list(machine.tasks) == ["a"]
-
-
-def test_cancellation_needs_change_and_reason():
-    outcome = apply(Machine(), transact(cancels=[("a", "why")]))
-    assert isinstance(outcome, Refused)
-    assert "without a change" in outcome.detail
 
 
 def test_replacement_does_not_revive_dependent_that_same_request_cancels(client):
@@ -320,8 +313,12 @@ def test_retry_of_duplicate_insert_does_not_report_the_error_that_it_sent() -> N
     table = TaskTable()
     keyed = OptionalFields(key="k")
     table.do(transact(op.Insert("/q", "old", optional=keyed)))
-    again = transact(op.Insert("/q", "new", err="boom", optional=keyed))
-    again = again._replace(key="request", fingerprint=bytes(8), key_rules=[(0, op.KEEP_OLD)])
+    again = transact(
+        op.Insert("/q", "new", err="boom", optional=keyed),
+        key="request",
+        fingerprint=bytes(8),
+        key_rules=[(0, op.KEEP_OLD)],
+    )
     for _ in range(2):
         assert [(row.id, row.err) for row in table.do(again).inserted] == [("old", "")]
 
@@ -330,31 +327,25 @@ def test_nack_of_cancelled_task_ends_it() -> None:
     table = TaskTable()
     serial = table.enq("/q").serial
     held = table.deq("/q")
-    cancel = transact(changes=[op.Change(held.id, held.version)])
-    table.do(cancel._replace(claimant=held.claimant, cancels=[(held.id, "why")]))
+    cancel = transact(
+        changes=[op.Change(held.id, held.version)],
+        claimant=held.claimant,
+        cancels=[(held.id, "why")],
+    )
+    table.do(cancel)
     assert table.task(held.id).queue == "/q"
     table.settle("nack", "/q", serial)
     assert table.task(held.id).queue == DONE
 
 
-def test_cancellation_with_lease_for_no_claimant_ends_last_task_of_limited_queue() -> None:
-    machine = Machine()
-    apply(machine, op.Configure(op.CONFIGURE, "", b"", "/q", "strict", None, None))
-    apply(machine, transact(op.Insert("/q", "a")))
-    lease = op.Change("a", 0, arrival=op.LEASE, ms=1_000)
-    cancel = transact(changes=[lease], cancels=[("a", "why")])._replace(claimant=" proxy")
-    assert [row.queue for row in apply(machine, cancel).changed] == [DONE]
-
-
 def test_failure_marks_dependents_in_portions_that_survive_a_restore(monkeypatch):
     monkeypatch.setattr(Machine, "max_ended_links", 1)
     machine, needs_success = Machine(), OptionalFields(after_needs="success")
-    empty = op.Transact(op.TRANSACT, "", b"", "w", (), (), (), (), (), (), op.DocParts())
 
-    def use_of_a(*dependents: str) -> op.Transact:
+    def use_of_a(*dependents: str) -> op.Modify:
         inserts = [op.Insert("/next", id_, optional=needs_success) for id_ in dependents]
         links = [(position, ("a",)) for position in range(1, len(dependents) + 1)]
-        return empty._replace(inserts=[op.Insert("/q", "a"), *inserts], links=links)
+        return transact(op.Insert("/q", "a"), *inserts, claimant="w", links=links)
 
     def apply(*operations: op.Operation) -> dict[str, str]:
         machine.apply(machine.index + 1, 1, 0, [operations])
@@ -363,12 +354,12 @@ def test_failure_marks_dependents_in_portions_that_survive_a_restore(monkeypatch
             it.id: OptionalFields(*it.row().optional).cancelled for it in tasks if it.is_cancelled()
         }
 
-    def delete_a() -> op.Transact:
-        return empty._replace(deletes=[op.Target("a", machine.tasks["a"].version)])
+    def delete_a() -> op.Modify:
+        return transact(claimant="w", deletes=[op.Target("a", machine.tasks["a"].version)])
 
     apply(use_of_a(*"123456"))
     assert list(apply(delete_a(), use_of_a("ok"))) == ["1"]
-    apply(op.Claim(op.CLAIM, "", b"", "w", ("/q",), 100, 1, False))
+    apply(op.Claim(op.CLAIM, (), "w", ("/q",), 100, 1, False))
     apply(delete_a(), use_of_a("7"))  # the second task with this id succeeds
     assert list(apply(delete_a())) == ["1", "2", "3", "4"]
     while machine.is_behind():

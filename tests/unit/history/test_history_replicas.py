@@ -66,8 +66,8 @@ class Log(MemoryBackend):
             op.Insert(queue, f"{self.time_ms}.{number}", value=json.encode(value), is_new_id=True)
             for number, value in enumerate(values)
         ]
-        deletes = [op.Target(insert.id, 0) for insert in inserts]
-        modify = op.Modify(op.MODIFY, "", b"", "me", (), (), (), ())
+        deletes = [op.Delete(insert.id, 0) for insert in inserts]
+        modify = op.Modify(op.MODIFY, (), "me", (), (), (), ())
         await submitted(
             self.submit, [modify._replace(inserts=inserts), modify._replace(deletes=deletes)]
         )
@@ -134,7 +134,7 @@ async def test_repair_fills_gap_after_snapshot_from_peer() -> None:
 async def test_expire_keeps_gap_for_retention_that_only_a_function_declares() -> None:
     log = Log()
     declaration = op.DocInsert("/app/raftq-history", "f", "", "f", value=b"%d" % (30 * DAY_MS))
-    transact = op.Transact(op.TRANSACT, "", b"", "me", *[()] * 6, op.DocParts([declaration]))
+    transact = op.Modify(op.MODIFY, (), "me", more=op.More(op.DocParts([declaration])))
     await submitted(log.submit, [SettingsRow("*").operation("me"), transact])
     replica = Replica(log)
     replica.go_offline()

@@ -31,11 +31,11 @@ NOW = 1_700_000_000_000
 
 
 def put(id_, queue="/q"):
-    return Modify(MODIFY, "", b"", "", (Insert(queue, id_),), (), (), ())
+    return Modify(MODIFY, (), "", (Insert(queue, id_),), (), (), ())
 
 
 def take(queue="/q"):
-    return Claim(CLAIM, "", b"", "w", (queue,), 30_000, 1, False)
+    return Claim(CLAIM, (), "w", (queue,), 30_000, 1, False)
 
 
 def entry(*segments, now_ms=NOW, seed=1):
@@ -177,7 +177,7 @@ def test_on_events_reports_events_from_announced_state(replica):
 
 def test_replace_announces_no_tasks_of_paused_queue(replica):
     other = Machine()
-    pause = Configure(CONFIGURE, "", b"", "/r", "", True, 0)
+    pause = Configure(CONFIGURE, (), "/r", "", True, 0)
     other.apply(9, NOW, 1, [[put("a"), put("b", "/r"), pause]])
     heard = []
     replica.on_ready(lambda ready: heard.append(dict(ready)))

@@ -180,9 +180,7 @@ async def test_stop_releases_task_claimed_for_departed_client():
     def release(_index: int, _number: int, claim: Claim, outcome: Outcome) -> None:
         assert isinstance(outcome, Claimed)
         changes = [Change(row.id, row.version, arrival=DELAY) for row in outcome.tasks]
-        node.backend.submit(
-            [Modify(MODIFY, "", b"", claim.claimant, (), changes, (), ())], released
-        )
+        node.backend.submit([Modify(MODIFY, (), claim.claimant, (), changes, (), ())], released)
 
     node.backend.on_handoff(release)
     node.backend.wait(1, take())

@@ -140,7 +140,7 @@ async def test_snapshot_is_due_after_many_small_operations(per_operation, monkey
     log = Log(VirtualDisk())
     for first in range(0, 40, per_operation):
         inserts = [op.Insert("/q", f"t{first + number}") for number in range(per_operation)]
-        log.do(op.Modify(op.MODIFY, "", b"", "w", inserts, (), (), ()))
+        log.do(op.Modify(op.MODIFY, (), "w", inserts, (), (), ()))
         await early(log, 0, 1 << 40)
         tasks_in_snapshot = log.upkeep._last_index * per_operation
         assert tasks_in_snapshot == (first + per_operation) // 20 * 20
@@ -348,7 +348,7 @@ async def test_exhausted_disk_frees_a_segment_however_large_the_snapshot_is():
     log.upkeep.request_snapshot()
     await early(log, 0, 1 << 30)
     for _ in range(10):  # more than a segment, and less than an eighth of the snapshot
-        log.do(op.Modify(op.MODIFY, "", b"", "w", (), (), (op.Target("x" * 1_000, 0),), ()))
+        log.do(op.Modify(op.MODIFY, (), "w", (), (), (op.Delete("x" * 1_000, 0),), ()))
     for _ in range(3):
         await early(log, 0, 200_000)
     assert log.snapshots()[0].startswith(f"{log.applier.index:020d}")

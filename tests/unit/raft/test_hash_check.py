@@ -3,6 +3,7 @@
 import pytest
 import pytest_asyncio
 from tests.support.state_machine.mutants import plant
+from tests.support.state_machine.task_table import header
 from tests.support.virtual.engine_group import EPOCH_NS, EngineGroup
 from tests.support.virtual.raft_operations import drop, put, take
 
@@ -26,7 +27,7 @@ async def three():
 
 
 def keyed(id_, key):
-    return put(id_)._replace(key=key, fingerprint=b"mark")
+    return put(id_)._replace(header=header(key, b"mark"))
 
 
 # Each of these ends with the entry that shows the bug.

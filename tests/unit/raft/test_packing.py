@@ -16,11 +16,11 @@ from raftq_cluster.core.outcomes import Done
 
 
 def forget(key):
-    return Forget(FORGET, (key,))
+    return Forget(FORGET, (), (key,))
 
 
 def insert(size):
-    return Modify(MODIFY, "", b"", "", (Insert("/q", "id", value=bytes(size)),), (), (), ())
+    return Modify(MODIFY, (), "", (Insert("/q", "id", value=bytes(size)),), (), (), ())
 
 
 class RecordingSink:
@@ -72,7 +72,7 @@ def test_pack_proposals_rejects_only_oversized_operation(told):
 
 @pytest.mark.parametrize("value", [object(), 2**64, "\ud800"])
 def test_pack_proposals_rejects_unserializable_operation(told, value):
-    assert pack_proposals([Forget(FORGET, (value,))], 7, told) == []
+    assert pack_proposals([Forget(FORGET, (), (value,))], 7, told) == []
     ((index, (outcome,)),) = told.calls
     assert (index, outcome.code) == (7, "invalid")
 

@@ -183,7 +183,7 @@ async def test_sink_may_submit_reentrantly(node):
 
 
 async def test_submit_rejects_only_unserializable_operation(node):
-    told = await node.do(put("a"), Forget(FORGET, (object(),)), put("b"))
+    told = await node.do(put("a"), Forget(FORGET, (), (object(),)), put("b"))
     assert [type(outcome).__name__ for outcome in told.outcomes] == [
         "Modified",
         "Refused",

@@ -36,8 +36,8 @@ def _operations(random: Random, table: TaskTable) -> Iterator[Any]:
         yield random.choice(OPERATIONS)(random, table, step)
         yield random.choice(ON_BLOCKED_TASKS)(random, table, step)
         made = docs.operation()
-        if made[0] == op.TRANSACT and random.random() < 0.3:
-            made = made._replace(claimant=f"{made.claimant} ada")
+        if made[0] == op.MODIFY and random.random() < 0.3:
+            made = op.with_header(made, by="ada")
         yield made
         expiry = OptionalFields(expires_ms=5, keep_ms=random.choice((0, 60_000)))
         yield modify(inserts=[op.Insert(random.choice(QUEUES), f"e{step}", optional=expiry)])

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from tests.support.in_process.held_backend import START_MS, HeldBackend
-from tests.support.state_machine.task_table import modify
+from tests.support.state_machine.task_table import header, modify
 
 from raftq.wire.diagnosis import Problem
 from raftq.wire.workflows import journal_namespace
@@ -89,7 +89,7 @@ async def test_problems_name_docs_but_never_advise_deleting_journals(namespace, 
     service = await holding(Cluster(), mail=1)
     doc = op.DocInsert(namespace, "k", "", "d", value=bytes(90 << 10))
     docs = op.DocParts(inserts=(doc,))
-    await service.run([op.Transact(op.TRANSACT, "", b"", "w", (), (), (), (), (), (), docs)])
+    await service.run([op.Modify(op.MODIFY, (), "w", more=op.More(docs))])
     (problem,) = await problems_of(service)
     assert f"The largest: {namespace} (90.78 KiB in 1 doc), mail" in problem.why
     assert problem.do.endswith(advice)
@@ -122,7 +122,7 @@ async def test_problems_are_critical_while_disks_refuse_tasks() -> None:
 async def test_problems_report_idempotency_keys_at_their_limit(monkeypatch) -> None:
     monkeypatch.setattr("raftq_cluster.service.storage_quotas.MIN_KEY_BYTES", 0)
     service = Service(Cluster(), Limits(max_stored_bytes=100))
-    await service.run([modify(inserts=[op.Insert("a", "a")])._replace(key="k")])
+    await service.run([modify(inserts=[op.Insert("a", "a")])._replace(header=header("k"))])
     await service.run([modify(deletes=[op.Target("a", 0)])])
     (problem,) = await problems_of(service)
     assert problem.severity == "critical"

@@ -25,10 +25,10 @@ class Builder:
         self.new_id = lambda: f"{prefix}{next(numbers)}"
 
 
-def modify(builder: Builder | None = None, **document: Any) -> op.Transact:
+def modify(builder: Builder | None = None, **document: Any) -> op.Modify:
     request = decode(msgspec.json.encode(document), wire.ModifyRequest, "json")
     built = requests.modify_of(builder or Builder(), request, "json")
-    assert isinstance(built, op.Transact)
+    assert isinstance(built, op.Modify)
     return built
 
 
@@ -45,26 +45,26 @@ def test_modify_of_builds_every_doc_part() -> None:
         doc_depends=[{"namespace": "/ns", "key": "", "version": 1}],
         doc_leases=[{"namespace": "/ns", "key": "k", "version": 1, "lease_ms": 0}],
     )
-    assert built.docs == op.DocParts(
+    assert op.docs_of(built) == op.DocParts(
         [op.DocInsert("/ns", "k k", "", "id1", op.LEASE, 5, b"[1]")],
         [op.DocChange("/ns", "d", 3, value=b"\0", encoding=op.BYTES)],
         [],
         [op.DocTarget("/ns", "", 1, "")],
         [op.SetLease("/ns", "k", 1)],
     )
-    assert (built.kind, built.claimant, built.inserts) == (op.TRANSACT, "w", [])
+    assert (built.kind, built.claimant, built.inserts) == (op.MODIFY, "w", [])
 
 
 def test_modify_of_builds_doc_deletes_and_depends() -> None:
     built = modify(doc_deletes=[D], doc_depends=[D])
-    assert built.docs.deletes == built.docs.depends == [op.DocTarget("/ns", "d", 3)]
+    assert op.docs_of(built).deletes == op.docs_of(built).depends == [op.DocTarget("/ns", "d", 3)]
 
 
-def test_modify_of_builds_transaction_for_reset_claims() -> None:
+def test_modify_of_builds_options_for_reset_claims() -> None:
     built = modify(
         changes=[{"id": "t", "version": 1, "reset_claims": True}, {"id": "u", "version": 1}]
     )
-    assert built.resets == ["t"]
+    assert [change.options for change in built.changes] == [op.ChangeOptions(reset_claims=True), ()]
     assert [change.id for change in built.changes] == ["t", "u"]
 
 
@@ -75,16 +75,16 @@ def test_fingerprint_ignores_generated_task_and_doc_ids() -> None:
         "doc_inserts": [{"namespace": "/ns", "key": "k"}, {"namespace": "/ns", "key": "k", "id": "d"}],
     }  # fmt: skip
     one, other = modify(Builder("a"), **document), modify(Builder("b"), **document)
-    assert one.fingerprint == other.fingerprint != b""
+    assert one.header.fingerprint == other.header.fingerprint != b""
     assert [row.id for row in one.inserts] == ["a1", "t"]
-    assert [row.id for row in one.docs.inserts] == ["a2", "d"]
+    assert [row.id for row in op.docs_of(one).inserts] == ["a2", "d"]
 
 
 def test_claim_docs_of_builds_operation() -> None:
     sets = [{"namespace": "/ns", "key": "a"}, {"namespace": "/ns", "key": "b", "omit_docs": True}]
     built = claim(sets=sets, idempotency_key="k")
     assert built.sets == [op.SetClaim("/ns", "a"), op.SetClaim("/ns", "b", True)]
-    assert (built.lease_ms, built.task, len(built.fingerprint)) == (30_000, ("", 0, ""), 8)
+    assert (built.lease_ms, built.task, len(built.header.fingerprint)) == (30_000, ("", 0, ""), 8)
     task = claim(sets=sets, task={"id": "t", "version": 2}).task
     assert task == ("t", 2, "")
 

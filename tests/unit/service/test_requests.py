@@ -59,19 +59,19 @@ def refused(document: Any, fmt: Format = "json") -> Refusal:
 # --- what is built ----------------------------------------------------------------------------------
 
 
-def test_modify_of_appends_acting_user_to_claimant() -> None:
+def test_modify_of_names_acting_user_in_header() -> None:
     delete = {"claimant": "w1", "deletes": [{"id": "x", "version": 3}]}
-    assert modify(delete).claimant == modify({**delete, "by": "w1"}).claimant == "w1"
-    assert modify({**delete, "by": "ada"}).claimant == "w1 ada"
+    assert modify(delete).header == modify({**delete, "by": "w1"}).header == ()
+    assert modify({**delete, "by": "ada"}).header == op.Header(by="ada")
     docs = {"doc_inserts": [{"namespace": "/n", "key": "k"}]}
-    assert modify({**delete, **docs, "by": "ada"}).claimant == "w1 ada"
-    assert modify({"inserts": [{"queue": "/a"}], "claimant": "w1", "by": "ada"}).claimant == "w1"
+    assert modify({**delete, **docs, "by": "ada"}).header == op.Header(by="ada")
+    assert modify({"inserts": [{"queue": "/a"}], "claimant": "w1", "by": "ada"}).header == ()
     assert refused({**delete, "by": "ada eve"}).code == "invalid"
 
 
 def test_claim_of_deduplicates_queues() -> None:
     built = claim(queues=["/b", "/a", "/b"], claimant="w1", lease_ms=5, limit=7)
-    assert built == op.Claim(op.CLAIM, "", b"", "w1", ("/b", "/a"), 5, 7, False)
+    assert built == op.Claim(op.CLAIM, (), "w1", ("/b", "/a"), 5, 7, False)
 
 
 def test_modify_of_builds_every_part() -> None:
@@ -85,8 +85,8 @@ def test_modify_of_builds_every_part() -> None:
         }
     )
     assert built == op.Modify(
-        op.MODIFY, "", b"", "w1", [op.Insert("/a", "mine")], [op.Change("c", 1)],
-        [op.Target("d", 2)], [op.Target("e", 3)],
+        op.MODIFY, (), "w1", [op.Insert("/a", "mine")], [op.Change("c", 1)],
+        [op.Delete("d", 2)], [op.Depend("e", 3)],
     )  # fmt: skip
 
 
@@ -141,7 +141,7 @@ def test_modify_of_treats_absent_value_as_empty_or_unchanged() -> None:
 def test_renew_of_builds_operation() -> None:
     document = wire.RenewRequest(tasks=[wire.Target(id="x", version=1)], claimant="w1", lease_ms=9)
     built = requests.renew_of(Builder(), document, "json")
-    assert built == op.Renew(op.RENEW, "", b"", "w1", [op.Target("x", 1)], 9)
+    assert built == op.Renew(op.RENEW, (), "w1", [op.Target("x", 1)], 9)
 
 
 def test_configure_of_rejects_setting_not_listed_in_only() -> None:
@@ -159,20 +159,20 @@ def test_fingerprint_ignores_acting_user(
     cancel = {"claimant": "w1", "deletes": [{"id": "x", "version": 3}], **more}
     cancel["idempotency_key"] = "k"
     plain, named = modify(cancel), modify({**cancel, "by": "ada"})
-    assert (plain.claimant, named.claimant) == ("w1", "w1 ada")
-    assert plain.fingerprint == named.fingerprint
+    assert (plain.header.by, named.header.by) == ("", "ada")
+    assert plain.header.fingerprint == named.header.fingerprint
 
 
 def test_configure_of_builds_only_given_settings() -> None:
     document = read({"pattern": "/a*", "paused": False}, ConfigureRequest, "json")
     built = requests.configure_of(Builder(), document, "json")
-    assert built == op.Configure(op.CONFIGURE, "", b"", "/a*", None, False, None)
+    assert built == op.Configure(op.CONFIGURE, (), "/a*", None, False, None)
 
 
 def test_configure_of_builds_lease_bounds() -> None:
     document = ConfigureRequest(pattern="*", lease_ms=7, min_lease_ms=5, max_lease_ms=9)
     built = requests.configure_of(Builder(), document, "json")
-    assert built == op.Configure(op.CONFIGURE, "", b"", "*", None, None, 7, 5, 9)
+    assert built == op.Configure(op.CONFIGURE, (), "*", None, None, 7, 5, 9)
 
 
 @pytest.mark.parametrize("rate", ["100/s", "1/m", "999999/h"])
@@ -204,7 +204,7 @@ def test_configure_of_rejects_contradictory_bounds(fields: dict[str, int], field
 
 def test_forget_of_builds_operation() -> None:
     built = requests.forget_of(Builder(), wire.ForgetRequest(keys=["k1", "k2"]), "json")
-    assert built == op.Forget(op.FORGET, ("k1", "k2"))
+    assert built == op.Forget(op.FORGET, (), ("k1", "k2"))
 
 
 # --- what is refused --------------------------------------------------------------------------------
@@ -322,9 +322,9 @@ KEYED = {"idempotency_key": "k", "claimant": "w1", "inserts": [{"queue": "/a", "
 
 def test_fingerprint_ignores_generated_ids() -> None:
     one, other = modify(KEYED, builder=Builder("one")), modify(KEYED, builder=Builder("other"))
-    assert one.fingerprint == other.fingerprint
+    assert one.header.fingerprint == other.header.fingerprint
     assert one.inserts != other.inserts
-    assert (one.key, len(one.fingerprint)) == ("k", 8)
+    assert (one.header.key, len(one.header.fingerprint)) == ("k", 8)
 
 
 @pytest.mark.parametrize(
@@ -341,46 +341,50 @@ def test_fingerprint_ignores_generated_ids() -> None:
     ],
 )
 def test_fingerprint_differs_between_requests(other: dict[str, Any]) -> None:
-    assert modify({**KEYED, **other}).fingerprint != modify(KEYED).fingerprint
+    assert modify({**KEYED, **other}).header.fingerprint != modify(KEYED).header.fingerprint
 
 
 def test_fingerprint_distinguishes_part_kinds() -> None:
     targets = [{"id": "x", "version": 0}]
     deletes = modify({"idempotency_key": "k", "deletes": targets})
     depends = modify({"idempotency_key": "k", "depends": targets})
-    assert deletes.fingerprint != depends.fingerprint
+    assert deletes.header.fingerprint != depends.header.fingerprint
 
 
 def test_fingerprint_is_empty_without_key() -> None:
-    assert modify({"deletes": [{"id": "x", "version": 0}]}).fingerprint == b""
-    assert claim().fingerprint == b""
+    assert modify({"deletes": [{"id": "x", "version": 0}]}).header == ()
+    assert claim().header == ()
 
 
 def test_fingerprint_differs_between_verbs() -> None:
     document = wire.RenewRequest(tasks=[wire.Target(id="x", version=0)], idempotency_key="k")
     settings = ConfigureRequest(pattern="*", idempotency_key="k")
     fingerprints = {
-        claim(idempotency_key="k").fingerprint,
-        claim(idempotency_key="k", lease_ms=5).fingerprint,
-        requests.renew_of(Builder(), document, "json").fingerprint,
-        requests.configure_of(Builder(), settings, "json").fingerprint,
-        modify(KEYED).fingerprint,
+        claim(idempotency_key="k").header.fingerprint,
+        claim(idempotency_key="k", lease_ms=5).header.fingerprint,
+        requests.renew_of(Builder(), document, "json").header.fingerprint,
+        requests.configure_of(Builder(), settings, "json").header.fingerprint,
+        modify(KEYED).header.fingerprint,
     }
     assert len(fingerprints) == 5
-    assert claim(idempotency_key="k").fingerprint == claim(idempotency_key="k").fingerprint
+    assert (
+        claim(idempotency_key="k").header.fingerprint
+        == claim(idempotency_key="k").header.fingerprint
+    )
 
 
 def test_fingerprint_ignores_claim_wait_time() -> None:
     """A retry waits for what is left of the time."""
     assert (
-        claim(idempotency_key="k", wait_ms=5).fingerprint == claim(idempotency_key="k").fingerprint
+        claim(idempotency_key="k", wait_ms=5).header.fingerprint
+        == claim(idempotency_key="k").header.fingerprint
     )
 
 
 def test_modify_of_includes_the_expiry_in_the_fingerprint() -> None:
     inserts = [{"queue": "/a", "id": "x", "expires_ms": ms} for ms in (1_000, 2_000)]
     first, second = (modify({"idempotency_key": "k", "inserts": [one]}) for one in inserts)
-    assert first.fingerprint != second.fingerprint
+    assert first.header.fingerprint != second.header.fingerprint
 
 
 def test_modify_counts_completions_before_converting_them(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 from tests.support.in_process.held_backend import HeldBackend
-from tests.support.state_machine.task_table import claim, modify
+from tests.support.state_machine.task_table import claim, header, modify
 
 from raftq_cluster.backends.api import NO_LIMIT, Load, NodeLimit
 from raftq_cluster.core import operations as op
@@ -81,7 +81,7 @@ class Replicated(HeldBackend):
 async def test_keys_above_memory_limit_reject_inserts(monkeypatch):
     monkeypatch.setattr("raftq_cluster.service.storage_quotas.MIN_KEY_BYTES", 0)
     service = Service(HeldBackend(), Limits(max_stored_bytes=TASK_BYTES + 100))
-    await service.run([insert("a")._replace(key="k")])
+    await service.run([insert("a")._replace(header=header("k"))])
     _, (outcome,) = await service.run([insert("b")])
     assert outcome.code == "store_full"
     assert "idempotency keys" in outcome.detail

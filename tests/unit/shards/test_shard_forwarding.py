@@ -117,7 +117,7 @@ async def test_retry_gets_first_response_at_any_node():
         end = modify(deletes=[target(task)], key="k", fingerprint=b"1")
         assert isinstance(await do(shards["main"], end), Modified)
         assert isinstance(await do(shards["sms"], end), Modified)
-        assert (await do(shards["sms"], end._replace(key=""))).failed[0].reason == "missing"
+        assert (await do(shards["sms"], end._replace(header=()))).failed[0].reason == "missing"
 
 
 async def test_modify_rejects_and_names_inserts_for_other_shard():
@@ -144,11 +144,8 @@ async def test_modify_rejects_cross_shard_changes_up_front():
 async def test_dependency_on_task_of_other_shard_is_rejected(node):
     async with joined_shards(mail="mail") as shards:
         await put(shards["main"], ("/mail", "first"))
-        then = [op.Insert("/shop", "then")]
-        links = [(0, ("first",))]
-        after = op.Transact(
-            op.TRANSACT, "", b"", "w1", then, (), (), (), (), (), op.DocParts(), links
-        )
+        then = op.Insert("/shop", "then", options=op.InsertOptions(after=("first",)))
+        after = modify(inserts=[then])
         refused = await do(shards[node], after)
         assert "first is in the shard mail: let that job enqueue this one" in refused.detail
         assert await ids_in(shards["main"], "/shop") == []

@@ -43,7 +43,7 @@ from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.backends.state_import import abandon, import_state, refuse_while_importing
 from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.operations import CLAIM, RENEW, RESTRICTED, Claim, Operation, Tick, Verify
+from raftq_cluster.core.operations import CLAIM, RENEW, Claim, Operation, Tick, Verify
 from raftq_cluster.core.outcomes import Done, NotDone, Outcome, TaskRow
 from raftq_cluster.core.queries import Digest, Time
 from raftq_cluster.core.snapshots.snapshot import Record
@@ -59,7 +59,7 @@ PEER_CALL_S: Final = 10.0  # how long ``ask_peer`` waits for the reply
 DURABILITY: Final = (
     "majority"  # acknowledged means: on disk (fdatasync) on a majority of the voters
 )
-_MAY_CHANGE_NOTHING: Final = frozenset({CLAIM, RENEW, RESTRICTED})
+_MAY_CHANGE_NOTHING: Final = frozenset({CLAIM, RENEW})
 _NOT_RUNNING: Final = "the node is not running"
 _NOT_STARTED: Final = Status(
     cluster_id="", node="", backend="raft", durability=DURABILITY,

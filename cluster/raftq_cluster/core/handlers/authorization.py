@@ -7,7 +7,7 @@ queue a task is when the operation is applied. A missing permission has one of t
   the caller does not learn that it exists.
 - Otherwise the whole operation is refused as ``forbidden``.
 
-A transaction can also make a task A wait for a task B, which is called a link (``job_links``). If a hidden B counted
+A modification can also make a task A wait for a task B, which is called a link (``job_links``). If a hidden B counted
 as missing, A would start too early. So A does wait, and only the response omits the link. The caller can still infer
 that B exists, because A does not start. That matters for ids that can be guessed, such as ``/shop/send_mail:welcome-7``
 (``named_ids``). So a link to such an id needs the permission ``read`` or ``insert`` on the queue in the id. Either
@@ -17,7 +17,7 @@ Operations arrive as plain tuples, so their fields are read by position.
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import task_keys
@@ -49,9 +49,7 @@ class RequiredPermission(NamedTuple):
     is_source: bool  # True if the task is in ``queue`` now; False if ``queue`` is its destination
 
 
-def check_modification(
-    state: State, grants: Grants, modify: op.Modify | op.Transact
-) -> set[str] | Refused:
+def check_modification(state: State, grants: Grants, modify: op.Modify) -> set[str] | Refused:
     """Return the ids of the tasks that are hidden from the caller, or a refusal of the whole modification.
 
     ``forbidden`` would reveal a hidden task, so the destination of such a task's move is not checked. This works
@@ -76,26 +74,26 @@ def check_modification(
     return refused or _refuse_replacement(state, grants, modify) or hidden
 
 
-def _refuse_replacement(
-    state: State, grants: Grants, modify: op.Modify | op.Transact
-) -> Refused | None:
+def _refuse_replacement(state: State, grants: Grants, modify: op.Modify) -> Refused | None:
     """Require ``change`` to replace a task by its key, unless that task is cancelled.
 
     Otherwise a client that may only insert could remove a failed charge, and release the jobs that wait for it.
     """
-    if modify[0] != op.TRANSACT:
-        return None
-    for old in task_keys.plan(state, op.Transact(*modify)).replaced.values():
+    for old in task_keys.plan(state, modify).replaced.values():
         queue = working_queue(old.queue.name, old.traits.origin)
         if not (old.is_cancelled() or allows(grants, MAY_CHANGE, queue)):
             return forbidden(MAY_CHANGE, queue)
     return None
 
 
-def check_renewal(state: State, grants: Grants, renew: op.Renew) -> set[str] | Refused:
+def check_renewal(
+    state: State, grants: Grants | None, targets: Sequence[op.Target]
+) -> set[str] | Refused:
     """Return the ids of the tasks that are hidden from the caller, or a refusal of the whole renewal."""
-    hidden = set()
-    for id_, _ in renew[4]:  # Renew.targets
+    hidden: set[str] = set()
+    if grants is None:
+        return hidden
+    for id_, _ in targets:
         task = state.tasks.get(id_)
         if task is None or allows(grants, MAY_CLAIM, task.queue.name):
             continue
@@ -110,18 +108,15 @@ def forbidden(permission: int, queue: str) -> Refused:
     return Refused("forbidden", f"this needs the permission {NAMES[permission]} on queue {queue}")
 
 
-def can_see_lease_task(state: State, grants: Grants, claim: op.ClaimDocs) -> bool:
-    """Return False if a ``ClaimDocs`` takes its lease from a task that is hidden from the caller."""
-    task_id, _, _ = claim[6]  # ClaimDocs.task
+def is_hidden(state: State, grants: Grants | None, task_id: str) -> bool:
+    """Return whether a task exists, and is hidden from the caller."""
     task = state.tasks.get(task_id)
-    return task is None or allows(grants, READ, task.queue.name)
+    return not (grants is None or task is None or allows(grants, READ, task.queue.name))
 
 
-def _awaited_ids(modify: op.Modify | op.Transact) -> list[str]:
+def _awaited_ids(modify: op.Modify) -> list[str]:
     """Return the ids of all tasks that the modification's links wait for."""
-    # Position 11 is Transact.links.
-    links: Any = modify[11] if modify[0] == op.TRANSACT else ()  # type: ignore[misc] # a Transact has this field
-    return [id_ for _, ids in links for id_ in ids]
+    return [id_ for _, ids in op.links_of(modify) for id_ in ids]
 
 
 def _refuse_guessable_ids(grants: Grants, awaited: Sequence[str]) -> Refused | None:
@@ -145,7 +140,7 @@ def _can_bring_header(queue: str, destination: str, value: bytes | None) -> bool
 
 
 def required_permissions(
-    modify: op.Modify | op.Transact,
+    modify: op.Modify,
     queue_of: Callable[[str], str],
 ) -> Iterator[RequiredPermission]:
     """Yield the permissions that a modification needs. Naming a missing task needs none, because the task has no queue.
@@ -154,7 +149,7 @@ def required_permissions(
         modify: the modification.
         queue_of: returns the queue of the task with an id, or "" if the task is missing.
     """
-    _, _, _, _, inserts, changes, deletes, depends = modify[:8]
+    _, _, _, inserts, changes, deletes, depends, _ = modify
     for insert in inserts:
         queue, id_ = insert[:2]
         yield RequiredPermission(id_, MAY_INSERT, queue, is_source=False)
@@ -176,8 +171,8 @@ def required_permissions(
             ):
                 yield RequiredPermission(id_, MAY_CHANGE, destination, is_source=False)
     # Deletes, depends and links each need one permission on the queue in which their task is.
-    others = [(deleted, MAY_DELETE) for deleted, _ in deletes]
-    others += [(depended_on, READ) for depended_on, _ in depends]
+    others = [(deleted, MAY_DELETE) for deleted, _, _ in deletes]
+    others += [(depended_on, READ) for depended_on, _, _ in depends]
     others += [(awaited, READ) for awaited in _awaited_ids(modify)]
     for id_, permission in others:
         if queue := queue_of(id_):

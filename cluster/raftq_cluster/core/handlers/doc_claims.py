@@ -8,6 +8,7 @@ from typing import Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes
+from raftq_cluster.core.handlers import authorization
 from raftq_cluster.core.handlers.doc_modification import claimed_failure, hash_of_set_change
 from raftq_cluster.core.handlers.leases import MAX_CLAIM_BYTES
 from raftq_cluster.core.handlers.modification import dependency_refusal
@@ -26,10 +27,12 @@ _TOO_LARGE: Final = Refused(
 )
 
 
-def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False) -> Outcome:
-    """Claim all of the sets, or none. ``is_hidden`` says that the caller may not see the task that gives the lease."""
-    _kind, idempotency_key, _fingerprint, claimant, sets, lease_ms, lease_task = operation
+def claim_docs(state: State, operation: op.ClaimDocs) -> Outcome:
+    """Claim all of the sets, or none."""
+    _, _, claimant, sets, lease_ms, lease_task = operation
     task_id, task_version, queue = lease_task
+    header = op.header_of(operation)
+    is_hidden = authorization.is_hidden(state, header.grants, task_id)
     claimant = claimant or op.ANONYMOUS
     names = [(namespace, key) for namespace, key, _ in sets]
     omit_docs = [omit for _, _, omit in sets]
@@ -45,8 +48,8 @@ def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False
             failed.append(claimed_failure(outcomes.DOC_CLAIM, position, doc_set, id_=""))
     if failed:
         return dependency_refusal(failed, len(names) + bool(task_id))
-    # Locks of empty sets count toward the quota of the access token, whose name follows the idempotency key.
-    token = op.token_with_quota(idempotency_key)
+    # Locks of empty sets count toward the quota of the access token.
+    token = "" if header.is_operator else header.token
     refused = state.docs.claim_refusal(existing, token)
     if refused is not None:
         return refused

@@ -25,7 +25,6 @@ from raftq_cluster.core.tables.queue import Task
 MAX_EXPIRED_TASKS: Final = 600  # per entry without inserts (a few milliseconds of work)
 EXPIRY_REASON: Final = "no worker started it in time"  # the field ``cancelled`` of an expired task
 RETENTION_REASON: Final = "its retention period has ended"  # likewise
-_ON_BEHALF: Final = " "  # two empty names, so that no holder counts as having done the task
 
 
 def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
@@ -58,6 +57,6 @@ def _expire(state: State, task: Task, reason: str) -> None:
         change = op.Change(task.id, task.version, finished_queue, op.DELAY, keep_ms)
         modification.commit_change(state, change, claimant="")
     else:
-        state.delete(task, _ON_BEHALF)
+        state.delete(task, "", is_proxy=True)  # no holder counts as having done the task
     # Both branches have appended one event. Give it the reason, and name no client.
     state.events[-1] = Event(*state.events[-1])._replace(by="", error=reason)

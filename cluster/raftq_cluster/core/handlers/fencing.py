@@ -11,7 +11,7 @@ from raftq_cluster.core.outcomes import MISSING, Claimed, DocsClaimed, Outcome, 
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.routing_keys import awaited_by, names_in, parts_of, pattern_of
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.idempotency import record_key
+from raftq_cluster.core.tables.idempotency import record_key_of
 from raftq_cluster.core.tables.prefixes import can_match
 
 
@@ -26,10 +26,10 @@ def admit(state: State, operation: Any) -> Any:
     The parts of a claim or a renewal are independent, so only those of closed prefixes are removed. Otherwise a move
     would stop a worker's other queues too.
     """
-    kind = op.unwrap(operation)[0]
+    kind = operation[0]
     if kind == op.RENEW:
         return _admit_renewal(state, operation)
-    if kind in (op.CLAIM, op.CLAIM_DOCS, op.WITHDRAW) and (name := _claimed(state, operation[1])):
+    if kind in (op.CLAIM, op.CLAIM_DOCS, op.WITHDRAW) and (name := _claimed(state, operation)):
         return moving(name)  # only the owner knows whether the client still holds what it claimed
     if kind == op.CLAIM:
         claim = op.Claim(*operation)
@@ -66,20 +66,20 @@ def _closed_queue_of(state: State, id_: str) -> str:
     return task.queue.name if task is not None and state.prefixes.is_closed(task.queue.name) else ""
 
 
-def _claimed(state: State, full_key: str) -> str:
-    """Return a closed queue or namespace from which the claim with this idempotency key has taken something, or ""."""
-    record = state.keys.get(record_key(full_key))
+def _claimed(state: State, operation: Any) -> str:
+    """Return a closed queue or namespace from which a claim with the same idempotency key has taken something, or ""."""
+    record = state.keys.get(record_key_of(operation))
     outcome = None if record is None else record.outcome()
     names = names_in(outcome) if isinstance(outcome, (Claimed, DocsClaimed)) else []
     return next(filter(state.prefixes.is_closed, names), "")
 
 
 def _admit_renewal(state: State, operation: Any) -> Any:
-    renew = op.Renew(*op.unwrap(operation))
+    renew = op.Renew(*operation)
     targets = [target for target in renew.targets if not _closed_queue_of(state, target[0])]
     if renew.targets and not targets:
         return moving(_closed_queue_of(state, renew.targets[0][0]))
-    return op.rewrap(operation, renew._replace(targets=targets))
+    return renew._replace(targets=targets)
 
 
 def misses_tasks(outcome: Outcome) -> bool:

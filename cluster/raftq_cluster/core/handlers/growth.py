@@ -37,7 +37,7 @@ class _Part(NamedTuple):
 
 
 def growth_bytes(state: State, operation: Any) -> int:
-    """Return by how many bytes a ``Modify`` or ``Transact`` would grow the stored data; negative if it would shrink.
+    """Return by how many bytes a modification would grow the stored data; negative if it would shrink.
 
     The error texts of changed tasks do not count, so that a failed task can be dead-lettered in a full store.
     """
@@ -56,18 +56,16 @@ def growth_by_prefix(state: State, operation: Any) -> list[Growth]:
     has another version than it names: otherwise many requests could each be credited with the same bytes. And a task
     that does not exist yet counts for each prefix in which the token may change it.
     """
-    inner = op.unwrap(operation)
-    if inner[0] in (op.CONFIGURE, op.CHANGE_SETTINGS):
-        # Position 4 is ChangeSettings.settings.
+    if operation[0] in (op.CONFIGURE, op.CHANGE_SETTINGS):
+        # Position 3 is ChangeSettings.settings.
         return _settings_growth(
-            state, SettingsRow.of(inner if inner[0] == op.CONFIGURE else inner[4])
+            state, SettingsRow.of(operation if operation[0] == op.CONFIGURE else operation[3])
         )
-    if inner[0] not in (op.MODIFY, op.TRANSACT):
+    if operation[0] != op.MODIFY:
         return []
-    outer = operation[4] if operation[0] == op.WHEN_FULL else operation
-    grants = outer[3] if outer[0] == op.RESTRICTED else None  # Restricted.grants
+    grants = op.header_of(operation).grants
     sums: dict[str, tuple[int, int]] = {}
-    for name, tasks, size_bytes, _ in _parts(state, inner, is_prediction=True):
+    for name, tasks, size_bytes, _ in _parts(state, operation, is_prediction=True):
         for prefix in _charged_prefixes(name, grants):
             earlier_tasks, earlier_bytes = sums.get(prefix, (0, 0))
             sums[prefix] = earlier_tasks + tasks, earlier_bytes + size_bytes
@@ -105,7 +103,7 @@ def _settings_growth(state: State, row: SettingsRow) -> list[Growth]:
 
 
 def _parts(state: State, operation: Any, *, is_prediction: bool) -> Iterator[_Part]:
-    inserts, changes, deletes = operation[4:7]  # the same positions in both operations
+    inserts, changes, deletes = operation[3:6]
     for insert in starmap(op.Insert, inserts):
         size_bytes = len(insert.value) + len(insert.err) + optional_bytes(insert.optional)
         yield _Part(insert.queue, 1, TASK_BYTES + size_bytes)
@@ -115,15 +113,13 @@ def _parts(state: State, operation: Any, *, is_prediction: bool) -> Iterator[_Pa
             yield _change_without_credit(task, change)
         else:
             yield from _change_parts(task, change)
-    for id_, version in deletes:
+    for id_, version, _ in deletes:
         task = state.tasks.get(id_)
         if task is not None and not (is_prediction and task.version != version):
             yield _Part(task.queue.name, -1, -_size_bytes(task))
-    if operation[0] == op.TRANSACT:
-        transact = op.Transact(*operation)
-        for position, ids in transact.links:
-            yield _Part(_linked_queue(state, transact, position), 0, LINK_BYTES * len(ids))
-        yield from _doc_parts(state, transact.docs, is_prediction=is_prediction)
+    for position, ids in op.links_of(operation):
+        yield _Part(_linked_queue(state, operation, position), 0, LINK_BYTES * len(ids))
+    yield from _doc_parts(state, op.docs_of(operation), is_prediction=is_prediction)
 
 
 def _size_bytes(task: Task) -> int:
@@ -131,9 +127,9 @@ def _size_bytes(task: Task) -> int:
     return TASK_BYTES + len(task.value) + len(traits.err) + optional_bytes(traits.optional)
 
 
-def _linked_queue(state: State, transact: op.Transact, position: int) -> str:
-    """Return the queue of the insert or change at a position in ``Transact.links``."""
-    inserts, changes = transact.inserts, transact.changes
+def _linked_queue(state: State, modify: op.Modify, position: int) -> str:
+    """Return the queue of the insert or change at a position in ``op.links_of``."""
+    inserts, changes = op.inserts_and_changes(modify)
     if position < len(inserts):
         return inserts[position][0]
     position -= len(inserts)

@@ -27,7 +27,6 @@ from raftq_cluster.core.outcomes import (
     Renewed,
     Settled,
     TaskRow,
-    Transacted,
 )
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, IdempotencyRecord, record_key
@@ -36,11 +35,8 @@ from raftq_cluster.core.tables.stored_outcomes import CLAIMED
 
 def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: Any) -> Outcome:
     """Run an operation and store its outcome, or replay the stored outcome if its key is already in use."""
-    full_key, fingerprint = operation[1], operation[2]
-    if full_key[0] == " ":
-        # The client sent no key. A claim of docs names its token anyway, because each token has a quota of locks.
-        return handler(state, operation)
-    key = record_key(full_key)
+    header = op.header_of(operation)
+    key = record_key(header.key, header.token)
     record = state.keys.get(key)
     if record is not None:
         if record.expires_at > state.now_ms:
@@ -57,14 +53,13 @@ def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: 
     )
     if is_transient or (type(outcome) is Renewed and not outcome.renewed):
         return outcome
-    token_name = full_key.partition(" ")[2].encode()
-    state.keys.add(key, fingerprint + token_name, state.now_ms, outcome)
+    state.keys.add(key, header.fingerprint + header.token.encode(), state.now_ms, outcome)
     return outcome
 
 
 def _replay(state: State, key: str, record: IdempotencyRecord, operation: Any) -> Outcome:
     """Return the stored outcome for a retry, and a refusal for any other request."""
-    if record.fingerprint_and_token[:FINGERPRINT_BYTES] != operation[2]:
+    if record.fingerprint_and_token[:FINGERPRINT_BYTES] != op.header_of(operation).fingerprint:
         return Refused("idempotency_key_reused", "the key was used for another request")
     # A node releases the tasks of a claim whose client has disconnected (``leases.withdraw``). This
     # client has come back and gets the tasks now, so they must not be released any more.
@@ -83,7 +78,7 @@ def _with_error_texts(state: State, outcome: Outcome, operation: Any) -> Outcome
         return Settled(outcome.row._replace(err=""))
     if isinstance(outcome, Renewed):
         return outcome._replace(renewed=_with_errors(state, outcome.renewed, ()))
-    if isinstance(outcome, (Modified, Transacted)):
+    if isinstance(outcome, Modified):
         inserts, changes = op.inserts_and_changes(operation)
         return outcome._replace(
             inserted=_with_errors(

@@ -1,16 +1,17 @@
-"""Make tasks wait for other tasks: check and add the ``links`` of a transaction.
+"""Make tasks wait for other tasks: check and add the links of a modification.
 
 A link says that one task, the dependent, waits for another task to *end*: to be deleted, or moved to a queue with
 ``gc=0``. The dependent's field ``after`` has the ids that it waits for. Until ``unblocking`` has removed all of them,
 the dependent is blocked by an arrival time in the year 9900.
 
-Each item of ``links`` is ``(position, ids)``. Positions count the inserts first, then the changes. With one insert and
-one change, ``(1, ("a", "b"))`` makes the changed task wait for "a" and "b", instead of the tasks that it waited for
-before. An id is ignored if its task is missing or has ended, or if the link could form a cycle.
+Each item of ``links`` (``operations.links_of``) is ``(position, ids)``. Positions count the inserts first, then the
+changes. With one insert and one change, ``(1, ("a", "b"))`` makes the changed task wait for "a" and "b", instead of the
+tasks that it waited for before. An id is ignored if its task is missing or has ended, or if the link could form a
+cycle.
 
 ``transaction`` takes three steps:
 
-1. ``refusal`` checks the items.
+1. ``refusal`` checks how much work the items are.
 2. ``block_linked_tasks`` puts the blocking arrival times into the modification, which is then committed.
 3. ``add_links`` stores the links. For a dry run, ``preview`` calculates the result instead.
 
@@ -31,10 +32,6 @@ from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import traits_of
 
-_BAD_POSITION: Final = Refused(
-    "invalid",
-    "the items of links must have the positions of inserts or changes, in ascending order",
-)
 _TOO_MANY: Final = Refused(
     "too_large",
     "a changed task cannot wait for others, because too many tasks wait for it, directly or indirectly:"
@@ -45,23 +42,16 @@ Links: TypeAlias = Sequence[tuple[int, tuple[str, ...]]]
 
 
 def refusal(state: State, modify: op.Modify, links: Links) -> Refused | None:
-    """Return a refusal if a modification's links are invalid or renumber too much."""
-    if not links:
-        return None
-    positions = [position for position, _ in links]
-    _, _, _, _, inserts, changes, _, _ = modify
-    last = max(positions)
-    if positions != sorted(set(positions)) or last >= len(inserts) + len(changes):
-        return _BAD_POSITION
-    if changes and renumbering.is_too_costly(state, len(inserts), changes, links):
+    """Return a refusal if a modification's links renumber too much."""
+    inserts, changes = modify.inserts, modify.changes
+    if links and changes and renumbering.is_too_costly(state, len(inserts), changes, links):
         return _TOO_MANY
     return None
 
 
 def block_linked_tasks(modify: op.Modify, links: Links, now_ms: int) -> op.Modify:
     """Return the modification with the arrival time of each task that has links moved to the year 9900."""
-    kind, key, fingerprint, claimant, old_inserts, old_changes, deletes, depends = modify
-    inserts, changes = list(old_inserts), list(old_changes)
+    inserts, changes = list(modify.inserts), list(modify.changes)
     for position, _ in links:
         if position < len(inserts):
             insert = op.Insert(*inserts[position])  # it is a plain tuple, if it was decoded
@@ -73,7 +63,7 @@ def block_linked_tasks(modify: op.Modify, links: Links, now_ms: int) -> op.Modif
             # The change must drop the task's old links, as ``DELAY`` always does. ``AT`` would not, because
             # ``modification._changed_row`` reads ``AT`` with a time in the year 9900 as "stay blocked as before".
             changes[position - len(inserts)] = change._replace(arrival=op.DELAY, ms=at_ms - now_ms)
-    return op.Modify(kind, key, fingerprint, claimant, inserts, changes, deletes, depends)
+    return modify._replace(inserts=inserts, changes=changes)
 
 
 def _blocked_at_ms(arrival: int, ms: int, now_ms: int) -> int:

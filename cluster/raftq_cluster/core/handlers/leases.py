@@ -1,12 +1,12 @@
 """Claim tasks, renew leases, and withdraw the claims of clients that have disconnected."""
 
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import RENEWED
 from raftq_cluster.core.field_types import headers_of
-from raftq_cluster.core.handlers import group_rates, modification
+from raftq_cluster.core.handlers import authorization, group_rates, modification
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import (
     CLAIMED,
@@ -16,11 +16,12 @@ from raftq_cluster.core.outcomes import (
     Done,
     LostTask,
     Outcome,
+    Refused,
     Renewed,
     TaskRow,
 )
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.idempotency import record_key
+from raftq_cluster.core.tables.idempotency import record_key_of
 from raftq_cluster.core.tables.queue import Queue, Task
 
 # A claim stops taking tasks once their values reach this many bytes, and a claim of docs above this size is refused,
@@ -36,7 +37,7 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 def claim(state: State, operation: op.Claim) -> Outcome:
     """Take ready tasks of some queues and hold them for the claimant."""
-    _, _, _, claimant, names, lease_ms, limit, serial, batches_groups = operation
+    _, _, claimant, names, lease_ms, limit, serial, batches_groups = operation
     claimant = claimant or ANONYMOUS
     if len(names) == 1 and limit == 1:  # fast path for the most common claim
         queue = state.queues.get(names[0])
@@ -77,7 +78,7 @@ def withdraw(state: State, operation: op.Withdraw) -> Outcome:
 
     If this was a task's first claim, its claim count is reset, because no worker has received the task.
     """
-    key = record_key(operation[1])  # Withdraw.key
+    key = record_key_of(operation)
     record = state.keys.get(key)
     if record is None:
         return Done()
@@ -104,9 +105,12 @@ def _claimable_queues(state: State, names: Sequence[str]) -> list[Queue]:
     return queues
 
 
-def renew(state: State, operation: op.Renew, hidden: Container[str] = ()) -> Outcome:
-    """Renew each lease separately. ``hidden`` tasks, which the caller may not read, count as missing."""
-    _, _, _, claimant, targets, lease_ms = operation
+def renew(state: State, operation: op.Renew) -> Outcome:
+    """Renew each lease separately. Hidden tasks, which the caller may not read, count as missing."""
+    _, _, claimant, targets, lease_ms = operation
+    hidden = authorization.check_renewal(state, op.header_of(operation).grants, targets)
+    if isinstance(hidden, Refused):
+        return hidden
     holder = claimant or ANONYMOUS
     renewed: list[TaskRow] = []
     lost: list[LostTask] = []
@@ -121,7 +125,7 @@ def renew(state: State, operation: op.Renew, hidden: Container[str] = ()) -> Out
 
 def holds_none(state: State, operation: op.Renew) -> bool:
     """Return whether the claimant certainly holds none of the tasks. Such a renewal needs no log entry."""
-    _, _, _, claimant, targets, _ = operation
+    _, _, claimant, targets, _ = operation
     holder = claimant or ANONYMOUS
     for id_, version in targets:
         task = state.tasks.get(id_)

@@ -1,16 +1,15 @@
-"""The operation ``Modify``: insert, change, delete and depend on tasks in one atomic step.
+"""Insert, change, delete and depend on tasks: the *parts* that most modifications consist of.
 
-``refusal`` checks every insert, change, delete and depend, which this module calls the *parts*. It lists all that fail,
-so that a client learns everything from one attempt. If none fails, ``commit`` makes the changes. For a dry run,
-``preview`` calculates their result instead.
+``transaction`` runs the whole operation. ``failures`` checks every part, and lists all that fail, so that a client learns
+everything from one attempt. If none fails, ``commit`` makes the changes. For a dry run, ``preview`` calculates their
+result instead.
 
 Only its holder may change or delete a *held* task: one that has a claimant, is not ready (``pos <= WAITING``), and has
 a version above 0. The version matters because EntroQ's protocol shows the inserting client as the claimant of a new
 task. ``transaction`` stores such a claimant at version 0, where it holds nothing.
 
-The operation's ``claimant`` is one name or two. With "worker-1 alice", Alice acts on behalf of worker-1, for example to
-cancel its task. The first name is the ``caller``, which is compared with a task's holder. The last name is ``by``,
-which events show. The service sends two names only in a modification that has changes or deletes.
+The operation's ``claimant`` is the ``caller``, which is compared with a task's holder. Another client can act on its
+behalf, for example to cancel its task. The header then names that client as ``by``, and events show this name.
 
 A task whose field ``after`` has ids is blocked: it waits for those tasks to end, with an arrival time of at least
 ``BLOCKED_FROM_MS``, in the year 9900. Each such id is a link; see ``unblocking``.
@@ -59,7 +58,6 @@ from raftq_cluster.core.outcomes import (
     Failed,
     FailedPart,
     Modified,
-    Outcome,
     Refused,
     TaskRow,
 )
@@ -70,67 +68,19 @@ from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import traits_of, work_of
 from raftq_cluster.core.tables.task_lists import WAITING
 
-_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 _ABSOLUTE_ARRIVALS: Final = frozenset({op.AT, dialect.HOLD_UNTIL})
 _WITH_ERROR: Final = frozenset({FAILED, RETRIED})
 _NO_ROWS: Final[tuple[TaskRow, ...]] = ()
-_WITHOUT_ROWS: Final = Modified((), ())
+WITHOUT_ROWS: Final = Modified()
 _SAME_ID_TWICE: Final = Refused(
     "invalid", "an id appears in more than one part of the modification"
 )
 _SAME_KEY_TWICE: Final = Refused("invalid", "two inserts into one queue have the same key")
 
 
-def modify(state: State, operation: op.Modify) -> Outcome:
-    """Apply a modification, or refuse it.
-
-    Nearly all modifications are a single insert or a single delete. These have a fast path, which gives the same result
-    in half the time (``scripts/bench``, core).
-    """
-    _, _, _, claimant, inserts, changes, deletes, depends = operation
-    if not changes and not depends:
-        if not deletes and len(inserts) == 1:
-            insert = inserts[0]
-            queue, id_, is_new_id = insert[0], insert[1], insert[10]  # see ``op.Insert``
-            # An id that begins with a queue's name is reserved for that queue. Save the call of ``can_use_id`` for ids
-            # that cannot be such: generated ones, and those without a leading "/".
-            may_be_reserved = not is_new_id and id_[:1] == "/"
-            is_allowed = not may_be_reserved or can_use_id(queue, id_)
-            is_free = id_ not in state.tasks and not (insert[12] and key_of(insert[12]))
-            if is_allowed and is_free and not state.settings.has_max_tasks:
-                inserted = state.insert(insert, claimant)
-                if not state.needs_rows:  # no client of this node reads the outcome
-                    return _WITHOUT_ROWS
-                return _new(Modified, ((inserted.row(),), _NO_ROWS))
-        elif not inserts and len(deletes) == 1:
-            id_, version = deletes[0]
-            task = state.tasks.get(id_)
-            if task is not None and task.version == version:
-                holder = task.work.claimant
-                # The caller holds the task, or the task is not held: it has no claimant, is ready, or has version 0.
-                # A claimant with two names never equals ``holder``, so the general path decides about its held task.
-                is_by_holder = holder == (claimant or ANONYMOUS)
-                if is_by_holder or not holder or task.pos > WAITING or not version:
-                    state.delete(task, claimant)
-                    return _WITHOUT_ROWS
-    return refusal(state, operation) or commit(state, operation)
-
-
-def refusal(state: State, operation: op.Modify, hidden: Container[str] = ()) -> Refused | None:
-    """Return a refusal, or None. ``hidden`` has the ids of tasks that the client may not see; they count as missing."""
-    refused = id_refusal(operation)
-    if refused is not None:
-        return refused
-    failed = failures(state, operation, hidden)
-    if failed:
-        return dependency_refusal(failed, count_parts(operation))
-    refused = cancellation.revival_refusal(state, operation[5])  # Modify.changes
-    return refused or queue_limits.max_tasks_refusal(state, operation)
-
-
 def count_parts(operation: op.Modify) -> int:
     """Return the total number of inserts, changes, deletes and depends."""
-    _, _, _, _, inserts, changes, deletes, depends = operation
+    _, _, _, inserts, changes, deletes, depends, _ = operation
     return len(inserts) + len(changes) + len(deletes) + len(depends)
 
 
@@ -140,15 +90,16 @@ def dependency_refusal(failed: Sequence[Failed], count: int) -> Refused:
 
 
 def failures(
-    state: State, operation: op.Modify, hidden: Container[str] = (), decided: Container[int] = ()
+    state: State, operation: op.Modify, hidden: Container[str], decided: Container[int]
 ) -> list[FailedPart]:
     """Return the parts that fail their checks, in the order of the request.
 
-    An insert fails if its key is in use, unless its position is in ``decided``; see ``task_keys``.
+    The tasks with the ids in ``hidden`` count as missing. An insert fails if its key is in use, unless its position is in
+    ``decided``; see ``task_keys``.
     """
-    _, _, _, claimant, inserts, changes, deletes, depends = operation
+    _, _, claimant, inserts, changes, deletes, depends, _ = operation
     failed: list[FailedPart] = []
-    caller = claimant.partition(" ")[0] or ANONYMOUS
+    caller = claimant or ANONYMOUS
     if inserts:
         tasks = state.tasks
         for position, insert in enumerate(inserts):
@@ -171,33 +122,33 @@ def failures(
 
 
 def commit(state: State, operation: op.Modify) -> Modified:
-    """Apply a modification that has passed ``refusal``: first the deletes, then the changes, then the inserts."""
-    _, _, _, claimant, inserts, changes, deletes, _ = operation
+    """Apply a modification that has passed its checks: first the deletes, then the changes, then the inserts."""
+    _, header, claimant, inserts, changes, deletes, _, _ = operation
+    by = op.header_of(operation).by if header else ""
     tasks = state.tasks
-    for id_, _ in deletes:
-        state.delete(tasks[id_], claimant)
+    for id_, _, _ in deletes:
+        state.delete(tasks[id_], by or claimant, by != "")
     if not inserts and not changes:
-        return _WITHOUT_ROWS
+        return WITHOUT_ROWS
     changed = _NO_ROWS
     if changes:
         # A change that makes a task newly held in a queue counts as a claim; see ``queue_limits``.
         rate_tokens: Sequence[tuple[int, str]] = ()
+        caller = claimant or ANONYMOUS
         if state.settings.has_limits:
-            caller = claimant.partition(" ")[0] or ANONYMOUS
             rate_tokens = queue_limits.rate_tokens_needed(state, changes, caller)
-        changed = tuple([_apply_change(state, change, claimant or ANONYMOUS) for change in changes])
+        changed = tuple([_apply_change(state, change, caller, by) for change in changes])
         if rate_tokens:
             queue_limits.consume_rate_tokens(state, rate_tokens, changed)
     inserted = _NO_ROWS
     if inserts:
-        by = claimant.rpartition(" ")[2]
-        inserted = tuple([state.insert(insert, by).row() for insert in inserts])
+        inserted = tuple([state.insert(insert, by or claimant).row() for insert in inserts])
     return Modified(inserted, changed)
 
 
 def commit_change(state: State, change: op.Change, claimant: str) -> None:
     """Apply a single change that the state machine makes by itself, without checking it."""
-    commit(state, op.Modify(op.MODIFY, "", b"", claimant, (), (change,), (), ()))
+    commit(state, op.Modify(op.MODIFY, (), claimant, (), (change,)))
 
 
 def end_cancelled(state: State, task: Task) -> None:
@@ -215,8 +166,8 @@ def end_cancelled_after_lease(state: State) -> None:
 
 def preview(state: State, operation: op.Modify) -> Modified:
     """Return what ``commit`` would, except that inserted rows get no serial and changed rows keep their ``after``."""
-    _, _, _, claimant, inserts, changes, _, _ = operation
-    caller = claimant.partition(" ")[0] or ANONYMOUS
+    _, _, claimant, inserts, changes, _, _, _ = operation
+    caller = claimant or ANONYMOUS
     changed = [
         _changed_row(state.tasks[change[0]].row(), change, caller, state.now_ms)
         for change in changes
@@ -254,10 +205,10 @@ def id_refusal(operation: op.Modify) -> Refused | None:
     """Return a refusal if an id or a key appears in two parts, or if an inserted id is reserved for another queue."""
     if not _are_distinct(operation):
         return _SAME_ID_TWICE
-    keys = [(insert[0], key_of(insert[12])) for insert in operation[4] if key_of(insert[12])]
+    keys = [(insert[0], key_of(insert[12])) for insert in operation[3] if key_of(insert[12])]
     if len(set(keys)) < len(keys):
         return _SAME_KEY_TWICE
-    for queue, id_, *_ in operation[4]:
+    for queue, id_, *_ in operation[3]:
         if not can_use_id(queue, id_):
             detail = f"the id {id_} begins with the name of a queue, and can be inserted only there, not into {queue}"
             return Refused("invalid", detail)
@@ -266,7 +217,7 @@ def id_refusal(operation: op.Modify) -> Refused | None:
 
 def _are_distinct(operation: op.Modify) -> bool:
     """Return whether each id appears in only one part."""
-    _, _, _, _, inserts, changes, deletes, depends = operation
+    _, _, _, inserts, changes, deletes, depends, _ = operation
     count = len(inserts) + len(changes) + len(deletes) + len(depends)  # ``count_parts`` inlined
     if count < 2:
         return True
@@ -280,7 +231,7 @@ def _check_targets(
     state: State,
     failed: list[FailedPart],
     part: str,
-    items: Sequence[op.Change | op.Target],
+    items: Sequence[op.Change | op.Delete | op.Depend],
     caller: str,
     hidden: Container[str],
 ) -> None:
@@ -305,20 +256,19 @@ def _check_targets(
             )
 
 
-def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
-    """Change one task, and return its new row.
+def _apply_change(state: State, change: op.Change, caller: str, by: str) -> TaskRow:
+    """Change one task, and return its new row. ``by`` is "" unless that client acts for the caller.
 
     The tables of the state find and count a task by its fields. So the task leaves them while it has its old fields,
     and enters them again with the new ones.
     """
     task = state.tasks[change[0]]
-    caller, _, proxy = claimant.partition(" ")  # ``proxy`` is "" unless it acts for the caller
     row = _changed_row(task.row(), change, caller, state.now_ms)
     is_moved, had_ended = row.queue != task.queue.name, task.has_ended()
-    is_by_holder = not proxy and caller == task.work.claimant
-    event = _event(task, row, proxy or caller, state.now_ms, is_by_holder=is_by_holder)
+    is_by_holder = not by and caller == task.work.claimant
+    event = _event(task, row, by or caller, state.now_ms, is_by_holder=is_by_holder)
     state.events.append(event)
-    state.mark(event[0], task, proxy or caller, row)
+    state.mark(event[0], task, by or caller, row)
 
     # Leave the tables. ``take_out`` must be first, because it also saves the old task for snapshots in progress.
     state.take_out(task)
@@ -385,7 +335,7 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
     A move clears ``serial``, TaskQ's integer id within the old queue. If the move sets ``err``, ``origin`` becomes the
     old queue; any other move clears it. For ``expired_leases``, see ``dead_lettering``.
     """
-    _, _, queue, arrival, ms, value, encoding, attempt, priority, err, expired_leases, code = change  # fmt: skip
+    _, _, queue, arrival, ms, value, encoding, attempt, priority, err, expired_leases, code, _ = change  # fmt: skip
     if expired_leases is None:
         is_kept = row.claimant != caller and (queue is None or queue == row.queue)
         expired_leases = row.expired_leases if is_kept else 0

@@ -17,7 +17,7 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 def settle(state: State, operation: dialect.Settle) -> Outcome:
     """Delete (ack), renew (touch) or release (nack) a task that was ever claimed. Only a touch needs a live lease."""
-    _, _, _, action, queue_name, serial, delay_ms = operation
+    _, _, action, queue_name, serial, delay_ms = operation
     queue = state.queues.get(queue_name)
     task = None if queue is None else queue.serials.get(serial)
     if queue is None or task is None or not task.work.claims:

@@ -62,11 +62,11 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
 
 def max_tasks_refusal(state: State, operation: op.Modify) -> Refused | None:
     """Return a refusal if the inserts exceed ``max_tasks``. The modification's own deletes and moves free capacity."""
-    _, _, _, _, inserts, changes, deletes, _ = operation
+    _, _, _, inserts, changes, deletes, _, _ = operation
     if not inserts or not state.settings.has_max_tasks:
         return None
     added = Counter([insert[0] for insert in inserts])  # by Insert.queue
-    added.subtract([state.tasks[id_].queue.name for id_, _version in deletes])
+    added.subtract([state.tasks[id_].queue.name for id_, _version, _ in deletes])
     for id_, _version, new_queue, *_ in changes:
         name = state.tasks[id_].queue.name
         if new_queue is not None and new_queue != name:

@@ -46,8 +46,8 @@ def configure(state: State, operation: op.Configure) -> Outcome:
 
 def change(state: State, operation: op.ChangeSettings) -> Outcome:
     """Change some settings of a pattern, unless they would contradict those that it keeps."""
-    fields = operation[3]  # ChangeSettings.fields; operations arrive as plain tuples
-    settings: Any = operation[4]  # a ``Configure``
+    fields = operation[2]  # ChangeSettings.fields; operations arrive as plain tuples
+    settings: Any = operation[3]  # a ``Configure``
     new = SettingsRow.of(settings)
     updates = {name: getattr(new, name) for name in fields}
     row = state.settings.get(new.pattern)._replace(**updates)

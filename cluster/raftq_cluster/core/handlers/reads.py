@@ -13,16 +13,13 @@ from typing import Any, Final
 
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers import (
-    authorization,
     fencing,
     group_rates,
-    modification,
     transaction,
 )
 from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.handlers.queue_gc import collectable
 from raftq_cluster.core.handlers.queue_settings import current_stats
-from raftq_cluster.core.operations import TRANSACT
 from raftq_cluster.core.outcomes import (
     DocRow,
     Failure,
@@ -30,7 +27,6 @@ from raftq_cluster.core.outcomes import (
     Outcome,
     QueueStats,
     QueueTotals,
-    Refused,
     SpaceUse,
     TaskRow,
 )
@@ -368,14 +364,7 @@ def dry_run(state: State, query: queries.DryRun, _: int = 0) -> Outcome:
     modify = query.modify
     if state.prefixes.closed and (refused := fencing.refusal(state, modify)):
         return refused
-    hidden: set[str] | Refused = set()
-    if query.grants is not None:
-        hidden = authorization.check_modification(state, query.grants, modify)
-        if isinstance(hidden, Refused):
-            return hidden
-    if modify[0] == TRANSACT:
-        return transaction.preview(state, modify, hidden)  # type: ignore[arg-type] # it is a Transact
-    return modification.refusal(state, modify, hidden) or modification.preview(state, modify)  # type: ignore[arg-type] # it is a Modify
+    return transaction.preview(state, modify)
 
 
 def _settings(state: State, _query: queries.AllSettings, _: int) -> list[SettingsRow]:

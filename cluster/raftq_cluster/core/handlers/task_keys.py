@@ -1,7 +1,7 @@
 """Decide what an insert does if its key is in use, and replace the old task in the same step.
 
-A key is not an identity: each use of a key is a task with an id of its own. The insert's rule, from
-``Transact.key_rules``, decides between keeping the old task, which makes the insert a *duplicate*, and replacing it:
+A key is not an identity: each use of a key is a task with an id of its own. The insert's rule,
+``InsertOptions.key_rule``, decides between keeping the old task, which makes the insert a *duplicate*, and replacing it:
 
     old task                          fail      keep        replace_failed   replace
     delayed, blocked, ready, held     refused   duplicate   duplicate        replaced
@@ -20,7 +20,8 @@ its result (``after_needs``), and those of a cancelled task: they are cancelled 
 """
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from itertools import starmap
+from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import Event
@@ -49,29 +50,33 @@ class Plan(NamedTuple):
     duplicates: dict[int, Task]  # the task that is kept instead
     replaced: dict[int, Task]
     freed: dict[int, Task]  # the task with the key, which the transaction itself ends
-
-    def decided(self, operation: op.Transact) -> set[int]:
-        """Return the positions of the inserts for which a key in use is no conflict."""
-        return {*self.freed, *[at for at, rule in operation.key_rules if rule != op.FAIL]}
+    decided: set[int]  # the inserts for which a key in use is no conflict
 
 
-def plan(state: State, operation: op.Transact) -> Plan:
+NO_KEYS: Final = Plan({}, {}, {}, set())
+"""The plan if no insert has a key. Callers test for it by identity."""
+
+
+def plan(state: State, operation: op.Modify) -> Plan:
     """Apply the table above to each insert with a key, without changing anything."""
-    result = Plan({}, {}, {})
-    rules = dict(operation.key_rules)
+    result = NO_KEYS
     ended: set[str] | None = None
-    for position, insert in enumerate(operation.inserts):
+    for position, insert in enumerate(operation[3]):  # Modify.inserts
         queue, key = insert[0], key_of(insert[12])  # Insert.queue and Insert.optional
         if not key:
             continue
-        old, rule = state.task_keys.latest(queue, key), rules.get(position, op.FAIL)
-        ended = _ended_by(operation) if ended is None else ended
+        if ended is None:
+            result, ended = Plan({}, {}, {}, set()), _ended_by(op.Modify(*operation))
+        old, rule = state.task_keys.latest(queue, key), op.InsertOptions(*insert[-1]).key_rule
+        if rule != op.FAIL:
+            result.decided.add(position)
         if old is None:
             running = state.task_keys.still_running(queue, key)
             if running and rule == op.KEEP_OLD:
                 result.duplicates[position] = state.tasks[running[0]]
         elif old.id in ended:
             result.freed[position] = old
+            result.decided.add(position)
         elif rule == op.REPLACE or (rule == op.REPLACE_FAILED and _has_failed(old)):
             result.replaced[position] = old
         elif rule != op.FAIL:
@@ -79,19 +84,19 @@ def plan(state: State, operation: op.Transact) -> Plan:
     return result
 
 
-def _ended_by(operation: op.Transact) -> set[str]:
+def _ended_by(operation: op.Modify) -> set[str]:
     """Return the ids of the tasks that a transaction deletes, or moves to a queue with ``gc=0``."""
     moved = [change[0] for change in operation.changes if gc_after_ms(change[2] or "") == 0]
-    return {*moved, *[id_ for id_, _version in operation.deletes]}
+    return {*moved, *[id_ for id_, _version, _ in operation.deletes]}
 
 
 def _has_failed(task: Task) -> bool:
     return task.is_cancelled() or task.is_dead_lettered()
 
 
-def refusal(state: State, operation: op.Transact, keys: Plan) -> Refused | None:
+def refusal(state: State, operation: op.Modify, keys: Plan) -> Refused | None:
     """Refuse to replace a task that the transaction also changes, or that has too many dependents."""
-    changed = {change[0] for change in operation.changes} if keys.replaced else set()
+    changed = {change[0] for change in operation.changes}
     cost = 0
     for old in keys.replaced.values():
         if old.id in changed:
@@ -108,27 +113,31 @@ def deleted_by(keys: Plan) -> list[Task]:
     return [old for old in keys.replaced.values() if not (old.has_ended() or old.is_held())]
 
 
-def without_duplicates(state: State, operation: op.Transact, keys: Plan) -> op.Transact:
+def without_duplicates(state: State, operation: op.Modify, keys: Plan) -> op.Modify:
     """Return the transaction that is really applied.
 
     It lacks the duplicates, and links to them name the tasks that are kept instead. Each new task also waits for the
     running tasks with its key.
     """
-    inserts, links = operation.inserts, dict(operation.links)
-    if not operation.key_rules and not keys.freed:
+    if not keys.decided:
         return operation
-    kept_ids = {inserts[position][1]: old.id for position, old in keys.duplicates.items()}
-    parts = range(len(inserts) + len(operation.changes))
-    positions = [position for position in parts if position not in keys.duplicates]
-    new_links = []
-    for new_position, position in enumerate(positions):
-        ids = [kept_ids.get(id_, id_) for id_ in links.get(position, ())]
-        if position < len(inserts):
-            ids += _running_before(state, inserts[position], keys.replaced.get(position))
-        if ids:
-            new_links.append((new_position, tuple(ids)))
-    new_inserts = [inserts[position] for position in positions if position < len(inserts)]
-    return operation._replace(inserts=new_inserts, links=new_links)
+    kept_ids = {operation.inserts[position][1]: old.id for position, old in keys.duplicates.items()}
+    inserts = []
+    for position, insert in enumerate(starmap(op.Insert, operation.inserts)):
+        if position not in keys.duplicates:
+            running = _running_before(state, insert, keys.replaced.get(position))
+            inserts.append(_relinked(insert, op.InsertOptions(*insert.options), kept_ids, running))
+    changes = [
+        _relinked(change, op.ChangeOptions(*change.options), kept_ids, ())
+        for change in starmap(op.Change, operation.changes)
+    ]
+    return operation._replace(inserts=inserts, changes=changes)
+
+
+def _relinked(part: Any, options: Any, kept_ids: dict[str, str], more: Sequence[str]) -> Any:
+    """Return an insert or a change that waits for the kept tasks instead of their duplicates, and for ``more``."""
+    after = (*[kept_ids.get(id_, id_) for id_ in options.after], *more)
+    return part._replace(options=options._replace(after=after)) if after else part
 
 
 def _running_before(state: State, insert: op.Insert, replaced: Task | None) -> list[str]:
@@ -144,7 +153,7 @@ def release_keys(state: State, keys: Plan) -> None:
         state.set_fields(old, replaced=True)
 
 
-def retire(state: State, operation: op.Transact, keys: Plan) -> None:
+def retire(state: State, operation: op.Modify, keys: Plan) -> None:
     """Pass the dependents of the replaced tasks on, and delete those tasks. Call this when the new ones have links."""
     budget = renumbering.MAX_COST
     for position, old in keys.replaced.items():
@@ -154,7 +163,7 @@ def retire(state: State, operation: op.Transact, keys: Plan) -> None:
     for old in deleted_by(keys):
         # The reason is for its remaining dependents.
         state.set_fields(old, cancelled=REPLACED, reason_code="replaced")
-        state.delete(old, operation.claimant.rpartition(" ")[2])
+        state.delete(old, op.header_of(operation).by or operation.claimant)
         state.events[-1] = Event(*state.events[-1])._replace(error=REPLACED)
 
 

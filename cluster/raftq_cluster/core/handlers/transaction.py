@@ -1,14 +1,14 @@
-"""The operation ``Transact``, which changes tasks and docs together, and can make tasks wait for others.
+"""The operation ``Modify``, which changes tasks and docs in one transaction.
 
-A ``Transact`` has the fields of a ``Modify``, and seven more:
+This module has the order of the steps. Others do the work:
 
-    queues    pairs of a task's id and a queue; the task counts as missing if it is in another queue
-    resets    the ids of changed tasks whose counts of claims and of expired leases start again at 0
-    docs      the parts that concern docs, for ``doc_modification``
-    links     which inserted or changed tasks wait for which others, for ``job_links``
-    results   what the tasks have returned, for the job history; the state does not keep them
-    key_rules what inserts do if their key is in use, for ``task_keys``
-    cancels   which changed tasks are cancelled, and why; see ``cancellation``
+    authorization     the permissions in the header
+    modification      inserts, changes, deletes and depends of tasks
+    task_keys         what inserts do if their key is in use
+    job_links         which inserted or changed tasks wait for which others
+    doc_modification  the parts that concern docs
+
+A modification is *plain* if it needs only the first two. Most are, and skip the other steps.
 
 Everything is checked before anything changes, so a transaction is applied as a whole or not at all.
 
@@ -22,7 +22,9 @@ from typing import Final
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import key_of
 from raftq_cluster.core.handlers import (
+    authorization,
     cancellation,
     doc_modification,
     job_links,
@@ -30,47 +32,94 @@ from raftq_cluster.core.handlers import (
     queue_limits,
     task_keys,
 )
+from raftq_cluster.core.handlers.growth import growth_bytes
+from raftq_cluster.core.handlers.modification import WITHOUT_ROWS
+from raftq_cluster.core.handlers.named_ids import can_use_id
 from raftq_cluster.core.operations import ANONYMOUS
-from raftq_cluster.core.outcomes import Failed, Outcome, Refused, TaskRow, Transacted
+from raftq_cluster.core.outcomes import Failed, Modified, Outcome, Refused, TaskRow, store_full
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.task_fields import work_of
+from raftq_cluster.core.tables.task_lists import WAITING
 
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 _WITH_LEASE: Final = frozenset({op.LEASE, dialect.HOLD_UNTIL})  # arrival modes
+_NO_CONDITIONS: Final = op.NO_HEADER[3:]
+_NO_OTHER_ROWS: Final = WITHOUT_ROWS[1:]  # the fields after ``inserted``
+_NOTHING_HIDDEN: Final[frozenset[str]] = frozenset()
 _SAME_DOC_TWICE: Final = Refused(
     "invalid", "a doc or a set appears in more than one part of the modification"
 )
 
 
-def transact(
-    state: State, operation: op.Transact, hidden: AbstractSet[str] = frozenset()
-) -> Outcome:
-    """Apply a transaction, or refuse it."""
-    requested, _, caller = _unpack(operation)
-    keys = task_keys.plan(state, requested)
-    refused = _refusal(state, requested, keys, hidden)
-    if refused is not None:
-        return refused
-    operation, modify, _ = _unpack(task_keys.without_duplicates(state, requested, keys))
+class _Checked:
+    """A modification that has passed all checks, and what they have found out."""
+
+    __slots__ = ("hidden", "is_plain", "keys", "operation")
+
+    def __init__(
+        self, operation: op.Modify, keys: task_keys.Plan, hidden: AbstractSet[str], is_plain: bool
+    ) -> None:
+        self.operation = operation  # a named tuple, whose parts may be plain tuples
+        self.keys = keys
+        self.hidden = hidden
+        self.is_plain = is_plain
+
+
+def modify(state: State, operation: op.Modify) -> Outcome:
+    """Apply a modification, or refuse it.
+
+    Nearly all modifications are a single insert or a single delete. These have a fast path, which gives the same result
+    in a fraction of the time (``scripts/bench``, core).
+    """
+    _, header, claimant, inserts, changes, deletes, depends, more = operation
+    # The fields from position 3 of a header are conditions: ``grants``, ``by`` and ``ceilings``.
+    if not (changes or depends or more) and (not header or header[3:] == _NO_CONDITIONS):
+        if not deletes and len(inserts) == 1:
+            insert = inserts[0]
+            queue, id_, is_new_id = insert[0], insert[1], insert[10]  # see ``op.Insert``
+            # An id that begins with a queue's name is reserved for that queue. Save the call of ``can_use_id`` for ids
+            # that cannot be such: generated ones, and those without a leading "/".
+            is_allowed = is_new_id or id_[:1] != "/" or can_use_id(queue, id_)
+            is_free = id_ not in state.tasks and not (insert[12] and key_of(insert[12]))
+            is_plain = insert[2] < op.LEASE and not insert[-1]  # Insert.arrival and options
+            if is_allowed and is_free and is_plain and not state.settings.has_max_tasks:
+                inserted = state.insert(insert, claimant)
+                if not state.needs_rows:  # no client of this node reads the outcome
+                    return WITHOUT_ROWS
+                return _new(Modified, ((inserted.row(),),) + _NO_OTHER_ROWS)  # noqa: RUF005 - faster
+        elif not inserts and len(deletes) == 1:
+            id_, version, options = deletes[0]
+            task = state.tasks.get(id_)
+            if task is not None and task.version == version and not options:
+                holder = task.work.claimant
+                # The caller holds the task, or the task is not held: it has no claimant, is ready, or has version 0.
+                is_by_holder = holder == (claimant or ANONYMOUS)
+                if is_by_holder or not holder or task.pos > WAITING or not version:
+                    state.delete(task, claimant, False)
+                    return WITHOUT_ROWS
+    checked = _check(state, _new(op.Modify, operation))
+    if isinstance(checked, Refused):
+        return checked
+    if checked.is_plain:
+        return modification.commit(state, operation)
+    return _commit(state, checked)
+
+
+def _commit(state: State, checked: _Checked) -> Modified:
+    requested, keys, hidden = checked.operation, checked.keys, checked.hidden
+    operation = task_keys.without_duplicates(state, requested, keys)
+    caller = operation.claimant or ANONYMOUS
     duplicates = task_keys.duplicate_rows(keys)
-    planned = doc_modification.plan(state.docs, operation.docs, caller, state.now_ms)
-    for id_ in operation.resets:
-        state.reset_claims(state.tasks[id_])
-    codes = {change[0]: change[11] for change in operation.changes}  # Change.reason_code
-    for id_, reason in operation.cancels:
-        if not state.tasks[id_].has_ended():
-            state.set_fields(
-                state.tasks[id_], cancelled=reason, reason_code=codes[id_] or "cancelled"
-            )
+    planned = doc_modification.plan(state.docs, op.docs_of(operation), caller, state.now_ms)
+    results = _apply_options(state, operation)
     task_keys.release_keys(state, keys)
     first_mark = len(state.history.marks)
-    if links := operation.links:
-        blocking_modify = job_links.block_linked_tasks(modify, links, state.now_ms)
-        inserted, changed = modification.commit(state, blocking_modify)
+    links = op.links_of(operation)
+    blocking = job_links.block_linked_tasks(operation, links, state.now_ms) if links else operation
+    inserted, changed = modification.commit(state, blocking)[:2]
+    if links:
         inserted, changed = job_links.add_links(state, inserted, changed, links)
-    else:
-        inserted, changed = modification.commit(state, modify)
-    state.history.attach_results(first_mark, operation.results)
+    state.history.attach_results(first_mark, results)
     inserted = _with_shown_claimants(inserted, operation.inserts, caller)
     for row in inserted:
         if row.claimant:
@@ -82,43 +131,48 @@ def transact(
     return _outcome(inserted, changed, planned, hidden, state.now_ms)
 
 
-def preview(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> Outcome:
-    """Return the outcome of a dry run: the steps of ``transact``, but on rows instead of the state.
+def _apply_options(state: State, operation: op.Modify) -> dict[str, bytes]:
+    """Reset claims and cancel tasks, as the options of changes ask. Return the results by task id."""
+    results = {id_: op.DeleteOptions(*options).result for id_, _, options in operation.deletes}
+    for change in [op.Change(*change) for change in operation.changes if change[-1]]:
+        task, options = state.tasks[change.id], op.ChangeOptions(*change.options)
+        results[task.id] = options.result
+        if options.reset_claims:
+            state.reset_claims(task)
+        if options.cancel and not task.has_ended():
+            code = change.reason_code or "cancelled"
+            state.set_fields(task, cancelled=options.cancel, reason_code=code)
+    return results
+
+
+def preview(state: State, operation: op.Modify) -> Outcome:
+    """Return the outcome of a dry run: the steps of ``modify``, but on rows instead of the state.
 
     The rows can differ from the real ones in details, which ``modification.preview`` and ``job_links.preview`` name.
     They do not show that a task is cancelled.
     """
-    requested, _, caller = _unpack(operation)
-    keys = task_keys.plan(state, requested)
-    refused = _refusal(state, requested, keys, hidden)
-    if refused is not None:
-        return refused
-    operation, modify, _ = _unpack(task_keys.without_duplicates(state, requested, keys))
-    planned = doc_modification.plan(state.docs, operation.docs, caller, state.now_ms)
-    if links := operation.links:
-        blocking_modify = job_links.block_linked_tasks(modify, links, state.now_ms)
-        inserted, changed = modification.preview(state, blocking_modify)
-        inserted, changed = job_links.preview(state, inserted, changed, links)
-    else:
-        inserted, changed = modification.preview(state, modify)
+    checked = _check(state, _new(op.Modify, operation))
+    if isinstance(checked, Refused):
+        return checked
+    operation = task_keys.without_duplicates(state, checked.operation, checked.keys)
+    caller = operation.claimant or ANONYMOUS
+    planned = doc_modification.plan(state.docs, op.docs_of(operation), caller, state.now_ms)
+    links = op.links_of(operation)
+    blocking = job_links.block_linked_tasks(operation, links, state.now_ms)
+    inserted, changed = modification.preview(state, blocking)[:2]
+    inserted, changed = job_links.preview(state, inserted, changed, links)
     inserted = _with_shown_claimants(inserted, operation.inserts, caller)
-    inserted = task_keys.with_duplicates(inserted, task_keys.duplicate_rows(keys))
-    resets = operation.resets
+    inserted = task_keys.with_duplicates(inserted, task_keys.duplicate_rows(checked.keys))
+    resets = {id_ for id_, options in _change_options(operation).items() if options.reset_claims}
     changed = tuple(
         [row._replace(claims=0, expired_leases=0) if row.id in resets else row for row in changed]
     )
-    return _outcome(inserted, changed, planned, hidden, state.now_ms)
+    return _outcome(inserted, changed, planned, checked.hidden, state.now_ms)
 
 
-def _unpack(operation: op.Transact) -> tuple[op.Transact, op.Modify, str]:
-    """Return the operation as a named tuple, the ``Modify`` within it, and the caller.
-
-    An operation from the log is a plain tuple, and so are its inserts and changes. Its ``claimant`` can have two names:
-    with "worker-1 alice", Alice acts for the caller worker-1.
-    """
-    named: op.Transact = _new(op.Transact, operation)
-    modify: op.Modify = operation[:8]  # type: ignore[assignment] # both begin with the same fields
-    return named, modify, named.claimant.partition(" ")[0] or ANONYMOUS
+def _change_options(operation: op.Modify) -> dict[str, op.ChangeOptions]:
+    """Return the options of the changes that have any, by task id."""
+    return {change[0]: op.ChangeOptions(*change[-1]) for change in operation.changes if change[-1]}
 
 
 def _with_shown_claimants(
@@ -156,56 +210,89 @@ def _outcome(
     planned: doc_modification.Plan,
     hidden: AbstractSet[str],
     now_ms: int,
-) -> Transacted:
+) -> Modified:
     if hidden:
         inserted = job_links.without_hidden_links(inserted, hidden, now_ms)
         changed = job_links.without_hidden_links(changed, hidden, now_ms)
-    return Transacted(inserted, changed, *planned.rows())
+    return Modified(inserted, changed, *planned.rows())
 
 
-def _refusal(
-    state: State, operation: op.Transact, keys: task_keys.Plan, hidden: AbstractSet[str]
-) -> Refused | None:
-    """Return the first reason to refuse a transaction, or None: it is invalid, a check fails, or a queue is full."""
-    _, modify, caller = _unpack(operation)
-    refused = _invalid(operation, modify)
-    refused = refused or job_links.refusal(state, modify, operation.links)
+def _check(state: State, operation: op.Modify) -> _Checked | Refused:
+    """Make all checks, without changing anything. Any other reason to refuse takes precedence over a lack of space."""
+    header = op.header_of(operation)
+    hidden: AbstractSet[str] = _NOTHING_HIDDEN
+    if header.grants is not None:
+        allowed = authorization.check_modification(state, header.grants, operation)
+        if isinstance(allowed, Refused):
+            return allowed
+        hidden = allowed
+    is_plain = _is_plain(operation)
+    keys = task_keys.NO_KEYS if is_plain else task_keys.plan(state, operation)
+    checked = _Checked(operation, keys, hidden, is_plain)
+    refused = _refusal(state, checked)
+    if (
+        refused is None
+        and header.ceilings
+        and op.can_grow(operation)
+        and growth_bytes(state, operation) > 0
+    ):
+        refused = store_full(*header.ceilings[0])
+    return checked if refused is None else refused
+
+
+def _is_plain(operation: op.Modify) -> bool:
+    """Return whether a modification has no ``more``, options, keys, expected queues, or inserts with a lease."""
+    _, _, _, inserts, changes, deletes, depends, more = operation
+    for insert in inserts:  # Insert.options, arrival and optional
+        if insert[-1] or insert[2] >= op.LEASE or (insert[12] and key_of(insert[12])):
+            return False
+    for part in (*changes, *deletes, *depends):
+        if part[-1]:
+            return False
+    return not more
+
+
+def _refusal(state: State, checked: _Checked) -> Refused | None:
+    """Return the first reason to refuse a modification, or None: it is invalid, a check fails, or a queue is full."""
+    operation, keys, missing = checked.operation, checked.keys, checked.hidden
+    refused = modification.id_refusal(operation)
     if refused is not None:
         return refused
-    missing = {id_ for id_, queue in operation.queues if _is_elsewhere(state, id_, queue)}
-    missing |= hidden
-    failed: list[Failed] = list(
-        modification.failures(state, modify, missing, keys.decided(operation))
-    )
-    failed += doc_modification.failures(state.docs, operation.docs, caller, state.now_ms)
+    docs = op.NO_DOCS
+    if not checked.is_plain:
+        docs = op.docs_of(operation)
+        if operation.more and not doc_modification.are_distinct(docs):
+            return _SAME_DOC_TWICE
+        refused = job_links.refusal(state, operation, op.links_of(operation))
+        if refused is not None:
+            return refused
+        missing = _in_other_queues(state, operation) | missing
+    failed: list[Failed] = list(modification.failures(state, operation, missing, keys.decided))
+    if operation.more:
+        caller = operation.claimant or ANONYMOUS
+        failed += doc_modification.failures(state.docs, docs, caller, state.now_ms)
     if failed:
-        part_count = modification.count_parts(modify) + sum(map(len, operation.docs))
+        part_count = modification.count_parts(operation) + sum(map(len, docs))
         return modification.dependency_refusal(failed, part_count)
-    refused = task_keys.refusal(state, operation, keys)
+    refused = task_keys.refusal(state, operation, keys) if keys.replaced else None
     refused = refused or cancellation.revival_refusal(state, operation.changes)
     if refused is not None or not state.settings.has_max_tasks:
         return refused
     # Duplicates need no capacity, and replaced tasks free theirs.
     applied = task_keys.without_duplicates(state, operation, keys)
-    deletes = [*applied.deletes, *[op.Target(old.id, 0) for old in task_keys.deleted_by(keys)]]
-    return queue_limits.max_tasks_refusal(state, _unpack(applied._replace(deletes=deletes))[1])
+    deletes = [*applied.deletes, *[op.Delete(old.id, 0) for old in task_keys.deleted_by(keys)]]
+    return queue_limits.max_tasks_refusal(state, applied._replace(deletes=deletes))
 
 
-def _invalid(operation: op.Transact, modify: op.Modify) -> Refused | None:
-    """Return a refusal if an id is repeated or reserved, or if ``resets`` or ``cancels`` is wrong."""
-    refused = modification.id_refusal(modify)
-    if refused is not None:
-        return refused
-    if not doc_modification.are_distinct(operation.docs):
-        return _SAME_DOC_TWICE
-    changed_ids = {change[0] for change in operation.changes}  # Change.id
-    if not changed_ids.issuperset(operation.resets):
-        return Refused("invalid", "claims are reset of a task that is not changed")
-    if not all(id_ in changed_ids and reason for id_, reason in operation.cancels):
-        return Refused("invalid", "a task is cancelled without a change, or without a reason")
-    return None
-
-
-def _is_elsewhere(state: State, id_: str, queue: str) -> bool:
-    task = state.tasks.get(id_)
-    return task is not None and task.queue.name != queue
+def _in_other_queues(state: State, operation: op.Modify) -> set[str]:
+    """Return the ids of the tasks that are not in their ``expected_queue``."""
+    expected = {id_: options.expected_queue for id_, options in _change_options(operation).items()}
+    for id_, _, options in operation.deletes:
+        expected[id_] = op.DeleteOptions(*options).expected_queue
+    expected |= {id_: queue for id_, _, queue in operation.depends}
+    tasks = state.tasks
+    return {
+        id_
+        for id_, queue in expected.items()
+        if queue and id_ in tasks and tasks[id_].queue.name != queue
+    }

@@ -7,7 +7,7 @@ Like events, marks are effects and not state: no rule reads them, and neither sn
 them. ``raftq_cluster.history`` stores them.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.events import CHANGED, EXPIRED
@@ -24,7 +24,7 @@ class Mark(NamedTuple):
     ``kind`` is that of the event (``core.events``), and ``by`` the client that caused it. ``before`` is the task before
     the event, and ``after`` the task after it, or None if it was deleted or did not change. ``started`` is the log time
     of the last claim. It is 0 if the task has no lease, or if the claim precedes the snapshot from which this node
-    started. ``result`` is what the modification reported about the task (``Transact.results``). The history adds the
+    started. ``result`` is what the modification reported about the task (``ChangeOptions.result``). The history adds the
     ``journal`` of a workflow.
     """
 
@@ -74,9 +74,8 @@ class HistoryMarks:
             )
             self.marks.append(_new(Mark, fields))
 
-    def attach_results(self, first: int, results: Sequence[tuple[str, bytes]]) -> None:
-        """Add results, as pairs of a task's id and JSON, to the marks from the position ``first`` on."""
-        by_id = dict(results)
+    def attach_results(self, first: int, by_id: Mapping[str, bytes]) -> None:
+        """Add results, as JSON by task id, to the marks from the position ``first`` on."""
         for position in range(first, len(self.marks)):
             mark = self.marks[position]
             if mark.before.id in by_id:

@@ -4,11 +4,8 @@ A record is deleted after ``WINDOW_MS`` of log time, or when the caller acknowle
 evicted earlier, because a retry would then be executed twice. So if the table is full, new tasks are refused.
 Existing tasks can still be claimed, renewed and finished, until the table reaches twice its limit.
 
-Each access token has its own keys. So an operation carries a *full key*: the client's key, a space, and the token's
-name, as in "order-7 shop". Without a token, it is only the client's key.
-
-A "*" (``UNLIMITED``) before the name marks a token that has all permissions. Every other token has a quota:
-half of ``MAX_KEY_BYTES`` for requests that only insert, and three quarters for other requests.
+Each access token has its own keys; see ``record_key``. A token that does not have all permissions has a quota: half of
+``MAX_KEY_BYTES`` for requests that only insert, and three quarters for other requests.
 
 SQS clients send a key with every message and never acknowledge it. So a record with the fingerprint ``DEDUPLICATE`` has
 no outcome, and expires at a full second. Those of one token and second are then equal, and share one object.
@@ -23,7 +20,7 @@ from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
-from raftq_cluster.core.operations import UNLIMITED, Operation, is_new_work
+from raftq_cluster.core.operations import UNLIMITED, Operation, header_of, is_new_work
 from raftq_cluster.core.outcomes import Done, Modified, Outcome, Refused, store_full
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
 from raftq_cluster.core.tables.stored_outcomes import (
@@ -42,7 +39,7 @@ MAX_EXPIRED: Final = 5_000
 # Records per block. If a record changes during a snapshot, its whole block is copied, which takes microseconds.
 BLOCK_RECORDS: Final = 512
 
-# The length of an operation's ``fingerprint``, the hash of a request and its token.
+# The length of a header's ``fingerprint``, the hash of a request and its token.
 FINGERPRINT_BYTES: Final = 8
 
 _STAR: Final = ord(UNLIMITED)
@@ -51,9 +48,15 @@ _SHARED_RECORD_BYTES: Final = 130  # the same for a record that keys share
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
-def record_key(full_key: str) -> str:
-    """Return the key of a request's record. It omits the "*", so that it survives a change of permissions."""
-    return full_key.replace(" " + UNLIMITED, " ", 1)
+def record_key(key: str, token: str) -> str:
+    """Return what a token's idempotency key is stored under. It survives a change of the token's permissions."""
+    return f"{key} {token.removeprefix(UNLIMITED)}" if token else key
+
+
+def record_key_of(operation: Any) -> str:
+    """Return the ``record_key`` of an operation with a header; "" if it has no idempotency key."""
+    header = header_of(operation)
+    return record_key(header.key, header.token) if header.key else ""
 
 
 class IdempotencyRecord(NamedTuple):
@@ -125,9 +128,7 @@ class IdempotencyTable:
             max_bytes, quota = 2 * MAX_KEY_BYTES, 3 * MAX_KEY_BYTES // 4
         if self.size_bytes >= max_bytes:
             return store_full("max_stored_key_bytes", max_bytes)
-        full_key: str = operation[1]  # type: ignore[assignment,misc] # only operations with a key get here
-        _, _, token_name = full_key.partition(" ")
-        if self.bytes_by_token.get(token_name.encode(), 0) >= quota:
+        if self.bytes_by_token.get(header_of(operation).token.encode(), 0) >= quota:
             advice = f", and the per-token quota is {quota}"
             return store_full("max_stored_key_bytes", MAX_KEY_BYTES, advice)
         return None

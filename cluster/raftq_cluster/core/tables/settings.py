@@ -50,9 +50,9 @@ class SettingsRow(NamedTuple):
         # From its pattern up to its claimant (``SET_BY``), the operation has this class's fields in the same order.
         return cls(*configure[_PATTERN : op.SET_BY])
 
-    def operation(self, claimant: str, key: str = "") -> op.Configure:
+    def operation(self, claimant: str) -> op.Configure:
         """Return the ``Configure`` operation that sets these settings."""
-        return op.Configure(op.CONFIGURE, key, b"", *self, claimant)
+        return op.Configure(op.CONFIGURE, (), *self, claimant)
 
     def with_defaults(self, row: "SettingsRow") -> "SettingsRow":
         """Return these settings, with the unset fields taken from ``row``."""

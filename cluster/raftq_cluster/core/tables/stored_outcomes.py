@@ -56,16 +56,15 @@ REPLAYED_CLAIM: Final = 9
 # and exports contain it.
 OUTCOMES: Final[dict[int, tuple[type, tuple[_Shape, ...]]]] = {
     CLAIMED: (outcomes.Claimed, (_TASKS,)),
-    MODIFIED: (outcomes.Modified, (_TASKS, _TASKS)),
+    MODIFIED: (outcomes.Modified, (_TASKS, _TASKS, _DOCS, _DOCS, _SETS)),
     3: (outcomes.Renewed, (_TASKS, _LOST)),
     4: (outcomes.Settled, (_TASKS,)),
     5: (outcomes.Done, ()),
     REFUSED: (outcomes.Refused, ()),
-    7: (outcomes.Transacted, (_TASKS, _TASKS, _DOCS, _DOCS, _SETS)),
     8: (outcomes.DocsClaimed, (_SETS, _DOCS)),
     REPLAYED_CLAIM: (outcomes.ClaimReplayed, (_TASKS,)),
 }
-_ONLY_DELETES: Final = (MODIFIED, ((), ()), 0)  # packed: no inserted or changed rows, and no size
+_ONLY_DELETES: Final = (MODIFIED, (), 0)  # packed: no rows, and no size
 _KINDS: Final = {type_: (kind, shapes) for kind, (type_, shapes) in OUTCOMES.items()}
 
 
@@ -73,12 +72,12 @@ def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
     """Return an outcome's kind, its fields in compact form, and their estimated size in bytes."""
     # Shortcuts for the most common outcomes: only deletes, one insert, or a claim of one task.
     if type(outcome) is outcomes.Modified:
-        inserted, changed = outcome
-        if not inserted and not changed:
-            return _ONLY_DELETES
-        if not changed and len(inserted) == 1:
+        inserted = outcome[0]
+        if len(inserted) <= 1 and not any(outcome[1:]):
+            if not inserted:
+                return _ONLY_DELETES
             row = inserted[0]
-            return MODIFIED, (_stored_task(row, len(row.optional)), ()), _ROW_BYTES + len(row.after)
+            return MODIFIED, (_stored_task(row, len(row.optional)),), _ROW_BYTES + len(row.after)
     elif type(outcome) is outcomes.Claimed and len(outcome.tasks) == 1:
         row = outcome.tasks[0]
         return CLAIMED, (_stored_task(row, len(row.optional)),), _ROW_BYTES  # it has no ``after``
@@ -102,6 +101,8 @@ def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
         packed, more_bytes = _pack(shape, trimmed)
         fields.append(packed)
         size_bytes += more_bytes
+    while kind == MODIFIED and not fields[-1]:  # most have no docs
+        fields.pop()
     return kind, tuple(fields), size_bytes
 
 
@@ -135,6 +136,8 @@ def unpack_outcome(kind: int, fields: Fields) -> Outcome:
         return outcomes.Refused(
             code, detail, tuple(map(_unpack_failed_part, parts)), limit_name, limit
         )
+    if kind == MODIFIED:  # it may lack trailing fields
+        shapes = shapes[: len(fields)]
     rows = [_unpack(shape, packed) for shape, packed in zip(shapes, fields, strict=True)]
     if type_ is outcomes.Settled:
         ((row,),) = rows

@@ -103,7 +103,7 @@ def connect_json(code: Code, message: str, details: list[Json]) -> Json:
 
 
 def details_of(
-    refusal: Refusal, operation: op.Transact | op.ClaimDocs | None, protocol: int
+    refusal: Refusal, operation: op.Modify | op.ClaimDocs | None, protocol: int
 ) -> list[Json]:
     """Return the details of a dependency error: a ModifyDep with the message, then one for each failed part.
 
@@ -126,14 +126,14 @@ def details_of(
     return details
 
 
-def _task_detail(part: Failed, operation: op.Transact | op.ClaimDocs) -> Json:
+def _task_detail(part: Failed, operation: op.Modify | op.ClaimDocs) -> Json:
     kind = "CLAIM" if part.reason == CLAIMED else _PART_TYPES[part.part]
     version, queue = _requested_version_and_queue(part, operation)
     return {"type": kind, "id": {"id": part.id, "version": version, "queue": queue}}
 
 
 def _requested_version_and_queue(
-    part: Failed, operation: op.Transact | op.ClaimDocs
+    part: Failed, operation: op.Modify | op.ClaimDocs
 ) -> tuple[int, str]:
     """Return the version and the queue that the request gave for a failed part."""
     if isinstance(operation, op.ClaimDocs):
@@ -141,20 +141,21 @@ def _requested_version_and_queue(
         return version, queue
     if part.part == INSERT:
         return 0, operation.inserts[part.position].queue
-    lists: dict[str, Sequence[op.Change | op.Target]] = {
-        CHANGE: operation.changes,
-        DELETE: operation.deletes,
-        DEPEND: operation.depends,
-    }
-    version = lists[part.part][part.position].version
-    return version, dict(operation.queues).get(part.id, "")
+    if part.part == CHANGE:
+        change = operation.changes[part.position]
+        return change.version, op.ChangeOptions(*change.options).expected_queue
+    if part.part == DELETE:
+        delete = operation.deletes[part.position]
+        return delete.version, op.DeleteOptions(*delete.options).expected_queue
+    depend = operation.depends[part.position]
+    return depend.version, depend.expected_queue
 
 
-def _version_to_report(part: FailedDoc, operation: op.Transact | op.ClaimDocs) -> int:
+def _version_to_report(part: FailedDoc, operation: op.Modify | op.ClaimDocs) -> int:
     """Return the version to report for a doc: that of the request, or for a claim or an insert that of its set."""
     if isinstance(operation, op.ClaimDocs) or part.part == DOC_INSERT:
         return max(part.version, 0)  # it is -1 if the refusal has no version
-    docs = operation.docs
+    docs = op.docs_of(operation)
     lists: dict[str, Sequence[op.DocChange | op.DocTarget | op.SetLease]] = {
         DOC_CHANGE: docs.changes,
         DOC_DELETE: docs.deletes,

@@ -12,9 +12,9 @@ from raftq_cluster.core.outcomes import (
     Claimed,
     DocsClaimed,
     FailedDoc,
+    Modified,
     Outcome,
     TaskRow,
-    Transacted,
 )
 from raftq_cluster.core.permissions import CLAIM, READ
 from raftq_cluster.dialects.entroq import protojson
@@ -90,11 +90,11 @@ async def modify(call: Call, message: Message) -> Json:
     service = call.service
     operation = ModifyBuilder(service, call.protocol).modify(message, call.caller.new_key())
     index, outcome = await call.caller.run(service, operation)
-    result = _check_outcome(outcome, index, Transacted, operation, call.protocol)
+    result = _check_outcome(outcome, index, Modified, operation, call.protocol)
     inserted = _with_sent_values(result.inserted, operation.inserts)
     changed = await _with_stored_values(call, result.changed, operation.changes)
-    inserted_docs = _with_sent_values(result.docs_inserted, operation.docs.inserts)
-    changed_docs = _with_sent_values(result.docs_changed, operation.docs.changes)
+    inserted_docs = _with_sent_values(result.docs_inserted, op.docs_of(operation).inserts)
+    changed_docs = _with_sent_values(result.docs_changed, op.docs_of(operation).changes)
     return {
         "inserted": tasks_json(inserted),
         "changed": tasks_json(changed),

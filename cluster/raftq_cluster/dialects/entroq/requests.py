@@ -55,8 +55,7 @@ def claim_of(message: Message, idempotency_key: str) -> op.Claim:
         check_queue(queue, "queues")
     return op.Claim(
         op.CLAIM,
-        idempotency_key,
-        fingerprint=b"",
+        op.Header(idempotency_key),
         claimant=claimant_of(message["claimant_id"]),
         queues=queues,
         lease_ms=lease_ms_of(message["duration_ms"]),
@@ -88,35 +87,19 @@ class ModifyBuilder:
         self._protocol = protocol
         # The kind of arrival with which the client holds a task or a set: for a duration, or until an instant.
         self._hold = op.LEASE if protocol > 1 else dialect.HOLD_UNTIL
-        # Filled while the parts are built: ``(id, queue)`` for each task that must be in a given queue, and the ids of
-        # the tasks whose claim count is reset.
-        self._queues: list[tuple[str, str]] = []
-        self._resets: list[str] = []
 
-    def modify(self, message: Message, idempotency_key: str) -> op.Transact:
+    def modify(self, message: Message, idempotency_key: str) -> op.Modify:
         """Build the operation. Raises Refusal, UnsupportedError."""
         self._check_size(message)
         docs = self._doc_parts(message)
         inserts = [self._insert(item) for item in message["inserts"]]
         claimant = claimant_of(message["claimant_id"])
-        # These three also fill ``_queues`` and ``_resets``.
         changes = [self._change(item) for item in message["changes"]]
-        deletes = [self._target(item) for item in message["deletes"]]
+        deletes = [self._delete(item) for item in message["deletes"]]
         depends = [self._target(item) for item in message["depends"]]
-        transact = op.Transact(
-            op.TRANSACT,
-            idempotency_key,
-            fingerprint=b"",
-            claimant=claimant,
-            inserts=inserts,
-            changes=changes,
-            deletes=deletes,
-            depends=depends,
-            queues=self._queues,
-            resets=self._resets,
-            docs=docs,
-        )
-        return with_ids(self._service, transact)
+        more = op.More(docs) if any(docs) else ()
+        draft = op.Modify(op.MODIFY, (), claimant, inserts, changes, deletes, depends, more)
+        return with_ids(self._service, draft, op.Header(idempotency_key))
 
     def _check_size(self, message: Message) -> None:
         parts = sum(len(items) for items in message.values() if isinstance(items, list))
@@ -147,7 +130,8 @@ class ModifyBuilder:
 
     def _change(self, item: Message) -> op.Change:
         old, new, mode = self._unpack_change(item)
-        target = self._target(old)
+        id_, version, expected_queue = self._target(old)
+        options = op.ChangeOptions(reset_claims=mode == _RESET, expected_queue=expected_queue)
         queue = new["queue"] or None
         if queue is not None:
             check_queue(queue)
@@ -156,19 +140,21 @@ class ModifyBuilder:
             self._require_unset(new, ("value", "attempt", "err", "id"))
             if queue is not None and queue != old["queue"]:
                 raise Refusal("invalid", "a lease cannot move a task", field="newData.queue")
-            return op.Change(*target, arrival=arrival, ms=ms)
-        if mode == _RESET:
-            self._resets.append(target.id)
+            return op.Change(id_, version, arrival=arrival, ms=ms, options=options)
         value = self._value(new["value"])
         attempt, err = self._attempt(new), self._err(new)
-        return op.Change(*target, queue, arrival, ms, value, attempt=attempt, err=err)
+        return op.Change(
+            id_, version, queue, arrival, ms, value, attempt=attempt, err=err, options=options
+        )
 
-    def _target(self, item: Message) -> op.Target:
-        """Return a task's id and version. If ``item`` names the task's queue, record that as a precondition."""
+    def _delete(self, item: Message) -> op.Delete:
+        id_, version, expected_queue = self._target(item)
+        return op.Delete(id_, version, op.DeleteOptions(expected_queue))
+
+    def _target(self, item: Message) -> op.Depend:
+        """Return a task's id and version, and the queue in which it must be if ``item`` names one."""
         check_id(item["id"])
-        if item["queue"]:
-            self._queues.append((item["id"], item["queue"]))
-        return op.Target(item["id"], item["version"])
+        return op.Depend(item["id"], item["version"], item["queue"])
 
     # --- docs ---------------------------------------------------------------------------------
 
@@ -322,8 +308,7 @@ def claim_docs_of(query: Message, protocol: int, idempotency_key: str) -> op.Cla
     lease_ms = lease_ms_of(query["duration_ms"])
     return op.ClaimDocs(
         op.CLAIM_DOCS,
-        idempotency_key,
-        fingerprint=b"",
+        op.Header(idempotency_key),
         claimant=claimant,
         sets=sets,
         lease_ms=lease_ms,

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from raftq.wire import documents as wire
-from raftq_cluster.core.outcomes import DocRow, Refused, Transacted
+from raftq_cluster.core.outcomes import DocRow, Modified, Refused
 from raftq_cluster.core.permissions import CHANGE, DELETE, INSERT, READ
 from raftq_cluster.core.queries import Docs
 from raftq_cluster.dialects.sqs import calls
@@ -157,7 +157,7 @@ async def _write(call: Call, path: str, **parts: Any) -> bool:
         call.shared.definitions.invalidate(path)
     if is_conflict(outcome):
         return False
-    checked(outcome, index, Transacted)
+    checked(outcome, index, Modified)
     return True
 
 

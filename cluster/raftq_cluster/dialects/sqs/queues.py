@@ -147,7 +147,7 @@ async def purge_queue(call: Call, request: QueueRequest) -> Reply:
 
 async def _purge(call: Call, queue: Queue) -> None:
     async for page in calls.existing_tasks(call.service, queue.path):
-        holders = {op.Target(task.id, task.version): task.claimant for task in page}
+        holders = {op.Delete(task.id, task.version): task.claimant for task in page}
         for _ in range(catalog.MAX_CONFLICTS):
             if not (holders := await _delete_tasks(call, queue.path, holders)):
                 break
@@ -156,13 +156,13 @@ async def _purge(call: Call, queue: Queue) -> None:
 
 
 async def _delete_tasks(
-    call: Call, path: str, holders: dict[op.Target, str]
-) -> dict[op.Target, str]:
+    call: Call, path: str, holders: dict[op.Delete, str]
+) -> dict[op.Delete, str]:
     """Delete tasks on behalf of their holders. Return those that have changed since and are still in the queue."""
     index, outcomes = await call.run(
         [
             op.Modify(
-                op.MODIFY, "", b"", holder and f"{holder} {call.claimant}", (), (), [target], ()
+                op.MODIFY, op.Header(by=call.claimant) if holder else (), holder, deletes=[target]
             )
             for target, holder in holders.items()
         ]
@@ -177,7 +177,7 @@ async def _delete_tasks(
         return {}
     query = Tasks(path, "", tuple(changed), len(changed), omit_values=True)
     rows = await calls.read(call.service.with_permissions(READ, path), query)
-    return {op.Target(row.id, row.version): row.claimant for row in rows}
+    return {op.Delete(row.id, row.version): row.claimant for row in rows}
 
 
 # --- find and list --------------------------------------------------------------------------------

@@ -85,7 +85,7 @@ async def receive_message(call: Call, request: Receive) -> Reply:
     for number in range(MAX_CLAIMS):
         key = digest("receive", queue.path, attempt_id, str(number))
         claim = op.Claim(
-            op.CLAIM, key, FINGERPRINT, call.claimant, (queue.path,), lease_ms, limit,
+            op.CLAIM, op.Header(key, FINGERPRINT), call.claimant, (queue.path,), lease_ms, limit,
             serial=queue.is_fifo, batches_groups=queue.is_fifo,
         )  # fmt: skip
         index, outcome = await call.claim(claim, deadline_s)
@@ -127,9 +127,9 @@ def _receive_count(row: TaskRow) -> int:
 
 
 def _modify(
-    claimant: str, changes: Sequence[op.Change] = (), deletes: Sequence[op.Target] = ()
+    claimant: str, changes: Sequence[op.Change] = (), deletes: Sequence[op.Delete] = ()
 ) -> op.Modify:
-    return op.Modify(op.MODIFY, "", b"", claimant, (), changes, deletes, ())
+    return op.Modify(op.MODIFY, (), claimant, (), changes, deletes)
 
 
 def _message_of(call: Call, queue: Queue, row: TaskRow, request: Receive, key: str) -> Reply:
@@ -206,7 +206,7 @@ async def _delete(call: Call, queue: Queue, entry: Settle) -> None:
     version, claimant = receipt.version, receipt.claimant
     for _ in range(catalog.MAX_CONFLICTS):
         index, (outcome,) = await call.run(
-            [_modify(claimant, deletes=[op.Target(receipt.id, version)])]
+            [_modify(claimant, deletes=[op.Delete(receipt.id, version)])]
         )
         if not catalog.is_conflict(outcome):
             checked(outcome, index, Modified)
@@ -244,7 +244,7 @@ async def _change_visibility(call: Call, queue: Queue, entry: Settle) -> None:
 async def _renew(call: Call, receipt: _Receipt, lease_ms: int) -> bool:
     targets = [op.Target(receipt.id, receipt.version)]
     index, (outcome,) = await call.run(
-        [op.Renew(op.RENEW, "", b"", receipt.claimant, targets, lease_ms)]
+        [op.Renew(op.RENEW, (), receipt.claimant, targets, lease_ms)]
     )
     return bool(checked(outcome, index, Renewed).renewed)
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import headers_of, key_of, with_fields
-from raftq_cluster.core.outcomes import Modified, TaskRow, Transacted
+from raftq_cluster.core.outcomes import Modified, TaskRow
 from raftq_cluster.core.permissions import DELETE, INSERT, READ
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.dialects.sqs import calls, catalog
@@ -91,16 +91,15 @@ async def _move(call: Call, source: str, destination: str) -> tuple[int, int]:
 def _move_of(row: TaskRow, target: str) -> op.Operation:
     """Return the operation that redrives a task. One that has a key, or returns to a native queue, keeps its id."""
     if key_of(row.optional) or not target.startswith(PREFIX):
-        change = op.Change(row.id, row.version, target, op.DELAY, 0, err="")
-        return op.Transact(
-            op.TRANSACT, "", b"", "", (), [change], (), (), (), [row.id], op.DocParts()
-        )
+        options = op.ChangeOptions(reset_claims=True)
+        change = op.Change(row.id, row.version, target, op.DELAY, 0, err="", options=options)
+        return op.Modify(op.MODIFY, (), "", changes=[change])
     insert = op.Insert(
         target, uuid_of(token_hex(16)), value=row.data, encoding=row.encoding, priority=row.priority,
         serial=target.endswith(".fifo"), is_new_id=True, group=row.group,
         optional=with_fields((), headers=headers_of(row.optional)),
     )  # fmt: skip
-    return op.Modify(op.MODIFY, "", b"", "", [insert], (), [op.Target(row.id, row.version)], ())
+    return op.Modify(op.MODIFY, (), "", [insert], deletes=[op.Delete(row.id, row.version)])
 
 
 async def _run(call: Call, operations: list[op.Operation]) -> int:
@@ -108,8 +107,7 @@ async def _run(call: Call, operations: list[op.Operation]) -> int:
     index, outcomes = await call.run(operations)
     done = [outcome for outcome in outcomes if not catalog.is_conflict(outcome)]
     for outcome in done:
-        if not isinstance(outcome, Transacted):
-            checked(outcome, index, Modified)
+        checked(outcome, index, Modified)
     return len(done)
 
 

@@ -32,20 +32,18 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Claim, Operation
-from raftq_cluster.core.outcomes import Outcome, QueueTotals, Refused, TaskRow, Transacted
+from raftq_cluster.core.outcomes import Modified, Outcome, QueueTotals, Refused, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers, overlaps
-from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller, key_suffix_of, tenant_of
+from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller, tenant_of
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.refusals import refusal_of
 from raftq_cluster.service.service import Service, noop_cancel
-from raftq_cluster.service.storage_quotas import SETTINGS_KINDS
 
 UNAUTHENTICATED: Final = "unauthenticated"
 TOKEN_REMOVED: Final = Refused(UNAUTHENTICATED, "this token is not known any more")
 # Retryable, because the request may not need the permission. Its retry gets the result for the current permissions.
 _PERMISSION_LOST: Final = Refused("unavailable", "this token lost a permission during the request")
-_GROWING_KINDS: Final = SETTINGS_KINDS | {op.MODIFY, op.TRANSACT}
 
 
 class _Wait(NamedTuple):
@@ -183,7 +181,7 @@ class AuthorizedService:
     def _set_principal(self, principal: Principal) -> None:
         self.principal = principal
         self._grants: Grants = (*principal.grants, *self._granted)
-        self._caller = Caller(principal.name, self._grants, key_suffix_of(principal))
+        self._caller = Caller(principal.name, self._grants, tenant_of(principal))
 
     # --- the token ----------------------------------------------------------------------------
 
@@ -239,23 +237,7 @@ class AuthorizedService:
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         """Submit the permitted operations. The others get a refusal as their outcome."""
-        if self.tenant.startswith(op.UNLIMITED):
-            operations = self._for_reserve(operations)
         self.submit_checked([self.checked(operation) for operation in operations], sink)
-
-    def _for_reserve(self, operations: Sequence[Any]) -> Sequence[Operation]:
-        """Give an operator's operations idempotency keys if they may need the reserve of ``storage_quotas``.
-
-        Only a key carries the token's name to the shard that checks the quota. Keys cost memory, so modifications get one
-        only if this node is short of capacity.
-        """
-        kinds = _GROWING_KINDS if self._service.storage.is_tight() else SETTINGS_KINDS
-        return [
-            item._replace(key=f"reserve.{self.new_id()}")
-            if item[0] in kinds and not item.key
-            else item
-            for item in operations
-        ]
 
     def submit_checked(self, checked: Sequence[Operation | Refused], sink: Sink) -> None:
         """Submit the results of :meth:`checked`. Refusals among them are passed to ``sink`` at their positions."""
@@ -275,14 +257,14 @@ class AuthorizedService:
     async def run(self, operations: Sequence[Operation]) -> tuple[int, Sequence[Outcome]]:
         """Like :meth:`submit`, and remove the values of changed tasks that the token may neither read nor claim.
 
-        Only the EntroQ dialect sends such values to its client. It calls this method, and its outcomes are always
-        ``Transacted``. All other replies leave the values of changed tasks out, so :meth:`submit` need not filter.
+        Only the EntroQ dialect sends such values to its client. It calls this method. All other replies leave the values
+        of changed tasks out, so :meth:`submit` need not filter.
         """
         index, outcomes = await submitted(self.submit, operations)
         return index, list(map(self._without_hidden_values, outcomes))
 
     def _without_hidden_values(self, outcome: Outcome) -> Outcome:
-        if not isinstance(outcome, Transacted) or not outcome.changed:
+        if not isinstance(outcome, Modified) or not outcome.changed:
             return outcome
         return outcome._replace(
             changed=tuple(
@@ -411,7 +393,8 @@ class AuthorizedService:
         checked = self.checked(query.modify)
         if isinstance(checked, Refused):
             return ReadResult(self._service.status().index, checked)
-        return await self._read(query._replace(grants=self._grants), stale=stale)
+        assert isinstance(checked, op.Modify)
+        return await self._read(queries.DryRun(checked), stale=stale)
 
     def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:
         """Like :meth:`Service.next_change`. It needs no permission, because it carries no task data."""

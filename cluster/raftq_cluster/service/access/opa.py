@@ -273,17 +273,16 @@ def _caller_of(request: Any) -> str:
     """Return the name that the client has given itself in a request, or ""."""
     if isinstance(request, queries.Tasks):  # its ``claimant`` is a filter
         return ""
-    # "HOLDER BY" means that the client BY acts for the holder of a task; see ``op.Modify``.
-    return getattr(request, "claimant", "").rpartition(" ")[2]
+    by = op.header_of(request).by if isinstance(request, op.Modify) else ""
+    return by or getattr(request, "claimant", "")
 
 
 def _tasks_in(request: Any) -> Sequence[str]:
     """Return the ids of the tasks on whose queues a request needs a permission."""
     match request:
-        case op.Modify() | op.Transact():
+        case op.Modify():
             parts: Sequence[Any] = (*request.changes, *request.deletes, *request.depends)
-            links = request.links if isinstance(request, op.Transact) else ()
-            awaited = [id_ for _position, after in links for id_ in after]  # the field ``after``
+            awaited = [id_ for _position, after in op.links_of(request) for id_ in after]
             return [id_ for id_, *_other_fields in parts] + awaited
         case op.Renew():
             return [id_ for id_, _version in request.targets]
@@ -297,7 +296,7 @@ def _tasks_in(request: Any) -> Sequence[str]:
 def _requirements(request: Any, queues: Mapping[str, str]) -> Iterator[Requirement]:
     """Yield the permissions that a request needs. ``queues`` maps its task ids to queues."""
     match request:
-        case op.Modify() | op.Transact():
+        case op.Modify():
             yield from _modification_requirements(request, queues)
         case op.Renew():
             yield from (Requirement(CLAIM, queue) for queue in queues.values())
@@ -321,10 +320,10 @@ def _modification_requirements(request: Any, queues: Mapping[str, str]) -> Itera
     for insert in filter(is_worker_insert, request.inserts):
         yield Requirement(CHANGE, insert.queue)
     # Only the state machine knows whether an insert replaces a task, and refuses it without this permission.
-    for position, rule in getattr(request, "key_rules", ()):
-        if rule in op.REPLACING_RULES:
-            yield Requirement(CHANGE, request.inserts[position].queue)
-    for permission, namespace in permissions_for_docs(getattr(request, "docs", op.DocParts())):
+    for insert in request.inserts:
+        if op.InsertOptions(*insert.options).key_rule in op.REPLACING_RULES:
+            yield Requirement(CHANGE, insert.queue)
+    for permission, namespace in permissions_for_docs(op.docs_of(request)):
         yield Requirement(permission, namespace, is_namespace=True)
 
 

@@ -1,13 +1,9 @@
 """Authorize an operation: refuse it, or rewrite it for the log in the name of its token. Pure.
 
 The queues and namespaces that an operation names are checked here. But only the state machine knows the queue of an
-existing task. So changes, deletes, depends and renewals are wrapped in ``op.Restricted``, which carries the token's
-permissions into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags
-behind therefore cannot be used to evade the check.
-
-An operation's ``key`` is its idempotency key, and its ``fingerprint`` is a hash of the request. In the log, ``key`` has
-the form "KEY NAME", which is how the state machine learns the name of the token (see
-``core.operations``). Without an idempotency key it stays "", except in a claim of docs, where it becomes " NAME".
+existing task. So the header of changes, deletes, depends and renewals carries the token's permissions into the log, and
+:mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags behind therefore cannot be used to
+evade the check.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -24,6 +20,7 @@ from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers
 from raftq_cluster.service.access.worker_data import is_worker_insert, is_worker_namespace
 
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 _FINGERPRINT_BYTES: Final = 8  # the same length as in ``requests``
 # The permission that each action needs. Ack deletes the task; touch and nack only change its lease.
 PERMISSION_TO_SETTLE: Final = {
@@ -38,18 +35,13 @@ class Caller(NamedTuple):
 
     name: str
     grants: Grants  # pairs of a queue pattern and a bit mask of permissions
-    key_suffix: str  # " NAME", appended to its idempotency keys
+    tenant: str  # ``tenant_of`` the token, for ``Header.token``
 
 
 def tenant_of(principal: Principal) -> str:
     """Return the name under which quotas count a token. That of an operator, who has all permissions, is marked."""
     marker = op.UNLIMITED if _has_everywhere(principal.grants, permissions.ALL) else ""
     return marker + principal.name
-
-
-def key_suffix_of(principal: Principal) -> str:
-    """Return the suffix of a token's idempotency keys."""
-    return f" {tenant_of(principal)}"
 
 
 def claim_refusal(principal: Principal | Caller, claim: op.Claim) -> Refused | None:
@@ -70,47 +62,35 @@ def _insert_refusal(grants: Grants, inserts: Sequence[op.Insert]) -> Refused | N
 
 
 def _authorize_claim(caller: Caller, claim: op.Claim) -> Operation | Refused:
-    return claim_refusal(caller, claim) or _with_token_key(caller, claim)
+    return claim_refusal(caller, claim) or (_signed(caller, claim) if claim.header else claim)
 
 
 def _authorize_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
-    """Check the inserts. The state machine checks the rest, unless the token has those permissions everywhere."""
+    """Check the inserts and the docs. The state machine checks the rest, unless the token may do that everywhere."""
     refused = _insert_refusal(caller.grants, modify.inserts)
     if refused is not None:
         return refused
     needed = 0
-    if modify.changes:
-        # A change may be a move.
+    if modify.more:
+        for permission, namespace in permissions_for_docs(op.docs_of(modify)):
+            if not allows(caller.grants, permission, namespace):
+                return forbidden(permission, namespace)
+        needed = permissions.ALL
+    for insert in modify.inserts:
+        if insert.options:  # it may wait for a task, or replace one
+            needed = permissions.ALL
+    for change in modify.changes:  # it may be a move, or wait for a task
         needed |= permissions.CHANGE | permissions.DELETE | permissions.INSERT
+        needed |= permissions.READ if change.options else 0
     if modify.deletes:
         needed |= permissions.DELETE
     if modify.depends:
         needed |= permissions.READ
-    if needed and not _has_everywhere(caller.grants, needed):
-        return _restricted(caller, modify)
-    return _with_token_key(caller, modify)
-
-
-def _authorize_transact(caller: Caller, transact: op.Transact) -> Operation | Refused:
-    """Check the inserts and the docs. Leave the parts that name or can replace existing tasks to the state machine.
-
-    Unlike a ``Modify``, a transaction with such parts is wrapped even if the token has their permissions everywhere.
-    That shortcut only saves work, and most modifications are not transactions.
-    """
-    refused = _insert_refusal(caller.grants, transact.inserts)
-    if refused is not None:
-        return refused
-    for permission, namespace in permissions_for_docs(transact.docs):
-        if not allows(caller.grants, permission, namespace):
-            return forbidden(permission, namespace)
-    may_replace = any(rule in op.REPLACING_RULES for _, rule in transact.key_rules)
-    if transact.changes or transact.deletes or transact.depends or transact.links or may_replace:
-        return _restricted(caller, transact)
-    return _with_token_key(caller, transact)
+    return _signed(caller, modify, needed)
 
 
 def permissions_for_docs(docs: op.DocParts) -> Iterator[tuple[int, str]]:
-    """Yield ``(permission, namespace)`` for each part of a transaction that concerns docs."""
+    """Yield ``(permission, namespace)`` for each part of a modification that concerns docs."""
     for permission, parts in (
         (permissions.INSERT, docs.inserts),
         (permissions.CHANGE, docs.changes),
@@ -130,51 +110,40 @@ def _authorize_claim_docs(caller: Caller, claim: op.ClaimDocs) -> Operation | Re
         if not allows(caller.grants, permissions.CLAIM, doc_set.namespace):
             return forbidden(permissions.CLAIM, doc_set.namespace)
     task_id, _version, _queue = claim.task
-    checked: Any
     # A claim that names a task needs read permission on that task, whose queue only the state machine knows.
-    if task_id and not _has_everywhere(caller.grants, permissions.READ):
-        checked = _restricted(caller, claim)
-    else:
-        checked = _with_token_key(caller, claim)
-    if not claim.key:
-        # The key " TOKEN" only tells the state machine the token's name. It needs the name because a token can claim
-        # only a limited number of doc keys that have no docs.
-        checked = checked._replace(key=caller.key_suffix)
-    return checked  # type: ignore[no-any-return] # a ClaimDocs or a Restricted
+    return _signed(caller, claim, permissions.READ if task_id else 0)
 
 
 def _authorize_renew(caller: Caller, renew: op.Renew) -> Operation | Refused:
-    if _has_everywhere(caller.grants, permissions.CLAIM):
-        return _with_token_key(caller, renew)
-    return _restricted(caller, renew)
+    return _signed(caller, renew, permissions.CLAIM)
 
 
 def _authorize_settle(caller: Caller, settle: dialect.Settle) -> Operation | Refused:
     permission = PERMISSION_TO_SETTLE[settle.action]
     if not allows(caller.grants, permission, settle.queue):
         return forbidden(permission, settle.queue)
-    return _with_token_key(caller, settle)
+    return _signed(caller, settle) if settle.header else settle
 
 
 def _authorize_configure(caller: Caller, configure: op.Configure) -> Operation | Refused:
     """Check the pattern. If the request names no author (``claimant``), the token is the author."""
     if not covers(caller.grants, permissions.ADMIN, configure.pattern):
         return forbidden(permissions.ADMIN, configure.pattern)
-    return _with_token_key(caller, configure._replace(claimant=configure.claimant or caller.name))
+    return _signed(caller, configure._replace(claimant=configure.claimant or caller.name))
 
 
 def _authorize_change_settings(caller: Caller, change: op.ChangeSettings) -> Operation | Refused:
-    """Check the inner settings. The state machine uses only the outer key and fingerprint."""
+    """Check the inner settings. The state machine uses only the outer header."""
     settings = _authorize_configure(caller, change.settings)
     if isinstance(settings, Refused):
         return settings
     assert isinstance(settings, op.Configure)
-    return _with_token_key(caller, change._replace(settings=settings))
+    return _signed(caller, change._replace(settings=settings))
 
 
 def _authorize_forget(caller: Caller, forget: op.Forget) -> Operation | Refused:
     """Limit the operation to the token's own keys, for which it needs no permission."""
-    return op.Forget(op.FORGET, tuple([key + caller.key_suffix for key in forget.keys]))
+    return _signed(caller, forget)
 
 
 AUTHORIZERS: Final[dict[int, Callable[[Caller, Any], Operation | Refused]]] = {
@@ -185,7 +154,6 @@ AUTHORIZERS: Final[dict[int, Callable[[Caller, Any], Operation | Refused]]] = {
     op.CONFIGURE: _authorize_configure,
     op.CHANGE_SETTINGS: _authorize_change_settings,
     op.FORGET: _authorize_forget,
-    op.TRANSACT: _authorize_transact,
     op.CLAIM_DOCS: _authorize_claim_docs,
 }
 """For each kind of operation that clients may send, a function that returns it ready for the log, or a refusal."""
@@ -200,25 +168,18 @@ def _has_everywhere(grants: Grants, wanted: int) -> bool:
     )
 
 
-def _restricted(caller: Caller, operation: Any) -> op.Restricted:
-    """Wrap an operation with the token's permissions, so that the state machine checks them."""
-    bare = operation._replace(key="", fingerprint=b"")  # the wrapper carries both
-    key, fingerprint = _token_key_and_fingerprint(caller, operation) if operation.key else ("", b"")
-    return op.Restricted(op.RESTRICTED, key, fingerprint, tuple(caller.grants), bare)
+def _signed(caller: Caller, operation: Any, needed: int = 0) -> Operation:
+    """Return an operation whose header names the token.
 
-
-def _with_token_key(caller: Caller, operation: Any) -> Operation:
-    if operation.key:
-        key, fingerprint = _token_key_and_fingerprint(caller, operation)
-        operation = operation._replace(key=key, fingerprint=fingerprint)
-    return operation  # type: ignore[no-any-return] # any kind that has a key
-
-
-def _token_key_and_fingerprint(caller: Caller, operation: Any) -> tuple[str, bytes]:
-    """Bind the key and the fingerprint to the token, so that another token cannot use that key to get a replay."""
-    if operation.fingerprint == dialect.DEDUPLICATE:  # the state machine must recognize it
-        return operation.key + caller.key_suffix, dialect.DEDUPLICATE
-    fingerprint = blake2b(
-        operation.fingerprint, digest_size=_FINGERPRINT_BYTES, key=caller.name.encode()
-    ).digest()
-    return operation.key + caller.key_suffix, fingerprint
+    The header also gets the token's permissions, unless it has those in the bit mask ``needed`` everywhere. The
+    fingerprint is bound to the token, so that another token cannot use the idempotency key to get a replay.
+    """
+    key, fingerprint, _, _, by, _ = op.header_of(operation)
+    if key and fingerprint != dialect.DEDUPLICATE:  # the state machine must recognize that one
+        secret = caller.name.encode()
+        fingerprint = blake2b(fingerprint, digest_size=_FINGERPRINT_BYTES, key=secret).digest()
+    is_restricted = needed and not _has_everywhere(caller.grants, needed)
+    grants = tuple(caller.grants) if is_restricted else None
+    header = _new(op.Header, (key, fingerprint, caller.tenant, grants, by, ()))
+    signed: Operation = _new(type(operation), (operation[0], header, *operation[2:]))
+    return signed

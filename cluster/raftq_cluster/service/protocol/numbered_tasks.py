@@ -8,7 +8,7 @@ from typing import Final
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import MAX_NUMBER
+from raftq_cluster.core.field_types import MAX_NUMBER, PLAIN_TASK
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol.requests import Builder, check_value
 
@@ -43,10 +43,12 @@ def enq(service: Builder, queue: str, body: bytes) -> op.Modify:
         True,  # is_new_id
         "",  # group
         (),  # optional
+        PLAIN_TASK,
+        (),  # options
     )
     insert = _new(op.Insert, fields)
-    # No idempotency key or fingerprint, and no changes, deletes or depends.
-    return _new(op.Modify, (op.MODIFY, "", b"", op.ANONYMOUS, (insert,), (), (), ()))
+    # No header, and no other parts.
+    return _new(op.Modify, (op.MODIFY, (), op.ANONYMOUS, (insert,), (), (), (), ()))
 
 
 @lru_cache(_CLAIMS_CACHED)
@@ -54,7 +56,7 @@ def deq(queue: str) -> op.Claim:
     """Build a claim of one task, with the lease from the queue's settings. Refuses an invalid queue name."""
     check_queue(queue)
     lease_ms, limit, by_serial = 0, 1, True
-    return op.Claim(op.CLAIM, "", b"", op.ANONYMOUS, (queue,), lease_ms, limit, by_serial)
+    return op.Claim(op.CLAIM, (), op.ANONYMOUS, (queue,), lease_ms, limit, by_serial)
 
 
 def settle(action: str, queue: str, serial: int, delay_ms: int = 0) -> dialect.Settle:
@@ -63,4 +65,4 @@ def settle(action: str, queue: str, serial: int, delay_ms: int = 0) -> dialect.S
     # The log cannot store larger numbers. Clamping is safe, because no task has so large an id.
     if serial > MAX_NUMBER:  # noqa: PLR1730 - a call of min costs as much as the rest
         serial = MAX_NUMBER
-    return _new(dialect.Settle, (dialect.SETTLE, "", b"", action, queue, serial, delay_ms))
+    return _new(dialect.Settle, (dialect.SETTLE, (), action, queue, serial, delay_ms))

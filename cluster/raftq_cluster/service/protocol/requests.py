@@ -13,7 +13,7 @@ only names the sender for events. Two requests with one key that differ only in 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import blake2b
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from msgspec import UNSET, Raw, UnsetType, json, msgpack
 
@@ -24,6 +24,7 @@ from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN, RATES,
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import OptionalFields, OptionalTuple
 from raftq_cluster.core.patterns import is_sqs_queue
+from raftq_cluster.core.request_header import HeaderTuple
 from raftq_cluster.core.tables.settings import SettingsRow, contradiction_in
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import (
@@ -43,6 +44,7 @@ from raftq_cluster.service.refusals import Refusal, over_limit
 # ``_new(Type, fields)`` is twice as fast as calling a named tuple's class (scripts/bench, http-cpu).
 _new: Final = tuple.__new__
 _FINGERPRINT_BYTES: Final = 8  # detects mistakes; need not resist attacks
+_NO_RESULTS: Final[dict[str, bytes]] = {}
 T = TypeVar("T")
 
 
@@ -68,26 +70,21 @@ def claim_of(_service: Builder, document: wire.ClaimRequest, _fmt: Format) -> op
     queues = tuple(dict.fromkeys(document.queues))
     claim = op.Claim(
         op.CLAIM,
-        document.idempotency_key,
-        b"",  # fingerprint
+        (),  # header
         document.claimant,
         queues,
         document.lease_ms,
         document.limit,
         False,  # serial: whether to claim by integer id
     )
-    if not claim.key:
-        return claim
-    return claim._replace(fingerprint=fingerprint_of(claim.key, claim))
+    return _with_key(document.idempotency_key, claim)
 
 
-def modify_of(
-    service: Builder, document: wire.ModifyRequest, fmt: Format
-) -> op.Modify | op.Transact:
-    """Build a ``Modify``, or a ``Transact`` if the request needs its other fields. Raises as :func:`claim_of`.
+def modify_of(service: Builder, document: wire.ModifyRequest, fmt: Format) -> op.Modify:
+    """Build a modification. Raises as :func:`claim_of`.
 
-    An operation with a key is built in three steps. First comes a draft, without generated ids and without ``by``. Then
-    its fingerprint is computed, and last the ids and ``by`` are added.
+    An operation with a key is built in three steps. First comes a draft, without generated ids and without a header.
+    Then its fingerprint is computed, and last the ids and the header are added.
     """
     if document.completions:  # count them before the costly conversion
         _check_parts(document, len(document.completions), service.limits)
@@ -95,33 +92,22 @@ def modify_of(
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
     link_count = 0  # a link makes one task wait for another (``after``)
-    has_flags = False  # keys, resets or cancellations
     for insert in document.inserts:
         link_count += len(insert.after)
-        has_flags = has_flags or bool(insert.key)
     for change in document.changes:
         link_count += len(change.after)
-        has_flags = has_flags or change.reset_claims or bool(change.cancel)
     _check_parts(document, link_count + doc_part_count, limits)
-    claimant_with_by = _claimant_with_by(document)
-    if doc_part_count or link_count or has_flags or document.results:
-        return _transact_of(service, document, fmt, claimant_with_by)
-    if not key:
-        # Without a key there is no fingerprint. It is faster to skip the draft, and to add the ids and ``by`` at once.
-        return _base_modify_of(document, limits, fmt, claimant_with_by, service.new_id)
-    draft = _base_modify_of(document, limits, fmt, document.claimant, new_id=None)
-    fingerprint = fingerprint_of(key, draft)
-    inserts = _inserts_with_ids(service, draft.inserts)
-    return op.Modify(
-        op.MODIFY,
-        key,
-        fingerprint,
-        claimant_with_by,
-        inserts,
-        draft.changes,
-        draft.deletes,
-        draft.depends,
-    )
+    by = _by_of(document)
+    # Without a key there is no fingerprint, and it is faster to add the ids of tasks at once.
+    draft = _draft_of(document, limits, fmt, None if key else service.new_id)
+    if link_count:
+        _check_links(document)
+    if doc_part_count:
+        draft = draft._replace(more=op.More(doc_parts_of(document, limits, fmt)))
+    if not (key or by or doc_part_count):
+        return draft
+    header = _new(op.Header, (key, fingerprint_of(key, draft), "", None, by, ()))
+    return with_ids(service, draft, header if key or by else ())
 
 
 def modify_and_claim_of(
@@ -148,40 +134,12 @@ def modify_and_claim_of(
         raise
 
 
-def _transact_of(
-    service: Builder, document: wire.ModifyRequest, fmt: Format, claimant_with_by: str
-) -> op.Transact:
-    """Build a ``Transact`` in the three steps of :func:`modify_of`: draft, fingerprint, ids."""
-    limits, key = service.limits, document.idempotency_key
-    modify = _base_modify_of(document, limits, fmt, document.claimant, new_id=None)
-    links = _links_of(document.inserts) + _links_of_changes(document)
-    draft = op.Transact(
-        kind=op.TRANSACT,
-        key=key,
-        fingerprint=b"",
-        claimant=document.claimant,
-        inserts=modify.inserts,
-        changes=modify.changes,
-        deletes=modify.deletes,
-        depends=modify.depends,
-        queues=(),
-        resets=[change.id for change in document.changes if change.reset_claims],
-        docs=doc_parts_of(document, limits, fmt),
-        links=links,
-        results=_results_of(document, fmt),
-        key_rules=[(at, one.if_key_exists) for at, one in enumerate(document.inserts) if one.key],
-        cancels=[(change.id, change.cancel) for change in document.changes if change.cancel],
-    )
-    fingerprint = fingerprint_of(key, draft)
-    return with_ids(service, draft._replace(fingerprint=fingerprint, claimant=claimant_with_by))
-
-
-def _results_of(document: wire.ModifyRequest, fmt: Format) -> list[tuple[str, bytes]]:
-    """Return ``Transact.results``. A value is never a reason to refuse the request, whose work has been done."""
+def _results_of(document: wire.ModifyRequest, fmt: Format) -> dict[str, bytes]:
+    """Return the results by task id. A value is never a reason to refuse the request, whose work has been done."""
     if len(document.results) > len(document.changes) + len(document.deletes):
         raise Refusal("invalid", "there are more results than changes and deletes", field="results")
     check_ids([result.id for result in document.results], "results")
-    results = []
+    results = {}
     for result in document.results:
         fields: dict[str, object] = {
             name: value for name in ("truncated", "omitted") if (value := getattr(result, name))
@@ -191,63 +149,68 @@ def _results_of(document: wire.ModifyRequest, fmt: Format) -> list[tuple[str, by
                 fields["result"] = Raw(value_to_json(result.value, fmt))
             except MalformedError as error:
                 fields["omitted"] = str(error)
-        results.append((result.id, json.encode(fields)))
+        results[result.id] = json.encode(fields)
     return results
 
 
-def _base_modify_of(
-    document: wire.ModifyRequest,
-    limits: Limits,
-    fmt: Format,
-    claimant: str,
-    new_id: Callable[[], str] | None,
+def _draft_of(
+    document: wire.ModifyRequest, limits: Limits, fmt: Format, new_id: Callable[[], str] | None
 ) -> op.Modify:
     """Check and convert the parts that concern tasks.
 
-    An insert that names no id gets one from ``new_id``. For a draft, pass None: the id is then "", until
-    :func:`_inserts_with_ids` fills it in.
+    An insert that names no id gets one from ``new_id``. If that is None, the id is "" until :func:`with_ids` fills it in.
     """
+    results = _results_of(document, fmt) if document.results else _NO_RESULTS
     inserts = [
         _insert_of(insert, f"inserts[{position}]", limits, fmt, new_id)
         for position, insert in enumerate(document.inserts)
     ]
     changes = [
-        _change_of(change, f"changes[{position}]", limits, fmt)
+        _change_of(change, f"changes[{position}]", limits, fmt, results.get(change.id, b""))
         for position, change in enumerate(document.changes)
     ]
-    deletes, depends = _targets(document.deletes, "deletes"), _targets(document.depends, "depends")
-    key, fingerprint = document.idempotency_key, b""
-    return _new(
-        op.Modify, (op.MODIFY, key, fingerprint, claimant, inserts, changes, deletes, depends)
-    )
+    deletes = _deletes_of(document.deletes, results) if document.deletes else []
+    depends = []
+    if document.depends:
+        depends = [op.Depend(*target) for target in _targets(document.depends, "depends")]
+    fields = (op.MODIFY, (), document.claimant, inserts, changes, deletes, depends, ())
+    return _new(op.Modify, fields)
 
 
-def _claimant_with_by(document: wire.ModifyRequest) -> str:
-    """Return the claimant field of :class:`op.Modify`: "CLAIMANT", or "CLAIMANT BY" if BY acts on its behalf."""
+def _deletes_of(documents: Sequence[wire.Target], results: Mapping[str, bytes]) -> list[op.Delete]:
+    check_ids([document.id for document in documents], "deletes")
+    deletes = []
+    for document in documents:
+        options = op.DeleteOptions("", results[document.id]) if document.id in results else ()
+        deletes.append(_new(op.Delete, (document.id, document.version, options)))
+    return deletes
+
+
+def _by_of(document: wire.ModifyRequest) -> str:
+    """Check the names in a request, and return ``Header.by``."""
     claimant, by = document.claimant, document.by
     check_claimant(claimant)
     if not by or by == claimant:
-        return claimant
+        return ""
     check_claimant(by, "by")
     # Only changes and deletes can act on a task that the claimant holds.
-    return f"{claimant} {by}" if document.changes or document.deletes else claimant
+    return by if document.changes or document.deletes else ""
 
 
-def _inserts_with_ids(service: Builder, inserts: Iterable[op.Insert]) -> list[op.Insert]:
-    return [
+def with_ids(service: Builder, draft: op.Modify, header: HeaderTuple) -> op.Modify:
+    """Return a modification with this header, and with generated ids for the new tasks and docs that have none."""
+    _, _, claimant, old_inserts, changes, deletes, depends, more = draft
+    inserts = [
         insert if insert.id else insert._replace(id=service.new_id(), is_new_id=True)
-        for insert in inserts
+        for insert in old_inserts
     ]
-
-
-def with_ids(service: Builder, transact: op.Transact) -> op.Transact:
-    """Return the transaction with generated ids for the new tasks and docs that have none."""
-    inserts = _inserts_with_ids(service, transact.inserts)
-    doc_inserts = [
-        insert if insert.id else insert._replace(id=service.new_id())
-        for insert in transact.docs.inserts
-    ]
-    return transact._replace(inserts=inserts, docs=transact.docs._replace(inserts=doc_inserts))
+    if more:
+        parts = op.docs_of(draft)
+        doc_inserts = [
+            one if one.id else one._replace(id=service.new_id()) for one in parts.inserts
+        ]
+        more = op.More(*more)._replace(docs=parts._replace(inserts=doc_inserts))
+    return _new(op.Modify, (op.MODIFY, header, claimant, inserts, changes, deletes, depends, more))
 
 
 def claim_docs_of(_service: Builder, document: docs.ClaimDocsRequest, _fmt: Format) -> op.ClaimDocs:
@@ -259,19 +222,17 @@ def claim_docs_of(_service: Builder, document: docs.ClaimDocsRequest, _fmt: Form
     if not isinstance(document.task, UnsetType):
         check_id(document.task.id, "task.id")
         task = (document.task.id, document.task.version, "")
-    key = document.idempotency_key
     sets = [op.SetClaim(item.namespace, item.key, item.omit_docs) for item in document.sets]
-    claim = op.ClaimDocs(op.CLAIM_DOCS, key, b"", document.claimant, sets, document.lease_ms, task)
-    return claim._replace(fingerprint=fingerprint_of(key, claim))
+    claim = op.ClaimDocs(op.CLAIM_DOCS, (), document.claimant, sets, document.lease_ms, task)
+    return _with_key(document.idempotency_key, claim)
 
 
 def renew_of(_service: Builder, document: wire.RenewRequest, _fmt: Format) -> op.Renew:
     """Build a renewal. Raises as :func:`claim_of`."""
     check_claimant(document.claimant)
-    key = document.idempotency_key
     targets = _targets(document.tasks, "tasks")
-    renew = op.Renew(op.RENEW, key, b"", document.claimant, targets, document.lease_ms)
-    return renew._replace(fingerprint=fingerprint_of(key, renew))
+    renew = op.Renew(op.RENEW, (), document.claimant, targets, document.lease_ms)
+    return _with_key(document.idempotency_key, renew)
 
 
 def configure_of(
@@ -300,18 +261,17 @@ def configure_of(
         raise Refusal("invalid", detail, field="retention_ms")
     if not fields and is_sqs_queue(row.pattern) and row.pattern.endswith(".fifo"):
         row = row._replace(order=row.order or "strict")  # this setting makes it a FIFO queue
-    configure = row.operation(document.claimant, key)
+    configure = row.operation(document.claimant)
     if not fields:
-        return configure._replace(fingerprint=fingerprint_of(key, configure))
-    change = op.ChangeSettings(op.CHANGE_SETTINGS, key, b"", tuple(fields), configure)
-    return change._replace(fingerprint=fingerprint_of(key, change))
+        return _with_key(key, configure)
+    return _with_key(key, op.ChangeSettings(op.CHANGE_SETTINGS, (), tuple(fields), configure))
 
 
 def forget_of(_service: Builder, document: wire.ForgetRequest, _fmt: Format) -> op.Forget:
     """Build the operation that deletes idempotency keys. Raises as :func:`claim_of`."""
     for key in document.keys:
         check_key(key, "keys")
-    return op.Forget(op.FORGET, tuple(document.keys))
+    return op.Forget(op.FORGET, (), tuple(document.keys))
 
 
 def _check_parts(document: wire.ModifyRequest, other_parts: int, limits: Limits) -> None:
@@ -351,8 +311,15 @@ def _insert_of(
         document.group,
         _optional_fields_of(document, limits, path),
         wire.KINDS.index(document.kind),
+        _insert_options_of(document) if document.after or document.key else (),
     )
     return _new(op.Insert, fields)
+
+
+def _insert_options_of(document: wire.Insert) -> op.InsertOptions:
+    return op.InsertOptions(
+        tuple(document.after), document.if_key_exists if document.key else op.FAIL
+    )
 
 
 def _optional_fields_of(document: wire.Insert, limits: Limits, path: str) -> OptionalTuple:
@@ -375,43 +342,33 @@ def encode_headers(headers: Mapping[str, str], limits: Limits, path: str = "") -
     return encoded
 
 
-def _links_of(inserts: Sequence[wire.Insert]) -> list[tuple[int, tuple[str, ...]]]:
-    """Return ``(position, ids)`` for each insert that waits for other tasks (``after``).
+def _check_links(document: wire.ModifyRequest) -> None:
+    """Check the inserts and changes that make a task wait for others (``after``).
 
     Raises:
-        Refusal: an insert waits for itself or a later insert, which could form a cycle, or it also has ``at``.
+        Refusal: an insert waits for itself or a later insert, which could form a cycle, or a part also sets a time.
     """
-    links: list[tuple[int, tuple[str, ...]]] = []
-    later_ids = {insert.id for insert in inserts}
-    for position, insert in enumerate(inserts):
+    later_ids = {insert.id for insert in document.inserts}
+    for position, insert in enumerate(document.inserts):
         path = f"inserts[{position}].after"
         for id_ in insert.after:
             check_id(id_, path)
             if id_ in later_ids:
                 raise Refusal("invalid", f"{id_} is inserted later, or is this task", field=path)
-        if insert.after:
-            if not isinstance(insert.at, UnsetType):
-                raise Refusal("invalid", "at most one of at and after can be given", field=path)
-            links.append((position, tuple(insert.after)))
+        if insert.after and insert.at is not UNSET:
+            raise Refusal("invalid", "at most one of at and after can be given", field=path)
         later_ids.discard(insert.id)
-    return links
-
-
-def _links_of_changes(document: wire.ModifyRequest) -> list[tuple[int, tuple[str, ...]]]:
-    """Like :func:`_links_of`, for changes. Their positions are numbered after those of the inserts."""
-    links = []
     for position, change in enumerate(document.changes):
         path = f"changes[{position}].after"
         for id_ in change.after:
             check_id(id_, path)
-        if change.after:
-            if change.at is not UNSET or change.lease_ms is not UNSET:
-                raise Refusal("invalid", "after cannot be combined with at or lease_ms", field=path)
-            links.append((len(document.inserts) + position, tuple(change.after)))
-    return links
+        if change.after and (change.at is not UNSET or change.lease_ms is not UNSET):
+            raise Refusal("invalid", "after cannot be combined with at or lease_ms", field=path)
 
 
-def _change_of(document: wire.Change, path: str, limits: Limits, fmt: Format) -> op.Change:
+def _change_of(
+    document: wire.Change, path: str, limits: Limits, fmt: Format, result: bytes
+) -> op.Change:
     queue = none_if_unset(document.queue)
     if queue is not None:
         check_queue(queue, f"{path}.queue")
@@ -422,6 +379,7 @@ def _change_of(document: wire.Change, path: str, limits: Limits, fmt: Format) ->
     check_err(err or "", limits, path)
     if document.reason_code and not (err or document.cancel):
         raise Refusal("invalid", "a reason_code needs err or cancel", field=f"{path}.reason_code")
+    options = (tuple(document.after), document.cancel or "", document.reset_claims, "", result)
     return op.Change(
         document.id,
         document.version,
@@ -435,6 +393,7 @@ def _change_of(document: wire.Change, path: str, limits: Limits, fmt: Format) ->
         err,
         none_if_unset(document.expired_leases),
         document.reason_code,
+        op.ChangeOptions(*options) if any(options) else (),
     )
 
 
@@ -460,6 +419,16 @@ def _targets(documents: Iterable[wire.Target], path: str) -> list[op.Target]:
     targets = [_new(op.Target, (document.id, document.version)) for document in documents]
     check_ids([target[0] for target in targets], path)
     return targets
+
+
+def _with_key(key: str, operation: T) -> T:
+    """Return an operation with a header that has this idempotency key and its fingerprint. Without a key it needs none."""
+    if not key:
+        return operation
+    fields: Any = operation
+    header = _new(op.Header, (key, fingerprint_of(key, fields), "", None, "", ()))
+    keyed: T = _new(type(fields), (fields[0], header, *fields[2:]))
+    return keyed
 
 
 def fingerprint_of(key: str, operation: op.Operation) -> bytes:

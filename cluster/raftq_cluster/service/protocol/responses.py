@@ -30,7 +30,6 @@ from raftq_cluster.core.outcomes import (
     Renewed,
     SetRow,
     TaskRow,
-    Transacted,
 )
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.settings import SettingsRow
@@ -125,19 +124,16 @@ def render_forget(index: int, outcome: Outcome, _: Format) -> wire.Reply:
 
 def render_modify(index: int, outcome: Outcome, fmt: Format) -> wire.ModifyReply:
     """Return the reply to a modification. Raises as :func:`checked`."""
-    if isinstance(outcome, Transacted):  # see ``requests.modify_of``
-        return wire.ModifyReply(
-            inserted=_tasks(outcome.inserted, fmt, with_value=False),
-            changed=_tasks(outcome.changed, fmt, with_value=False),
-            docs_inserted=_docs(outcome.docs_inserted, fmt, with_value=False),
-            docs_changed=_docs(outcome.docs_changed, fmt, with_value=False),
-            doc_sets=[set_document(row) for row in outcome.sets],
-        )
     modified = checked(outcome, index, Modified)
-    return wire.ModifyReply(
+    reply = wire.ModifyReply(
         inserted=_tasks(modified.inserted, fmt, with_value=False),
         changed=_tasks(modified.changed, fmt, with_value=False),
     )
+    if modified.docs_inserted or modified.docs_changed or modified.sets:
+        reply.docs_inserted = _docs(modified.docs_inserted, fmt, with_value=False)
+        reply.docs_changed = _docs(modified.docs_changed, fmt, with_value=False)
+        reply.doc_sets = [set_document(row) for row in modified.sets]
+    return reply
 
 
 def render_modify_and_claim(

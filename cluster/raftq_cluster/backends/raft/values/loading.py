@@ -33,7 +33,7 @@ from raftq_cluster.core.stored_value import Stored
 BATCH_BYTES: Final = 1 << 20
 BATCH_RECORDS: Final = 200
 # Responses to these outcomes show no values. As in a replay, their rows may lack them.
-_WITHOUT_VALUES: Final = frozenset({out.Modified, out.Transacted, out.Renewed, out.Settled})
+_WITHOUT_VALUES: Final = frozenset({out.Modified, out.Renewed, out.Settled})
 
 
 class ValueLoader:
