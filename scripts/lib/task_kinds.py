@@ -115,6 +115,23 @@ def _spill(filler: Filler, numbers: range) -> None:
         filler.machine.swap_value(task, task.value, Stored.at(n + 1, n, n, len(task.value)))
 
 
+def _journaling(entries: int, size_bytes: int) -> Step:
+    """Give each task a journal. It must not have been claimed."""
+
+    def step(filler: Filler, numbers: range) -> None:
+        value = bytes(size_bytes)
+        appends = [op.Append(_id(n), 0, at, value) for n in numbers for at in range(entries)]
+        filler.apply(op.Modify(op.MODIFY, (), WORKER, more=op.More(appends=appends)))
+
+    return step
+
+
+def _spill_chunks(filler: Filler, numbers: range) -> None:
+    for n in numbers:
+        for chunk in filler.machine.logs[_id(n)].chunks():
+            filler.machine.swap_value(chunk, chunk.value, Stored.at(n + 1, n, n, len(chunk.value)))
+
+
 def _docs(
     key_of: Callable[[int], str], namespace_of: Callable[[int], str] = lambda _: QUEUE
 ) -> Step:
@@ -172,6 +189,8 @@ KINDS: Final[dict[str, Sequence[Step]]] = {
     "error outside ASCII": [_PLAIN, _moving(f"{QUEUE}/err", lambda _: f"{'at line 1 ' * 100}…")],
     "finished": [_PLAIN, _FINISH],
     "finished, key": [_KEYED, _FINISH],
+    "short journal": [_PLAIN, _journaling(1, 50)],
+    "finished, journal on disk": [_PLAIN, _journaling(10, 2_100), _FINISH, _spill_chunks],
     "doc": [_docs(_id)],
     "doc in its own namespace": [_docs(_id, _id)],
     "doc in a set of 10": [_docs(lambda n: _id(n // 10))],

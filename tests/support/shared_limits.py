@@ -88,6 +88,7 @@ _NOT_SHARED: Final = """
     core.handlers.reads MAX_SCANNED MAX_ROWS MAX_TASK_BATCH
     core.handlers.renumbering MAX_COST
     core.patterns MAX_QUEUE_BYTES
+    core.queries MAX_PAGE_BYTES
     core.snapshots.export MAX_PART_RECORDS MAX_PART_BYTES
     core.snapshots.prefix_copy MAX_SCANNED
     core.tables.discarded MAX_FREED
@@ -98,6 +99,7 @@ _NOT_SHARED: Final = """
     core.tables.numbered_queues MAX_FOLDS_PER_ENTRY
     core.tables.prefixes MAX_PREFIXES
     core.tables.sorted_list MAX_PART
+    core.tables.task_logs MAX_STATUS_BYTES
     core.tables.timers MAX_UNSORTED MAX_FREED
     dialects.attempts MAX_SPENT_KEYS
     dialects.entroq.grpc_connection MAX_STREAMS MAX_ANONYMOUS_STREAMS MAX_HEADERS_BYTES

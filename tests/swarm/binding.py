@@ -5,6 +5,7 @@ So a step stays meaningful when shrinking removes the steps before it. The place
 - A ``version`` is an offset from the current version: 0 matches, and 1 is a conflict.
 - The claimant ``HOLDER`` is the client that holds the operation's first task.
 - With the arrival modes ``AT`` and ``HOLD_UNTIL``, ``ms`` is relative to the entry's time.
+- The ``claims`` of an append are an offset too. The ``position`` of an append or a trim is relative to the log's end.
 - The ``serial`` of a ``Settle`` is an index into the queue's serials.
 - An insert with ``is_new_id`` gets an id that was never used.
 - An ``Import`` gets its id, number and records from the last backup. A premature ``end`` sends the next part instead.
@@ -82,6 +83,7 @@ class Binder:
                 fields[name] = self._bind(item)
         if "version" in fields:
             fields["version"] += self._version(value)
+        fields |= self._log_fields(value)
         if fields.get("arrival") in (op.AT, dialect.HOLD_UNTIL):
             fields["ms"] += self._now_ms
         if fields.get("is_new_id"):
@@ -96,6 +98,15 @@ class Binder:
             fields["serial"] = serials[value.serial % len(serials)]
         return type(value)(**fields)
 
+    def _log_fields(self, part: Any) -> dict[str, int]:
+        if type(part) not in (op.Append, op.Trim):
+            return {}
+        task, logs = self._machine.tasks.get(part.id), self._machine.logs_of(part.id)
+        if type(part) is op.Trim:
+            return {"position": max(0, logs.log(part.log).end + part.position)}
+        claims = max(0, part.claims + (0 if task is None else task.work.claims))
+        return {"claims": claims, "position": max(0, logs.journal.end + part.position)}
+
     def _version(self, part: Any) -> int:
         if not hasattr(part, "namespace"):
             task = self._machine.tasks.get(part.id)
@@ -107,9 +118,11 @@ class Binder:
 
     def _holder(self, fields: dict[str, Any]) -> str:
         tasks = self._machine.tasks
-        for part in [
+        more = fields.get("more") or op.More()
+        parts = [
             part for name in ("changes", "deletes", "targets") for part in fields.get(name, ())
-        ]:
+        ]
+        for part in (*parts, *more.appends, *more.trims):
             if part.id in tasks and tasks[part.id].work.claimant:
                 return tasks[part.id].work.claimant
         return "w1"

@@ -5,8 +5,9 @@ from typing import Any
 from raftq_cluster.backends.raft.values import references
 from raftq_cluster.codec.snapshots import decode_local_chunk, encode_local_chunk
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.snapshots.snapshot import TASK_KINDS
+from raftq_cluster.core.snapshots.snapshot import CHUNK, TASK_KINDS
 from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.offered_values import Holder
 
 
 class Disk:
@@ -25,24 +26,26 @@ class Disk:
     def spill(self, machine: Machine) -> None:
         """Move all offered values to disk."""
         while machine.offered.size_bytes:
-            task, value = machine.offered.take_oldest()
-            machine.swap_value(task, value, self._write(value))
+            holder, value = machine.offered.take_oldest()
+            machine.swap_value(holder, value, self._write(value))
 
     def take_back(self, machine: Machine) -> None:
         """Return every other file's value to memory, as when a sparse file is emptied."""
-        for task in machine.tasks.values():
-            if isinstance(stored := task.value, Stored) and stored.file % 2:
-                machine.swap_value(task, stored, self._read(stored))
+        holders: list[Holder] = [chunk for logs in machine.logs.values() for chunk in logs.chunks()]
+        for holder in (*machine.tasks.values(), *holders):
+            if isinstance(stored := holder.value, Stored) and stored.file % 2:
+                machine.swap_value(holder, stored, self._read(stored))
 
     def receive(self, records: list[Any]) -> list[Any]:
         """Return the records of a snapshot as a node has them in its file: with every other value on disk."""
-        local = [
-            (*record[:-1], (*record[-1][:4], self._write(record[-1][4]), *record[-1][5:]))
-            if record[0] in TASK_KINDS and position % 2
-            else record
-            for position, record in enumerate(records)
-        ]
+        local = [self._spilled(one) if at % 2 else one for at, one in enumerate(records)]
         return decode_local_chunk(encode_local_chunk(local))
+
+    def _spilled(self, record: Any) -> Any:
+        last = record[-1]
+        if record[0] in TASK_KINDS:
+            return (*record[:-1], (*last[:4], self._write(last[4]), *last[5:]))
+        return (*record[:-1], self._write(last)) if record[0] == CHUNK else record
 
     def load(self, result: Any) -> Any:
         """Return outcomes or the result of a query with their values."""

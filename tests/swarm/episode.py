@@ -75,6 +75,7 @@ LIMITS: Final = {
 }
 # Always lowered: ids collide, and snapshots are quick.
 _SLOTS: Final = _Limit(first_versions, "SLOTS", 8)
+_SEAL_BYTES: Final = _Limit(state, "SEAL_BYTES")
 _CHECK_EVERY: Final = 9  # entries between recounts and comparisons of the whole state
 _TAKE_BACK_EVERY: Final = 4  # entries between the returns of values from disk to memory
 _MAX_CATCH_UP_ENTRIES: Final = 100
@@ -213,8 +214,10 @@ class Episode:
 
     def _start_snapshot(self, step: steps.ConcurrentSnapshot) -> None:
         if self._pending is None:
+            # First, because reading a newer snapshot would give the older one a copy of everything.
+            records = _read(self.primary.snapshot())
             chunks = self.primary.snapshot(step.records_per_entry)
-            self._pending = _PendingSnapshot(chunks, _read(self.primary.snapshot()), [], [], [])
+            self._pending = _PendingSnapshot(chunks, records, [], [], [])
             if self._replica is not None and self._spill_period:
                 expected = _local_bytes(self._replica.snapshot())
                 self._pending.local.append((self._replica.snapshot(), expected))
@@ -342,6 +345,7 @@ _STEPS: Final[dict[type, Any]] = {
     steps.Backup: Episode._backup,
     steps.Migrate: Episode._migrate,
     steps.UseDisk: Episode._use_disk,
+    steps.ChunkSize: lambda episode, step: episode._lower(_SEAL_BYTES, step.size_bytes),
     steps.Limit: lambda episode, step: episode._lower(LIMITS[step.name], step.value),
 }
 
@@ -367,6 +371,7 @@ def _queries(machine: Machine) -> Iterator[queries.Query]:
         yield queries.Tasks(name, "", (), 999, False)
         if queue.groups is not None:
             yield queries.GroupUse(name, "g")
+    yield from (queries.Logs(id_, 0, 0) for id_ in machine.logs)
     for name in {doc_set.namespace.name for doc_set in machine.docs.sets()}:
         yield queries.Docs(name, (), None, "", "", 99, False)
 

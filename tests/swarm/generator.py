@@ -21,6 +21,7 @@ from raftq_cluster.core.field_types import (
     Order,
     ReasonCode,
 )
+from raftq_cluster.core.log_records import INBOX, JOURNAL
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
 from raftq_cluster.core.request_header import HeaderTuple
@@ -63,6 +64,7 @@ _PREREQUISITES: Final = {
     "task_keys": "optional links", "cancels": "optional links",
     "retention_ms": "/sqs/a queue", "/sqs/a": "retention_ms", "batches_groups": "order group batches max_running",
 }  # fmt: skip
+_CARRY_LOGS: Final = ("ConcurrentSnapshot", "Migrate", "Import", "MovePrefix", "/a/done/gc=0")
 _RATES: Final = ("1/h", "1/h", "30/m", "2/s", "300/s")
 _SETTING_VALUES: Final[dict[str, tuple[Any, ...]]] = {
     "order": get_args(Order)[1], "paused": (True, True, False), "lease_ms": (500,), "min_lease_ms": (100,),
@@ -100,9 +102,12 @@ class Generator:
         self._declares_history = seed % 4 == 1  # the doc "a" in this namespace declares it for /a
         self._number = b"0" if seed % 8 == 5 else b"1"  # as that doc's value, 0 turns it off
         self._spill_period = (0, 1, 3)[seed % 3]  # like the history, the disk is no feature to draw
+        self._has_logs = seed % 5 == 3  # logs must meet every other feature
         self._pick: Callable[[Any], Any] = random.choice
         pick = self._pick
         enabled = set(random.sample(_FEATURES, pick((2, 3, 4, 6, 10, 30))))
+        if self._has_logs:
+            enabled.add(pick(_CARRY_LOGS))
         for _ in range(2):  # prerequisites have some of their own
             enabled.update(*[_PREREQUISITES.get(name, "").split() for name in enabled])
         self._enabled = enabled
@@ -151,6 +156,8 @@ class Generator:
             yield steps.Limit(name, LIMITS[name].lowest + pick((0, 0, 0, 1, 2)))
         if self._spill_period:
             yield steps.UseDisk(self._spill_period)
+        if self._has_logs:  # a chunk of 1 byte has one record, and the others have up to three
+            yield steps.ChunkSize(pick((1, 1, 20, 35)))
         for _ in range(ENTRIES):
             is_importing = self._machine.import_progress is not None
             kind = op.Import if is_importing and self._random.random() < 0.8 else pick(self._kinds)
@@ -173,8 +180,40 @@ class Generator:
         """Yield entries towards situations that need too many steps to arise by chance."""
         if contest := self._contest_slot():
             yield contest
+        if self._has_logs and self._random.random() < 0.4:
+            yield self._write_logs()
         if next_kind is op.MovePrefix and not self._machine.prefixes.closed and self._uses("key"):
             yield from self._finish_task()
+
+    def _write_logs(self) -> Entry:
+        """Act as a worker: claim a task, or write the logs of a claimed one and sometimes change or delete it too."""
+        claimed = [task.id for task in self._machine.tasks.values() if task.work.claimant]
+        if not claimed:
+            insert = self._draw(op.Insert, id=self._task_id(exists=False))
+            return Entry([[op.Modify(op.MODIFY, (), "", [insert]), self._draw(op.Claim)]])
+        id_, end = (
+            self._pick(claimed),
+            self._pick((None, None, None, op.Change, op.Change, op.Delete)),
+        )
+        more = op.More(appends=self._appends(id_, 0.8), trims=self._trims(id_, 0.4))
+        parts = {} if end is None else {f"{end.__name__.lower()}s": [self._draw(end, id=id_)]}
+        claimant = self._pick((HOLDER,) * 9 + ("w2",))
+        return Entry([[op.Modify(op.MODIFY, self._header(), claimant, **parts, more=more)]])
+
+    def _appends(self, id_: str, chance: float) -> list[op.Append]:
+        """Draw up to three appends. A few name another claim or position."""
+        if not self._has_logs or self._random.random() > chance:
+            return []
+        claims, first = (self._pick((0,) * 18 + (-1, 1)) for _ in range(2))
+        values = [b"%d" % self._random.randrange(99) for _ in range(self._pick((1, 1, 2, 3)))]
+        return [op.Append(id_, claims, at, value) for at, value in enumerate(values, first)]
+
+    def _trims(self, id_: str, chance: float) -> list[op.Trim]:
+        if not self._has_logs or self._random.random() > chance:
+            return []
+        return [
+            op.Trim(id_, self._pick((JOURNAL, INBOX)), self._pick((-3, -2, -1, -1, 0, 0, 0, 1)))
+        ]
 
     def _contest_slot(self) -> Entry | None:
         """Sometimes take the next step towards a late renewal in a group that has no slot left."""
@@ -333,6 +372,8 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "header": lambda g, _: g._header(),
     "more": lambda g, _: g._group(op.More),
     "docs": lambda g, _: g._draw(op.DocParts),
+    "appends": lambda g, _: g._appends(g._pick(g._ids), 0.2) if g._has_logs else (),
+    "trims": lambda g, _: g._trims(g._task_id(), 0.1) if g._has_logs else (),
     "Insert.options": lambda g, _: g._group(op.InsertOptions),
     "Change.options": lambda g, _: g._group(op.ChangeOptions),
     "Delete.options": lambda g, _: g._group(op.DeleteOptions),

@@ -33,6 +33,7 @@ from raftq_cluster.core.tables.task_lists import DELETED
 from tests.swarm import moves
 from tests.swarm.binding import NEW_ID
 from tests.swarm.steps import require
+from tests.swarm.task_logs import LogChecker
 
 Rows = dict[str, TaskRow]
 SQS_QUEUE: Final = "/sqs/a"
@@ -125,9 +126,11 @@ class GuaranteeChecker:
         self._marks = machine.history.marks  # of the current entry
         self._marks_seen = 0
         self._declared: set[str] = set()  # the queues whose history a doc has turned on
+        self._logs = LogChecker(machine)
         self._forget_history()
 
     def _forget_history(self) -> None:
+        self._logs.start_over()
         self._versions: dict[str, int] = {}  # the highest of each id
         self._responses: dict[
             str, tuple[bytes, int, Any]
@@ -172,6 +175,7 @@ class GuaranteeChecker:
                     require(entered_ms == machine.now_ms, "a retention starts early", row)
             self._check_dependencies(before, after)
             self._check_marks(before, after)
+        self._logs.check()
         self._marks_seen, self._declared = len(self._marks), set(machine.docs.function_queues)
         return before, after
 
@@ -397,6 +401,8 @@ class GuaranteeChecker:
             self._forget_history()
             self._rows = {task.id: task.row() for task in self._served()}
             return outcome
+        if operation[0] == op.MODIFY:
+            self._logs.note(op.Modify(*operation), outcome, self._rows)
         before, after = self._observe()
         if isinstance(outcome, Refused):
             require(before == after, "a refused operation changes tasks", operation)

@@ -8,10 +8,9 @@ from typing import Final
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import AwaitedFailures, Failures
-from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.stored_value import Stored, Value
 from raftq_cluster.core.tables import overhead
 from raftq_cluster.core.tables.docs import SET_BYTES, declared_retention_ms
 from raftq_cluster.core.tables.error_masks import mask_error
@@ -58,11 +57,13 @@ def _check_overhead(machine: Machine, tasks: list[Task]) -> None:
         + overhead.REFERENCE_BYTES * (not isinstance(task.value, bytes))
         for task in tasks
     )
+    for logs in machine.logs.values():
+        recounted += overhead.LOGS_BYTES + overhead.CHUNK_BYTES * len(logs.chunks())
     _equal("overhead", machine.overhead.size_bytes, recounted)
     for queue in machine.queues.values():
         own = [task for task in tasks if task.queue is queue]
-        stored_bytes = sum(len(task.value) for task in own if not isinstance(task.value, bytes))
-        size_bytes = sum(_size_bytes(task.row()) for task in own)
+        stored_bytes = sum(_stored_bytes(machine, task) for task in own)
+        size_bytes = sum(_size_bytes(machine, task) for task in own)
         _equal(
             "bytes of a queue", (queue.size_bytes, queue.stored_bytes), (size_bytes, stored_bytes)
         )
@@ -73,9 +74,9 @@ def _check_overhead(machine: Machine, tasks: list[Task]) -> None:
 
 def _check_usage(machine: Machine, tasks: list[Task]) -> None:
     counts, sizes, doc_sizes = Counter[str](), Counter[str](), Counter[str]()
-    for row in (task.row() for task in tasks):
-        counts[prefix_of(row.queue)] += 1
-        sizes[prefix_of(row.queue)] += _size_bytes(row)
+    for task in tasks:
+        counts[prefix_of(task.queue.name)] += 1
+        sizes[prefix_of(task.queue.name)] += _size_bytes(machine, task)
     stored = {name: (one.tasks, one.size_bytes) for name, one in machine.usage_by_prefix.items()}
     _equal("usage of prefixes", stored, {name: (counts[name], sizes[name]) for name in counts})
     for one in machine.docs.sets():
@@ -84,21 +85,33 @@ def _check_usage(machine: Machine, tasks: list[Task]) -> None:
     _equal("bytes of docs by prefix", machine.docs.bytes_by_prefix, doc_sizes)
 
 
-def _size_bytes(row: TaskRow) -> int:
-    fields = OptionalFields(*row.optional)
-    texts = (row.value, row.err, fields.headers, fields.key)
-    return sum(map(len, texts)) + LINK_BYTES * len(row.after.split())
+def _values(machine: Machine, task: Task) -> list[Value]:
+    """Return the value of a task, and the contents of its logs."""
+    if (logs := machine.logs.get(task.id)) is None:
+        return [task.value]
+    chunks = [chunk.value for chunk in logs.chunks()]
+    return [task.value, *chunks, logs.journal.tail, logs.inbox.tail, logs.status]
+
+
+def _size_bytes(machine: Machine, task: Task) -> int:
+    fields = OptionalFields(*task.traits.optional)
+    texts = (*_values(machine, task), task.traits.err, fields.headers, fields.key)
+    return sum(map(len, texts)) + LINK_BYTES * len(task.traits.after or ())
+
+
+def _stored_bytes(machine: Machine, task: Task) -> int:
+    return sum([len(value) for value in _values(machine, task) if isinstance(value, Stored)])
 
 
 def check_stored_bytes(machine: Machine) -> None:
     """Recount the bytes on disk. This is quick enough for every entry."""
-    stored = [task.value for task in machine.tasks.values() if isinstance(task.value, Stored)]
-    _equal("bytes on disk", machine.stored_bytes, sum(map(len, stored)))
+    recounted = sum([_stored_bytes(machine, task) for task in machine.tasks.values()])
+    _equal("bytes on disk", machine.stored_bytes, recounted)
 
 
 def _check_tasks(machine: Machine, tasks: list[Task]) -> None:
     rows = [task.row() for task in tasks]
-    _equal("bytes of tasks", machine.value_bytes, sum(map(_size_bytes, rows)))
+    _equal("bytes of tasks", machine.value_bytes, sum(_size_bytes(machine, task) for task in tasks))
     _equal("queues", set(machine.queues.values()), {task.queue for task in tasks})
     _equal("names of queues", list(machine.queues.since("")), sorted(machine.queues))
     timers = machine.timers

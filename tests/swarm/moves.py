@@ -33,6 +33,11 @@ def contents(machine: Machine) -> dict[str, Any]:
     queues = [queue for name, queue in machine.queues.items() if is_moved(name)]
     return {
         "tasks": [(task.row(), task.state()) for task in tasks if is_moved(task.queue.name)],
+        "logs": {
+            id_: logs.saved()
+            for id_, logs in machine.logs.items()
+            if is_moved(machine.tasks[id_].queue.name)
+        },
         "queues": {
             one.name: (one.next_serial, one.made_by_taskq, one.empty_at_us) for one in queues
         },
@@ -137,3 +142,6 @@ class OtherShard:
             [row._replace(at=0) for row in rows if row.id in lasting] for rows in (sent, received)
         )
         require(expected == found, "a copy differs", expected, found)
+        for id_ in lasting:
+            logs = [one.logs_of(id_).saved() for one in (self._other, self._machine)]
+            require(logs[0] == logs[1], "a copy differs", *logs)

@@ -50,6 +50,12 @@ class UseDisk(NamedTuple):
     period: int = 1
 
 
+class ChunkSize(NamedTuple):
+    """Seal the tails of logs at this size."""
+
+    size_bytes: int
+
+
 class Limit(NamedTuple):
     """Lower a limit, so that five tasks reach the code that otherwise needs five thousand."""
 
@@ -57,7 +63,9 @@ class Limit(NamedTuple):
     value: int
 
 
-Step = Entry | Restore | ConcurrentSnapshot | Migrate | Backup | Outage | UseDisk | Limit
+Step = (
+    Entry | Restore | ConcurrentSnapshot | Migrate | Backup | Outage | UseDisk | ChunkSize | Limit
+)
 
 
 class ViolationError(Exception):

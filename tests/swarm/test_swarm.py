@@ -10,7 +10,7 @@ import pytest
 
 from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers import idempotency, leases, modification, state_import
+from raftq_cluster.core.handlers import idempotency, leases, modification, state_import, task_logs
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.snapshots import prefix_copy
 from raftq_cluster.core.snapshots.snapshot import RECORDS
@@ -18,6 +18,7 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.rate_tokens import RateLimits
+from raftq_cluster.core.tables.task_logs import TaskLogs
 from tests.swarm.episode import Episode
 from tests.swarm.generator import OPERATIONS, SETTINGS
 from tests.swarm.search import Failure, run_seed, shrink
@@ -173,10 +174,52 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
     ),
     "a snapshot sees values that move to disk": (
         State.swap_value,
-        "save_before_change(self.copies, task)",
+        "save_before_change(self.copies, holder)",
         "pass",
         "a snapshot names a later file",
         44,
+    ),
+    "a deleted task leaves its logs behind": (
+        State._remove_task,
+        "self.logs.pop(task.id)",
+        "self.logs[task.id]",
+        "a log outlives its task",
+        8,
+    ),
+    "a prefix moves without its logs": (
+        prefix_copy._task_records,
+        "if logs is not None",
+        "if False",
+        "a copy differs",
+        188,
+    ),
+    "an append ignores the number of the claim": (
+        task_logs._why_no_append,
+        " or claims != task.work.claims",
+        "",
+        "a journal has a second writer",
+        8,
+    ),
+    "an append may leave a gap": (
+        task_logs.failures,
+        "position != state",
+        "position < state",
+        "an append is not at the end",
+        3,
+    ),
+    "a trim forgets which chunks were on disk": (
+        TaskLogs.trim,
+        "self.stored_bytes -=",
+        "_ =",
+        "recount differs: bytes on disk",
+        28,
+    ),
+    "a snapshot sees later appends": (
+        State.open_logs,
+        "save_before_change(self.copies, logs)",
+        "pass",
+        "a snapshot changes while it is read",
+        198,
     ),
     "a retry runs again": (
         idempotency.run_once,

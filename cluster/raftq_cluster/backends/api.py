@@ -197,7 +197,9 @@ class Status:
     banned: tuple[str, ...] = ()  # nodes that must not join
     slow_sync_ms: int = 0  # how long a majority needs for a disk sync, if that is slow; otherwise 0
     outage: str = ""  # why the node cannot use its database; "" if it can, or has none
-    damaged_tasks: tuple[str, ...] = ()  # ids of the tasks whose values this node cannot read
+    damaged_tasks: tuple[
+        str, ...
+    ] = ()  # ids of the tasks whose values or logs this node cannot read
     repaired_values: int = 0  # damaged values that this node has replaced since it started
     shard: str = ""  # this node's shard; "" without sharding
     shards: dict[str, str] | None = None  # which queues each shard owns

@@ -15,16 +15,17 @@ from raftq_cluster.backends.state_import import refuse_while_importing
 from raftq_cluster.core.handlers.prefix_moves import IMPOSSIBLE
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.snapshots.prefix_copy import InseparableError, prefix_records
-from raftq_cluster.core.snapshots.snapshot import DOC, KEY, READY, UNSORTED, WAITING, Record
+from raftq_cluster.core.snapshots.snapshot import DOC, KEY, LOGS, READY, UNSORTED, WAITING, Record
 
 
 class _Counts(NamedTuple):
     tasks: int
+    logs: int  # tasks that have logs
     docs: int
     keys: int  # idempotency keys
 
     def __str__(self) -> str:
-        return f"(tasks={self.tasks}, docs={self.docs}, keys={self.keys})"
+        return f"(tasks={self.tasks}, logs={self.logs}, docs={self.docs}, keys={self.keys})"
 
 
 def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Record], None, None]:
@@ -50,7 +51,9 @@ def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Rec
         return
     if moving := machine.prefixes.moving:
         raise BackendError("unavailable", f"the prefix {moving[0]} is moving to another shard")
-    expected = _Counts(len(machine.tasks), machine.docs.doc_count(), len(machine.keys))
+    expected = _Counts(
+        len(machine.tasks), len(machine.logs), machine.docs.doc_count(), len(machine.keys)
+    )
     counts = Counter[int]()  # by the kind of the record
     # One record at a time, because a single value can have megabytes, and the caller may want to pause after it.
     with closing(machine.snapshot(chunk_records=1)) as snapshot:
@@ -59,6 +62,6 @@ def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Rec
             records = [(READY, *row[1:]) if row[0] == UNSORTED else row for row in chunk]
             counts.update([record[0] for record in records])
             yield records
-    exported = _Counts(counts[READY] + counts[WAITING], counts[DOC], counts[KEY])
+    exported = _Counts(counts[READY] + counts[WAITING], counts[LOGS], counts[DOC], counts[KEY])
     if exported != expected:
         raise BackendError("unavailable", f"the export is incomplete: {exported} of {expected}")

@@ -96,7 +96,7 @@ def _export_raft(directory: Path, index: int | None, export: Path) -> None:
         if salvaged.damage is not None:
             _report_damage(salvaged.damage, last_index)
         for row in salvaged.delete_damaged_tasks():
-            click.echo(f"NOT EXPORTED: task {row.id} in {row.queue}, because its value is damaged.")
+            click.echo(f"NOT EXPORTED: task {row.id} in {row.queue}, because its data is damaged.")
             for task in machine.links.dependents.get(row.id, {}).values():
                 click.echo(
                     f"Task {task.id} in {task.queue.name} has waited for it, and will be cancelled or run without it."

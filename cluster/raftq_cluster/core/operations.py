@@ -35,6 +35,7 @@ from raftq_cluster.core.field_types import (
     Rate,
     ReasonCode,
 )
+from raftq_cluster.core.log_records import LogName
 from raftq_cluster.core.request_header import UNLIMITED as UNLIMITED  # noqa: PLC0414 - re-exported
 from raftq_cluster.core.request_header import Header as Header  # noqa: PLC0414 - re-exported
 from raftq_cluster.core.request_header import HeaderTuple
@@ -329,10 +330,32 @@ class DocParts(NamedTuple):
     leases: Sequence[SetLease] = ()
 
 
+class Append(NamedTuple):
+    """Add an entry with the JSON ``value`` to a task's journal, which must end at ``position``.
+
+    ``claims`` is the task's count of claims, which identifies the caller's claim; see ``handlers/task_logs``.
+    """
+
+    id: str
+    claims: Count
+    position: Count
+    value: bytes
+
+
+class Trim(NamedTuple):
+    """Drop the records before ``position`` from a log of a task that the caller holds."""
+
+    id: str
+    log: LogName
+    position: Count
+
+
 class More(NamedTuple):
     """The parts that few modifications have. Each field is a list of parts, or a tuple of such lists."""
 
     docs: DocParts = DocParts()
+    appends: Sequence[Append] = ()
+    trims: Sequence[Trim] = ()
 
 
 class Modify(NamedTuple):
@@ -456,6 +479,7 @@ Operation: TypeAlias = Proposed | InsertCommitted | SkipSerials
 
 NO_HEADER: Final = Header()
 NO_DOCS: Final = DocParts()
+_NO_MORE: Final = More()
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 _HEADER_FIELDS: Final = len(Header._fields)
 
@@ -474,6 +498,11 @@ def with_header(operation: Any, **fields: Any) -> Any:
     """Return an operation with new values for some fields of its header. The operation keeps its class."""
     header = header_of(operation)._replace(**fields)
     return _new(type(operation), (operation[0], header, *operation[2:]))
+
+
+def more_of(modify: Any) -> More:
+    """Return the rare parts of a modification, with defaults for the lists that it lacks."""
+    return More(*modify[-1]) if modify[-1] else _NO_MORE
 
 
 def docs_of(modify: Any) -> DocParts:
@@ -500,17 +529,19 @@ def is_new_work(operation: Any) -> bool:
     if operation[0] != MODIFY:
         return False
     modify, docs = _new(Modify, operation), docs_of(operation)
-    has_others = modify.changes or modify.deletes or docs.changes or docs.deletes
+    by_holder = any(claims for _, claims, _, _ in more_of(modify).appends)
+    has_others = by_holder or modify.changes or modify.deletes or docs.changes or docs.deletes
     return bool(modify.inserts or docs.inserts) and not has_others
 
 
 def can_grow(operation: Any) -> bool:
-    """Return whether an operation is a modification that inserts or writes a value."""
+    """Return whether an operation is a modification that inserts, appends or writes a value."""
     if operation[0] != MODIFY:
         return False
     modify, docs = _new(Modify, operation), docs_of(operation)
     changes: Sequence[Any] = (*modify.changes, *docs.changes)  # position 5 of both is ``value``
-    return bool(modify.inserts or docs.inserts) or any(one[5] is not None for one in changes)
+    adds = modify.inserts or docs.inserts or more_of(modify).appends
+    return bool(adds) or any(one[5] is not None for one in changes)
 
 
 def arrival_ms(arrival: int, ms: int, now_ms: int) -> int:

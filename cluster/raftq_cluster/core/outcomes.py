@@ -24,6 +24,8 @@ INSERT: Final = "insert"
 CHANGE: Final = "change"
 DELETE: Final = "delete"
 DEPEND: Final = "depend"
+APPEND: Final = "append"
+TRIM: Final = "trim"
 DOC_INSERT: Final = "doc_insert"
 DOC_CHANGE: Final = "doc_change"
 DOC_DELETE: Final = "doc_delete"
@@ -37,6 +39,8 @@ EXISTS: Final = "exists"
 MISSING: Final = "missing"
 VERSION: Final = "version"
 CLAIMED: Final = "claimed"
+POSITION: Final = "position"  # an append is not at the end of the log, or a trim is beyond it
+CANCELLED: Final = "cancelled"  # the task was cancelled before its first append
 # An insert belongs to another shard; only nodes that know other shards refuse it.
 SHARD: Final = "shard"
 
@@ -120,6 +124,35 @@ class SetRow(NamedTuple):
     claimant: str
     at: Moment
     docs: Count
+
+
+class ChunkRow(NamedTuple):
+    """Encoded records of a log, from the position ``start`` on. ``value`` may be on disk, as in :class:`TaskRow`."""
+
+    id: str
+    start: int
+    value: Value
+
+
+class LogPage(NamedTuple):
+    """Some records of a log that has the positions ``start <= position < end``.
+
+    ``log_records.records_of`` returns them. The first has the position ``position``; ``chunks`` may begin before it.
+    """
+
+    start: int
+    end: int
+    position: int
+    chunks: tuple[ChunkRow, ...]
+
+
+class LogsRead(NamedTuple):
+    """The logs of a task in ``queue``, as of one moment. ``status`` is JSON, or b"" if the task has none."""
+
+    queue: str
+    status: bytes
+    journal: LogPage
+    inbox: LogPage
 
 
 class Claimed(NamedTuple):

@@ -75,6 +75,23 @@ class Tasks(NamedTuple):
     max_value_bytes: int = ANY_SIZE
 
 
+MAX_PAGE_BYTES: Final = 2**20
+
+
+class Logs(NamedTuple):
+    """The records of a task's journal and inbox from the given positions on, and its status.
+
+    None asks for no records of that log. A position outside the log stands for its start or end. Each page has at most
+    ``max_bytes``, or else one chunk: less than 4 KiB and one further record.
+    Result: ``LogsRead``, or None if there is no such task.
+    """
+
+    id: str
+    journal: int | None = None
+    inbox: int | None = None
+    max_bytes: int = MAX_PAGE_BYTES
+
+
 class GroupUse(NamedTuple):
     """How much of its limits one group of a queue is using.
 
@@ -205,6 +222,7 @@ Query: TypeAlias = (
     | StuckQueues
     | LargestUses
     | Tasks
+    | Logs
     | GroupUse
     | Docs
     | Namespaces

@@ -53,7 +53,10 @@ def parts_of(operation: Any) -> list[Part]:
 def _modification_parts(modify: op.Modify) -> list[Part]:
     """Return the existing tasks first, so that it is the inserts that are refused if there are two shards."""
     changes: Any = modify.changes
-    parts = [Part("", id_) for id_, *_ in (*changes, *modify.deletes, *modify.depends)]
+    more, inserted = op.more_of(modify), {insert[1] for insert in modify.inserts}
+    appends = [append for append in more.appends if append[0] not in inserted]
+    targets = (*changes, *modify.deletes, *modify.depends, *appends, *more.trims)
+    parts = [Part("", id_) for id_, *_ in targets]
     parts += [Part(new_queue, id_) for id_, _version, new_queue, *_ in changes if new_queue]
     docs: Any = chain(*op.docs_of(modify))  # their inserts, changes, deletes and so on
     parts += [Part(namespace) for namespace, *_ in docs]

@@ -21,6 +21,7 @@ from typing import Any, Final
 from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED, INSERTED, Raw
 from raftq_cluster.core.events import DELETED as DELETED_EVENT
 from raftq_cluster.core.field_types import OptionalFields, as_inserted, optional_bytes, with_fields
+from raftq_cluster.core.log_records import CANCEL, ENTRY, LogRecord, encode
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import prefix_of
@@ -38,9 +39,11 @@ from raftq_cluster.core.tables.import_progress import ImportProgress
 from raftq_cluster.core.tables.job_links import LINK_BYTES, Failure, JobLinks
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
 from raftq_cluster.core.tables.numbered_queues import NumberedQueues
-from raftq_cluster.core.tables.offered_values import OfferedValues
+from raftq_cluster.core.tables.offered_values import Holder, OfferedValues
 from raftq_cluster.core.tables.overhead import (
     BLOCKED_BYTES,
+    CHUNK_BYTES,
+    LOGS_BYTES,
     REFERENCE_BYTES,
     WORK_BYTES,
     Overhead,
@@ -61,6 +64,7 @@ from raftq_cluster.core.tables.task_fields import (
 )
 from raftq_cluster.core.tables.task_keys import TaskKeys
 from raftq_cluster.core.tables.task_lists import DELETED, WAITING
+from raftq_cluster.core.tables.task_logs import NO_LOGS, SEAL_BYTES, Log, TaskLogs
 from raftq_cluster.core.tables.timers import Timers
 from raftq_cluster.core.tables.usage import Usage
 
@@ -102,6 +106,7 @@ class State:
         "index",
         "keys",
         "links",
+        "logs",
         "needs_rows",
         "now_ms",
         "numbered_queues",
@@ -135,7 +140,10 @@ class State:
 
         # Tasks, and the indexes of them that the methods of this class keep up to date.
         self.tasks: dict[str, Task] = {}
-        # The insertion number of the last inserted task; the size of all tasks' values, headers, errors and links.
+        self.logs: dict[
+            str, TaskLogs
+        ] = {}  # by task id; only of tasks that have had a record or a status
+        # The insertion number of the last inserted task; the size of all tasks' values, headers, errors, links and logs.
         self.seq = self.value_bytes = 0
         self.usage_by_prefix: dict[str, Usage] = {}  # only prefixes that have tasks
         self.first_versions = FirstVersions()  # where versions start if a task id is reused
@@ -474,6 +482,8 @@ class State:
             self.links.end(task.id)
             if has_failed and not task.has_ended():
                 self.cancel_dependents(task)
+        if task.id in self.logs:
+            self.count_logs(task, self.logs.pop(task.id), -1)
         task.pos = DELETED
         self.first_versions.end(task.id, task.version)
         del self.tasks[task.id]
@@ -601,34 +611,124 @@ class State:
     def _failure_table_for(self, task: Task) -> FailureTable:
         return self.failures if task.traits.origin else self.retried_failures
 
+    # --- logs ------------------------------------------------------------------------------------
+
+    def logs_of(self, id_: str) -> TaskLogs:
+        """Return the logs of a task, for reading. They are empty if it has none."""
+        return self.logs.get(id_, NO_LOGS)
+
+    def has_journal(self, task: Task) -> bool:
+        """Return whether anything was ever appended to a task's journal."""
+        return self.logs_of(task.id).journal.end > 0
+
+    def append_record(self, task: Task, record: LogRecord) -> None:
+        """Add an entry to a task's journal, or mail to its inbox. The task itself does not change."""
+        self.touched.append(task.seq)
+        logs = self.open_logs(task)
+        log = logs.journal if record.type == ENTRY else logs.inbox
+        logs.add(log, encode(record), 1)
+        if record.type == CANCEL:
+            logs.cancel_end = log.end
+        if len(log.tail) >= SEAL_BYTES:
+            self._seal(logs, log)
+        self.count_logs(task, logs, 1)
+
+    def trim_log(self, task: Task, name: str, position: int) -> None:
+        """Drop the records of a log before ``position``, which must not be beyond its end."""
+        if position > self.logs_of(task.id).log(name).start:
+            self.touched.append(task.seq)
+            logs = self.open_logs(task)
+            logs.trim(logs.log(name), position)
+            self.count_logs(task, logs, 1)
+
+    def set_status(self, task: Task, status: bytes) -> None:
+        """Set the status of a task that has not ended; b"" removes it."""
+        if status != self.logs_of(task.id).status:
+            self.touched.append(task.seq)
+            logs = self.open_logs(task)
+            logs.set_status(status)
+            self.count_logs(task, logs, 1)
+
+    def open_logs(self, task: Task) -> TaskLogs:
+        """Return a task's logs for a change, creating them if needed. Call ``count_logs`` after the change."""
+        logs = self.logs.get(task.id)
+        if logs is None:
+            logs = self.logs[task.id] = TaskLogs(task.id, self.epoch)
+        else:
+            save_before_change(self.copies, logs)
+            self.count_logs(task, logs, -1)
+        return logs
+
+    def count_logs(self, task: Task, logs: TaskLogs, sign: int) -> None:
+        """Add a task's logs to the sizes of the store, its queue and its prefix; with a ``sign`` of -1, undo that."""
+        self.count_bytes(task, sign * logs.size_bytes)
+        self.stored_bytes += sign * logs.stored_bytes
+        task.queue.stored_bytes += sign * logs.stored_bytes
+        chunks = len(logs.journal.chunks) + len(logs.inbox.chunks)
+        self.overhead.size_bytes += sign * (LOGS_BYTES + CHUNK_BYTES * chunks)
+
+    def _seal(self, logs: TaskLogs, log: Log) -> None:
+        if log.tail:
+            self.offer_value(logs.seal(log))
+
+    def _move_logs(self, task: Task, queue: Queue) -> None:
+        """Charge a task's logs to its next queue. If it ends there, seal them and drop its status."""
+        logs = self.open_logs(task)
+        task.queue = queue
+        if task.has_ended():
+            logs.set_status(b"")
+            self._seal(logs, logs.journal)
+            self._seal(logs, logs.inbox)
+        self.count_logs(task, logs, 1)
+
     # --- values on disk --------------------------------------------------------------------------
 
-    def offer_value(self, task: Task) -> None:
-        """Let the backend move a task's new value to disk, if it is large."""
-        value = task.value
+    def offer_value(self, holder: Holder) -> None:
+        """Let the backend move the new value of a task or chunk to disk, if it is large."""
+        value = holder.value
         if isinstance(value, bytes) and len(value) >= self.offered.min_bytes:
-            self.offered.add(task, value)
+            self.offered.add(holder, value)
 
     def offer_values_from(self, min_bytes: int) -> None:
-        """Offer all values of at least this size, those that tasks have now and all future ones."""
+        """Offer all values of at least this size, those that tasks and chunks have now and all future ones."""
         self.offered = OfferedValues(min_bytes)
         for task in self.tasks.values():
             self.offer_value(task)
+        for logs in self.logs.values():
+            for chunk in logs.chunks():
+                self.offer_value(chunk)
 
-    def has_value(self, task: Task, value: Value) -> bool:
-        """Return whether a task still exists, and has this very object as its value."""
-        return task.value is value and self.tasks.get(task.id) is task
+    def holder(self, id_: str) -> Holder | None:
+        """Return the task or the chunk with this id, if there is one. ``id_`` can be any string."""
+        task_id, _, place = id_.partition(" ")
+        if not place:
+            return self.tasks.get(id_)
+        name, _, start = place.partition(" ")
+        return self.logs_of(task_id).log(name).chunk_at(start)
 
-    def swap_value(self, task: Task, old: Value, new: Value) -> None:
-        """Replace a value by its reference or a reference by its value, if the task still has ``old``.
+    def has_value(self, holder: Holder, value: Value) -> bool:
+        """Return whether a task or chunk still exists, and has this very object as its value."""
+        return holder.value is value and self.holder(holder.id) is holder
+
+    def swap_value(self, holder: Holder, old: Value, new: Value) -> None:
+        """Replace a value by its reference or a reference by its value, if the task or chunk still has ``old``.
 
         Snapshots in progress keep ``old``. So they name only files that existed at their start, and keep no others.
         """
-        if self.has_value(task, old):
-            save_before_change(self.copies, task)
-            task.value = new
-            self._count_stored(task, 1 if isinstance(new, Stored) else -1)
-            self.offer_value(task)
+        if not self.has_value(holder, old):
+            return
+        sign = 1 if isinstance(new, Stored) else -1
+        if isinstance(holder, Task):
+            save_before_change(self.copies, holder)
+            self._count_stored(holder, sign)
+        else:
+            logs = self.logs[holder.task_id]
+            save_before_change(self.copies, logs)
+            logs.stored_bytes += sign * len(new)
+            self.stored_bytes += sign * len(new)
+            self.tasks[logs.id].queue.stored_bytes += sign * len(new)
+        holder.value = new
+        self.offer_value(holder)
 
     def _count_stored(self, task: Task, sign: int) -> None:
         """Count a task's value as being on disk; with a ``sign`` of -1, undo that."""
@@ -670,6 +770,8 @@ class State:
             queue.size_bytes += link_bytes
         if task.traits.group:
             self.rate_limits.prepare_group(queue, task.traits.group)
+        if task.id in self.logs:
+            self._move_logs(task, queue)
         task.queue = queue
         if task.work.claims:
             queue.count_claims(0, task.work.claims)
@@ -763,6 +865,8 @@ class State:
         keys.free_memory()
         docs, self.docs = self.docs, DocStore()
         docs.free_memory()
+        while self.logs:
+            self.logs.popitem()
         tasks, self.tasks = self.tasks, {}
         while tasks:
             tasks.popitem()

@@ -325,6 +325,8 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         _check_name(task.group, "a group's name", names.MAX_GROUP_BYTES, is_optional=True)
         _check_counters(insertion_number, task.version, task.claims)
         _check_headers(headers_of(task.optional))
+    elif kind in snapshot.LOG_KINDS:
+        _check_counters(*[position for position in record[2:] if type(position) is int])
     elif kind == snapshot.QUEUE:
         _, queue, next_serial, *_ = record
         _check_name(queue, "a queue's name", names.MAX_QUEUE_BYTES)

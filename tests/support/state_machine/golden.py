@@ -18,6 +18,7 @@ from raftq_cluster.codec.snapshots import encode_chunk
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import state_import
+from raftq_cluster.core.log_records import CANCEL, LogRecord
 from raftq_cluster.core.machine import Machine
 from tests.support.state_machine.doc_table import DocTable, claim_docs, doc, held, transact
 from tests.support.state_machine.machine_pair import START_MS, Pair
@@ -127,6 +128,9 @@ def _later_operations() -> dict[str, Any]:
             ("paused", "order"),
             op.Configure(op.CONFIGURE, (), "/a*", "fifo", None, None),
         ),
+        "append and trim": modify(
+            appends=[op.Append("id1", 2, 2**53, b"{}")], trims=[op.Trim("id1", "inbox", 1)]
+        ),
         "collect": op.Collect(op.COLLECT, "/a/gc=0", 200),
         "collect docs": op.CollectDocs(op.COLLECT_DOCS, "/ns/gc=0", "k", ("d1", "é")),
         "import begins": op.Import(op.IMPORT, state_import.BEGIN, EXPORT_ID, 2**53),
@@ -177,6 +181,12 @@ def snapshot_records() -> list[tuple[Any, ...]]:
     table.insert("/r", "rated", group="customer-7")
     table.insert("/r", "next", group="customer-7")
     table.delete(table.claim_one("/r"))
+    table.insert("/w", "workflow")
+    workflow = table.claim_one("/w")
+    table.do(modify(appends=[op.Append("workflow", 1, at, b"[%d]" % at) for at in range(2)]))
+    table.change(workflow, queue="/w/done/gc=0")  # which seals its journal
+    mail = LogRecord(CANCEL, START_MS, b"1", "name", "id", "é", "code", "text")
+    table.machine.append_record(table.machine.tasks["workflow"], mail)
     (records,) = table.machine.snapshot()
     return records
 

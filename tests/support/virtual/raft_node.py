@@ -138,9 +138,9 @@ class RaftNode:
         return Cut([list(records) async for records in self.backend.export()]).said
 
     def damage_value(self, id_: str) -> None:
-        """Flip a bit of a task's value, which must be on disk."""
+        """Flip a bit of the value of a task or chunk, which must be on disk."""
         running: Any = self.backend._node
-        number, offset, _, _ = running.applier.machine.tasks[id_].value.location()
+        number, offset, _, _ = running.applier.machine.holder(id_).value.location()
         self.disk.flip(running._files.store.values.path(number), 8 * offset)
 
     async def restarted(self, **changes: Any) -> "RaftNode":

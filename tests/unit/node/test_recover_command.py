@@ -259,7 +259,7 @@ def test_recover_exports_all_tasks_but_those_with_damaged_values(run, tmp_path, 
     if damage == "missing file":
         next(one for one, data in contents(tmp_path / "old").items() if b"?alue" in data).unlink()
     result = run("--export", "file")
-    assert "NOT EXPORTED: task b in /q, because its value is damaged" in result.stdout
+    assert "NOT EXPORTED: task b in /q, because its data is damaged" in result.stdout
     assert "Task d in /q has waited for it" in result.stdout
     machine = imported(tmp_path / "file")
     values = {id_: task.value for id_, task in machine.tasks.items() if id_ in "abc"}

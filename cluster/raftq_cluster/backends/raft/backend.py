@@ -48,6 +48,7 @@ from raftq_cluster.core.outcomes import Done, NotDone, Outcome, TaskRow
 from raftq_cluster.core.queries import Digest, Time
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.prefixes import PrefixRow
+from raftq_cluster.core.tables.task_logs import task_id_of
 from raftq_cluster.core.tables.usage import Growth
 
 # How long a read waits for the leader's confirmation before it fails. Clients have deadlines of about this length.
@@ -313,7 +314,7 @@ class RaftBackend:
             members=tuple(members),
             log_format=node.engine.applied_format,
             comparisons=node.hash_check.comparisons,
-            damaged_tasks=tuple(node.value_reader.damaged),
+            damaged_tasks=tuple(dict.fromkeys(map(task_id_of, node.value_reader.damaged))),
             repaired_values=node.value_reader.repaired,
             slow_sync_ms=node.disk_watch.slow_sync_ms,
             banned=tuple(member.id for member in consensus.member_lists[-1].banned),

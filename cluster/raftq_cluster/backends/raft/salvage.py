@@ -40,6 +40,7 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.offered_values import Holder
 
 
 class Damage(NamedTuple):
@@ -59,18 +60,22 @@ class Salvaged(NamedTuple):
     damage: Damage | None = None
 
     def delete_damaged_tasks(self) -> list[TaskRow]:
-        """Read all values on disk, delete the tasks of the damaged ones as a client would, and return them. Blocks."""
+        """Read all values and chunks on disk, delete the tasks of the damaged ones as a client would, and return them. Blocks."""
         machine = self.state.machine
         damaged = [
             task
             for task in machine.tasks.values()
-            if isinstance(task.value, Stored)
-            and isinstance(self.values.read([task.value])[0], StorageError)
+            if self._is_damaged(task)
+            or any(map(self._is_damaged, machine.logs_of(task.id).chunks()))
         ]
         rows = [task.row() for task in damaged]
         for task in damaged:
             machine.delete(task, "raftqd")
         return rows
+
+    def _is_damaged(self, holder: Holder) -> bool:
+        value = holder.value
+        return isinstance(value, Stored) and isinstance(self.values.read([value])[0], StorageError)
 
     async def load(
         self, batches: Iterable[Sequence[Record]]

@@ -1,7 +1,8 @@
 """Get damaged values from the other members, and give them theirs.
 
-A request names a task, and the length and CRC of the wanted value. A member responds only if its own task has such a
-value, so a request can never name a place on its disk, and a value that was changed meanwhile is never mixed up.
+A request names a task or a chunk of its logs, and the length and CRC of the wanted value. A member responds only if
+its own copy has such a value. So a request can never name a place on its disk, and a value that was changed meanwhile
+is never mixed up.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,7 +19,7 @@ from raftq_cluster.core.stored_value import Stored
 RPC_NAME: Final = "value"
 TIMEOUT_S: Final = 2.0
 _NOT_FOUND: Final = "not_found"
-_WANTED: Final = Struct("<II")  # CRC and length; the task's id follows
+_WANTED: Final = Struct("<II")  # CRC and length; the id follows
 
 
 async def fetch_values(rpc: PeerRpc, peers: Sequence[str], wanted: Sequence[Reference]) -> Loaded:
@@ -42,10 +43,10 @@ def serve_values(rpc: PeerRpc, reader: ValueReader, machine: Callable[[], Machin
     """Respond to the requests of ``fetch_values``."""
 
     async def respond(_peer: str, body: bytes) -> bytes:
-        task = machine().tasks.get(body[_WANTED.size :].decode(errors="replace"))
-        value = None if task is None else task.value
-        if task is not None and isinstance(value, Stored):
-            value = (await reader.read([(task.id, value)], may_repair=False)).get(value)
+        holder = machine().holder(body[_WANTED.size :].decode(errors="replace"))
+        value = None if holder is None else holder.value
+        if holder is not None and isinstance(value, Stored):
+            value = (await reader.read([(holder.id, value)], may_repair=False)).get(value)
         if not isinstance(value, bytes) or _WANTED.unpack_from(body) != (crc32(value), len(value)):
             raise RpcError(_NOT_FOUND, "this node does not have the value")
         return value

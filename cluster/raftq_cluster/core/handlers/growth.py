@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import optional_bytes
+from raftq_cluster.core.handlers import task_logs
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.permissions import CHANGE, DELETE, INSERT, Grants, allows
 from raftq_cluster.core.state import State
@@ -110,21 +111,35 @@ def _parts(state: State, operation: Any, *, is_prediction: bool) -> Iterator[_Pa
     for change in starmap(op.Change, changes):
         task = state.tasks.get(change.id)
         if is_prediction and (task is None or task.version != change.version):
-            yield _change_without_credit(task, change)
+            yield _change_without_credit(state, task, change)
         else:
-            yield from _change_parts(task, change)
+            yield from _change_parts(state, task, change)
     for id_, version, _ in deletes:
         task = state.tasks.get(id_)
         if task is not None and not (is_prediction and task.version != version):
-            yield _Part(task.queue.name, -1, -_size_bytes(task))
+            yield _Part(task.queue.name, -1, -_size_bytes(state, task))
     for position, ids in op.links_of(operation):
         yield _Part(_linked_queue(state, operation, position), 0, LINK_BYTES * len(ids))
-    yield from _doc_parts(state, op.docs_of(operation), is_prediction=is_prediction)
+    if operation[-1]:
+        yield from _log_parts(state, op.Modify(*operation), is_prediction=is_prediction)
+        yield from _doc_parts(state, op.docs_of(operation), is_prediction=is_prediction)
 
 
-def _size_bytes(task: Task) -> int:
+def _size_bytes(state: State, task: Task) -> int:
     traits = task.traits
-    return TASK_BYTES + len(task.value) + len(traits.err) + optional_bytes(traits.optional)
+    own_bytes = len(task.value) + len(traits.err) + optional_bytes(traits.optional)
+    return TASK_BYTES + own_bytes + state.logs_of(task.id).size_bytes
+
+
+def _log_parts(state: State, modify: op.Modify, *, is_prediction: bool) -> Iterator[_Part]:
+    """Charge appends and trims to the queue in which their task will be. Those of a deleted task have no effect."""
+    queues = {insert[1]: insert[0] for insert in modify.inserts}
+    queues |= {change[0]: change[2] for change in modify.changes if change[2] is not None}
+    deleted = {delete[0] for delete in modify.deletes}
+    for id_, size_bytes in task_logs.growth_by_task(state, modify, with_trims=not is_prediction):
+        task = state.tasks.get(id_)
+        if id_ not in deleted:
+            yield _Part(queues.get(id_, "" if task is None else task.queue.name), 0, size_bytes)
 
 
 def _linked_queue(state: State, modify: op.Modify, position: int) -> str:
@@ -137,14 +152,14 @@ def _linked_queue(state: State, modify: op.Modify, position: int) -> str:
     return "" if task is None else task.queue.name
 
 
-def _change_parts(task: Task | None, change: op.Change) -> Iterator[_Part]:
+def _change_parts(state: State, task: Task | None, change: op.Change) -> Iterator[_Part]:
     if task is None:  # the modification will fail
         size_bytes = len(change.value or b"") + len(change.err or "")
         yield _Part("", 0, size_bytes, size_bytes)
         return
     name = task.queue.name if change.queue is None else change.queue
-    yield _Part(task.queue.name, -1, -_size_bytes(task))
-    yield _Part(name, 1, _size_bytes(task))
+    yield _Part(task.queue.name, -1, -_size_bytes(state, task))
+    yield _Part(name, 1, _size_bytes(state, task))
     if change.value is not None:
         yield _value_part(name, len(task.value), len(change.value))
     if change.err is not None:
@@ -152,7 +167,7 @@ def _change_parts(task: Task | None, change: op.Change) -> Iterator[_Part]:
         yield _Part(name, 0, err_bytes, err_bytes)
 
 
-def _change_without_credit(task: Task | None, change: op.Change) -> _Part:
+def _change_without_credit(state: State, task: Task | None, change: op.Change) -> _Part:
     size_bytes = len(change.value or b"") + len(change.err or "")
     if task is None:  # a node's state may lack a task whose insert is in flight
         if change.queue is None:
@@ -161,7 +176,7 @@ def _change_without_credit(task: Task | None, change: op.Change) -> _Part:
     name = task.queue.name if change.queue is None else change.queue
     if prefix_of(name) == prefix_of(task.queue.name):
         return _Part(name, 0, size_bytes)
-    return _Part(name, 1, size_bytes + _size_bytes(task))
+    return _Part(name, 1, size_bytes + _size_bytes(state, task))
 
 
 def _doc_at(state: State, namespace: str, id_: str, version: int | None) -> Doc | None:

@@ -23,6 +23,7 @@ from raftq_cluster.core.handlers.queue_settings import current_stats
 from raftq_cluster.core.outcomes import (
     DocRow,
     Failure,
+    LogsRead,
     NamespaceStats,
     Outcome,
     QueueStats,
@@ -236,6 +237,16 @@ def _matches(task: Task, query: queries.Tasks) -> bool:
     return not query.claimant or (task.is_held() and task.work.claimant == query.claimant)
 
 
+def _logs(state: State, query: queries.Logs, _: int) -> LogsRead | None:
+    task = state.tasks.get(query.id)
+    if task is None or state.prefixes.is_away(task.queue.name):
+        return None
+    logs = state.logs_of(task.id)
+    journal = logs.page(logs.journal, query.journal, query.max_bytes)
+    inbox = logs.page(logs.inbox, query.inbox, query.max_bytes)
+    return LogsRead(task.queue.name, logs.status, journal, inbox)
+
+
 # --- docs ----------------------------------------------------------------------------------------
 
 
@@ -390,6 +401,7 @@ _HANDLERS: Final[dict[type, Callable[[State, Any, int], Any]]] = {
     queries.StuckQueues: _stuck_queues,
     queries.LargestUses: _largest_uses,
     queries.Tasks: _tasks,
+    queries.Logs: _logs,
     queries.GroupUse: _group_use,
     queries.Docs: _docs,
     queries.Namespaces: _namespaces,

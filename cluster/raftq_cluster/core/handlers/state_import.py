@@ -216,6 +216,7 @@ def discard(state: State) -> None:
         state.retried_failures.tasks,
         state.task_keys.latest_by_key,
         state.queues,
+        state.logs,
         state.tasks,
     ]
     old += [*state.gc_index.buckets(), *state.keys.tables(), *state.docs.tables()]
@@ -224,6 +225,7 @@ def discard(state: State) -> None:
     )
     state.queues = ByName()
     state.tasks = {}
+    state.logs = {}
     state.timers = Timers()
     state.gc_index = GcIndex()
     state.numbered_queues = NumberedQueues()

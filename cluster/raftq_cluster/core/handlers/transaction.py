@@ -6,6 +6,7 @@ This module has the order of the steps. Others do the work:
     modification      inserts, changes, deletes and depends of tasks
     task_keys         what inserts do if their key is in use
     job_links         which inserted or changed tasks wait for which others
+    task_logs         appends and trims
     doc_modification  the parts that concern docs
 
 A modification is *plain* if it needs only the first two. Most are, and skip the other steps.
@@ -31,6 +32,7 @@ from raftq_cluster.core.handlers import (
     modification,
     queue_limits,
     task_keys,
+    task_logs,
 )
 from raftq_cluster.core.handlers.growth import growth_bytes
 from raftq_cluster.core.handlers.modification import WITHOUT_ROWS
@@ -111,6 +113,7 @@ def _commit(state: State, checked: _Checked) -> Modified:
     caller = operation.claimant or ANONYMOUS
     duplicates = task_keys.duplicate_rows(keys)
     planned = doc_modification.plan(state.docs, op.docs_of(operation), caller, state.now_ms)
+    to_inserted = task_logs.write_to_existing(state, operation) if operation.more else []
     results = _apply_options(state, operation)
     task_keys.release_keys(state, keys)
     first_mark = len(state.history.marks)
@@ -124,6 +127,7 @@ def _commit(state: State, checked: _Checked) -> Modified:
     for row in inserted:
         if row.claimant:
             _store_claimant(state, row)
+    task_logs.append_all(state, to_inserted)
     task_keys.retire(state, requested, keys)
     inserted = task_keys.with_duplicates(inserted, duplicates)
     doc_modification.apply_plan(state.docs, planned)
@@ -264,15 +268,18 @@ def _refusal(state: State, checked: _Checked) -> Refused | None:
         if operation.more and not doc_modification.are_distinct(docs):
             return _SAME_DOC_TWICE
         refused = job_links.refusal(state, operation, op.links_of(operation))
+        refused = refused or task_logs.refusal(operation)
         if refused is not None:
             return refused
         missing = _in_other_queues(state, operation) | missing
     failed: list[Failed] = list(modification.failures(state, operation, missing, keys.decided))
     if operation.more:
         caller = operation.claimant or ANONYMOUS
+        failed += task_logs.failures(state, operation, missing, keys.duplicates)
         failed += doc_modification.failures(state.docs, docs, caller, state.now_ms)
     if failed:
         part_count = modification.count_parts(operation) + sum(map(len, docs))
+        part_count += sum(map(len, op.more_of(operation)[1:]))
         return modification.dependency_refusal(failed, part_count)
     refused = task_keys.refusal(state, operation, keys) if keys.replaced else None
     refused = refused or cancellation.revival_refusal(state, operation.changes)

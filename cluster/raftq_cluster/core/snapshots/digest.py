@@ -12,14 +12,12 @@ record is left out, because each new leader changes it, and a restart of the clu
 from hashlib import blake2b
 from typing import Any, Final
 
-from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.snapshot import Record, Snapshot
 from raftq_cluster.core.state import State
-from raftq_cluster.core.stored_value import Stored, UnloadedValueError
+from raftq_cluster.core.stored_value import UnloadedValueError
 
 _BYTES: Final = 16
-_TASK_VALUE: Final = TaskRow._fields.index("value")
 # One step hashes at most this many records and bytes, which takes one to two milliseconds.
 SLICE_RECORDS: Final = 200
 SLICE_BYTES: Final = 1 << 20
@@ -43,7 +41,7 @@ class IncrementalDigest:
 
     Close it if you do not iterate to the end. ``result`` is "" until it is complete, then 32 hexadecimal digits.
 
-    A step puts the records of tasks whose values are on disk into ``unloaded``. Pass them to ``add_loaded``.
+    A step puts the records of tasks and chunks whose values are on disk into ``unloaded``. Pass them to ``add_loaded``.
     """
 
     def __init__(self, state: State) -> None:
@@ -73,12 +71,9 @@ class IncrementalDigest:
             if record[0] == snapshot.GRACE:
                 continue
             self._advance(record)
-            if (
-                record[0] in snapshot.TASK_KINDS
-                and type(value := record[-1][_TASK_VALUE]) is Stored
-            ):
+            if (reference := snapshot.reference_in(record)) is not None:
                 self.unloaded.append(self._hashed_form(record))
-                size += len(value)
+                size += len(reference[1])
             else:
                 size += self._add(self._hashed_form(record))
             if size >= SLICE_BYTES:

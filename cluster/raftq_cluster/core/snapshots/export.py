@@ -17,6 +17,7 @@ from raftq_cluster.core.outcomes import OPTIONAL_POSITION, TaskRow
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.snapshots.digest import canonical_bytes
 from raftq_cluster.core.snapshots.snapshot import (
+    CHUNK,
     DOC,
     DOC_SET,
     END,
@@ -29,12 +30,15 @@ from raftq_cluster.core.snapshots.snapshot import (
     IMPORT,
     KEY,
     LOCKED_BY,
+    LOG_KINDS,
+    LOGS,
     PREFIX,
     QUEUE,
     QUEUE_THROTTLED,
     RATE_CHANGED,
     READY,
     SETTING,
+    TAIL,
     TOKEN_BUCKET,
     WAITING,
     Record,
@@ -75,7 +79,7 @@ _COUNTED: Final = {
     DOC: "docs",
     KEY: "keys",
 }
-EXPORTED: Final = (*_COUNTED, *_NOT_HASHED)  # the kinds of records in an export
+EXPORTED: Final = (*_COUNTED, *LOG_KINDS, *_NOT_HASHED)  # the kinds of records in an export
 
 
 class ExportDigest:
@@ -132,6 +136,7 @@ class ExportParts:
         """Add the next record. If it starts a new part, return the completed part; otherwise return an empty list.
 
         A part that continues the tasks of a queue, or the docs of a set, repeats the record of that queue or set first.
+        So does one that begins with logs, because in the copy of a prefix these are among the tasks.
         """
         kind = record[0]
         if kind in _NOT_EXPORTED:
@@ -145,7 +150,7 @@ class ExportParts:
             part = self._part
         if kind in (QUEUE, DOC_SET):
             self._context = record
-        elif not part and kind in (*_TASKS, DOC):
+        elif not part and kind in (*_TASKS, *LOG_KINDS, DOC):
             part.append(self._context)
         part.append(record)
         self._size += size
@@ -164,6 +169,11 @@ def _size(record: Record) -> int:
         _, _seq, row = record
         headers = headers_of(row[OPTIONAL_POSITION]) if len(row) > OPTIONAL_POSITION else b""
         return RECORD_BYTES + len(row[_TASK_VALUE]) + len(row[_TASK_ERROR]) + len(headers)
+    if kind == LOGS:
+        _, _id, status = record[:3]
+        return RECORD_BYTES + len(status)
+    if kind in (CHUNK, TAIL):
+        return RECORD_BYTES + len(record[-1])
     if kind == DOC:
         _, _id, _secondary_key, value = record[:4]
         return RECORD_BYTES + len(value)

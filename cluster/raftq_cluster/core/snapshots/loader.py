@@ -1,7 +1,8 @@
 """Put records into a state. Restoring a snapshot and importing an export both use this.
 
 Records must come in the order of :mod:`raftq_cluster.core.snapshots.snapshot`, which describes them: tasks after the
-record of their queue, docs after that of their set. After an exception, some records may already be in the state.
+record of their queue, logs after that of their task, docs after that of their set.
+After an exception, some records may already be in the state.
 
 A ``Queue`` object exists only while the queue has tasks. So a ``QUEUE`` record first goes into ``numbered_queues``, the
 table of empty queues. If a task follows, ``State.queue_for`` takes the queue from there and creates the object.
@@ -12,6 +13,7 @@ one requires a new log format, and they format names with ``!a``, which does not
 
 from collections.abc import Callable, Iterable
 
+from raftq_cluster.core.log_records import count_valid
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.snapshots import snapshot
@@ -54,6 +56,9 @@ class RecordLoader:
             snapshot.READY: self._load_ready,
             snapshot.UNSORTED: self._load_unsorted,
             snapshot.WAITING: self._load_waiting,
+            snapshot.LOGS: self._begin_logs,
+            snapshot.CHUNK: self._load_log_records,
+            snapshot.TAIL: self._load_log_records,
             snapshot.DOC_SET: self._begin_set,
             snapshot.LOCKED_BY: self._load_locked_by,
             snapshot.DOC: self._load_doc,
@@ -156,6 +161,43 @@ class RecordLoader:
         # import indexes all of them, so that ``_create_task`` finds duplicates in the file.
         if row.serial and (row.claims or state.import_progress is not None):
             queue.serials[row.serial] = task
+
+    def _owner_of(self, record: Record) -> Task:
+        """Return the task to which a record of logs belongs."""
+        task = self._state.tasks.get(record[1])
+        if task is None:
+            raise MachineError(f"the logs of {record[1]!a} have no task")
+        return task
+
+    def _begin_logs(self, record: Record) -> None:
+        _, id_, status, cancel_end, journal_start, inbox_start = record
+        state, task = self._state, self._owner_of(record)
+        if id_ in state.logs:
+            raise MachineError(f"the logs of {id_!a} are duplicated or out of order")
+        logs = state.open_logs(task)
+        logs.set_status(status)
+        logs.cancel_end = cancel_end
+        for log, start in ((logs.journal, journal_start), (logs.inbox, inbox_start)):
+            log.start = log.tail_start = log.end = start
+        state.count_logs(task, logs, 1)
+
+    def _load_log_records(self, record: Record) -> None:
+        """Add a chunk or the tail to a log. Only its first chunk can overlap the records before, which are trimmed."""
+        kind, id_, name, start, end, value = record
+        state, task = self._state, self._owner_of(record)
+        log = state.logs_of(id_).log(name)
+        may_overlap = kind == snapshot.CHUNK and not log.chunks
+        is_next = start == log.end or (may_overlap and start < log.end)
+        if id_ not in state.logs or log.tail or not is_next or end <= log.end:
+            raise MachineError(f"the logs of {id_!a} are duplicated or out of order")
+        if isinstance(value, bytes) and count_valid(value, name) != end - start:
+            raise MachineError(f"the logs of {id_!a} have malformed records")
+        logs = state.open_logs(task)
+        if kind == snapshot.CHUNK:
+            state.offer_value(logs.add_chunk(log, start, end, value))
+        else:
+            logs.add(log, value, end - start)
+        state.count_logs(task, logs, 1)
 
     def _begin_set(self, record: Record) -> None:
         _, namespace, key, *lock = record

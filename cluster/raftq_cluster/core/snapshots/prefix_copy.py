@@ -30,7 +30,7 @@ from raftq_cluster.core.tables.task_lists import DELETED, WAITING
 MAX_SCANNED: Final = 2_000  # tasks that are examined between two pauses (a few milliseconds)
 COPIED: Final = (
     snapshot.FIRST_VERSIONS, snapshot.SETTING, snapshot.TOKEN_BUCKET, snapshot.QUEUE, snapshot.READY, snapshot.WAITING,
-    snapshot.DOC_SET, snapshot.DOC, snapshot.KEY,
+    *snapshot.LOG_KINDS, snapshot.DOC_SET, snapshot.DOC, snapshot.KEY,
 )  # fmt: skip
 """The kinds of records in a copy."""
 _by_seq: Final = attrgetter("seq")
@@ -75,7 +75,7 @@ def prefix_records(state: State, prefix: str) -> Generator[list[Record], None, N
         yield []
     for record in chain(
         _setting_records(state, prefix),
-        _task_records(merge(*runs, key=_by_seq)),
+        _task_records(state, merge(*runs, key=_by_seq)),
         [
             (snapshot.QUEUE, *kept)
             for kept in state.numbered_queues.items()
@@ -125,16 +125,20 @@ def _setting_records(state: State, prefix: str) -> Iterator[Record]:
             yield (snapshot.TOKEN_BUCKET, *bucket)
 
 
-def _task_records(tasks: Iterable[Task]) -> Iterator[Record]:
+def _task_records(state: State, tasks: Iterable[Task]) -> Iterator[Record]:
+    """Yield each task with its logs, which are read at the same moment."""
     queue = None
     for task in tasks:
         if task.pos == DELETED:
             continue
         record = (snapshot.WAITING if task.pos <= WAITING else snapshot.READY, *task.saved())
+        logs = state.logs[task.id].saved() if task.id in state.logs else None
         if task.queue is not queue:
             queue = task.queue
             yield (snapshot.QUEUE, queue.name, queue.next_serial, queue.made_by_taskq)
         yield record
+        if logs is not None:
+            yield from snapshot.records_of_logs(logs)
 
 
 def _doc_records(state: State, prefix: str) -> Iterator[Record]:
@@ -214,6 +218,11 @@ class PrefixLoader(RecordLoader):
         state.seq += 1
         for id_ in ended:
             state.links.end(id_)
+        return task
+
+    def _owner_of(self, record: Record) -> Task:
+        task = super()._owner_of(record)
+        self._check_prefix(task.queue.name)
         return task
 
     def _begin_set(self, record: Record) -> None:

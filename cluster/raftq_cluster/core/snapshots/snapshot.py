@@ -3,8 +3,8 @@
 A snapshot is a sequence of records, which are tuples of plain values. Their order matters: ready tasks come in the
 order of their list positions, so that a restored machine makes the same random choices.
 
-At the start, only the lists of queues, sets of docs and blocks of idempotency keys are copied, as references. If a
-queue, set, block or task changes before the snapshot has read it, its old version is copied first (copy on write). The
+At the start, only the lists of queues, logs, sets of docs and blocks of idempotency keys are copied, as references. If
+one of them or a task changes before the snapshot has read it, its old version is copied first (copy on write). The
 task lists of a queue can have a million members, so they are not copied: a ``ListView`` records only the positions that
 change. So a snapshot neither doubles the memory nor causes a long pause. For epochs, see ``copy_on_write``.
 """
@@ -15,10 +15,12 @@ from types import GenericAlias
 from typing import Annotated, Any, Final, TypeAlias, get_type_hints
 
 from raftq_cluster.core.field_types import Bounds, Count, Encoding, Moment, Number, Positive
+from raftq_cluster.core.log_records import LogName
 from raftq_cluster.core.operations import Configure
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import matches
 from raftq_cluster.core.state import State
+from raftq_cluster.core.stored_value import Stored, Value
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite
 from raftq_cluster.core.tables.docs import Doc, DocSet
 from raftq_cluster.core.tables.first_versions import SLOTS
@@ -26,6 +28,7 @@ from raftq_cluster.core.tables.idempotency import Block
 from raftq_cluster.core.tables.prefixes import PHASES
 from raftq_cluster.core.tables.queue import Queue, SavedQueue
 from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.core.tables.task_logs import SavedLogs, TaskLogs, chunk_id
 
 Record: TypeAlias = tuple[Any, ...]
 
@@ -47,6 +50,9 @@ FIRST_VERSIONS: Final = 10  # where versions and serials start if a name is reus
 TOKEN_BUCKET: Final = 11  # the used rate tokens of a queue or group; see ``tables/rate_tokens``
 LOCKED_BY: Final = 16  # after a ``DOC_SET``: the name of the access token that last locked the set
 GRACE: Final = 17  # only while leases are extended because of an outage; see ``tables/lease_grace``
+LOGS: Final = 22  # a task has logs; its chunks and tails follow, each log in order
+CHUNK: Final = 23
+TAIL: Final = 24
 PREFIX: Final = 30  # a prefix that moves or has moved between shards
 
 # One log entry does a limited amount of work. These kinds describe what is left for later entries.
@@ -60,6 +66,8 @@ CHANGED_PATTERN: Final = 15  # a pattern whose new settings have not reached all
 OLD_SETTINGS: Final = 13  # the settings in force for a queue that such a pattern matches
 
 TASK_KINDS: Final = frozenset({READY, WAITING, UNSORTED})
+LOG_KINDS: Final = (LOGS, CHUNK, TAIL)
+_TASK_VALUE: Final = TaskRow._fields.index("value")
 
 # The field types of a SettingsRow. They are read from ``Configure``, because the compiled build drops the annotations
 # of SettingsRow.
@@ -91,6 +99,11 @@ RECORDS: Final[Mapping[int, Any]] = {
     LOCKED_BY: tuple[str],
     # end of the last outage, time until which leases are extended, whether a new outage was noted after the last entry
     GRACE: tuple[Count, Count, bool],
+    # the task's id, its status, ``TaskLogs.cancel_end``, the start of the journal and of the inbox
+    LOGS: tuple[str, bytes, Count, Count, Count],
+    # the task's id, the log, the position of the first record and after the last one, the records
+    CHUNK: tuple[str, LogName, Count, Count, Value],
+    TAIL: tuple[str, LogName, Count, Count, bytes],
     # a ``PrefixRow``
     PREFIX: tuple[
         str, Count, Annotated[str, PHASES], str, str, Count, Count, Count, Count, Count, str
@@ -129,7 +142,7 @@ class Snapshot:
         The sources are read later, while the state changes. So each table is copied now, which takes milliseconds: the
         ``items``, ``rows`` and similar methods below return copies, not views. A generator expression calls the method
         after its ``in`` at once, but a generator function runs later, and so must get its copies as arguments.
-        Queues, tasks, sets and blocks can change behind these references, so they are read with ``_copies.take``.
+        Queues, tasks, logs, sets and blocks can change behind these references, so they are read with ``_copies.take``.
         """
         queues, limits = list(state.queues.values()), state.rate_limits
         return [
@@ -151,6 +164,7 @@ class Snapshot:
             ((SETTING, *row) for row in state.settings.rows()),
             # The contents. ``numbered_queues`` are the empty queues whose next serial is remembered.
             self._queue_records(queues),
+            self._log_records(list(state.logs.values())),
             ((QUEUE_THROTTLED, name, ms) for name, (ms, _) in list(limits.waiting.items())),
             ((ENDED, id_) for id_ in sorted(state.links.ended)),
             [(FAILURE, *one) for failures in state.links.failures.values() for one in failures],
@@ -217,6 +231,10 @@ class Snapshot:
             for task in saved.waiting:
                 yield (WAITING, *take(task))
 
+    def _log_records(self, all_logs: list[TaskLogs]) -> Iterator[Record]:
+        for logs in all_logs:
+            yield from records_of_logs(self._copies.take(logs))
+
     def _doc_records(self, sets: list[DocSet]) -> Iterator[Record]:
         for doc_set in sets:
             header, access_token, members = self._copies.take(doc_set)
@@ -246,6 +264,28 @@ def import_records(state: State) -> list[Record]:
     if import_progress is not None:
         return [(IMPORT, import_progress.id, import_progress.parts, import_progress.failure, False)]
     return [(IMPORT, state.imported, 0, "", True)] if state.imported else []
+
+
+def records_of_logs(logs: SavedLogs) -> Iterator[Record]:
+    """Yield the records of one task's logs."""
+    yield (LOGS, logs.id, logs.status, logs.cancel_end, logs.journal.start, logs.inbox.start)
+    for log in (logs.journal, logs.inbox):
+        for following, (start, value) in enumerate(log.chunks, 1):
+            end = log.chunks[following][0] if following < len(log.chunks) else log.tail_start
+            yield (CHUNK, logs.id, log.name, start, end, value)
+        if log.tail:
+            yield (TAIL, logs.id, log.name, log.tail_start, log.end, log.tail)
+
+
+def reference_in(record: Record) -> tuple[str, Stored] | None:
+    """Return the id and the value of a task's or chunk's record, if that value is on disk."""
+    if record[0] in TASK_KINDS:
+        # Its fields are the last item, also in the form that a digest hashes.
+        value = record[-1][_TASK_VALUE]
+        return (record[-1][0], value) if type(value) is Stored else None
+    if record[0] == CHUNK and type(record[-1]) is Stored:
+        return chunk_id(record[1], record[2], record[3]), record[-1]
+    return None
 
 
 def doc_record(doc: Doc) -> Record:

@@ -1,9 +1,13 @@
 """The large values that are in memory, which the backend may move to disk. In no snapshot; it differs between nodes."""
 
 from collections import deque
-from typing import Final
+from typing import Final, TypeAlias
 
 from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_logs import Chunk
+
+Holder: TypeAlias = Task | Chunk
+"""What has a value that can be on disk. Both have an ``id`` and a ``value``."""
 
 NEVER: Final = 2**40  # a size that no value has
 OFFER_BYTES: Final = (
@@ -12,25 +16,25 @@ OFFER_BYTES: Final = (
 
 
 class OfferedValues:
-    """Values with their tasks, oldest first. A task may have been deleted since, or have another value."""
+    """Values with their holders, oldest first. A holder may have been deleted since, or have another value."""
 
     __slots__ = ("_offers", "min_bytes", "size_bytes")
 
     def __init__(self, min_bytes: int = NEVER) -> None:
         self.min_bytes = min_bytes  # smaller values are not offered
         self.size_bytes = 0
-        self._offers: deque[tuple[Task, bytes]] = deque()
+        self._offers: deque[tuple[Holder, bytes]] = deque()
 
-    def add(self, task: Task, value: bytes) -> None:
-        self._offers.append((task, value))
+    def add(self, holder: Holder, value: bytes) -> None:
+        self._offers.append((holder, value))
         self.size_bytes += len(value) + OFFER_BYTES
 
-    def take_oldest(self) -> tuple[Task, bytes]:
+    def take_oldest(self) -> tuple[Holder, bytes]:
         offer = self._offers.popleft()
         self.size_bytes -= len(offer[1]) + OFFER_BYTES
         return offer
 
-    def put_back(self, offers: list[tuple[Task, bytes]]) -> None:
+    def put_back(self, offers: list[tuple[Holder, bytes]]) -> None:
         """Undo the calls of ``take_oldest`` that returned these offers."""
         self._offers.extendleft(reversed(offers))
         self.size_bytes += sum([len(value) + OFFER_BYTES for _, value in offers])

@@ -13,6 +13,8 @@ from raftq_cluster.core.tables.task_fields import Traits
 WORK_BYTES: Final = 200  # it was claimed or changed
 REFERENCE_BYTES: Final = 80  # its value is on disk
 BLOCKED_BYTES: Final = 350  # it has links
+LOGS_BYTES: Final = 520  # it has logs
+CHUNK_BYTES: Final = 180  # for each chunk of its logs, in memory or on disk
 _TRAITS_BYTES: Final = 120  # it has any of the fields of ``Traits``
 _OPTIONAL_BYTES: Final = 220
 _KEY_BYTES: Final = 280

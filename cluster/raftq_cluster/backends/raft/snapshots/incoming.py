@@ -16,6 +16,7 @@ from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.formats import Formats
 from raftq_cluster.core.snapshots.loader import MALFORMED
 from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.task_logs import describe_value
 
 _MAX_VALUE_BYTES: Final = MAX_ENTRY_BYTES
 
@@ -43,7 +44,7 @@ class IncomingValues:
         except MALFORMED:
             wanted = []  # the check says what is wrong
         # A malformed record could make a later ``apply`` raise on this node only. A reference in any other place than
-        # a task's value is malformed too.
+        # the value of a task or chunk is malformed too.
         check_snapshot(
             references.replace_in_records(records, references.omit) if wanted else records
         )
@@ -53,7 +54,7 @@ class IncomingValues:
                 raise CodecError("a reference to a value is malformed")
             own[theirs] = self._add(id_, (yield len(theirs)))
             if own[theirs].location().crc != theirs.location().crc:
-                raise CodecError(f"the value of task {id_!a} is damaged")
+                raise CodecError(f"{describe_value(id_)!a} is damaged")
         if not wanted:
             return chunk
         return codec.encode_local_chunk(references.replace_in_records(records, own.__getitem__))

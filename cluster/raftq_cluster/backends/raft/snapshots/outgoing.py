@@ -18,6 +18,7 @@ from raftq_cluster.backends.raft.values.reader import ValueReader
 from raftq_cluster.backends.raft.values.references import Reference
 from raftq_cluster.codec.formats import Formats
 from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.task_logs import describe_value
 
 _log: Final = logging.getLogger(__name__)
 
@@ -149,7 +150,7 @@ class OutgoingSnapshot:
         return wanted
 
     def _give_up_for_now(self, id_: str, stored: Stored) -> None:
-        _log.error("the snapshot cannot be sent, because the value of task %s is unreadable", id_)
+        _log.error("the snapshot cannot be sent, because %s is unreadable", describe_value(id_))
         self._retry_at_s = asyncio.get_running_loop().time() + RETRY_S
         if not self._sources.values.is_current(id_, stored):
             self._sources.request_snapshot()  # no node has the value any more, and none needs it

@@ -28,6 +28,7 @@ from raftq_cluster.core.queries import Tasks
 from raftq_cluster.core.snapshots.digest import IncrementalDigest
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.task_logs import describe_value
 
 # An export loads values when it has this many bytes of them, or this many records.
 BATCH_BYTES: Final = 1 << 20
@@ -182,7 +183,7 @@ class ValueLoader:
         missing = [(id_, stored) for id_, stored in wanted if stored not in loaded]
         for id_, stored in missing:
             if self._reader.is_damaged(id_, stored):
-                detail = f"the value of task {id_} is damaged, and no reachable node has a copy"
+                detail = f"{describe_value(id_)} is damaged, and no reachable node has a copy"
                 raise BackendError(VALUE_DAMAGED, detail)
         if missing:  # the task has changed since, or the process has no file descriptor
             raise BackendError(UNAVAILABLE, _unreadable(missing[0][0]))
@@ -194,7 +195,7 @@ def _is_readable(row: TaskRow, loaded: Loaded) -> bool:
 
 
 def _unreadable(id_: str) -> str:
-    return f"the value of task {id_} cannot be read from this node's disk or from another node"
+    return f"{describe_value(id_)} cannot be read from this node's disk or from another node"
 
 
 def _without_unreadable(outcome: Outcome, loaded: Loaded) -> Outcome:

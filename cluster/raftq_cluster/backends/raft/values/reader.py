@@ -1,7 +1,7 @@
 """Read values from disk without blocking the event loop, and repair damaged ones from a peer.
 
 Values in the page cache are read at once, and all others in a thread. A value that is missing or fails its CRC is
-requested from the other members by task id, length and CRC, and written back in place. If no member has it, it is
+requested from the other members by id, length and CRC, and written back in place. If no member has it, it is
 listed in ``damaged`` and requested again every ``RETRY_TICKS``, until it is repaired or its task is gone.
 """
 
@@ -18,6 +18,7 @@ from raftq_cluster.backends.raft.storage.value_files import is_value_of
 from raftq_cluster.backends.raft.values.references import Reference
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.stored_value import Stored
+from raftq_cluster.core.tables.task_logs import describe_value
 
 _log: Final = logging.getLogger(__name__)
 
@@ -58,7 +59,7 @@ class ValueReader:
         self._is_retrying = False
         self._is_closed = False
         self.damaged: dict[str, Stored] = {}
-        """The values that are damaged and not repaired, by task id."""
+        """The values that are damaged and not repaired, by the id of their task or chunk."""
         self.repaired = 0  # values that were repaired since the start
 
     def spawn(self, work: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
@@ -135,9 +136,9 @@ class ValueReader:
         return []
 
     def is_current(self, id_: str, stored: Stored) -> bool:
-        """Return whether a task still exists and has this reference."""
-        task = self._machine().tasks.get(id_)
-        value = None if task is None else task.value
+        """Return whether a task or chunk still exists and has this reference."""
+        holder = self._machine().holder(id_)
+        value = None if holder is None else holder.value
         return isinstance(value, Stored) and value.packed == stored.packed
 
     def is_damaged(self, id_: str, stored: Stored) -> bool:
@@ -149,7 +150,7 @@ class ValueReader:
         is_new = id_ not in self.damaged and len(self.damaged) < MAX_DAMAGED
         if is_new and self.is_current(id_, stored):
             self.damaged[id_] = stored
-            _log.error("the value of task %s cannot be read: %s", id_, error)
+            _log.error("%s cannot be read: %s", describe_value(id_), error)
 
     async def _repair(self, broken: Sequence[Reference]) -> Loaded:
         fetched = await self._fetch(broken)
@@ -165,7 +166,7 @@ class ValueReader:
             if stored in intact:
                 self.damaged.pop(id_, None)
                 self.repaired += 1
-                _log.warning("the value of task %s was repaired from another node", id_)
+                _log.warning("%s was repaired from another node", describe_value(id_))
         return intact
 
     def tick(self) -> None:

@@ -3,11 +3,11 @@
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
 
-from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.snapshots.snapshot import TASK_KINDS, Record
+from raftq_cluster.core.outcomes import ChunkRow, TaskRow
+from raftq_cluster.core.snapshots.snapshot import CHUNK, TASK_KINDS, Record, reference_in
 from raftq_cluster.core.stored_value import Stored, Value
 
-Reference: TypeAlias = tuple[str, Stored]  # with the id of its task
+Reference: TypeAlias = tuple[str, Stored]  # with the id of its task or chunk
 Replace: TypeAlias = Callable[[Stored], Value]
 
 _VALUE: Final = TaskRow._fields.index("value")
@@ -15,7 +15,7 @@ _new: Final = tuple.__new__
 
 
 def in_result(result: Any) -> list[Reference]:
-    """Return the references of all task rows within nested tuples and lists, in order."""
+    """Return the references of all rows of tasks and chunks within nested tuples and lists, in order."""
     found: list[Reference] = []
     _collect((result,), found)
     return found
@@ -26,15 +26,20 @@ def _collect(items: Iterable[Any], found: list[Reference]) -> None:
         if type(item) is TaskRow:
             if type(value := item[_VALUE]) is Stored:
                 found.append((item[0], value))
+        elif type(item) is ChunkRow:
+            if type(item.value) is Stored:
+                found.append((item.id, item.value))
         elif isinstance(item, (tuple, list)) and item:
             _collect(item, found)
 
 
 def replace_in_result(result: Any, replace: Replace) -> Any:
-    """Return a copy of nested tuples and lists, in which the references of task rows are replaced."""
+    """Return a copy of nested tuples and lists, in which the references of rows are replaced."""
     kind = type(result)
     if kind is TaskRow:
         return _new(TaskRow, _replaced(result, replace))
+    if kind is ChunkRow:
+        return _new(ChunkRow, _replaced_chunk(result, replace))
     if kind is list:
         return [replace_in_result(item, replace) for item in result]
     if isinstance(result, tuple):
@@ -43,20 +48,25 @@ def replace_in_result(result: Any, replace: Replace) -> Any:
 
 
 def in_records(records: Iterable[Record]) -> list[Reference]:
-    """Return the references of task records, in order. A task's fields are the last item of its record."""
-    return [
-        (record[-1][0], value)
-        for record in records
-        if record[0] in TASK_KINDS and type(value := record[-1][_VALUE]) is Stored
-    ]
+    """Return the references in the records of tasks and chunks, in order."""
+    return list(filter(None, map(reference_in, records)))
 
 
 def replace_in_records(records: Iterable[Record], replace: Replace) -> list[Record]:
-    """Return the records with the references of tasks replaced. ``replace`` is called in the order of the records."""
+    """Return the records with their references replaced. ``replace`` is called in the order of the records."""
     return [
-        (*record[:-1], _replaced(record[-1], replace)) if record[0] in TASK_KINDS else record
+        (*record[:-1], _replaced(record[-1], replace))
+        if record[0] in TASK_KINDS
+        else _replaced_chunk(record, replace)
+        if record[0] == CHUNK
+        else record
         for record in records
     ]
+
+
+def _replaced_chunk(chunk: tuple[Any, ...], replace: Replace) -> tuple[Any, ...]:
+    """Replace the value of a ``ChunkRow`` or a ``CHUNK`` record, which is its last item."""
+    return (*chunk[:-1], replace(chunk[-1])) if type(chunk[-1]) is Stored else chunk
 
 
 def _replaced(row: tuple[Any, ...], replace: Replace) -> tuple[Any, ...]:

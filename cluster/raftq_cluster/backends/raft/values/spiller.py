@@ -2,7 +2,7 @@
 
 The state machine offers each new large value. A value is written only if its task still has it after ``young_bytes`` of
 later offers, so short-lived tasks cost no I/O. A task gets its reference only when the file is durable. Replacing bytes
-by a reference, or back, does not change the state.
+by a reference, or back, does not change the state. The chunks of logs are treated like tasks.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from raftq_cluster.backends.raft.storage.store import Store
 from raftq_cluster.backends.raft.storage.value_files import ValueRecord, is_value_of
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.stored_value import Stored
-from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.offered_values import Holder
 
 _log: Final = logging.getLogger(__name__)
 
@@ -129,12 +129,12 @@ class Spiller:
     async def _write_oldest(self, machine: Machine) -> None:
         """Write one file with the oldest offered values that tasks still have."""
         offered, batch = machine.offered, self._files.begin()
-        taken: list[tuple[Task, bytes, Stored]] = []
+        taken: list[tuple[Holder, bytes, Stored]] = []
         try:
             while offered.size_bytes > self._limits.young_bytes and not batch.is_full:
-                task, value = offered.take_oldest()
-                if machine.has_value(task, value):
-                    taken.append((task, value, batch.add(task.id, value)))
+                holder, value = offered.take_oldest()
+                if machine.has_value(holder, value):
+                    taken.append((holder, value, batch.add(holder.id, value)))
                     self._writing_bytes = batch.size
                     if len(taken) % SLICE_VALUES == 0:
                         await asyncio.sleep(0)
@@ -144,15 +144,15 @@ class Spiller:
                 return
             await self._in_thread(lambda: self._files.write(batch))
         except StorageFullError:
-            offered.put_back([(task, value) for task, value, _ in taken])
+            offered.put_back([(holder, value) for holder, value, _ in taken])
             raise
         finally:
             self._writing_bytes = 0
         # No await from here on: a snapshot that began in between would take the file for garbage.
         self._inventory.add(batch.number, batch.size)
         current = self._machine()
-        for task, value, stored in taken:
-            current.swap_value(task, value, stored)
+        for holder, value, stored in taken:
+            current.swap_value(holder, value, stored)
 
     async def _empty(self, number: int) -> None:
         """Bring the values in a sparse file back into memory, from where they are written again like new ones."""
@@ -170,15 +170,15 @@ class Spiller:
             self._inventory.note_emptied(number)
 
     def _take_back(self, number: int, record: ValueRecord) -> bool:
-        """Give a value back to its task, if that still refers to it. Return False if it is needed but damaged."""
+        """Give a value back to its task or chunk, if that still refers to it. Return False if it is needed but damaged."""
         machine = self._machine()
-        task = machine.tasks.get(record.id)
-        if task is None or not isinstance(stored := task.value, Stored):
+        holder = machine.holder(record.id)
+        if holder is None or not isinstance(stored := holder.value, Stored):
             return True
         if stored.location()[:2] != (number, record.offset):
             return True
         if not is_value_of(stored, record.value):
             return False
-        machine.swap_value(task, stored, record.value)
+        machine.swap_value(holder, stored, record.value)
         self._spare_bytes -= len(stored)
         return True

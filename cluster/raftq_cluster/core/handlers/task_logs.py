@@ -1,0 +1,129 @@
+"""Check and apply the appends and trims of a modification; ``tables/task_logs`` describes the logs.
+
+A journal has one writer and no gaps, because an append names the claim and the position. It does not name the task's
+version or change it, so it cannot conflict with a renewal. As with a change, a holder whose lease has expired can still
+write until another client claims the task.
+
+With ``claims`` 0, a client writes the journal of a task that nobody has claimed, such as a fork. That can be a task which
+the same modification inserts. The first claim ends this, and until then the position keeps two such clients apart.
+
+Trims and appends are applied before the other parts, so that the last entries of a workflow can come with its end.
+"""
+
+from collections.abc import Container, Iterator, Sequence
+from itertools import starmap
+from typing import Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import WORKFLOW
+from raftq_cluster.core.log_records import ENTRY, ENTRY_BYTES, LogRecord
+from raftq_cluster.core.outcomes import (
+    APPEND,
+    CANCELLED,
+    CLAIMED,
+    MISSING,
+    POSITION,
+    TRIM,
+    FailedPart,
+    Refused,
+)
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_fields import traits_of
+
+_SAME_LOG_TWICE: Final = Refused("invalid", "a modification trims the same log twice")
+
+
+def refusal(operation: op.Modify) -> Refused | None:
+    """Refuse a modification that trims a log twice, which would count the freed space twice."""
+    trims = op.more_of(operation).trims
+    is_distinct = len({(id_, log) for id_, log, _ in trims}) == len(trims)
+    return None if is_distinct else _SAME_LOG_TWICE
+
+
+def failures(
+    state: State, operation: op.Modify, hidden: Container[str], duplicates: Container[int]
+) -> list[FailedPart]:
+    """Return the appends and trims that fail their checks.
+
+    The tasks with the ids in ``hidden`` count as missing, and so do the inserts at the positions in ``duplicates``.
+    """
+    more, failed = op.more_of(operation), list[FailedPart]()
+    # A client that acts for the holder does not hold the task. No task has this claimant, because of the space.
+    caller = " " if op.header_of(operation).by else operation.claimant or op.ANONYMOUS
+    inserted = {one[1] for at, one in enumerate(operation.inserts) if at not in duplicates}
+    counts: dict[str, int] = {}  # of the earlier appends, by task id
+    for index, (id_, claims, position, _) in enumerate(more.appends):
+        task = None if id_ in hidden else state.tasks.get(id_)
+        if task is not None:
+            reason = _why_no_append(state, task, caller, claims)
+        else:
+            reason = "" if id_ in inserted and id_ not in state.tasks and not claims else MISSING
+        if not reason and position != state.logs_of(id_).journal.end + counts.get(id_, 0):
+            reason = POSITION
+        counts[id_] = counts.get(id_, 0) + 1
+        if reason:
+            failed.append(_failed(APPEND, index, id_, reason, task))
+    for index, (id_, log, position) in enumerate(more.trims):
+        task = None if id_ in hidden else state.tasks.get(id_)
+        if task is None:
+            failed.append(_failed(TRIM, index, id_, MISSING, task))
+        elif not _is_holder(task, caller):
+            failed.append(_failed(TRIM, index, id_, CLAIMED, task))
+        elif position > state.logs_of(id_).log(log).end:
+            failed.append(_failed(TRIM, index, id_, POSITION, task))
+    return failed
+
+
+def _why_no_append(state: State, task: Task, caller: str, claims: int) -> str:
+    """Return why the caller may not append to a task's journal, or ""."""
+    may_write = _is_holder(task, caller) if claims else not task.is_held()
+    if not may_write or claims != task.work.claims:
+        return CLAIMED
+    # It was cancelled like a job, on the understanding that there is nothing to undo.
+    return CANCELLED if task.is_cancelled() and not state.has_journal(task) else ""
+
+
+def _is_holder(task: Task, caller: str) -> bool:
+    return task.work.claimant == caller and task.version > 0
+
+
+def _failed(part: str, index: int, id_: str, reason: str, task: Task | None) -> FailedPart:
+    if task is None:
+        return FailedPart(part, index, id_, reason)
+    if reason == CLAIMED and task.is_held():
+        return FailedPart(part, index, id_, reason, task.version, task.work.claimant, task.at)
+    return FailedPart(part, index, id_, reason, task.version)
+
+
+def write_to_existing(state: State, operation: op.Modify) -> list[op.Append]:
+    """Apply the trims, and the appends to existing tasks. Return the other appends, for ``append_all`` after the inserts."""
+    more = op.more_of(operation)
+    for id_, log, position in more.trims:
+        state.trim_log(state.tasks[id_], log, position)
+    appends = list(starmap(op.Append, more.appends))
+    append_all(state, [one for one in appends if one.id in state.tasks])
+    return [one for one in appends if one.id not in state.tasks]
+
+
+def append_all(state: State, appends: Sequence[op.Append]) -> None:
+    """Add entries to the journals of existing tasks, which makes these workflows."""
+    for id_, _, _, value in appends:
+        task = state.tasks[id_]
+        if task.traits.kind != WORKFLOW:
+            state.save(task)
+            state.uncount_contents(task)
+            task.traits = traits_of(task.row()._replace(kind=WORKFLOW))
+            state.count_contents(task)
+        state.append_record(task, LogRecord(ENTRY, state.now_ms, value))
+
+
+def growth_by_task(
+    state: State, operation: op.Modify, *, with_trims: bool
+) -> Iterator[tuple[str, int]]:
+    """Yield the task's id and the bytes added for each append, and for each trim the negated bytes that it frees."""
+    more = op.more_of(operation)
+    for id_, _, _, value in more.appends:
+        yield id_, ENTRY_BYTES + len(value)
+    for id_, name, position in more.trims if with_trims else ():
+        yield id_, -state.logs_of(id_).log(name).bytes_before(position)

@@ -1,0 +1,109 @@
+"""Encode and decode the records of a task's logs (``tables/task_logs``). Pure.
+
+    record    type 1 | log time 8 | length of the body 4 | body
+    body      of an entry: value
+              of mail: the lengths of five strings, 4 each | name | id | sender | reason code | text | value
+
+Numbers are little-endian, and strings are UTF-8. This format is part of snapshots and exports.
+"""
+
+from collections.abc import Iterator
+from struct import Struct
+from typing import Annotated, Final, NamedTuple, TypeAlias
+
+from raftq_cluster.core.outcomes import LogPage
+from raftq_cluster.core.stored_value import Stored, UnloadedValueError
+
+# The logs of a task.
+JOURNAL: Final = "journal"
+INBOX: Final = "inbox"
+LogName: TypeAlias = Annotated[str, (JOURNAL, INBOX)]
+
+# The types of records. A journal has only entries, and an inbox only the others, which are called mail.
+ENTRY: Final = "entry"
+SIGNAL: Final = "signal"
+CANCEL: Final = "cancel"
+OUTCOME: Final = "outcome"
+_TYPES: Final = (ENTRY, SIGNAL, CANCEL, OUTCOME)  # a record stores the position of its type
+
+_HEAD: Final = Struct("<BqI")
+_LENGTHS: Final = Struct("<5I")
+ENTRY_BYTES: Final = _HEAD.size
+"""The size of an entry without its value."""
+
+
+class LogRecord(NamedTuple):
+    """A record of a log. ``at`` is the log time of its append, and ``value`` is JSON, or b"" if it has none.
+
+    Only mail has the strings. A signal has its ``name``, ``id`` and ``sender``. A cancellation has its ``sender``, and
+    the reason as ``text``. The outcome of a child has the child's ``id`` and ``reason_code``, and its error as ``text``.
+    """
+
+    type: str
+    at: int
+    value: bytes = b""
+    name: str = ""
+    id: str = ""
+    sender: str = ""
+    reason_code: str = ""
+    text: str = ""
+
+
+def encode(record: LogRecord) -> bytes:
+    """Return the bytes of a record. Their length is what the record adds to the size of the store."""
+    type_, at, body, *strings = record
+    if type_ != ENTRY:
+        encoded = [string.encode() for string in strings]
+        body = b"".join([_LENGTHS.pack(*map(len, encoded)), *encoded, body])
+    return _HEAD.pack(_TYPES.index(type_), at, len(body)) + body
+
+
+def decode(data: bytes) -> Iterator[LogRecord]:
+    """Yield the records in ``data``, which must consist of whole records."""
+    offset = 0
+    while offset < len(data):
+        code, at, size = _HEAD.unpack_from(data, offset)
+        offset += _HEAD.size
+        end, strings = offset + size, []
+        if _TYPES[code] != ENTRY:
+            lengths = _LENGTHS.unpack_from(data, offset)
+            offset += _LENGTHS.size
+            for length in lengths:
+                strings.append(data[offset : offset + length].decode(errors="replace"))
+                offset += length
+        yield LogRecord(_TYPES[code], at, data[offset:end], *strings)
+        offset = end
+
+
+def records_of(page: LogPage) -> list[LogRecord]:
+    """Return the records of a page in order. Raises ``UnloadedValueError`` if the backend has not loaded them."""
+    records: list[LogRecord] = []
+    for id_, start, value in page.chunks:
+        if isinstance(value, Stored):
+            raise UnloadedValueError(f"the chunk {id_!a} is on disk")
+        records += decode(skip(value, page.position - start))
+    return records
+
+
+def skip(data: bytes, count: int) -> bytes:
+    """Return ``data`` without its first ``count`` records, which it must have."""
+    offset = 0
+    for _ in range(count):
+        offset += _HEAD.size + _HEAD.unpack_from(data, offset)[2]
+    return data[offset:]
+
+
+def count_valid(data: bytes, log: str) -> int:
+    """Return the number of records in ``data``, or 0 unless it consists of whole records that belong in this log."""
+    offset = count = 0
+    while offset + _HEAD.size <= len(data):
+        code, _, size = _HEAD.unpack_from(data, offset)
+        body = offset + _HEAD.size
+        offset, count = body + size, count + 1
+        if offset > len(data) or code >= len(_TYPES) or (_TYPES[code] == ENTRY) != (log == JOURNAL):
+            return 0
+        if log != JOURNAL and (
+            size < _LENGTHS.size or sum(_LENGTHS.unpack_from(data, body)) > size - _LENGTHS.size
+        ):
+            return 0
+    return count if offset == len(data) else 0

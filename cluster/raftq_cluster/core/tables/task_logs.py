@@ -1,0 +1,213 @@
+"""The logs that a task owns: its journal and its inbox. They are charged, moved and deleted with the task.
+
+A log has the records with the positions ``start <= position < end``. Records are added at the end and trimmed at the
+start, so a position is never used twice. ``core.log_records`` has their format.
+
+New records collect in the log's *tail*. At ``SEAL_BYTES``, and when the task ends, the tail becomes an immutable *chunk*,
+which the backend may move to disk like a task's value. A typical record is too small to be worth that on its own. The
+boundaries of chunks are state, but their place is not, so the state machine never reads a chunk. Hence a trim frees a
+chunk only with its last record.
+
+Only the methods of ``State`` may change these objects, because they also count the bytes and copy for snapshots.
+"""
+
+from bisect import bisect_right
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from raftq_cluster.core import log_records
+from raftq_cluster.core.compiler_hints import mypyc_attr
+from raftq_cluster.core.log_records import INBOX, JOURNAL
+from raftq_cluster.core.outcomes import ChunkRow, LogPage
+from raftq_cluster.core.stored_value import Value
+
+SEAL_BYTES: Final = 4_096
+MAX_STATUS_BYTES: Final = 32 * 1024
+
+_MAX_DIGITS: Final = 20  # of a position
+_by_start: Final = attrgetter("start")
+
+
+@mypyc_attr(acyclic=True)
+class Chunk:
+    """Consecutive records of a log, from the position ``start`` up to the next chunk or the tail."""
+
+    __slots__ = ("log", "start", "task_id", "value")
+
+    def __init__(self, task_id: str, log: str, start: int, value: Value) -> None:
+        self.task_id = task_id
+        self.log = log
+        self.start = start
+        self.value = value
+
+    @property
+    def id(self) -> str:
+        """The name by which value files and other nodes know the chunk."""
+        return chunk_id(self.task_id, self.log, self.start)
+
+
+def chunk_id(task_id: str, log: str, start: int) -> str:
+    """Return the id of a chunk. No task has such an id, because it contains spaces."""
+    return f"{task_id} {log} {start}"
+
+
+def task_id_of(id_: str) -> str:
+    """Return the id of a task, or of the task to which the chunk with this id belongs."""
+    return id_.partition(" ")[0]
+
+
+def describe_value(id_: str) -> str:
+    """Name the value of a task or chunk in a message, as in "the journal of task t1"."""
+    task_id, _, place = id_.partition(" ")
+    return f"the {place.partition(' ')[0] or 'value'} of task {task_id}"
+
+
+class SavedLog(NamedTuple):
+    """A copy of a log. ``chunks`` has the first position and the value of each."""
+
+    name: str
+    start: int
+    chunks: list[tuple[int, Value]]
+    tail_start: int
+    tail: bytes
+    end: int
+
+
+@mypyc_attr(acyclic=True)
+class Log:
+    """One log. Its first chunk may begin before ``start``. ``tail`` has the records from ``tail_start`` on."""
+
+    __slots__ = ("chunks", "end", "name", "start", "tail", "tail_start")
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.start = self.tail_start = self.end = 0
+        self.chunks: list[Chunk] = []
+        self.tail = b""
+
+    def index_of(self, position: int) -> int:
+        """Return the index of the chunk with a position of at least ``start``, or ``len(chunks)`` if it is in none."""
+        if position >= self.tail_start:
+            return len(self.chunks)
+        return bisect_right(self.chunks, position, key=_by_start) - 1
+
+    def bytes_before(self, position: int) -> int:
+        """Return how many bytes a trim to ``position`` would free. The position can be any number."""
+        position = min(max(position, self.start), self.end)
+        in_chunks = sum([len(chunk.value) for chunk in self.chunks[: self.index_of(position)]])
+        return (
+            in_chunks
+            + len(self.tail)
+            - len(log_records.skip(self.tail, position - self.tail_start))
+        )
+
+    def chunk_at(self, start: str) -> Chunk | None:
+        """Return the chunk whose id ends with this position, if there is one. ``start`` can be any string."""
+        if start.isdecimal() and len(start) <= _MAX_DIGITS:
+            index = bisect_right(self.chunks, int(start), key=_by_start) - 1
+            if index >= 0 and self.chunks[index].start == int(start):
+                return self.chunks[index]
+        return None
+
+    def saved(self) -> SavedLog:
+        chunks = [(chunk.start, chunk.value) for chunk in self.chunks]
+        return SavedLog(self.name, self.start, chunks, self.tail_start, self.tail, self.end)
+
+
+class SavedLogs(NamedTuple):
+    """A copy of ``TaskLogs``."""
+
+    id: str
+    status: bytes
+    cancel_end: int
+    journal: SavedLog
+    inbox: SavedLog
+
+
+@mypyc_attr(acyclic=True)
+class TaskLogs:
+    """The logs and the status of the task ``id``."""
+
+    __slots__ = ("cancel_end", "epoch", "id", "inbox", "journal", "size_bytes", "status", "stored_bytes")  # fmt: skip
+
+    def __init__(self, id_: str, epoch: int) -> None:
+        self.id = id_
+        self.epoch = epoch  # see ``copy_on_write``
+        self.journal, self.inbox = Log(JOURNAL), Log(INBOX)
+        self.status = b""  # JSON that the holder has set; b"" if there is none
+        self.cancel_end = 0  # the position after the last cancellation in the inbox
+        # Of chunks, tails and status, and the part of that on disk. So moving a task does not visit its chunks.
+        self.size_bytes = self.stored_bytes = 0
+
+    def log(self, name: str) -> Log:
+        """Return the log ``JOURNAL`` or ``INBOX``."""
+        return self.journal if name == JOURNAL else self.inbox
+
+    def chunks(self) -> list[Chunk]:
+        """Return the chunks of both logs."""
+        return self.journal.chunks + self.inbox.chunks
+
+    def has_unread_cancel(self) -> bool:
+        """Return whether the inbox has a cancellation that is not trimmed yet."""
+        return self.cancel_end > self.inbox.start
+
+    def page(self, log: Log, position: int | None, max_bytes: int) -> LogPage:
+        """Return the records of a log from ``position`` on; see ``queries.Logs``. This reads no chunk."""
+        first = log.end if position is None else min(max(position, log.start), log.end)
+        rows: list[ChunkRow] = []
+        for index in range(log.index_of(first), len(log.chunks) + bool(log.tail)):
+            is_tail = index == len(log.chunks)
+            start = log.tail_start if is_tail else log.chunks[index].start
+            value = log.tail if is_tail else log.chunks[index].value
+            max_bytes -= len(value)
+            if first == log.end or (rows and max_bytes < 0):
+                break
+            rows.append(ChunkRow(chunk_id(self.id, log.name, start), start, value))
+        return LogPage(log.start, log.end, first, tuple(rows))
+
+    def add(self, log: Log, data: bytes, count: int) -> None:
+        """Add ``count`` encoded records to the tail."""
+        log.tail += data
+        log.end += count
+        self.size_bytes += len(data)
+
+    def seal(self, log: Log) -> Chunk:
+        """Turn a tail, which must not be empty, into a chunk."""
+        chunk = Chunk(self.id, log.name, log.tail_start, log.tail)
+        log.chunks.append(chunk)
+        log.tail, log.tail_start = b"", log.end
+        return chunk
+
+    def add_chunk(self, log: Log, start: int, end: int, value: Value) -> Chunk:
+        """Add a chunk of a snapshot to a log that has no tail."""
+        chunk = Chunk(self.id, log.name, start, value)
+        log.chunks.append(chunk)
+        log.tail_start = log.end = end
+        self.size_bytes += len(value)
+        self.stored_bytes += 0 if isinstance(value, bytes) else len(value)
+        return chunk
+
+    def trim(self, log: Log, position: int) -> None:
+        """Drop the records before ``position``, which must be from ``log.start`` to ``log.end``."""
+        self.size_bytes -= log.bytes_before(position)
+        count = log.index_of(position)
+        for chunk in log.chunks[:count]:
+            self.stored_bytes -= 0 if isinstance(chunk.value, bytes) else len(chunk.value)
+        del log.chunks[:count]
+        if position > log.tail_start:
+            log.tail = log_records.skip(log.tail, position - log.tail_start)
+            log.tail_start = position
+        log.start = position
+
+    def set_status(self, status: bytes) -> None:
+        self.size_bytes += len(status) - len(self.status)
+        self.status = status
+
+    def saved(self) -> SavedLogs:
+        """Return a copy, for a snapshot."""
+        journal, inbox = self.journal.saved(), self.inbox.saved()
+        return SavedLogs(self.id, self.status, self.cancel_end, journal, inbox)
+
+
+NO_LOGS: Final = TaskLogs("", 0)
+"""Stands for the logs of a task that has none. Do not write to it."""
