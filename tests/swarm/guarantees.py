@@ -46,7 +46,6 @@ _KEYED: Final = frozenset({
 _PASS_THE_FENCE: Final = {
     op.MOVE_PREFIX,
     op.IMPORT,
-    op.COLLECT,
     op.COLLECT_DOCS,
     op.INSERT_COMMITTED,
     op.SKIP_SERIALS,
@@ -227,6 +226,8 @@ class GuaranteeChecker:
             require(task.is_held() or end_ms <= now_ms, "a lease expires early", row, now_ms)
         for id_, row in before.items():
             has_ended = id_ not in after or (is_finished(after[id_]) and not is_finished(row))
+            is_fenced = machine.prefixes.is_closed(row.queue)
+            require(not (has_ended and is_fenced), "a task expires during a move", row)
             if has_ended and not _is_stopping(row):
                 require(self._is_overdue(row), "a task expires that must not", row, now_ms)
                 is_paused = machine.settings.resolve(row.queue).paused
@@ -261,7 +262,9 @@ class GuaranteeChecker:
             ]
             require(not ended, "a task waits for one that has ended", task.row())
         for row in after.values():
-            is_active = not machine.settings.resolve(row.queue).paused
+            is_active = not (
+                machine.settings.resolve(row.queue).paused or machine.prefixes.is_closed(row.queue)
+            )
             require(
                 not (is_active and self._is_overdue(row)), "an overdue task does not expire", row
             )

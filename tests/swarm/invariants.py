@@ -140,7 +140,7 @@ def _check_tasks(machine: Machine, tasks: list[Task]) -> None:
     ]
     earliest: dict[str, tuple[int, int]] = {}
     for queue, ms in deadlines:
-        if ms is not None and not queue.paused:
+        if ms is not None and not (queue.paused or machine.prefixes.is_closed(queue.name)):
             earliest[queue.name] = min((ms, 0), earliest.get(queue.name, (ms, 0)))
     _equal("expiry", dict(machine.expiring.items()), earliest)
 

@@ -133,14 +133,11 @@ class OtherShard:
         return move._replace(step="release")
 
     def _check_return(self) -> None:
-        """Check that the tasks are back in their order, except those that time may have ended during the copy."""
+        """Check that the tasks are back in their order."""
         sent, received = (
             [row for row, _ in contents(one)["tasks"]] for one in (self._other, self._machine)
         )
-        lasting = {row.id for row in sent if not (row.optional or row.after or "=" in row.queue)}
-        expected, found = (
-            [row._replace(at=0) for row in rows if row.id in lasting] for rows in (sent, received)
-        )
+        expected, found = ([row._replace(at=0) for row in rows] for rows in (sent, received))
         require(expected == found, "a copy differs", expected, found)
         for id_ in lasting:
             logs = [one.logs_of(id_).saved() for one in (self._other, self._machine)]

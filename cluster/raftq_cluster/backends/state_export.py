@@ -8,14 +8,20 @@ then gets no end record, and ``raftq import`` refuses it.
 from collections import Counter
 from collections.abc import Generator, Sequence
 from contextlib import closing
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.state_import import refuse_while_importing
 from raftq_cluster.core.handlers.prefix_moves import IMPOSSIBLE
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.snapshots.prefix_copy import InseparableError, prefix_records
+from raftq_cluster.core.snapshots.prefix_copy import (
+    InseparableError,
+    UnsettledError,
+    prefix_records,
+)
 from raftq_cluster.core.snapshots.snapshot import DOC, KEY, LOGS, READY, UNSORTED, WAITING, Record
+
+_BULK_CHANGE: Final = "a bulk change of tasks or queues is in progress"
 
 
 class _Counts(NamedTuple):
@@ -42,12 +48,14 @@ def export_records(machine: Machine, prefix: str = "") -> Generator[Sequence[Rec
     is_unblocking_dependents = bool(machine.links.ended)  # of tasks that have ended
     is_applying_settings = bool(machine.pending_patterns)  # to the queues that still have old ones
     if is_unblocking_dependents or is_applying_settings:
-        raise BackendError("unavailable", "a bulk change of tasks or queues is in progress")
+        raise BackendError("unavailable", _BULK_CHANGE)
     if prefix:
         try:
             yield from prefix_records(machine, prefix)
         except InseparableError as error:
             raise BackendError(IMPOSSIBLE, str(error)) from None
+        except UnsettledError:
+            raise BackendError("unavailable", _BULK_CHANGE) from None
         return
     if moving := machine.prefixes.moving:
         raise BackendError("unavailable", f"the prefix {moving[0]} is moving to another shard")

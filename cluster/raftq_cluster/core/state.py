@@ -448,9 +448,6 @@ class State:
         retention_ms = queue.history_ms
         if queue.effective.history_ms is None:
             retention_ms = self.docs.function_queues.get(queue.name, 0)
-        # Only a copy can expire here. The owner of the prefix records the task.
-        if self.prefixes.is_away(queue.name):
-            retention_ms = 0
         self.history.add(kind, task, by, after, retention_ms)
 
     def collect_ready_task(self, queue: Queue) -> None:
@@ -748,6 +745,7 @@ class State:
             effective = effective or self.settings.resolve(name)
             queue = Queue(name, made_by_taskq, effective, self.epoch, self.expiring)
             queue.overhead = self.overhead
+            queue.is_closed = self.prefixes.is_closed(name)
             queue.next_serial = next_serial
             queue.usage = self.usage_by_prefix.setdefault(prefix_of(name), queue.usage)
             self.queues[name] = queue

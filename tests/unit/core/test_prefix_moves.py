@@ -18,6 +18,8 @@ from tests.support.state_machine.task_table import (
     target,
 )
 
+from raftq_cluster.backends.api import BackendError
+from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions, queries
@@ -25,8 +27,10 @@ from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.handlers import prefix_moves
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Done, Modified, Refused
-from raftq_cluster.core.snapshots import export, snapshot
+from raftq_cluster.core.snapshots import export, prefix_copy, snapshot
+from raftq_cluster.core.snapshots.loader import RecordLoader
 from raftq_cluster.core.snapshots.prefix_copy import COPIED, InseparableError, prefix_records
+from raftq_cluster.core.state import MachineError
 from raftq_cluster.core.tables import prefixes, settings
 
 KEY: dict[str, Any] = {"key": "k", "fingerprint": b"12345678"}
@@ -323,36 +327,46 @@ def test_prefix_records_refuses_to_separate_tasks(first, second):
         next(prefix_records(table.machine, "ns"))
 
 
-def test_copy_unblocks_task_whose_dependency_expires_meanwhile(monkeypatch):
+def test_task_expires_in_neither_shard_until_its_prefix_is_open():
     old, new = DocTable(), DocTable()
     old.insert("/ns", "x", optional=(5,))
-    old.do(waiting("/ns", "y", "x"))
-    step(old, "fence")
-    batches = prefix_records(old.machine, "ns")
-    next(batches)
+    assert copy(old, new) == Done()
+    for table in (old, new):
+        table.pass_ms(5)
+        assert (list(table.machine.tasks), table.machine.is_behind()) == (["x"], False)
+    hand_over(old, new)
+    new.pass_ms(0)
+    assert not new.machine.tasks
+
+
+def test_fence_stops_collection_until_the_move_is_cancelled():
+    table = DocTable()
+    table.insert("/ns/gc=0", "x")
+    step(table, "fence")
+    assert table.do(op.Collect(op.COLLECT, "/ns/gc=0", 1)).ended == 0
+    step(table, "cancel")
+    assert table.do(op.Collect(op.COLLECT, "/ns/gc=0", 1)).ended == 1
+
+
+def test_export_of_prefix_waits_while_a_task_of_another_prefix_unblocks_its_dependents(monkeypatch):
+    monkeypatch.setattr(prefix_copy, "MAX_SCANNED", 1)
     monkeypatch.setattr(Machine, "max_ended_links", 0)  # as if very many other links came first
-    old.pass_ms(5)
-    records = [record for batch in batches for record in batch]
-    monkeypatch.undo()
-    step(new, "begin")
-    step(new, "part", records=records)
-    assert [task.row().after for task in new.machine.tasks.values()] == [""]
+    table = DocTable()
+    awaited = table.insert("/other", "x")
+    table.do(waiting("/ns", "y", "x"))
+    step(table, "fence")
+    batches = export_records(table.machine, "ns")
+    next(batches)
+    table.do(modify(deletes=[target(awaited)]))
+    with pytest.raises(BackendError, match="a bulk change"):
+        list(batches)
 
 
-def test_copy_cancels_task_whose_dependency_expires_in_the_target_before_it_arrives():
-    old, new = DocTable(), DocTable()
-    old.insert("/ns", "x", optional=(5,))
-    needs_success = op.Insert("/ns/next", "y", optional=OptionalFields(after_needs="success"))
-    old.do(transact(inserts=[needs_success], links=[(0, ("x",))]))
-    step(old, "fence")
-    step(new, "begin")
-    records = [record for batch in prefix_records(old.machine, "ns") for record in batch]
-    step(new, "part", records=records[:2])
-    new.pass_ms(5)
-    step(new, "part", number=1, records=records[2:])
-    assert step(new, "seal", number=2) == step(new, "open") == Done()
-    assert new.claim("/ns/next") == ()
-    assert "x has expired" in OptionalFields(*new.task("y").optional).cancelled
+def test_import_refuses_prefix_after_its_queues():
+    table = DocTable()
+    table.insert("/ns")
+    with pytest.raises(MachineError, match="prefixes are out of order"):
+        RecordLoader(table.machine).take([(snapshot.PREFIX, "ns", 2, prefixes.GONE, "new")])
 
 
 def test_prefix_records_refuses_to_separate_a_task_from_its_key():

@@ -6,8 +6,8 @@ A deadline has one of two causes:
 - A task has been in an SQS queue for the queue's ``retention_ms``, since its insertion or its move (``moved_at``). That
   applies in every state. If a held task were spared, those behind it in a FIFO queue would expire before their turn.
 
-``State.expiring`` has the earliest deadline of each queue that is not paused. One entry expires a limited number of
-tasks. The others cannot be delivered meanwhile, because a queue with an overdue task refuses claims
+``State.expiring`` has the earliest deadline of each queue that is neither paused nor moving. One entry expires a limited
+number of tasks. The others cannot be delivered meanwhile, because a queue with an overdue task refuses claims
 (``Queue.claimable_count``).
 """
 

@@ -15,8 +15,9 @@ The source's log decides the move: it has either ``release`` or ``cancel`` (FENC
 After a ``cancel``, the target drops its copy. A sealed copy is never replaced, because the source may have released the
 prefix already. An unsealed one is dropped when a new attempt begins, for example after the source's leader has failed.
 
-``fencing`` keeps clients away from a prefix that is not ``OWNED``. Time passes in both copies, so tasks can expire, but
-leases are extended (``PrefixTable.lease_end_ms``).
+``fencing`` keeps clients away from a prefix that is not ``OWNED``. Time passes in both copies, so delayed tasks
+arrive. But no task ends there, because its end would change its dependents and its parent, which may be copied already.
+So leases are extended (``PrefixTable.lease_end_ms``), and expiry and collection wait until the prefix is open again.
 """
 
 from collections.abc import Callable, Sequence
@@ -50,7 +51,12 @@ def move_prefix(state: State, operation: op.MovePrefix) -> Outcome:
     move = op.MovePrefix(*operation)
     if not state.prefixes.has_room_for(move.prefix):
         return _TOO_MANY
-    return _STEPS[move.step](state, state.prefixes.get(move.prefix), move)
+    was_closed = move.prefix in state.prefixes.closed
+    outcome = _STEPS[move.step](state, state.prefixes.get(move.prefix), move)
+    if (move.prefix in state.prefixes.closed) != was_closed:
+        for name in queues_of(state, move.prefix):
+            state.queues[name].set_closed(not was_closed)
+    return outcome
 
 
 # --- in the source -------------------------------------------------------------------------------

@@ -2,7 +2,8 @@
 
 Nothing is deleted without an operation. The leader asks what can be deleted (:class:`Collectable`), and logs operations
 (:class:`Collect`, :class:`CollectDocs`) for some of it at a time. The time of the log entry decides whether a name is
-due. Tasks that are not ready, paused queues, and docs that a client holds are left alone. EntroQ 1.12 defines ``gc=``.
+due. Tasks that are not ready, paused or moving queues, and docs that a client holds are left alone. EntroQ 1.12 defines
+``gc=``.
 """
 
 from collections.abc import Collection
@@ -100,7 +101,7 @@ def _collectable_sets(
 
 def _deletable_count(queue: Queue) -> int:
     """Return how many tasks of a due queue can be deleted now. Tasks that a group's limit holds back cannot."""
-    if queue.paused:
+    if queue.paused or queue.is_closed:
         return 0
     return len(queue.ready) if queue.groups is None else queue.groups.claimable_total
 

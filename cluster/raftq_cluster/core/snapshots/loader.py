@@ -64,7 +64,7 @@ class RecordLoader:
             snapshot.DOC: self._load_doc,
             snapshot.KEY: self._load_key,
             snapshot.FIRST_VERSIONS: self._load_first_versions,
-            snapshot.PREFIX: lambda record: state.prefixes.put(PrefixRow(*record[1:])),
+            snapshot.PREFIX: self._load_prefix,
             snapshot.TOKEN_BUCKET: self._load_token_bucket,
             snapshot.OLD_SETTINGS: self._load_old_settings,
             snapshot.CHANGED_PATTERN: self._load_changed_pattern,
@@ -81,6 +81,11 @@ class RecordLoader:
                 self.load_by_kind[record[0]](record)
             except MALFORMED as error:
                 raise MachineError(f"record {number} is malformed") from error
+
+    def _load_prefix(self, record: Record) -> None:
+        if self._state.queues:  # they would not know that they are closed
+            raise MachineError("prefixes are out of order")
+        self._state.prefixes.put(PrefixRow(*record[1:]))
 
     def _load_setting(self, record: Record) -> None:
         # Existing queues would keep their old settings, and get these only after a restore.

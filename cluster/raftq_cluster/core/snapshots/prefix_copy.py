@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
-from raftq_cluster.core.field_types import OptionalFields, key_of, with_fields
+from raftq_cluster.core.field_types import OptionalFields, key_of
 from raftq_cluster.core.outcomes import Done, Refused, TaskRow
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.routing_keys import names_in
@@ -40,6 +40,10 @@ class InseparableError(Exception):
     """A task of the prefix and a task of another one must stay in the same shard."""
 
 
+class UnsettledError(Exception):
+    """The dependents of a task that has ended are still being unblocked or cancelled."""
+
+
 def queues_of(state: State, prefix: str, limit: int | None = None) -> list[str]:
     """Return up to ``limit`` names of the queues of a prefix, sorted."""
     return list(islice(_names_of(state.queues, prefix), limit))
@@ -64,7 +68,7 @@ def prefix_records(state: State, prefix: str) -> Generator[list[Record], None, N
     """Yield the records of a fenced prefix in short lists, which may be empty. Entries can be applied in between.
 
     Raises:
-        InseparableError: before the first record.
+        InseparableError, UnsettledError: before the first record.
     """
     tasks, runs = list(state.tasks.values()), []
     for begin in range(0, len(tasks), MAX_SCANNED):
@@ -73,6 +77,8 @@ def prefix_records(state: State, prefix: str) -> Generator[list[Record], None, N
             _check_separable(state, task, prefix)
         runs.append(sorted([one for one in batch if _has(one, prefix)], key=_by_seq))
         yield []
+    if state.links.ended:  # until it was checked, a task could wait for one in another prefix
+        raise UnsettledError
     for record in chain(
         _setting_records(state, prefix),
         _task_records(state, merge(*runs, key=_by_seq)),
@@ -84,7 +90,6 @@ def prefix_records(state: State, prefix: str) -> Generator[list[Record], None, N
         _doc_records(state, prefix),
     ):
         yield [record]
-    # Last, because it covers what has expired meanwhile.
     yield snapshot.first_version_records(state)
     for block in state.keys.blocks():
         for key, stored in block.saved():
@@ -129,8 +134,6 @@ def _task_records(state: State, tasks: Iterable[Task]) -> Iterator[Record]:
     """Yield each task with its logs, which are read at the same moment."""
     queue = None
     for task in tasks:
-        if task.pos == DELETED:
-            continue
         record = (snapshot.WAITING if task.pos <= WAITING else snapshot.READY, *task.saved())
         logs = state.logs[task.id].saved() if task.id in state.logs else None
         if task.queue is not queue:
@@ -188,7 +191,7 @@ class PrefixLoader(RecordLoader):
             raise MachineError("it has too many settings")
 
     def _begin_queue(self, record: Record) -> None:
-        """Make a queue the current one. Expiry may have created it before its record has arrived."""
+        """Make a queue the current one. Its record is repeated whenever the next task is in another queue."""
         _, name, next_serial, made_by_taskq = record
         self._check_prefix(name)
         self._queue_name = name
@@ -197,27 +200,14 @@ class PrefixLoader(RecordLoader):
             self._state.numbered_queues.keep(name, next_serial, made_by_taskq)
         else:
             self._state.save_queue(queue)
-            queue.next_serial = max(queue.next_serial, next_serial)
 
     def _create_task(self, record: Record) -> Task:
         state, (kind, _seq, fields) = self._state, record
         row = TaskRow(*fields)
         if (other := state.tasks.get(row.id)) is not None:
             raise MachineError(f"it has a task {row.id!a} too, in {other.queue.name!a}")
-        # An awaited task that has ended did so behind the fence, so it cannot have succeeded.
-        ended = [
-            id_
-            for id_ in row.after.split()
-            if id_ not in state.tasks or state.tasks[id_].has_ended()
-        ]
-        if ended and (own := OptionalFields(*row.optional)).after_needs and not own.cancelled:
-            reason = f"its dependency {ended[0]} has expired"
-            optional = with_fields(row.optional, cancelled=reason, reason_code="dependency_failed")
-            row = row._replace(optional=optional)
         task = super()._create_task((kind, state.seq + 1, row))
         state.seq += 1
-        for id_ in ended:
-            state.links.end(id_)
         return task
 
     def _owner_of(self, record: Record) -> Task:

@@ -202,6 +202,7 @@ class Queue(Owner):
         "has_lease_bounds",
         "held",
         "history_ms",
+        "is_closed",
         "is_limited",
         "is_sorted",
         "lease_ms",
@@ -250,6 +251,7 @@ class Queue(Owner):
         # The time from which the tasks can be deleted; None if the name has no ``gc=`` parameter.
         self.deletable_from_ms = gc_after_ms(name)
         self.epoch = epoch  # see ``copy_on_write``
+        self.is_closed = False  # whether its prefix is moving to or from another shard
 
         # The order of claims.
         self.order = effective.order or (FIFO if made_by_taskq else RANDOM)
@@ -414,12 +416,18 @@ class Queue(Owner):
         return tasks
 
     def _update_expiring(self) -> None:
-        """Put the queue's earliest deadline into ``State.expiring``. Nothing expires while the queue is paused."""
+        """Put the queue's earliest deadline into ``State.expiring``. Nothing expires while it is paused or closed."""
         earliest_ms = self._next_deadline_ms()
-        if earliest_ms is None or self.paused:
+        if earliest_ms is None or self.paused or self.is_closed:
             self._expiring.remove(self.name)
         else:
             self._expiring.put(self.name, earliest_ms)
+
+    def set_closed(self, is_closed: bool) -> None:
+        """Stop or resume the expiry and the collection of tasks; see ``handlers/prefix_moves``."""
+        self.is_closed = is_closed
+        if self.can_expire:
+            self._update_expiring()
 
     def _uncount_ready(self, task: Task) -> None:
         """Undo the bookkeeping of ``add_ready``: cancel the task's expiry, and remove the task from ``ages``."""
