@@ -6,6 +6,7 @@ So a step stays meaningful when shrinking removes the steps before it. The place
 - The claimant ``HOLDER`` is the client that holds the operation's first task.
 - With the arrival modes ``AT`` and ``HOLD_UNTIL``, ``ms`` is relative to the entry's time.
 - The ``claims`` of an append are an offset too. The ``position`` of an append or a trim is relative to the log's end.
+- ``seen`` is relative to the end of the inbox.
 - The ``serial`` of a ``Settle`` is an index into the queue's serials.
 - An insert with ``is_new_id`` gets an id that was never used.
 - An ``Import`` gets its id, number and records from the last backup. A premature ``end`` sends the next part instead.
@@ -98,7 +99,10 @@ class Binder:
             fields["serial"] = serials[value.serial % len(serials)]
         return type(value)(**fields)
 
-    def _log_fields(self, part: Any) -> dict[str, int]:
+    def _log_fields(self, part: Any) -> dict[str, Any]:
+        if type(part) in (op.Change, op.Delete) and part.options and part.options.seen is not None:
+            seen = max(0, self._machine.logs_of(part.id).inbox.end + part.options.seen)
+            return {"options": part.options._replace(seen=seen)}
         if type(part) not in (op.Append, op.Trim):
             return {}
         task, logs = self._machine.tasks.get(part.id), self._machine.logs_of(part.id)

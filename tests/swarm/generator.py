@@ -182,6 +182,11 @@ class Generator:
             yield contest
         if self._has_logs and self._random.random() < 0.4:
             yield self._write_logs()
+        if self._has_logs and self._machine.logs and self._random.random() < 0.6:
+            step = self._pick(
+                (self._wait, self._wait, self._end_child, self._end_child, self._intrude)
+            )
+            yield Entry([step()])
         if next_kind is op.MovePrefix and not self._machine.prefixes.closed and self._uses("key"):
             yield from self._finish_task()
 
@@ -199,6 +204,65 @@ class Generator:
         parts = {} if end is None else {f"{end.__name__.lower()}s": [self._draw(end, id=id_)]}
         claimant = self._pick((HOLDER,) * 9 + ("w2",))
         return Entry([[op.Modify(op.MODIFY, self._header(), claimant, **parts, more=more)]])
+
+    def _wait(self) -> list[Any]:
+        """Act as a workflow's worker: claim it, or release it until mail comes, mostly with a new child."""
+        task = self._machine.tasks[self._workflow_id()]
+        if not task.work.claimant:
+            return [self._draw(op.Claim, queues=(task.queue.name,))]
+        options = self._draw(op.ChangeOptions, suspend=True, after=(), cancel="")
+        release = op.Change(
+            task.id, 0, None, op.DELAY, self._pick(self._durations_ms), options=options
+        )
+        rule = self._pick((op.FAIL, op.REPLACE))
+        link = self._draw(op.InsertOptions, key_rule=rule, parent=task.id)
+        child = self._draw(op.Insert, id=self._task_id(exists=False), options=link)
+        inserts = [] if child.id in self._machine.tasks else [child]
+        more = op.More(appends=self._appends(task.id, 1), trims=self._trims(task.id, 0.4))
+        return [op.Modify(op.MODIFY, self._header(), HOLDER, inserts, [release], more=more)]
+
+    def _end_child(self) -> list[Any]:
+        """Claim a child, or complete, dead-letter or change it."""
+        children = [task for task in self._machine.tasks.values() if self._machine.parent_of(task)]
+        if not children:
+            return self._wait()
+        task = self._pick(children)
+        if not task.work.claims and self._random.random() < 0.5:
+            return [self._draw(op.Claim, queues=(task.queue.name,))]
+        code = self._pick(("", "", "incompatible"))
+        failure = {"queue": "/a/err", "err": "boom", "reason_code": code}
+        fields = self._pick((None, failure, {"queue": "/a/done/gc=0"}, {}))
+        return [self._write(task.id, HOLDER, fields)]
+
+    def _intrude(self) -> list[Any]:
+        """Act as a client that does not hold a workflow: signal, cancel, change or delete it."""
+        id_ = self._workflow_id()
+        if self._random.random() < 0.4:
+            return [
+                op.Modify(
+                    op.MODIFY, self._header(), "w2", more=op.More(posts=[self._draw(op.Post)])
+                )
+            ]
+        cancel = {"options": self._draw(op.ChangeOptions, cancel="why")}
+        modify = self._write(
+            id_, self._pick((HOLDER, "w2")), self._pick((None, cancel, cancel, {}))
+        )
+        return [op.with_header(modify, by="alice") if modify.claimant == HOLDER else modify]
+
+    def _write(self, id_: str, claimant: str, fields: dict[str, Any] | None) -> op.Modify:
+        """Draw a change with some given fields, or a delete if they are None."""
+        modify = op.Modify(op.MODIFY, self._header(), claimant)
+        if fields is None:
+            return modify._replace(deletes=[self._draw(op.Delete, id=id_)])
+        return modify._replace(changes=[self._draw(op.Change, id=id_, **fields)])
+
+    def _workflow_id(self) -> str:
+        logs = self._machine.logs
+        return str(self._pick(list(logs))) if logs else self._task_id()
+
+    def _rarely(self, chance: float) -> bool:
+        """Draw a field that only episodes with logs have."""
+        return self._has_logs and self._random.random() < chance
 
     def _appends(self, id_: str, chance: float) -> list[op.Append]:
         """Draw up to three appends. A few name another claim or position."""
@@ -374,6 +438,17 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "docs": lambda g, _: g._draw(op.DocParts),
     "appends": lambda g, _: g._appends(g._pick(g._ids), 0.2) if g._has_logs else (),
     "trims": lambda g, _: g._trims(g._task_id(), 0.1) if g._has_logs else (),
+    "posts": lambda g, _: [g._draw(op.Post)] if g._rarely(0.1) else (),
+    "Post.id": lambda g, _: "" if g._uses("task_keys") else g._workflow_id(),
+    "Post.queue": lambda g, earlier: "" if earlier["id"] and g._rarely(0.8) else g._pick(g._queues),
+    "Post.key": lambda g, earlier: "" if earlier["id"] else g._pick("xxy"),
+    "name": _one_of("paid"),
+    "signal_id": _one_of("", "s1"),
+    "InsertOptions.parent": lambda g, _: g._task_id() if g._rarely(0.02) else "",
+    "seen": lambda g, _: g._pick((0, 0, 0, 0, -1, 1)) if g._rarely(0.6) else None,
+    "suspend": lambda g, _: g._rarely(0.05),
+    "status": lambda g, _: g._pick((b"", b"1", b"[22]")) if g._rarely(0.3) else None,
+    "force": lambda g, _: g._rarely(0.15),
     "Insert.options": lambda g, _: g._group(op.InsertOptions),
     "Change.options": lambda g, _: g._group(op.ChangeOptions),
     "Delete.options": lambda g, _: g._group(op.DeleteOptions),
@@ -406,12 +481,16 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "expires_ms": lambda g, _: g._pick((0, *g._durations_ms * 2)),
     "OptionalFields.key": lambda g, _: g._pick("xxy") if g._uses("task_keys", 2) else "",
     "after_needs": _one_of(*get_args(AfterNeeds)[1]),
-    # The state machine must ignore these five in an insert, and ``reason_code``.
+    # The state machine must ignore these in an insert, and ``reason_code``.
     "key_queue": _one_of("", "/b"),
     "replaced": _one_of(False, True),
     "cancelled": _one_of("", "forged"),
     "duplicate": _one_of(False, True),
     "moved_at": _one_of(0, 1),
+    "suspended": lambda _, earlier: earlier["replaced"],
+    "OptionalFields.parent": lambda _, earlier: "a" * earlier["duplicate"],
+    "parent_stamp": lambda _, earlier: int(earlier["duplicate"]),
+    "stamp": lambda _, earlier: int(earlier["duplicate"]),
     "headers": lambda _, earlier: b'{"a":"b"}' * (earlier["keep_ms"] % 3 != 1),
     "keep_ms": lambda g, _: g._pick((0, *g._durations_ms)),
     "lease_ms": lambda g, _: g._pick(g._durations_ms),

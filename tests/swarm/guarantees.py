@@ -32,6 +32,7 @@ from raftq_cluster.core.tables.rates import parse_rate
 from raftq_cluster.core.tables.task_lists import DELETED
 from tests.swarm import moves
 from tests.swarm.binding import NEW_ID
+from tests.swarm.mail import MailChecker
 from tests.swarm.steps import require
 from tests.swarm.task_logs import LogChecker
 
@@ -126,10 +127,12 @@ class GuaranteeChecker:
         self._marks_seen = 0
         self._declared: set[str] = set()  # the queues whose history a doc has turned on
         self._logs = LogChecker(machine)
+        self._mail = MailChecker(machine)
         self._forget_history()
 
     def _forget_history(self) -> None:
         self._logs.start_over()
+        self._mail.start_over()
         self._versions: dict[str, int] = {}  # the highest of each id
         self._responses: dict[
             str, tuple[bytes, int, Any]
@@ -159,7 +162,7 @@ class GuaranteeChecker:
         is_late = deadline is not None and deadline <= self._machine.now_ms
         return is_late or self._is_past_retention(row)
 
-    def _observe(self) -> tuple[Rows, Rows]:
+    def _observe(self, operation: Any = None, outcome: Any = None) -> tuple[Rows, Rows]:
         """Return the tasks as of the previous observation and now, after the checks that hold at all times."""
         machine, before = self._machine, self._rows
         after = self._rows = {task.id: task.row() for task in self._served()}
@@ -175,6 +178,7 @@ class GuaranteeChecker:
             self._check_dependencies(before, after)
             self._check_marks(before, after)
         self._logs.check()
+        self._mail.check(operation, outcome)
         self._marks_seen, self._declared = len(self._marks), set(machine.docs.function_queues)
         return before, after
 
@@ -228,7 +232,10 @@ class GuaranteeChecker:
             has_ended = id_ not in after or (is_finished(after[id_]) and not is_finished(row))
             is_fenced = machine.prefixes.is_closed(row.queue)
             require(not (has_ended and is_fenced), "a task expires during a move", row)
-            if has_ended and not _is_stopping(row):
+            is_failed_child = (
+                has_ended and id_ in after and _fields(after[id_]).reason_code == "leases_expired"
+            )
+            if has_ended and not (_is_stopping(row) or is_failed_child):
                 require(self._is_overdue(row), "a task expires that must not", row, now_ms)
                 is_paused = machine.settings.resolve(row.queue).paused
                 require(not is_paused, "a task expires in a paused queue", row)
@@ -236,7 +243,8 @@ class GuaranteeChecker:
             limit = machine.settings.resolve(before[task.id].queue).max_expired_leases
             if limit and task.pos >= 0 and before[task.id].expired_leases + 1 >= limit:
                 is_moved = task.queue.name == before[task.id].queue + "/err"
-                is_moved = is_moved or (_is_stopping(before[task.id]) and task.has_ended())
+                may_end = _is_stopping(before[task.id]) or _fields(before[task.id]).parent
+                is_moved = is_moved or bool(may_end and task.has_ended())
                 require(is_moved, "a task is not dead-lettered after its last lease", task.row())
 
     def end_entry(self, applied: ApplyResult) -> None:
@@ -392,6 +400,7 @@ class GuaranteeChecker:
         held = self._held()
         away = machine.prefixes.away
         is_fenced = machine.prefixes.moving and operation[0] not in _PASS_THE_FENCE
+        is_fenced = is_fenced and not moves.awaits_outside_child(machine)
         fenced = is_fenced and moves.contents(machine)
         outcome: Outcome = handler(machine, operation)
         if is_fenced:
@@ -406,7 +415,7 @@ class GuaranteeChecker:
             return outcome
         if operation[0] == op.MODIFY:
             self._logs.note(op.Modify(*operation), outcome, self._rows)
-        before, after = self._observe()
+        before, after = self._observe(operation, outcome)
         if isinstance(outcome, Refused):
             require(before == after, "a refused operation changes tasks", operation)
         if operation[0] == op.CLAIM:
@@ -443,6 +452,9 @@ class GuaranteeChecker:
         inserts = self._check_keys(modify, outcome, before, after)
         expected = {id_: row.version for id_, row in before.items()}
         expected |= {change[0]: change[1] + 1 for change in modify.changes}
+        for id_ in self._mail.cancelled_by_mail:  # waking a workflow may take a new version
+            if _is_held(before[id_], now_ms) or after[id_].version == before[id_].version:
+                expected[id_] = before[id_].version
         for id_, _, _ in modify.deletes:
             del expected[id_]
         expected |= {

@@ -161,7 +161,8 @@ def _check_queue(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
     delayed = [task for task in tasks if task.pos < 0 and not task.is_held()]
     blocked = {task.id for task in delayed if task.traits.after}
     _equal("blocked tasks", queue.blocked, blocked)
-    _equal("retrying tasks", queue.retrying, {it.id for it in delayed if it.traits.err} - blocked)
+    retrying = {task.id for task in delayed if task.traits.err and not task.has_ended()}
+    _equal("retrying tasks", queue.retrying, retrying - blocked)
     _equal("ready tasks", Counter(queue.ready), Counter(ready))
     _equal("waiting tasks", Counter(queue.waiting), Counter(set(tasks) - set(ready)))
     aged = tasks if queue.name == SQS_QUEUE else []
@@ -237,9 +238,8 @@ def _check_task_keys(machine: Machine, tasks: list[Task]) -> None:
 def _check_failures(machine: Machine, tasks: list[Task]) -> None:
     times: dict[tuple[str, str, str], list[int]] = {}
     for task in tasks:
-        if (task.traits.err or task.traits.origin) and not machine.prefixes.is_away(
-            task.queue.name
-        ):
+        has_failed = task.traits.origin or (task.traits.err and not task.has_ended())
+        if has_failed and not machine.prefixes.is_away(task.queue.name):
             error = (task.queue.name, task.traits.origin, mask_error(first_line(task.traits.err)))
             times.setdefault(error, []).append(task.modified)
     counted = {

@@ -11,9 +11,10 @@ from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.codec.checks import check_export
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import with_fields
 from raftq_cluster.core.handlers.prefix_moves import IMPOSSIBLE, move_prefix
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.outcomes import Done
+from raftq_cluster.core.outcomes import Done, TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import ExportParts
 from raftq_cluster.core.snapshots.prefix_copy import prefix_records
@@ -25,6 +26,12 @@ PREFIX: Final = "a"
 
 def is_moved(name: str) -> bool:
     return f"{name}/".startswith(f"/{PREFIX}/")
+
+
+def awaits_outside_child(machine: Machine) -> bool:
+    """Return whether an outcome can pass the fence. The move is then cancelled before anything is copied."""
+    outside = [task for task in machine.tasks.values() if not is_moved(task.queue.name)]
+    return any(is_moved(one.queue.name) for one in map(machine.parent_of, outside) if one)
 
 
 def contents(machine: Machine) -> dict[str, Any]:
@@ -50,6 +57,11 @@ def contents(machine: Machine) -> dict[str, Any]:
             if is_moved(one.namespace.name)
         },
     }
+
+
+def _timeless(row: TaskRow) -> TaskRow:
+    """Return a row without what its arrival, or the extension of its lease, changes."""
+    return row._replace(at=0, optional=with_fields(row.optional, suspended=False))
 
 
 def _parts(batches: Any) -> list[Any]:
@@ -106,6 +118,7 @@ class OtherShard:
                 if error.code == IMPOSSIBLE
                 else op.Tick()
             )
+        require(not awaits_outside_child(machine), "a move separates a workflow from its child")
         other.now_ms = machine.now_ms
         steps = [("part", number, part) for number, part in enumerate(parts)]
         steps = [("begin", 0, []), *steps, ("seal", len(parts), [])]
@@ -137,8 +150,11 @@ class OtherShard:
         sent, received = (
             [row for row, _ in contents(one)["tasks"]] for one in (self._other, self._machine)
         )
-        expected, found = ([row._replace(at=0) for row in rows] for rows in (sent, received))
+        ids = [row.id for row in sent]  # ``InsertCommitted`` passes the fence, and can add others
+        expected, found = (
+            [_timeless(row) for row in rows if row.id in ids] for rows in (sent, received)
+        )
         require(expected == found, "a copy differs", expected, found)
-        for id_ in lasting:
+        for id_ in ids:
             logs = [one.logs_of(id_).saved() for one in (self._other, self._machine)]
             require(logs[0] == logs[1], "a copy differs", *logs)

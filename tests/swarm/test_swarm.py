@@ -10,7 +10,16 @@ import pytest
 
 from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers import idempotency, leases, modification, state_import, task_logs
+from raftq_cluster.core.handlers import (
+    idempotency,
+    leases,
+    live_workflows,
+    mail,
+    modification,
+    state_import,
+    task_logs,
+    transaction,
+)
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.snapshots import prefix_copy
 from raftq_cluster.core.snapshots.snapshot import RECORDS
@@ -220,6 +229,76 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         "pass",
         "a snapshot changes while it is read",
         198,
+    ),
+    "mail wakes no workflow": (
+        State.post,
+        "if is_suspended(task.traits.optional)",
+        "if False",
+        "a wake-up is lost",
+        3,
+    ),
+    "a suspension ignores later mail": (
+        mail.with_suspension,
+        "if inbox.end !=",
+        "if inbox.end <",
+        "a wake-up is lost",
+        3,
+    ),
+    "every change ends a suspension": (
+        mail.with_suspension,
+        "was_suspended and new.at == old.at",
+        "False",
+        "a wake-up is lost",
+        3,
+    ),
+    "an end ignores later mail": (
+        mail.failures,
+        "seen != state",
+        "seen > state",
+        "a write ignores unread mail",
+        3,
+    ),
+    "a collected child posts no outcome": (
+        State.collect_ready_task,
+        "if not task.has_ended()",
+        "if False",
+        "an outcome is lost",
+        3,
+    ),
+    "a child stays linked after its end": (
+        State._post_outcome,
+        "parent_stamp=0, ",
+        "",
+        "an outcome is lost, repeated",
+        3,
+    ),
+    "the fast path of a delete ignores journals": (
+        transaction.modify,
+        " and id_ not in state.logs",
+        "",
+        "a workflow ends without its undos",
+        3,
+    ),
+    "a cancellation leaves a dead-lettered workflow where it is": (
+        live_workflows._home_of,
+        "task.is_dead_lettered()",
+        "False",
+        "a cancellation does not reach a workflow",
+        3,
+    ),
+    "a move ignores children": (
+        prefix_copy._check_separable,
+        "parent is not None",
+        "False",
+        "a move separates a workflow",
+        3,
+    ),
+    "tasks expire behind the fence": (
+        Queue.set_closed,
+        "= is_closed",
+        "= False",
+        "a task expires during a move",
+        3,
     ),
     "a retry runs again": (
         idempotency.run_once,

@@ -63,6 +63,10 @@ class OptionalFields(NamedTuple):
     moved_at: Moment = 0  # when the task was last moved into an SQS queue; see ``handlers/expiry``
     # The cause, for programs, of ``cancelled``, or else of the task's ``err``. It is set and cleared with that text.
     reason_code: ReasonCode = ""
+    suspended: bool = False  # whether mail ends the task's delay; see ``handlers/mail``
+    parent: str = ""  # the id of the workflow that has inserted it; see ``handlers/parents``
+    parent_stamp: Moment = 0  # that task's ``stamp``, until it has got the outcome; then 0
+    stamp: Moment = 0  # tells a task that has had children from other tasks with its id
 
 
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
@@ -71,6 +75,8 @@ _HEADERS: Final = OptionalFields._fields.index("headers")
 _KEY: Final = OptionalFields._fields.index("key")
 _MOVED_AT: Final = OptionalFields._fields.index("moved_at")
 _REASON_CODE: Final = OptionalFields._fields.index("reason_code")
+_SUSPENDED: Final = OptionalFields._fields.index("suspended")
+_PARENT_STAMP: Final = OptionalFields._fields.index("parent_stamp")
 _SET_BY_MACHINE: Final = OptionalFields._fields.index("key_queue")
 
 
@@ -92,6 +98,16 @@ def moved_at_of(optional: Sequence[Any]) -> int:
 def reason_code_of(optional: Sequence[Any]) -> str:
     """Return the reason code among the optional fields of a task; "" if it has none."""
     return optional[_REASON_CODE] if len(optional) > _REASON_CODE else ""
+
+
+def is_suspended(optional: Sequence[Any]) -> bool:
+    """Return ``suspended`` among the optional fields of a task."""
+    return optional[_SUSPENDED] if len(optional) > _SUSPENDED else False
+
+
+def owes_outcome(optional: Sequence[Any]) -> bool:
+    """Return whether the optional fields are those of a child whose end its parent has not been told."""
+    return len(optional) > _PARENT_STAMP and optional[_PARENT_STAMP] != 0
 
 
 def expires_ms_of(optional: Sequence[Any]) -> int:

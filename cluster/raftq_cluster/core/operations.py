@@ -86,11 +86,13 @@ class InsertOptions(NamedTuple):
     """What few inserts ask for.
 
     The task is blocked until the tasks with the ids in ``after`` have ended, and then arrives after its delay; see
-    ``handlers/job_links``. ``key_rule`` says what the insert does if its key is in use.
+    ``handlers/job_links``. ``key_rule`` says what the insert does if its key is in use. ``parent`` is the id of the
+    workflow that gets the task's outcome; see ``handlers/parents``.
     """
 
     after: tuple[str, ...] = ()
     key_rule: KeyRule = FAIL
+    parent: str = ""
 
 
 class Insert(NamedTuple):
@@ -125,7 +127,15 @@ class ChangeOptions(NamedTuple):
     cancel: str = ""  # the reason for which the task is cancelled; see ``handlers/cancellation``
     reset_claims: bool = False  # whether the counts of claims and of expired leases restart at 0
     expected_queue: str = ""  # see ``dialect_operations``
-    result: bytes = b""  # a JSON object for the task's record in the job history
+    result: bytes = b""  # a JSON object for the job history, and for the parent if the task ends
+    seen: Count | None = (
+        None  # where the inbox ended when the caller read it; see ``handlers/mail``
+    )
+    suspend: bool = False  # whether mail ends the delay that the change sets
+    status: bytes | None = None  # JSON that is stored with the task's logs; None keeps it
+    force: bool = (
+        False  # whether to end a workflow without its undos; see ``handlers/live_workflows``
+    )
 
 
 class Change(NamedTuple):
@@ -154,6 +164,8 @@ class DeleteOptions(NamedTuple):
 
     expected_queue: str = ""
     result: bytes = b""
+    seen: Count | None = None
+    force: bool = False
 
 
 class Delete(NamedTuple):
@@ -350,12 +362,28 @@ class Trim(NamedTuple):
     position: Count
 
 
+class Post(NamedTuple):
+    """Add a signal with the JSON ``value`` (b"" for none) to a workflow's inbox; see ``handlers/mail``.
+
+    The workflow has this ``id``, or else is the running use of ``key`` in ``queue``. With both ``id`` and ``queue``, it
+    must be a workflow of that queue.
+    """
+
+    id: str = ""
+    queue: str = ""
+    key: str = ""
+    name: str = ""
+    value: bytes = b""
+    signal_id: str = ""
+
+
 class More(NamedTuple):
     """The parts that few modifications have. Each field is a list of parts, or a tuple of such lists."""
 
     docs: DocParts = DocParts()
     appends: Sequence[Append] = ()
     trims: Sequence[Trim] = ()
+    posts: Sequence[Post] = ()
 
 
 class Modify(NamedTuple):

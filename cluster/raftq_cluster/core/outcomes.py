@@ -41,6 +41,7 @@ VERSION: Final = "version"
 CLAIMED: Final = "claimed"
 POSITION: Final = "position"  # an append is not at the end of the log, or a trim is beyond it
 CANCELLED: Final = "cancelled"  # the task was cancelled before its first append
+UNREAD_MAIL: Final = "unread_mail"  # the inbox does not end at ``seen``
 # An insert belongs to another shard; only nodes that know other shards refuse it.
 SHARD: Final = "shard"
 
@@ -170,6 +171,14 @@ class ClaimReplayed(Claimed):
     __slots__ = ()
 
 
+class Posted(NamedTuple):
+    """The workflow that a post went to, and its queue. It has not ``accepted`` the signal if it is over."""
+
+    id: str
+    accepted: bool
+    queue: str
+
+
 class Modified(NamedTuple):
     """The new rows, each list in the order of the request. In the response to a retry, the rows have no values.
 
@@ -181,6 +190,7 @@ class Modified(NamedTuple):
     docs_inserted: tuple[DocRow, ...] = ()
     docs_changed: tuple[DocRow, ...] = ()
     sets: tuple[SetRow, ...] = ()
+    posted: tuple[Posted, ...] = ()
 
 
 class DocsClaimed(NamedTuple):

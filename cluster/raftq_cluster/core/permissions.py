@@ -15,7 +15,7 @@ CLAIM: Final = 4
 CHANGE: Final = 8
 DELETE: Final = 16
 ADMIN: Final = 32
-SIGNAL: Final = 64  # only the verb that signals a workflow checks it; it allows no operation
+SIGNAL: Final = 64  # allows only posts; see ``allows_signal``
 
 NAMES: Final[dict[int, str]] = {
     READ: "read",
@@ -52,6 +52,11 @@ def allows(grants: Grants, permission: int, queue: str) -> bool:
         if permissions & permission and matches(pattern, queue):
             return True
     return False
+
+
+def allows_signal(grants: Grants, queue: str, name: str) -> bool:
+    """Return whether the grants allow a signal with this name to the workflows of a queue."""
+    return allows(grants, SIGNAL | CHANGE, queue) or allows(grants, SIGNAL, f"{queue}:{name}")
 
 
 def covers(grants: Grants, permission: int, pattern: str) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import SETTLE, Settle
-from raftq_cluster.core.outcomes import DocRow, SetRow, Settled, TaskRow
+from raftq_cluster.core.outcomes import DocRow, Posted, SetRow, Settled, TaskRow
 
 
 class Part(NamedTuple):
@@ -57,6 +57,7 @@ def _modification_parts(modify: op.Modify) -> list[Part]:
     appends = [append for append in more.appends if append[0] not in inserted]
     targets = (*changes, *modify.deletes, *modify.depends, *appends, *more.trims)
     parts = [Part("", id_) for id_, *_ in targets]
+    parts += [Part("", id_) if id_ else Part(queue) for id_, queue, *_ in more.posts]
     parts += [Part(new_queue, id_) for id_, _version, new_queue, *_ in changes if new_queue]
     docs: Any = chain(*op.docs_of(modify))  # their inserts, changes, deletes and so on
     parts += [Part(namespace) for namespace, *_ in docs]
@@ -82,5 +83,5 @@ def names_in(outcome: Any) -> list[str]:
     """Return the queues and namespaces of the rows in an outcome."""
     fields = [outcome] if isinstance(outcome, Settled) else outcome
     rows = [row for field in fields if isinstance(field, tuple) for row in field]
-    queues = [row.queue for row in rows if isinstance(row, TaskRow)]
+    queues = [row.queue for row in rows if isinstance(row, TaskRow | Posted)]
     return queues + [row.namespace for row in rows if isinstance(row, DocRow | SetRow)]

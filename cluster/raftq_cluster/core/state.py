@@ -20,8 +20,15 @@ from typing import Any, Final
 
 from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED, INSERTED, Raw
 from raftq_cluster.core.events import DELETED as DELETED_EVENT
-from raftq_cluster.core.field_types import OptionalFields, as_inserted, optional_bytes, with_fields
-from raftq_cluster.core.log_records import CANCEL, ENTRY, LogRecord, encode
+from raftq_cluster.core.field_types import (
+    OptionalFields,
+    as_inserted,
+    is_suspended,
+    optional_bytes,
+    owes_outcome,
+    with_fields,
+)
+from raftq_cluster.core.log_records import CANCEL, ENTRY, OUTCOME, LogRecord, encode
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import prefix_of
@@ -74,6 +81,14 @@ MAX_MOVED: Final = 600
 MAX_SORTED: Final = 2_000  # tasks that one entry sorts at most after a queue's order has changed
 # ``expired_leases`` stops at the most that a change can set, so that a worker can always write it back.
 HIGHEST_COUNT: Final = 2**31 - 1
+MAX_OUTCOME_CHARS: Final = 4_000  # of the error in a child's outcome
+# How a cancelled task has ended, by its reason code, for the reasons of its dependents.
+_HOW_IT_ENDED: Final = {
+    "expired": "has expired",
+    "replaced": "was replaced",
+    "failed": "has failed",
+    "leases_expired": "has failed",
+}
 
 
 class MachineError(Exception):
@@ -242,6 +257,8 @@ class State:
                 self.mark(EXPIRED, task, task.work.claimant)
             elif task.traits.group:
                 task.queue.set_retrying(task, False)
+            if task.traits.optional:
+                self.end_suspension(task)
             self.events.append((kind, task.queue.name, task.id, task.version, task.work.claimant))
             self._make_ready(task)
 
@@ -301,7 +318,7 @@ class State:
                 self.task_keys.add(task)
             if err:
                 self.count_bytes(task, len(err))
-                self.retried_failures.add(task)
+                self._add_failure(task)
         else:
             task.traits = PLAIN[kind][encoding]
         if queue.can_expire:
@@ -412,10 +429,13 @@ class State:
         if not queue.paused:
             self.claims_to_wake[queue.name] = self.claims_to_wake.get(queue.name, 0) + 1
 
-    def delete(self, task: Task, claimant: str, is_proxy: bool = False) -> None:
+    def delete(
+        self, task: Task, claimant: str, is_proxy: bool = False, result: bytes = b""
+    ) -> None:
         """Delete a task. The event is ``DONE`` if its holder deletes it, and ``DELETED_EVENT`` otherwise.
 
         With ``is_proxy``, ``claimant`` only acts for the holder, for example to cancel the task. Such a task is not done.
+        ``result`` is for the task's parent.
         """
         if self.copies is not None:
             self.save(task)
@@ -437,10 +457,9 @@ class State:
                 queue.set_retrying(task, False)
         else:
             self._drop_ready(task)
-        has_failed = task.id in self.links.dependents and (
-            kind != DONE or task.is_cancelled() or task.is_dead_lettered()
-        )
-        self._remove_task(task, has_failed=has_failed)
+        if (task.traits.optional or task.id in self.links.dependents) and not task.has_ended():
+            self.announce_end(task, kind == DONE, result)
+        self._remove_task(task)
 
     def mark(self, kind: int, task: Task, by: str, after: TaskRow | None = None) -> None:
         """Report an event to the job history, before the task changes; see ``tables/history``."""
@@ -463,22 +482,21 @@ class State:
         self.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
         if self.copies is not None:
             self.save(task)
-        self._remove_task(task, has_failed=True)
+        if not task.has_ended():
+            self.announce_end(task, False, b"")
+        self._remove_task(task)
 
     def evict(self, task: Task) -> None:
-        """Remove a task that lives on in another shard. It has not ended, so there is no event."""
+        """Remove a task that lives on in another shard. It has not ended, so there is no event and no outcome."""
         self.history.claimed_at.pop(task.id, None)
         self.take_out(task)
-        self._remove_task(task, has_failed=False)
+        self.links.end(task.id)
+        self._remove_task(task)
 
-    def _remove_task(self, task: Task, *, has_failed: bool) -> None:
+    def _remove_task(self, task: Task) -> None:
         """Remove a task that is neither ready nor waiting from all tables."""
         if task.traits.after:
             self.drop_links(task)
-        if task.id in self.links.dependents:
-            self.links.end(task.id)
-            if has_failed and not task.has_ended():
-                self.cancel_dependents(task)
         if task.id in self.logs:
             self.count_logs(task, self.logs.pop(task.id), -1)
         task.pos = DELETED
@@ -512,21 +530,63 @@ class State:
         task.traits = traits_of(task.row()._replace(optional=optional))
         self.count_contents(task)
 
-    def cancel_dependents(self, task: Task) -> None:
-        """Note that a task has just ended without success. ``unblocking`` cancels its dependents, a batch per entry."""
-        if task.id in self.links.dependents:
-            self.links.fail(self.failure_of(task))
+    # --- the end of a task -----------------------------------------------------------------------
+
+    def announce_end(self, task: Task, is_done: bool, result: bytes) -> None:
+        """Tell a task's dependents and its parent that it has ended. Every end passes through here, exactly once.
+
+        A task ends when it enters a queue with ``gc=0``, or is deleted from another one. It has succeeded if
+        ``is_done``, which is True for such a move and for its holder's delete, unless it is cancelled or dead-lettered.
+        """
+        has_dependents, is_child = (
+            task.id in self.links.dependents,
+            owes_outcome(task.traits.optional),
+        )
+        if not (has_dependents or is_child):
+            return
+        has_succeeded = is_done and not (task.is_cancelled() or task.is_dead_lettered())
+        if has_dependents:  # ``unblocking`` continues with them, a batch per entry
+            self.links.end(task.id)
+            if not has_succeeded:
+                self.links.fail(self.failure_of(task))
+        if is_child:
+            self._post_outcome(task, has_succeeded, result)
+
+    def parent_of(self, task: Task) -> Task | None:
+        """Return the task that waits for a child's outcome, unless that task is deleted."""
+        if not owes_outcome(task.traits.optional):
+            return None
+        fields = OptionalFields(*task.traits.optional)
+        parent = self.tasks.get(fields.parent)
+        is_same = (
+            parent is not None
+            and OptionalFields(*parent.traits.optional).stamp == fields.parent_stamp
+        )
+        return parent if is_same else None
+
+    def _post_outcome(self, child: Task, has_succeeded: bool, result: bytes) -> None:
+        """Post a child's end, and remove its link. After a failure, free its key so that the parent can try again."""
+        fields, parent = OptionalFields(*child.traits.optional), self.parent_of(child)
+        code = text = ""
+        if not has_succeeded:
+            code = (fields.reason_code or "cancelled") if fields.cancelled else "deleted"
+            has_error = code in ("failed", "leases_expired", "deleted")
+            text = (has_error and child.traits.err[:MAX_OUTCOME_CHARS]) or fields.cancelled
+        if child.has_ended():  # otherwise it is being deleted
+            frees_key = not has_succeeded and fields.key != ""
+            self.set_fields(child, parent_stamp=0, replaced=fields.replaced or frees_key)
+        if parent is not None:  # even if it has ended, because it can be requeued
+            self.post(
+                parent,
+                LogRecord(OUTCOME, self.now_ms, result, id=child.id, reason_code=code, text=text),
+            )
 
     def failure_of(self, task: Task) -> Failure:
         """Describe the end of a task that has not succeeded."""
         fields = OptionalFields(*task.traits.optional)
-        how = "was deleted"
-        if fields.reason_code == "expired":
-            how = "has expired"
-        elif fields.replaced:
-            how = "was replaced"
-        elif fields.cancelled:
-            how = "was cancelled"
+        how = "was replaced" if fields.replaced else "was deleted"
+        if fields.cancelled:
+            how = _HOW_IT_ENDED.get(fields.reason_code, "was cancelled")
         return Failure(task.id, task.seq, self.seq, how, fields.key_queue, fields.key)
 
     def cancel_dependent(self, dependent: Task, failure: Failure) -> None:
@@ -582,7 +642,7 @@ class State:
             self.count_bytes(task, optional_bytes(task.traits.optional))
             self.task_keys.add(task)
         if task.traits.err or task.traits.origin:
-            self._failure_table_for(task).add(task)
+            self._add_failure(task)
 
     def uncount_contents(self, task: Task) -> None:
         """Undo ``count_contents``. Call this before the task's value, error, queue or ``modified`` changes."""
@@ -593,8 +653,10 @@ class State:
         if task.traits.optional:
             self.count_bytes(task, -optional_bytes(task.traits.optional))
             self.task_keys.remove(task)
-        if task.traits.err or task.traits.origin:
-            self._failure_table_for(task).remove(task)
+        if task.traits.origin:
+            self.failures.remove(task)
+        elif task.traits.err and not task.has_ended():
+            self.retried_failures.remove(task)
 
     def set_modified(self, task: Task) -> None:
         """Record that a task, which must have its own ``Work``, has changed now."""
@@ -605,8 +667,11 @@ class State:
         else:
             task.work.modified = self.now_ms
 
-    def _failure_table_for(self, task: Task) -> FailureTable:
-        return self.failures if task.traits.origin else self.retried_failures
+    def _add_failure(self, task: Task) -> None:
+        if task.traits.origin:
+            self.failures.add(task)
+        elif not task.has_ended():  # a failed child keeps its error, and is not retried
+            self.retried_failures.add(task)
 
     # --- logs ------------------------------------------------------------------------------------
 
@@ -629,6 +694,27 @@ class State:
         if len(log.tail) >= SEAL_BYTES:
             self._seal(logs, log)
         self.count_logs(task, logs, 1)
+
+    def post(self, task: Task, record: LogRecord) -> None:
+        """Add mail to a task's inbox, and make the task ready if it is suspended. Its version stays the same."""
+        self.append_record(task, record)
+        if is_suspended(task.traits.optional):
+            self.take_out(task)
+            self.end_suspension(task)
+            task.at = min(task.at, self.now_ms)
+            self.events.append((ARRIVED, task.queue.name, task.id, task.version, ""))
+            self._make_ready(task)
+
+    def end_suspension(self, task: Task) -> None:
+        """Clear the flag ``suspended`` of a task that has left the timers, if it is set."""
+        traits = task.traits
+        if is_suspended(traits.optional):
+            # In place, because ``set_fields`` would triple the time of an entry in which very many timers are due.
+            self.touched.append(task.seq)
+            self.save(task)
+            self.overhead.size_bytes -= traits_bytes(traits)
+            traits.optional = with_fields(traits.optional, suspended=False)
+            self.overhead.size_bytes += traits_bytes(traits)
 
     def trim_log(self, task: Task, name: str, position: int) -> None:
         """Drop the records of a log before ``position``, which must not be beyond its end."""

@@ -153,6 +153,8 @@ def required_permissions(
     for insert in inserts:
         queue, id_ = insert[:2]
         yield RequiredPermission(id_, MAY_INSERT, queue, is_source=False)
+        if insert[-1] and op.InsertOptions(*insert[-1]).parent:  # the parent gets the task's result
+            yield RequiredPermission(id_, READ, queue, is_source=False)
     for change in changes:
         id_, _, destination = change[:3]
         queue = queue_of(id_)

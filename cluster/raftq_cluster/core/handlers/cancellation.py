@@ -51,20 +51,23 @@ def adjusted(old: TaskRow, new: TaskRow, now_ms: int) -> TaskRow:
         return new._replace(optional=with_fields(old.optional, cancelled="", reason_code=""))
     if new.claimant and new.at > now_ms:
         return new
-    # The request does not name the origin, so the fence has not checked it, and another shard may own its prefix.
-    origin = old.origin if prefix_of(old.origin) == prefix_of(old.queue) else ""
     optional = old.optional
     if not fields.cancelled:
         optional = with_fields(optional, cancelled=REPLACED, reason_code="replaced")
+    return in_done_queue(old, new, now_ms)._replace(err="", optional=optional)
+
+
+def in_done_queue(old: TaskRow, new: TaskRow, now_ms: int) -> TaskRow:
+    """Return the result of a change, ``new``, redirected to the task's queue of finished tasks."""
+    # The request does not name the origin, so the fence has not checked it, and another shard may own its prefix.
+    origin = old.origin if prefix_of(old.origin) == prefix_of(old.queue) else ""
     return new._replace(
         queue=companion_queue(working_queue(old.queue, origin), FINISHED_SUFFIX),
-        at=now_ms + (fields.keep_ms or DEFAULT_KEEP_MS),
+        at=now_ms + (OptionalFields(*old.optional).keep_ms or DEFAULT_KEEP_MS),
         claimant="",
-        err="",
         serial=0,
         origin="",
         after="",
-        optional=optional,
     )
 
 
@@ -84,16 +87,19 @@ def revival_refusal(state: State, changes: Sequence[op.Change]) -> Refused | Non
                 return Refused("invalid", begin[1:] + rest.partition("\n")[0])
         if not task.has_ended() or gc_after_ms(queue) == 0:
             continue
-        fields = OptionalFields(*task.traits.optional)
-        if fields.cancelled.startswith(FORKED_AS):
-            problem = fields.cancelled
-        elif fields.replaced:
-            problem = REPLACED
-        elif fields.after_needs:
-            problem = "it has ended before its dependencies succeeded; enqueue it again"
-        elif state.task_keys.still_running(fields.key_queue, fields.key):
-            problem = "an earlier task with its key is still running"
-        else:
-            continue
-        return Refused("invalid", f"the task {task.id} cannot be requeued: {problem}")
+        if problem := _why_no_revival(state, OptionalFields(*task.traits.optional)):
+            return Refused("invalid", f"the task {task.id} cannot be requeued: {problem}")
     return None
+
+
+def _why_no_revival(state: State, fields: OptionalFields) -> str:
+    if fields.cancelled.startswith(FORKED_AS):
+        return fields.cancelled
+    if fields.parent and fields.cancelled:
+        return f"its workflow {fields.parent} was told that it did not succeed, and may have compensated"
+    if fields.replaced:
+        return REPLACED
+    if fields.after_needs:
+        return "it has ended before its dependencies succeeded; enqueue it again"
+    is_running = state.task_keys.still_running(fields.key_queue, fields.key)
+    return "an earlier task with its key is still running" if is_running else ""

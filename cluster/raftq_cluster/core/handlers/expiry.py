@@ -50,7 +50,13 @@ def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
 
 def _expire(state: State, task: Task, reason: str) -> None:
     """Delete a task, or move it to ``QUEUE/done/gc=0`` with a delay of ``keep_ms``, where ``queue_gc`` deletes it."""
-    keep_ms = OptionalFields(*task.traits.optional).keep_ms
+    if reason == EXPIRY_REASON and state.has_journal(task):
+        # This workflow has started, and must not end without its undos. A requeue has reset its claims.
+        state.take_out(task)
+        state.set_fields(task, expires_ms=0)
+        state.place(task)
+        return
+    keep_ms, event = OptionalFields(*task.traits.optional).keep_ms, len(state.events)
     state.set_fields(task, cancelled=reason, reason_code="expired")
     if keep_ms:
         finished_queue = companion_queue(task.queue.name, FINISHED_SUFFIX)
@@ -58,5 +64,5 @@ def _expire(state: State, task: Task, reason: str) -> None:
         modification.commit_change(state, change, claimant="")
     else:
         state.delete(task, "", is_proxy=True)  # no holder counts as having done the task
-    # Both branches have appended one event. Give it the reason, and name no client.
-    state.events[-1] = Event(*state.events[-1])._replace(by="", error=reason)
+    # Both branches have begun with the task's event. Give it the reason, and name no client.
+    state.events[event] = Event(*state.events[event])._replace(by="", error=reason)

@@ -43,7 +43,7 @@ from raftq_cluster.core.field_types import (
     reason_code_of,
     with_fields,
 )
-from raftq_cluster.core.handlers import cancellation, queue_limits
+from raftq_cluster.core.handlers import cancellation, mail, parents, queue_limits
 from raftq_cluster.core.handlers.named_ids import can_use_id
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import (
@@ -70,6 +70,7 @@ from raftq_cluster.core.tables.task_lists import WAITING
 
 _ABSOLUTE_ARRIVALS: Final = frozenset({op.AT, dialect.HOLD_UNTIL})
 _WITH_ERROR: Final = frozenset({FAILED, RETRIED})
+_NO_OPTIONS: Final = op.ChangeOptions()
 _NO_ROWS: Final[tuple[TaskRow, ...]] = ()
 WITHOUT_ROWS: Final = Modified()
 _SAME_ID_TWICE: Final = Refused(
@@ -126,8 +127,9 @@ def commit(state: State, operation: op.Modify) -> Modified:
     _, header, claimant, inserts, changes, deletes, _, _ = operation
     by = op.header_of(operation).by if header else ""
     tasks = state.tasks
-    for id_, _, _ in deletes:
-        state.delete(tasks[id_], by or claimant, by != "")
+    for id_, _, options in deletes:
+        result = op.DeleteOptions(*options).result if options else b""
+        state.delete(tasks[id_], by or claimant, by != "", result)
     if not inserts and not changes:
         return WITHOUT_ROWS
     changed = _NO_ROWS
@@ -168,10 +170,7 @@ def preview(state: State, operation: op.Modify) -> Modified:
     """Return what ``commit`` would, except that inserted rows get no serial and changed rows keep their ``after``."""
     _, _, claimant, inserts, changes, _, _, _ = operation
     caller = claimant or ANONYMOUS
-    changed = [
-        _changed_row(state.tasks[change[0]].row(), change, caller, state.now_ms)
-        for change in changes
-    ]
+    changed = [_result_of(state, state.tasks[change[0]], change, caller) for change in changes]
     inserted = [_new_row(state, insert) for insert in inserts]
     return Modified(tuple(inserted), tuple(changed))
 
@@ -263,7 +262,8 @@ def _apply_change(state: State, change: op.Change, caller: str, by: str) -> Task
     and enters them again with the new ones.
     """
     task = state.tasks[change[0]]
-    row = _changed_row(task.row(), change, caller, state.now_ms)
+    options = op.ChangeOptions(*change[-1]) if change[-1] else _NO_OPTIONS
+    row = _result_of(state, task, change, caller)
     is_moved, had_ended = row.queue != task.queue.name, task.has_ended()
     is_by_holder = not by and caller == task.work.claimant
     event = _event(task, row, by or caller, state.now_ms, is_by_holder=is_by_holder)
@@ -288,12 +288,14 @@ def _apply_change(state: State, change: op.Change, caller: str, by: str) -> Task
     state.count_contents(task)
     if has_new_value:
         state.offer_value(task)
-    if is_moved and state.links.dependents and task.has_ended():
-        # Its new queue has ``gc=0``, so the tasks that wait for it can proceed.
-        state.links.end(task.id)
-        if task.is_cancelled() and not had_ended:
-            state.cancel_dependents(task)
     state.place(task)
+    if not task.has_ended():
+        if options.status is not None:
+            state.set_status(task, options.status)
+    elif not had_ended:
+        state.announce_end(task, True, options.result)
+        if task.traits.optional is not row.optional:  # it was a child
+            row = task.row()
     # Omit ``after``, because a thousand rows with long lists of ids would not fit into a response.
     return row._replace(after="") if row.after else row
 
@@ -310,7 +312,9 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
     had_lease = bool(task.work.claimant and task.version)  # it may have expired
     if row.queue != task.queue.name:
         to = row.queue
-        if row.origin:
+        if row.origin or (
+            reason and row.err and not task.is_cancelled()
+        ):  # the latter is a failed child
             kind = FAILED
         elif had_lease and is_by_holder and not reason:
             kind = DONE
@@ -323,6 +327,17 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
     due_ms = row.at if row.at > now_ms and not row.claimant else 0
     error = first_line(row.err) if kind in _WITH_ERROR else first_line(reason)
     return (kind, task.queue.name, row.id, row.version, by, due_ms, to, error)
+
+
+def _result_of(state: State, task: Task, change: op.Change, caller: str) -> TaskRow:
+    """Return the row that results from a change, with the rules for children and suspensions."""
+    old = task.row()
+    new = _changed_row(old, change, caller, state.now_ms)
+    if not (old.optional or change[-1]):
+        return new
+    if new.queue != old.queue:
+        new = parents.with_failure(state, task, new)
+    return mail.with_suspension(state, old, new, op.ChangeOptions(*change[-1]))
 
 
 def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> TaskRow:

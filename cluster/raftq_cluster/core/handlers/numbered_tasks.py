@@ -4,7 +4,7 @@ from typing import Final
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core.events import RELEASED
-from raftq_cluster.core.handlers import cancellation, leases, modification
+from raftq_cluster.core.handlers import cancellation, leases, live_workflows, modification
 from raftq_cluster.core.outcomes import Outcome, Refused, Settled, TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
@@ -23,21 +23,29 @@ def settle(state: State, operation: dialect.Settle) -> Outcome:
     if queue is None or task is None or not task.work.claims:
         return _NO_SUCH_TASK
     if action == dialect.ACK:  # the hot path, so only here is the row omitted
+        # An ack does not say who sends it, and no client of this protocol can run a workflow.
+        if task.id in state.logs and live_workflows.is_live(state, task):
+            return live_workflows.protection(task)
         outcome = _new(Settled, (task.row(),)) if state.needs_rows else _WITHOUT_ROW
         state.delete(task, task.work.claimant)
         return outcome
     if action == dialect.TOUCH:
-        if not task.is_held():
-            return _NO_SUCH_TASK
-        return Settled(leases.extend(state, task, task.work.claimant, queue.lease_ms))
+        return _touch(state, task)
     if action == dialect.NACK:
         # A change may have blocked the task since its claim. A release would let it run before its links are gone.
         return _NO_SUCH_TASK if task.traits.after else Settled(_release(state, task, delay_ms))
     return Refused("invalid", "unknown way to settle a task")
 
 
+def _touch(state: State, task: Task) -> Outcome:
+    if not task.is_held():
+        return _NO_SUCH_TASK
+    return Settled(leases.extend(state, task, task.work.claimant, task.queue.lease_ms))
+
+
 def _release(state: State, task: Task, delay_ms: int) -> TaskRow:
     state.take_out(task)
+    state.end_suspension(task)
     task.version += 1
     task.at = state.now_ms + delay_ms
     work = task.work

@@ -163,8 +163,9 @@ def retire(state: State, operation: op.Modify, keys: Plan) -> None:
     for old in deleted_by(keys):
         # The reason is for its remaining dependents.
         state.set_fields(old, cancelled=REPLACED, reason_code="replaced")
+        event = len(state.events)  # its parent's may follow
         state.delete(old, op.header_of(operation).by or operation.claimant)
-        state.events[-1] = Event(*state.events[-1])._replace(error=REPLACED)
+        state.events[event] = Event(*state.events[event])._replace(error=REPLACED)
 
 
 def _passes_on_dependents(state: State, old: Task) -> bool:

@@ -7,6 +7,9 @@ This module has the order of the steps. Others do the work:
     task_keys         what inserts do if their key is in use
     job_links         which inserted or changed tasks wait for which others
     task_logs         appends and trims
+    mail              posts, and what mail means for a change
+    live_workflows    what a client may do to a workflow that it does not hold
+    parents           inserts of children
     doc_modification  the parts that concern docs
 
 A modification is *plain* if it needs only the first two. Most are, and skip the other steps.
@@ -29,7 +32,10 @@ from raftq_cluster.core.handlers import (
     cancellation,
     doc_modification,
     job_links,
+    live_workflows,
+    mail,
     modification,
+    parents,
     queue_limits,
     task_keys,
     task_logs,
@@ -40,6 +46,7 @@ from raftq_cluster.core.handlers.named_ids import can_use_id
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import Failed, Modified, Outcome, Refused, TaskRow, store_full
 from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import work_of
 from raftq_cluster.core.tables.task_lists import WAITING
 
@@ -56,7 +63,7 @@ _SAME_DOC_TWICE: Final = Refused(
 class _Checked:
     """A modification that has passed all checks, and what they have found out."""
 
-    __slots__ = ("hidden", "is_plain", "keys", "operation")
+    __slots__ = ("cancellations", "hidden", "is_plain", "keys", "operation", "recipients")
 
     def __init__(
         self, operation: op.Modify, keys: task_keys.Plan, hidden: AbstractSet[str], is_plain: bool
@@ -65,6 +72,8 @@ class _Checked:
         self.keys = keys
         self.hidden = hidden
         self.is_plain = is_plain
+        self.cancellations: dict[int, str] = {}  # see ``live_workflows.split_cancellations``
+        self.recipients: list[Task] = []  # of the posts
 
 
 def modify(state: State, operation: op.Modify) -> Outcome:
@@ -96,7 +105,9 @@ def modify(state: State, operation: op.Modify) -> Outcome:
                 holder = task.work.claimant
                 # The caller holds the task, or the task is not held: it has no claimant, is ready, or has version 0.
                 is_by_holder = holder == (claimant or ANONYMOUS)
-                if is_by_holder or not holder or task.pos > WAITING or not version:
+                # Only its holder may delete a workflow with a journal.
+                is_free = not (holder and task.pos <= WAITING and version) and id_ not in state.logs
+                if (is_by_holder and version) or is_free:
                     state.delete(task, claimant, False)
                     return WITHOUT_ROWS
     checked = _check(state, _new(op.Modify, operation))
@@ -110,6 +121,8 @@ def modify(state: State, operation: op.Modify) -> Outcome:
 def _commit(state: State, checked: _Checked) -> Modified:
     requested, keys, hidden = checked.operation, checked.keys, checked.hidden
     operation = task_keys.without_duplicates(state, requested, keys)
+    if checked.cancellations:
+        operation = live_workflows.without_cancellations(operation, checked.cancellations)
     caller = operation.claimant or ANONYMOUS
     duplicates = task_keys.duplicate_rows(keys)
     planned = doc_modification.plan(state.docs, op.docs_of(operation), caller, state.now_ms)
@@ -120,6 +133,8 @@ def _commit(state: State, checked: _Checked) -> Modified:
     links = op.links_of(operation)
     blocking = job_links.block_linked_tasks(operation, links, state.now_ms) if links else operation
     inserted, changed = modification.commit(state, blocking)[:2]
+    if operation.more:
+        inserted = parents.link(state, operation.inserts, inserted)
     if links:
         inserted, changed = job_links.add_links(state, inserted, changed, links)
     state.history.attach_results(first_mark, results)
@@ -132,7 +147,14 @@ def _commit(state: State, checked: _Checked) -> Modified:
     inserted = task_keys.with_duplicates(inserted, duplicates)
     doc_modification.apply_plan(state.docs, planned)
     state.touched += doc_modification.change_hash(planned)  # for the applied hash
-    return _outcome(inserted, changed, planned, hidden, state.now_ms)
+    if checked.cancellations:
+        changed = live_workflows.post_cancellations(
+            state, requested, checked.cancellations, changed
+        )
+    outcome = _outcome(inserted, changed, planned, hidden, state.now_ms)
+    if checked.recipients:
+        return outcome._replace(posted=mail.deliver(state, requested, checked.recipients))
+    return outcome
 
 
 def _apply_options(state: State, operation: op.Modify) -> dict[str, bytes]:
@@ -171,7 +193,8 @@ def preview(state: State, operation: op.Modify) -> Outcome:
     changed = tuple(
         [row._replace(claims=0, expired_leases=0) if row.id in resets else row for row in changed]
     )
-    return _outcome(inserted, changed, planned, checked.hidden, state.now_ms)
+    outcome = _outcome(inserted, changed, planned, checked.hidden, state.now_ms)
+    return outcome._replace(posted=tuple([mail.receipt(task) for task in checked.recipients]))
 
 
 def _change_options(operation: op.Modify) -> dict[str, op.ChangeOptions]:
@@ -224,15 +247,24 @@ def _outcome(
 def _check(state: State, operation: op.Modify) -> _Checked | Refused:
     """Make all checks, without changing anything. Any other reason to refuse takes precedence over a lack of space."""
     header = op.header_of(operation)
+    is_plain = _is_plain(operation)
+    cancellations: dict[int, str] = {}
+    if state.logs and not is_plain:
+        operation, cancellations = live_workflows.split_cancellations(state, operation)
     hidden: AbstractSet[str] = _NOTHING_HIDDEN
     if header.grants is not None:
         allowed = authorization.check_modification(state, header.grants, operation)
         if isinstance(allowed, Refused):
             return allowed
         hidden = allowed
-    is_plain = _is_plain(operation)
     keys = task_keys.NO_KEYS if is_plain else task_keys.plan(state, operation)
     checked = _Checked(operation, keys, hidden, is_plain)
+    checked.cancellations = cancellations
+    if operation.more:
+        recipients = mail.recipients(state, op.more_of(operation).posts, header.grants)
+        if isinstance(recipients, Refused):
+            return recipients
+        checked.recipients = recipients
     refused = _refusal(state, checked)
     if (
         refused is None
@@ -268,7 +300,7 @@ def _refusal(state: State, checked: _Checked) -> Refused | None:
         if operation.more and not doc_modification.are_distinct(docs):
             return _SAME_DOC_TWICE
         refused = job_links.refusal(state, operation, op.links_of(operation))
-        refused = refused or task_logs.refusal(operation)
+        refused = refused or task_logs.refusal(operation) or parents.refusal(operation)
         if refused is not None:
             return refused
         missing = _in_other_queues(state, operation) | missing
@@ -277,11 +309,23 @@ def _refusal(state: State, checked: _Checked) -> Refused | None:
         caller = operation.claimant or ANONYMOUS
         failed += task_logs.failures(state, operation, missing, keys.duplicates)
         failed += doc_modification.failures(state.docs, docs, caller, state.now_ms)
+    if not (failed or checked.is_plain):
+        failed += mail.failures(state, operation)
     if failed:
         part_count = modification.count_parts(operation) + sum(map(len, docs))
         part_count += sum(map(len, op.more_of(operation)[1:]))
         return modification.dependency_refusal(failed, part_count)
-    refused = task_keys.refusal(state, operation, keys) if keys.replaced else None
+    return _refusal_of_effects(state, checked)
+
+
+def _refusal_of_effects(state: State, checked: _Checked) -> Refused | None:
+    """Return a refusal for what the parts would do to their tasks, which have passed their checks, or to a full queue."""
+    operation, keys = checked.operation, checked.keys
+    refused = None if checked.is_plain else mail.refusal(state, operation.changes)
+    if refused is None and state.logs:
+        refused = live_workflows.refusal(state, operation, checked.cancellations)
+    if refused is None and keys.replaced:
+        refused = task_keys.refusal(state, operation, keys)
     refused = refused or cancellation.revival_refusal(state, operation.changes)
     if refused is not None or not state.settings.has_max_tasks:
         return refused

@@ -13,6 +13,7 @@ one requires a new log format, and they format names with ``!a``, which does not
 
 from collections.abc import Callable, Iterable
 
+from raftq_cluster.core.field_types import is_suspended
 from raftq_cluster.core.log_records import count_valid
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
@@ -141,6 +142,11 @@ class RecordLoader:
             has_lease = row.claimant and row.version
             if record[0] != snapshot.WAITING or has_lease or row.at < BLOCKED_FROM_MS:
                 raise MachineError(f"task {row.id!a} has dependencies but is not blocked")
+        # Mail makes a suspended task ready, which would end its lease or ignore its dependencies.
+        if is_suspended(row.optional) and (
+            record[0] != snapshot.WAITING or row.claimant or row.after
+        ):
+            raise MachineError(f"task {row.id!a} is suspended but not delayed")
         if row.optional and state.task_keys.conflicts(row.optional):
             raise MachineError(f"task {row.id!a} has the key of another task")
         if queue is None:

@@ -139,7 +139,7 @@ class Task(Item):
         """Return whether a delayed task is ``blocked`` by other tasks, ``retrying`` after an error, or ``scheduled``."""
         if self.traits.after:
             return "blocked"
-        return "retrying" if self.traits.err else "scheduled"
+        return "retrying" if self.traits.err and not self.has_ended() else "scheduled"
 
 
 def _entry_order(task: Task) -> tuple[int, str]:
@@ -313,8 +313,9 @@ class Queue(Owner):
     def index_delayed(self, task: Task) -> None:
         """Put a waiting task that has dependencies or an error into ``blocked`` or ``retrying``, unless it is held."""
         self.unindex_delayed(task)
-        if not task.is_held():
-            (self.blocked if task.cause_of_delay() == "blocked" else self.retrying).add(task.id)
+        cause = task.cause_of_delay()
+        if cause != "scheduled" and not task.is_held():
+            (self.blocked if cause == "blocked" else self.retrying).add(task.id)
 
     def unindex_delayed(self, task: Task) -> None:
         self.blocked.discard(task.id)

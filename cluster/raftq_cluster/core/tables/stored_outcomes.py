@@ -45,6 +45,7 @@ _TASKS: Final = _Shape(
 )
 _DOCS: Final = _Shape(outcomes.DocRow, value_position=outcomes.DocRow._fields.index("value"))
 _SETS: Final = _Shape(outcomes.SetRow)
+_POSTED: Final = _Shape(outcomes.Posted)
 _LOST: Final = _Shape(outcomes.LostTask)
 
 # The kinds that code refers to.
@@ -56,7 +57,7 @@ REPLAYED_CLAIM: Final = 9
 # and exports contain it.
 OUTCOMES: Final[dict[int, tuple[type, tuple[_Shape, ...]]]] = {
     CLAIMED: (outcomes.Claimed, (_TASKS,)),
-    MODIFIED: (outcomes.Modified, (_TASKS, _TASKS, _DOCS, _DOCS, _SETS)),
+    MODIFIED: (outcomes.Modified, (_TASKS, _TASKS, _DOCS, _DOCS, _SETS, _POSTED)),
     3: (outcomes.Renewed, (_TASKS, _LOST)),
     4: (outcomes.Settled, (_TASKS,)),
     5: (outcomes.Done, ()),

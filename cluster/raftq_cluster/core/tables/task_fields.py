@@ -19,7 +19,8 @@ MAX_SHARED: Final = 4_096  # size of the cache of shared ``Traits`` objects
 class Traits:
     """Fields of :class:`TaskRow` that a claim does not change. Do not write to them: other tasks may share the object.
 
-    Only ``after`` and ``optional`` change in place, and only in a task with links, which shares its traits with none.
+    Only ``after`` and ``optional`` change in place, and only in a task with links or a suspension, which shares its
+    traits with none.
     """
 
     __slots__ = (

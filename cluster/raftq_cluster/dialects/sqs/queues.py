@@ -45,6 +45,7 @@ MAX_TAG_KEY_CHARS: Final = 128
 MAX_TAG_VALUE_CHARS: Final = 256
 MAX_LISTED: Final = 1_000
 _KEY_REUSE: Final = "KmsDataKeyReusePeriodSeconds"
+_FORCED: Final = op.DeleteOptions(force=True)  # a purge also deletes workflows that have started
 
 
 async def _current(call: Call, url: str, permission: int) -> Queue:
@@ -147,7 +148,7 @@ async def purge_queue(call: Call, request: QueueRequest) -> Reply:
 
 async def _purge(call: Call, queue: Queue) -> None:
     async for page in calls.existing_tasks(call.service, queue.path):
-        holders = {op.Delete(task.id, task.version): task.claimant for task in page}
+        holders = {op.Delete(task.id, task.version, _FORCED): task.claimant for task in page}
         for _ in range(catalog.MAX_CONFLICTS):
             if not (holders := await _delete_tasks(call, queue.path, holders)):
                 break
@@ -177,7 +178,7 @@ async def _delete_tasks(
         return {}
     query = Tasks(path, "", tuple(changed), len(changed), omit_values=True)
     rows = await calls.read(call.service.with_permissions(READ, path), query)
-    return {op.Delete(row.id, row.version): row.claimant for row in rows}
+    return {op.Delete(row.id, row.version, _FORCED): row.claimant for row in rows}
 
 
 # --- find and list --------------------------------------------------------------------------------

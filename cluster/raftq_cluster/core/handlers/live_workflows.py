@@ -1,0 +1,114 @@
+"""Let only its holder end a workflow that has begun, so that its undos run whichever protocol a client speaks.
+
+A workflow is *live* if it has a journal and has not ended. A client that does not hold it, or that only acts for its
+holder, may requeue it, and change its time, priority or error. Unless it uses ``force``:
+
+- its delete, move or new value is refused;
+- its cancellation becomes mail, and makes the workflow ready, also from the dead-letter queue. The rest of that change
+  is ignored. The worker that reads the mail runs the undos, and ends the workflow as its holder.
+"""
+
+from collections.abc import Sequence
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers import mail, modification
+from raftq_cluster.core.handlers.cancellation import working_queue
+from raftq_cluster.core.log_records import CANCEL, LogRecord
+from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.queue import Task
+
+
+def is_live(state: State, task: Task) -> bool:
+    """Return whether a task has a journal and has not ended."""
+    return state.has_journal(task) and not task.has_ended()
+
+
+def protection(task: Task) -> Refused:
+    """Return the refusal for a request that would end a live workflow without its undos."""
+    return Refused(
+        "invalid",
+        f"the task {task.id} is a workflow that has started, so only its worker may delete, move or rewrite it."
+        f" To stop it and run its undos: raftq cancel {task.id}. To skip them, use --force",
+    )
+
+
+def _protected(state: State, operation: op.Modify, id_: str) -> Task | None:
+    """Return the task with this id if it is a live workflow that the caller does not hold. A lease may have expired."""
+    task = state.tasks[id_] if id_ in state.logs else None
+    if task is None or not is_live(state, task):
+        return None
+    is_holder = task.version and task.work.claimant == (operation.claimant or op.ANONYMOUS)
+    return None if is_holder and not op.header_of(operation).by else task
+
+
+def split_cancellations(state: State, operation: op.Modify) -> tuple[op.Modify, dict[int, str]]:
+    """Return the modification to check, and the reasons of the cancellations that are mail, by their changes' positions.
+
+    Those changes keep only their conditions.
+    """
+    changes, reasons = list(operation.changes), {}
+    for position, change in enumerate(changes):
+        options = op.ChangeOptions(*change[-1])
+        if options.cancel and not options.force and _protected(state, operation, change[0]):
+            conditions = op.ChangeOptions(expected_queue=options.expected_queue)
+            changes[position] = op.Change(change[0], change[1], options=conditions)
+            reasons[position] = options.cancel
+    return operation._replace(changes=changes) if reasons else operation, reasons
+
+
+def refusal(state: State, operation: op.Modify, cancellations: dict[int, str]) -> Refused | None:
+    """Return a refusal if a modification would end a live workflow, or cannot wake one that it cancels."""
+    for id_, _, options in operation.deletes:
+        task = _protected(state, operation, id_)
+        if task is not None and not op.DeleteOptions(*options).force:
+            return protection(task)
+    for position, fields in enumerate(operation.changes):
+        task = _protected(state, operation, fields[0])
+        if task is None or op.ChangeOptions(*fields[-1]).force:
+            continue
+        change = op.Change(*fields)
+        if change.value is not None or not _stays_or_is_requeued(task, change):
+            return protection(task)
+        # The request does not name the origin, so the fence has not checked it.
+        if position in cancellations and state.prefixes.is_closed(queue := _home_of(task)):
+            detail = f"the workflow {task.id} cannot return to {queue}, which is in another shard or moving there"
+            return Refused("invalid", detail)
+    return None
+
+
+def _stays_or_is_requeued(task: Task, change: op.Change) -> bool:
+    if change.queue in (None, task.queue.name):
+        return True
+    home = working_queue(task.queue.name, task.traits.origin)
+    return task.is_dead_lettered() and change.queue == home and not change.err
+
+
+def _home_of(task: Task) -> str:
+    """Return the queue in which a workflow runs. Only ``origin`` shows that a task was allowed into that queue."""
+    return (task.is_dead_lettered() and task.traits.origin) or task.queue.name
+
+
+def without_cancellations(operation: op.Modify, cancellations: dict[int, str]) -> op.Modify:
+    """Return the modification without the changes that ``post_cancellations`` applies."""
+    changes = [one for at, one in enumerate(operation.changes) if at not in cancellations]
+    return operation._replace(changes=changes)
+
+
+def post_cancellations(
+    state: State, operation: op.Modify, cancellations: dict[int, str], changed: Sequence[TaskRow]
+) -> tuple[TaskRow, ...]:
+    """Cancel live workflows, and return ``changed`` with their rows. This needs no space, and no queue limit applies."""
+    rows, sender = list(changed), mail.sender_of(operation)
+    for position, reason in cancellations.items():  # in ascending order
+        task = state.tasks[operation.changes[position][0]]
+        if not state.logs_of(task.id).has_unread_cancel():
+            state.post(task, LogRecord(CANCEL, state.now_ms, sender=sender, text=reason))
+        home = _home_of(task)
+        if not task.is_held() and (task.state() == "delayed" or home != task.queue.name):
+            wake = op.Change(task.id, task.version, home, op.DELAY, err="")
+            modification.commit_change(
+                state, wake, op.header_of(operation).by or operation.claimant
+            )
+        rows.insert(position, task.row())
+    return tuple(rows)

@@ -1,0 +1,157 @@
+"""Post signals to a workflow's inbox, and let its holder wait for mail without losing a wake-up.
+
+*Mail* is a record in the inbox: a signal, a cancellation (``live_workflows``) or a child's outcome (``parents``). All
+of it goes through ``State.post``, which makes a *suspended* task ready. That is a delayed task with a flag.
+
+A holder reads the inbox outside the log, so mail can arrive before its next change is applied. The change therefore says
+how far the holder has read (``seen``). After later mail, a suspension makes the task ready instead, and any other change
+or delete is refused. So a suspended task has no unread mail, and a workflow does not end with a signal unanswered.
+"""
+
+from collections.abc import Sequence
+from itertools import starmap
+from typing import Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import WORKFLOW, is_suspended, with_fields
+from raftq_cluster.core.handlers.cancellation import working_queue
+from raftq_cluster.core.log_records import SIGNAL, LogRecord
+from raftq_cluster.core.outcomes import (
+    CHANGE,
+    DELETE,
+    UNREAD_MAIL,
+    FailedPart,
+    Posted,
+    Refused,
+    TaskRow,
+)
+from raftq_cluster.core.permissions import NAMES, READ, Grants, allows, allows_signal
+from raftq_cluster.core.permissions import SIGNAL as MAY_SIGNAL
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_lists import DELETED
+from raftq_cluster.core.tables.task_logs import MAX_STATUS_BYTES
+
+_RELEASES: Final = (op.AT, op.DELAY)  # arrival modes
+_NO_RELEASE: Final = Refused(
+    "invalid", "suspend needs an arrival time or a delay, and cannot go with a move or with after"
+)
+_STATUS_TOO_LARGE: Final = Refused(
+    "too_large",
+    f"a status can have at most {MAX_STATUS_BYTES} bytes",
+    limit_name="max_status_bytes",
+    limit=MAX_STATUS_BYTES,
+)
+
+
+# --- posts ---------------------------------------------------------------------------------------
+
+
+def sender_of(operation: op.Modify) -> str:
+    """Return who sends the mail of a modification. A token's name comes first, because no client can choose it."""
+    header = op.header_of(operation)
+    return header.token.removeprefix(op.UNLIMITED) or header.by or operation.claimant
+
+
+def recipients(
+    state: State, posts: Sequence[op.Post], grants: Grants | None
+) -> list[Task] | Refused:
+    """Return the workflow that each post goes to, or a refusal. ``grants`` is None if the caller may do everything."""
+    found = []
+    for post in starmap(op.Post, posts):
+        task = recipient(state, post)
+        queue = post.queue or ("" if task is None else _function_of(task))
+        if grants is not None and queue and not allows_signal(grants, queue, post.name):
+            if post.queue or allows(grants, READ, queue):
+                detail = (
+                    f"this needs the permission {NAMES[MAY_SIGNAL]} on queue {queue}:{post.name}"
+                )
+                return Refused("forbidden", detail)
+            task = None  # it is hidden; see ``authorization``
+        if task is None:
+            which = post.id or f"{post.queue} with the key {post.key!a}"
+            return Refused("task_not_found", f"there is no workflow {which}")
+        found.append(task)
+    return found
+
+
+def recipient(state: State, post: op.Post) -> Task | None:
+    """Return the workflow that a post names, if there is one."""
+    task = state.tasks.get(post.id) if post.id else state.task_keys.latest(post.queue, post.key)
+    if task is None or task.traits.kind != WORKFLOW:
+        return None
+    return task if post.queue in ("", _function_of(task)) else None
+
+
+def _function_of(task: Task) -> str:
+    return working_queue(task.queue.name, task.traits.origin)
+
+
+def receipt(task: Task) -> Posted:
+    """Return the outcome of a post to a task. One that was cancelled before it began will never read it."""
+    is_over = task.pos == DELETED or task.has_ended() or task.is_cancelled()
+    return Posted(task.id, not is_over, task.queue.name)
+
+
+def deliver(state: State, operation: op.Modify, tasks: Sequence[Task]) -> tuple[Posted, ...]:
+    """Apply the posts of a modification. Call this last, because its other parts may end or suspend the ``tasks``."""
+    sender = sender_of(operation)
+    receipts = tuple([receipt(task) for task in tasks])
+    for post, task, posted in zip(
+        starmap(op.Post, op.more_of(operation).posts), tasks, receipts, strict=True
+    ):
+        if posted.accepted:
+            record = LogRecord(SIGNAL, state.now_ms, post.value, post.name, post.signal_id, sender)
+            state.post(task, record)
+    return receipts
+
+
+# --- suspension ----------------------------------------------------------------------------------
+
+
+def refusal(state: State, changes: Sequence[op.Change]) -> Refused | None:
+    """Refuse a status that is too large, and a suspension that is no release. The changed tasks must exist."""
+    for change in [op.Change(*change) for change in changes if change[-1]]:
+        options = op.ChangeOptions(*change.options)
+        if len(options.status or b"") > MAX_STATUS_BYTES:
+            return _STATUS_TOO_LARGE
+        is_moved = change.queue not in (None, state.tasks[change.id].queue.name)
+        if options.suspend and (is_moved or options.after or change.arrival not in _RELEASES):
+            return _NO_RELEASE
+    return None
+
+
+def failures(state: State, operation: op.Modify) -> list[FailedPart]:
+    """Return the changes and deletes that mail has overtaken. Their tasks must exist."""
+    parts: list[tuple[str, int, str, int | None]] = []
+    for position, change in enumerate(operation.changes):
+        options = op.ChangeOptions(*change[-1])
+        parts.append((CHANGE, position, change[0], None if options.suspend else options.seen))
+    for position, (id_, _, delete_options) in enumerate(operation.deletes):
+        parts.append((DELETE, position, id_, op.DeleteOptions(*delete_options).seen))
+    return [
+        FailedPart(part, position, id_, UNREAD_MAIL, state.tasks[id_].version)
+        for part, position, id_, seen in parts
+        if seen is not None and seen != state.logs_of(id_).inbox.end
+    ]
+
+
+def with_suspension(state: State, old: TaskRow, new: TaskRow, options: op.ChangeOptions) -> TaskRow:
+    """Return the result of a change, ``new``, with its suspension set or cleared.
+
+    A change that leaves a task in its place, such as a new priority, keeps the suspension. Otherwise the task would
+    sleep through its mail.
+    """
+    was_suspended = is_suspended(old.optional)
+    is_delayed = (
+        new.queue == old.queue and new.at > state.now_ms and not (new.claimant or new.after)
+    )
+    suspended = is_delayed and (options.suspend or (was_suspended and new.at == old.at))
+    if suspended and options.suspend:
+        inbox = state.logs_of(old.id).inbox
+        # Not only "less than": a store that was restored from a backup has lost mail that the holder has seen.
+        if inbox.end != (inbox.start if options.seen is None else options.seen):
+            suspended, new = False, new._replace(at=state.now_ms)
+    if suspended == was_suspended:
+        return new
+    return new._replace(optional=with_fields(new.optional, suspended=suspended))

@@ -1,0 +1,92 @@
+"""Link a child to the workflow that waits for it, and end a child that fails.
+
+A child has its parent's id and *stamp* among its own fields, so the link needs no index, and a later task with
+that id gets no outcome. ``State.announce_end`` posts the outcome and removes the link.
+
+A failed child does not stay in the dead-letter queue. There it would block its parent, and someone could requeue it
+after the parent has compensated for it. There are two exceptions, which wait for an operator. With the reason code
+``incompatible``, a deploy would otherwise make the parent compensate. With ``undo_failed``, nothing could retry the undo.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.events import first_line
+from raftq_cluster.core.field_types import OptionalFields, reason_code_of, with_fields
+from raftq_cluster.core.handlers import cancellation
+from raftq_cluster.core.outcomes import Refused, TaskRow
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.gc_names import gc_after_ms
+from raftq_cluster.core.tables.queue import Task
+
+_NEEDS_OPERATOR: Final = ("incompatible", "undo_failed")  # reason codes
+_NO_ERROR: Final = "it was moved to the dead-letter queue"
+
+
+def refusal(operation: op.Modify) -> Refused | None:
+    """Refuse a child that its parent's journal does not record, or whose outcome the parent would never get."""
+    appended = {append[0] for append in op.more_of(operation).appends}  # Append.id
+    appended -= {insert[1] for insert in operation.inserts}
+    for insert in operation.inserts:
+        queue, options = insert[0], op.InsertOptions(*insert[-1])
+        if not options.parent:
+            continue
+        if options.parent not in appended:
+            problem = "the modification must also append to the journal of that existing task"
+        elif options.key_rule not in (op.FAIL, op.REPLACE):
+            problem = "its if_key_exists must be fail or replace, or there may be no new task"
+        elif gc_after_ms(queue) == 0 or queue.endswith(DEAD_LETTER_SUFFIX):
+            problem = f"it would not run in {queue}"
+        else:
+            continue
+        return Refused("invalid", f"a new task cannot have the parent {options.parent}: {problem}")
+    return None
+
+
+def link(
+    state: State, inserts: Sequence[op.Insert], rows: Sequence[TaskRow]
+) -> tuple[TaskRow, ...]:
+    """Link the tasks that have just been inserted to their parents, and return their rows."""
+    linked = list(rows)
+    for position, insert in enumerate(inserts):
+        # The modification may also have deleted the parent.
+        if insert[-1] and (parent := state.tasks.get(op.InsertOptions(*insert[-1]).parent)):
+            child = state.tasks[insert[1]]
+            state.set_fields(child, parent=parent.id, parent_stamp=_stamp_of(state, parent))
+            linked[position] = child.row()
+    return tuple(linked)
+
+
+def _stamp_of(state: State, parent: Task) -> int:
+    """Return a number above 0 that no earlier or later task with the parent's id has.
+
+    Such a task can be created at the same log time, but it has other versions. The time is for tasks from other shards.
+    """
+    stamp = OptionalFields(*parent.traits.optional).stamp
+    if not stamp:
+        stamp = max(parent.created, 1) + parent.version
+        state.set_fields(parent, stamp=stamp)
+    return stamp
+
+
+def with_failure(state: State, task: Task, new: TaskRow) -> TaskRow:
+    """Return the result of a move, ``new``, or an end in the done queue if it would dead-letter a child.
+
+    A child whose parent is over is dead-lettered like any job, because nobody else would learn of its failure.
+    """
+    parent = state.parent_of(task)
+    if parent is None or parent.has_ended():
+        return new
+    code = reason_code_of(new.optional)
+    has_failed = new.origin or new.queue.endswith(DEAD_LETTER_SUFFIX)
+    if not has_failed or (code in _NEEDS_OPERATOR and gc_after_ms(new.queue) != 0):
+        return new
+    optional = with_fields(
+        new.optional,
+        cancelled=first_line(new.err) or _NO_ERROR,
+        reason_code="leases_expired" if code == "leases_expired" else "failed",
+    )
+    ended = cancellation.in_done_queue(task.row(), new, state.now_ms)
+    return ended._replace(optional=optional)

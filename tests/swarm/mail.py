@@ -1,0 +1,265 @@
+"""Check that no wake-up is lost, that a child's end reaches its parent once, and that only holders end workflows.
+
+The checker learns of suspensions and parents from the accepted requests, not from the fields that the machine keeps.
+Only after an import or a move does it start again from those fields.
+"""
+
+from collections.abc import Iterable
+from itertools import starmap
+from typing import Any, NamedTuple
+
+from raftq_cluster.core import log_records, queries
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.dialect_operations import SETTLE
+from raftq_cluster.core.field_types import OptionalFields, key_of
+from raftq_cluster.core.log_records import CANCEL, OUTCOME, SIGNAL, LogRecord
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.outcomes import Modified, TaskRow
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_lists import DELETED
+from tests.swarm.steps import require
+
+
+class _Before(NamedTuple):
+    """A task as of the last check."""
+
+    row: TaskRow
+    is_live: bool  # a workflow that has a journal, and has not ended
+    inbox_end: int
+
+
+class _Sleep(NamedTuple):
+    """Where a workflow waits, and how much mail it has read."""
+
+    queue: str
+    at: int
+    seen: int
+
+
+def _is_over(task: Task) -> bool:
+    return task.pos == DELETED or task.has_ended()
+
+
+def _home(row: TaskRow) -> str:
+    return row.origin or row.queue.removesuffix("/err")
+
+
+class MailChecker:
+    """Call ``check`` after each operation, and after the machine's own work at both ends of an entry."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._before: dict[Task, _Before] = {}  # by object, because ids are reused
+        self._parents: dict[Task, Task] = {}  # of the children that have not ended
+        self._sleeps: dict[Task, _Sleep] = {}
+        self.cancelled_by_mail: list[str] = []  # the ids of workflows, in the last operation
+        self._is_settling = False  # whether the operation is TaskQ's ack, touch or nack
+
+    def _served(self) -> list[Task]:
+        machine = self._machine
+        return [
+            task for task in machine.tasks.values() if not machine.prefixes.is_away(task.queue.name)
+        ]
+
+    def start_over(self) -> None:
+        """Take the links and suspensions from the machine, which has other tasks now."""
+        self._remember(self._served())
+        parent_of = self._machine.parent_of
+        self._parents = {
+            task: parent
+            for task in self._before
+            if (parent := parent_of(task)) and not task.has_ended()
+        }
+        self._sleeps = {
+            task: _Sleep(old.row.queue, old.row.at, old.inbox_end)
+            for task, old in self._before.items()
+            if OptionalFields(*old.row.optional).suspended
+        }
+
+    def _remember(self, tasks: Iterable[Task]) -> None:
+        self._before = {}
+        for task in tasks:
+            logs = self._machine.logs_of(task.id)
+            is_live = logs.journal.end > 0 and not task.has_ended()
+            self._before[task] = _Before(task.row(), is_live, logs.inbox.end)
+
+    def check(self, operation: Any, outcome: Any) -> None:
+        """Check what an operation has done to the tasks. Without one, time or deferred work has changed them."""
+        self.cancelled_by_mail = []
+        if self._machine.import_progress is not None:
+            return
+        tasks = self._served()
+        # Without logs, only a suspension is possible, and a modification that deletes the last workflow.
+        if self._machine.logs or self._sleeps or isinstance(outcome, Modified) or self._parents:
+            self._check(tasks, operation, outcome)
+        self._remember(tasks)
+
+    def _check(self, tasks: list[Task], operation: Any, outcome: Any) -> None:
+        is_modified = isinstance(outcome, Modified)
+        modify = op.Modify(*operation) if is_modified else op.Modify(op.MODIFY, (), "")
+        self._is_settling = operation is not None and operation[0] == SETTLE
+        by_id = {task.id: task for task in self._before}
+        mail = [(task, record) for task in tasks for record in self._new_mail(task)]
+        cancelled = self._cancellations(modify, by_id)
+        self.cancelled_by_mail = [task.id for task in cancelled]
+        self._check_signals(modify, outcome.posted if is_modified else (), mail)
+        self._check_outcomes(modify, by_id, mail)
+        self._check_seen(modify, by_id, cancelled)
+        self._check_sleeps()
+        self._check_live_workflows(modify, cancelled, mail)
+
+    def _new_mail(self, task: Task) -> list[LogRecord]:
+        end = self._before[task].inbox_end if task in self._before else 0
+        if self._machine.logs_of(task.id).inbox.end == end:
+            return []
+        return log_records.records_of(
+            self._machine.query(queries.Logs(task.id, inbox=end), 0).inbox
+        )
+
+    def _check_signals(
+        self, modify: op.Modify, posted: Any, mail: list[tuple[Task, LogRecord]]
+    ) -> None:
+        posts = zip(starmap(op.Post, op.more_of(modify).posts), posted, strict=True)
+        accepted = [
+            (one.id, post.name, post.signal_id, post.value) for post, one in posts if one.accepted
+        ]
+        stored = [
+            (task.id, one.name, one.id, one.value) for task, one in mail if one.type == SIGNAL
+        ]
+        require(sorted(accepted) == sorted(stored), "a signal is lost or made up", accepted, stored)
+
+    # --- children --------------------------------------------------------------------------------
+
+    def _check_outcomes(
+        self, modify: op.Modify, by_id: dict[str, Task], mail: list[tuple[Task, LogRecord]]
+    ) -> None:
+        for insert in starmap(op.Insert, modify.inserts):
+            if parent := op.InsertOptions(*insert.options).parent:
+                self._parents[self._machine.tasks[insert.id]] = by_id[parent]
+        results = {id_: op.DeleteOptions(*options).result for id_, _, options in modify.deletes}
+        results |= {change[0]: op.ChangeOptions(*change[-1]).result for change in modify.changes}
+        expected = []
+        for child, parent in list(self._parents.items()):
+            if _is_over(child):
+                del self._parents[child]
+                if parent.pos != DELETED:
+                    expected.append((parent.id, child.id, self._reason_code(child, modify)))
+            elif child.is_dead_lettered() and child.queue.name != self._before[child].row.queue:
+                code = OptionalFields(*child.traits.optional).reason_code
+                may_wait = code in ("incompatible", "undo_failed") or _is_over(parent)
+                require(may_wait, "a failed child keeps its parent waiting", child.row())
+        outcomes = [(task, record) for task, record in mail if record.type == OUTCOME]
+        found = [(task.id, record.id, record.reason_code) for task, record in outcomes]
+        require(
+            sorted(found) == sorted(expected),
+            "an outcome is lost, repeated or wrong",
+            expected,
+            found,
+        )
+        for _, record in outcomes:
+            is_right = record.reason_code or record.value == results.get(record.id, b"")
+            require(is_right, "an outcome has another result", record)
+
+    def _reason_code(self, child: Task, modify: op.Modify) -> str:
+        fields = OptionalFields(*child.traits.optional)
+        if fields.cancelled:
+            return fields.reason_code
+        if child.pos != DELETED:
+            return ""
+        is_deleted_here = child.id in [delete[0] for delete in modify.deletes]
+        is_done = self._holds(modify, child) if is_deleted_here else self._is_acknowledged(child)
+        return "" if is_done and not child.is_dead_lettered() else "deleted"
+
+    def _is_acknowledged(self, task: Task) -> bool:
+        return self._is_settling and bool(self._before[task].row.claimant)
+
+    def _holds(self, modify: op.Modify, task: Task) -> bool:
+        row = self._before[task].row
+        is_own = row.version > 0 and row.claimant == (modify.claimant or op.ANONYMOUS)
+        return is_own and not op.header_of(modify).by
+
+    # --- suspensions -----------------------------------------------------------------------------
+
+    def _check_seen(self, modify: op.Modify, by_id: dict[str, Task], cancelled: list[Task]) -> None:
+        written: list[tuple[str, Any]] = [
+            (one[0], op.ChangeOptions(*one[-1])) for one in modify.changes
+        ]
+        written += [(one[0], op.DeleteOptions(*one[-1])) for one in modify.deletes]
+        for id_, options in written:
+            task = by_id[id_]
+            if task in cancelled:
+                continue
+            if getattr(options, "suspend", False):
+                start = self._machine.logs_of(id_).inbox.start
+                seen = start if options.seen is None else options.seen
+                self._sleeps[task] = _Sleep(self._before[task].row.queue, task.at, seen)
+            else:
+                is_read = options.seen in (None, self._before[task].inbox_end)
+                require(is_read, "a write ignores unread mail", options, self._before[task])
+
+    def _check_sleeps(self) -> None:
+        for task, sleep in list(self._sleeps.items()):
+            is_delayed = task.pos != DELETED and task.state() == "delayed" and not task.traits.after
+            is_suspended = OptionalFields(*task.traits.optional).suspended
+            # TaskQ's ``nack`` ends a suspension even if it happens to set the same time.
+            is_nacked = self._is_settling and task.version != self._before[task].row.version
+            if is_delayed and (task.queue.name, task.at) == sleep[:2] and not is_nacked:
+                is_read = self._machine.logs_of(task.id).inbox.end == sleep.seen
+                require(is_read and is_suspended, "a wake-up is lost", task.row(), sleep)
+            else:
+                del self._sleeps[task]
+        for task in self._before.keys() - self._sleeps.keys():
+            is_suspended = task.pos != DELETED and OptionalFields(*task.traits.optional).suspended
+            require(not is_suspended, "a suspension lasts too long", task.row())
+
+    # --- workflows that have begun ---------------------------------------------------------------
+
+    def _cancellations(self, modify: op.Modify, by_id: dict[str, Task]) -> list[Task]:
+        """Return the workflows whose cancellation must become mail."""
+        changes = [(by_id[one[0]], op.ChangeOptions(*one[-1])) for one in modify.changes]
+        return [
+            task
+            for task, options in changes
+            if options.cancel
+            and not options.force
+            and self._before[task].is_live
+            and not self._holds(modify, task)
+        ]
+
+    def _check_live_workflows(
+        self, modify: op.Modify, cancelled: list[Task], mail: list[tuple[Task, LogRecord]]
+    ) -> None:
+        for task in cancelled:
+            is_awake = task.state() != "delayed" and (task.is_held() or not task.traits.origin)
+            has_mail = self._machine.logs_of(task.id).has_unread_cancel()
+            require(is_awake and has_mail, "a cancellation does not reach a workflow", task.row())
+        told = [task for task, record in mail if record.type == CANCEL]
+        require(set(told) <= set(cancelled), "a workflow is cancelled by nobody", told)
+        forced = {one[0] for one in modify.changes if op.ChangeOptions(*one[-1]).force}
+        forced |= {one[0] for one in modify.deletes if op.DeleteOptions(*one[-1]).force}
+        named = {one[0] for one in (*modify.changes, *modify.deletes)}
+        for task, (row, is_live, _) in self._before.items():
+            is_in_place = task.pos != DELETED and task.queue.name in (row.queue, _home(row))
+            if not is_live or (is_in_place and task.value is row.value):
+                continue
+            is_allowed = task.id in forced or (task.id in named and self._holds(modify, task))
+            require(
+                is_allowed or _is_ended_by_rule(task, row, modify),
+                "a workflow ends without its undos",
+                row,
+            )
+
+
+def _is_ended_by_rule(task: Task, row: TaskRow, modify: op.Modify) -> bool:
+    """Return whether the machine may take a live workflow out of its queue, for a reason that its owner has chosen."""
+    old, new = OptionalFields(*row.optional), OptionalFields(*task.traits.optional)
+    keys = [
+        (insert.queue, key_of(insert.optional)) for insert in starmap(op.Insert, modify.inserts)
+    ]
+    return (
+        bool(old.cancelled or old.replaced)
+        or (old.key_queue, old.key) in keys
+        or new.reason_code in ("leases_expired", "dependency_failed")
+        or (new.reason_code == "expired" and row.queue.startswith("/sqs/"))
+        or ("gc=" in row.queue and task.pos == DELETED and not modify.deletes)
+    )
