@@ -43,7 +43,17 @@ if TYPE_CHECKING:
     )
     from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget
     from raftq.model.history import HistoryPage, HistoryRecord
-    from raftq.model.tasks import Change, Insert, Modification, Modified, Renewed, Target, Task
+    from raftq.model.task_logs import Append, Post, Trim
+    from raftq.model.tasks import (
+        Change,
+        Delete,
+        Insert,
+        Modification,
+        Modified,
+        Renewed,
+        Target,
+        Task,
+    )
     from raftq.transport.credentials import Credentials
     from raftq.worker import (
         Context,
@@ -72,6 +82,7 @@ _EXPORTS: "Final" = {
     "raftq.transport.credentials": ("Credentials",),
     "raftq.model.docs": ("Doc", "DocChange", "DocInsert", "DocSet", "DocTarget"),
     "raftq.model.history": ("HistoryPage", "HistoryRecord"),
+    "raftq.model.task_logs": ("Append", "Post", "Trim"),
     "raftq.errors": (
         "ChangeRefused",
         "ConnectionLost",
@@ -102,6 +113,7 @@ _EXPORTS: "Final" = {
     ),
     "raftq.model.tasks": (
         "Change",
+        "Delete",
         "Insert",
         "Modification",
         "Modified",
@@ -132,6 +144,7 @@ _MODULE_OF: "Final" = {name: module for module, names in _EXPORTS.items() for na
 
 __all__ = [
     "App",
+    "Append",
     "AsyncClient",
     "AsyncFlow",
     "Change",
@@ -144,6 +157,7 @@ __all__ = [
     "Credentials",
     "CurrentJob",
     "CursorExpired",
+    "Delete",
     "DependencyError",
     "Doc",
     "DocChange",
@@ -170,6 +184,7 @@ __all__ = [
     "Overloaded",
     "PartialEnqueueError",
     "PermissionDenied",
+    "Post",
     "ProtocolError",
     "RaftqError",
     "Reject",
@@ -181,6 +196,7 @@ __all__ = [
     "Target",
     "Task",
     "TooLarge",
+    "Trim",
     "Unavailable",
     "UntrustedCertificate",
     "Worker",

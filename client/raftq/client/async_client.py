@@ -17,15 +17,18 @@ from raftq.client.calls import (
     check_unique_ids,
     consistency,
     default_claimant,
+    delete_document,
     insert_document,
 )
 from raftq.client.history import Moment, moment_ms, search
 from raftq.errors import DependencyError, InvalidRequest, NotFound, ProtocolError, TooLarge
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, add_docs
 from raftq.model.history import HistoryPage, HistoryRecord
+from raftq.model.task_logs import Append, Post, Trim, add_log_parts
 from raftq.model.tasks import (
     DEAD_LETTER_QUEUE_SUFFIX,
     Change,
+    Delete,
     IndexedReply,
     Insert,
     Modified,
@@ -101,6 +104,7 @@ from raftq.wire.queue_settings import (
     fields_of,
 )
 from raftq.wire.queues import SQS_PREFIX, Queue, QueueSort, QueuesReply, QueuesRequest
+from raftq.wire.task_logs import LogsReply, LogsRequest
 from raftq.wire.workflows import MAX_PAYLOAD_BYTES
 
 R = TypeVar("R")
@@ -118,7 +122,7 @@ MAX_POLL_S: Final = 2.0
 FIRST: Final = "0"  # the cursor of the first page
 PAGE_TASKS: Final = 1_000  # the default page size
 
-Part = TypeVar("Part", bound="Change | Task | Target")
+Part = TypeVar("Part", bound="Change | Task | Target | Delete")
 
 # The default error of a dead-lettered task. It needs one, because a move without an error does not count as a failure.
 DEFAULT_DEAD_LETTER_ERROR: Final = "dead-lettered without an error text"
@@ -225,14 +229,16 @@ class AsyncClient:
         *,
         inserts: Iterable[Insert] = (),
         changes: Iterable[Change] = (),
-        deletes: Iterable[Task | Target] = (),
+        deletes: Iterable[Task | Target | Delete] = (),
         depends: Iterable[Task | Target] = (),
+        appends: Iterable[Append] = (),
+        trims: Iterable[Trim] = (),
+        posts: Iterable[Post] = (),
         doc_inserts: Iterable[DocInsert] = (),
         doc_changes: Iterable[DocChange] = (),
         doc_deletes: Iterable[Doc | DocTarget] = (),
         doc_depends: Iterable[Doc | DocTarget | DocDepend] = (),
         doc_leases: Iterable[DocLease] = (),
-        results: Iterable[documents.TaskResult] = (),
         dry_run: bool = False,
         claimant: str = "",
         idempotency_key: str = "",
@@ -241,7 +247,8 @@ class AsyncClient:
 
         ``changes`` come from :meth:`Task.change`. ``deletes`` and ``depends`` are tasks. Each of
         them must still have the version that you have. ``depends`` requires that without changing
-        the task. Each task can be in one list only. ``results`` are for the job history of the tasks that end.
+        the task. Each task can be in one of these lists only. ``appends``, ``trims`` and ``posts`` write the journals
+        and inboxes of workflows.
 
         With ``dry_run``, the call returns what would happen, and changes nothing. ``claimant`` lets
         you change a task that another client has claimed: pass the name of that client. Events still show your own
@@ -250,6 +257,7 @@ class AsyncClient:
         Raises:
             DependencyError: a task has changed, does not exist or is claimed by another client, or
                 a new id exists already. ``failed`` lists all of them. Nothing was applied.
+            NotFound: a post names no workflow.
         """
         changes = list(changes)
         request = documents.ModifyRequest(
@@ -257,13 +265,13 @@ class AsyncClient:
             by=self.claimant if claimant not in {"", self.claimant} else "",
             inserts=[insert_document(insert, self._max_value_bytes) for insert in inserts],
             changes=[change_document(change, self._max_value_bytes) for change in changes],
-            deletes=versions_of(deletes),
+            deletes=[delete_document(delete) for delete in deletes],
             depends=versions_of(depends),
-            results=list(results),
             dry_run=dry_run,
         )
         max_bytes = self._max_value_bytes
         add_docs(request, max_bytes, doc_inserts, doc_changes, doc_deletes, doc_depends, doc_leases)
+        add_log_parts(request, max_bytes, appends, trims, posts)
         known = [change.task for change in changes]
         return await self.send_modification(request, idempotency_key, known)
 
@@ -386,6 +394,28 @@ class AsyncClient:
                 if limit == 1:
                     raise
                 limit //= 2
+
+    async def logs(
+        self,
+        id: str,  # noqa: A002 - the field's name
+        *,
+        journal: int | None = None,
+        inbox: int | None = None,
+    ) -> LogsReply:
+        """Return a page of a task's journal and of its inbox, each from the given position on, and its status.
+
+        Without a position, the page has only the ``start`` and ``end`` of that log. A page is limited in bytes: if
+        ``position + len(records)`` is less than its ``end``, continue there.
+
+        Raises:
+            NotFound: there is no task with this id.
+        """
+        request = LogsRequest(
+            id=id,
+            journal=UNSET if journal is None else journal,
+            inbox=UNSET if inbox is None else inbox,
+        )
+        return await self._calls.reply("logs", request, LogsReply)
 
     async def time(self) -> int:
         """Return the cluster's time in ms since the epoch. It determines when tasks are ready and leases expire."""
@@ -923,7 +953,7 @@ class AsyncClient:
             inserted += (await self.send_modification(request)).inserted
         return inserted
 
-    async def delete(self, *tasks: Task | Target) -> None:
+    async def delete(self, *tasks: Task | Target | Delete) -> None:
         """Delete tasks atomically, for example claimed tasks that are completed.
 
         Raises:
@@ -1048,6 +1078,7 @@ def _reply_matches(modified: Modified, request: documents.ModifyRequest) -> bool
         and len(modified.changed) == len(request.changes)
         and len(modified.docs_inserted) == len(request.doc_inserts)
         and len(modified.docs_changed) == len(request.doc_changes)
+        and len(modified.posted) == len(request.posts)
     )
 
 
@@ -1172,7 +1203,7 @@ async def modify_skipping_conflicts(
     client: AsyncClient,
     *,
     changes: Sequence[Change] = (),
-    deletes: Sequence[Task | Target] = (),
+    deletes: Sequence[Task | Target | Delete] = (),
 ) -> int:
     """Change or delete tasks, skipping those that another client has changed meanwhile. Return how many succeeded."""
     changed = await _send_skipping_conflicts(lambda parts: client.modify(changes=parts), changes)

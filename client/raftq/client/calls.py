@@ -23,12 +23,12 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import count
 from typing import Any, Final, Literal, TypeVar
 
-from msgspec import UNSET
+from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import astuple
 
 from raftq.errors import InvalidRequest, MisuseError, OutcomeUnknown, RaftqError
-from raftq.model.tasks import Change, ClaimedTasks, IndexedReply, Insert, Task
-from raftq.model.values import encode_value
+from raftq.model.tasks import Change, ClaimedTasks, Delete, IndexedReply, Insert, Target, Task
+from raftq.model.values import encode_json, encode_value
 from raftq.transport.api import CallResult, Transport
 from raftq.transport.clock import Clock
 from raftq.transport.event_loop import enter_loop, running_loop
@@ -389,6 +389,7 @@ def insert_document(insert: Insert, max_value_bytes: int) -> documents.Insert:
         after_needs=insert.after_needs,
         kind=insert.kind,
         headers=dict(insert.headers) if insert.headers else {},
+        parent=insert.parent or UNSET,
     )
 
 
@@ -436,4 +437,26 @@ def change_document(change: Change, max_value_bytes: int) -> documents.Change:
         after=list(change.after),
         cancel=change.cancel,
         reason_code=change.reason_code,
+        seen=UNSET if change.seen is None else change.seen,
+        suspend=change.suspend,
+        status=_optional_json(change.status),
+        force=change.force,
+        result=_optional_json(change.result),
     )
+
+
+def delete_document(delete: Task | Target | Delete) -> documents.Delete:
+    """Return the wire document for a deletion. Raises as :func:`change_document`."""
+    if not isinstance(delete, Delete):
+        return documents.Delete(id=delete.id, version=delete.version)
+    return documents.Delete(
+        id=delete.id,
+        version=delete.version,
+        seen=UNSET if delete.seen is None else delete.seen,
+        force=delete.force,
+        result=_optional_json(delete.result),
+    )
+
+
+def _optional_json(value: object) -> Raw | UnsetType:
+    return UNSET if value is UNSET else encode_json(value)

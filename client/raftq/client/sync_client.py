@@ -195,6 +195,7 @@ class Client:
     tasks = _blocking(AsyncClient.tasks)
     page = _blocking(AsyncClient.page)
     task = _blocking(AsyncClient.task)
+    logs = _blocking(AsyncClient.logs)
     events = _blocking(AsyncClient.events)
     task_events = _blocking(AsyncClient.task_events)
     search_history = _blocking(AsyncClient.search_history)

@@ -13,7 +13,6 @@ from raftq.jobs.cancel_and_rerun import MAX_TRIES
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.serialization.arguments import encode
 from raftq.model.docs import DocInsert
-from raftq.wire.documents import TaskResult
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import DEFAULT_HISTORY_MS, FUNCTIONS_SUFFIX, MAX_FIELD_BYTES
 from raftq.wire.queue_settings import Settings
@@ -22,7 +21,7 @@ _MAX_REASON_CHARS: Final = 500
 _log: Final = logging.getLogger("raftq.worker")
 
 
-def result_for_history(id_: str, result: object) -> TaskResult:
+def result_for_history(result: object) -> dict[str, object]:
     """Describe a job's result for its record. Never raises: a result is truncated or omitted instead."""
     try:
         text = json.encode(encode(result, "the result"))
@@ -32,13 +31,11 @@ def result_for_history(id_: str, result: object) -> TaskResult:
             if type(error) is TypeError
             else f"encoding the result raised {type(error).__name__}"
         )
-        return TaskResult(
-            id=id_, omitted=reason[:_MAX_REASON_CHARS].encode(errors="replace").decode()
-        )
+        return {"omitted": reason[:_MAX_REASON_CHARS].encode(errors="replace").decode()}
     if len(text) <= MAX_FIELD_BYTES:
-        return TaskResult(id=id_, value=Raw(text))
+        return {"value": Raw(text)}
     start = text[: MAX_FIELD_BYTES // 2 - 1].decode(errors="ignore")  # escaping can double its size
-    return TaskResult(id=id_, value=Raw(json.encode(start)), truncated=True)
+    return {"value": start, "truncated": True}
 
 
 async def write_retention(client: AsyncClient, functions: Sequence[JobDefinition]) -> None:

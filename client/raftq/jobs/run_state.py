@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.client.async_client import MAX_PARTS, AsyncClient
-from raftq.client.calls import change_document, insert_document
+from raftq.client.calls import change_document, delete_document, insert_document
 from raftq.client.sync_client import arun_on
 from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import enqueue, job_state
@@ -18,7 +18,8 @@ from raftq.jobs.definition import JobDefinition
 from raftq.jobs.handles import Job
 from raftq.jobs.serialization.header import HEADER
 from raftq.model.docs import add_docs
-from raftq.model.tasks import Change, Insert, Modification, Task, versions_of
+from raftq.model.task_logs import add_log_parts
+from raftq.model.tasks import Insert, Modification, Task, versions_of
 from raftq.model.values import MAX_VALUE_BYTES
 from raftq.transport.failover import MAX_BODY_BYTES
 from raftq.wire import formats
@@ -63,7 +64,7 @@ def _size_of(modification: Modification) -> int:
     request = ModifyRequest(
         inserts=[insert_document(insert, MAX_VALUE_BYTES) for insert in modification.inserts],
         changes=[change_document(change, MAX_VALUE_BYTES) for change in modification.changes],
-        deletes=versions_of(modification.deletes),
+        deletes=[delete_document(delete) for delete in modification.deletes],
         depends=versions_of(modification.depends),
     )
     add_docs(
@@ -74,6 +75,9 @@ def _size_of(modification: Modification) -> int:
         modification.doc_deletes,
         modification.doc_depends,
         modification.doc_leases,
+    )
+    add_log_parts(
+        request, MAX_VALUE_BYTES, modification.appends, modification.trims, modification.posts
     )
     return len(formats.encode(request, "json"))
 
@@ -97,7 +101,7 @@ class RunState:
         self._replacing: list[Job[Any]] = []  # follow-ups that take a key from an earlier job
         self._modifications: list[Modification] = []
         self._size = FinalCommitSize()
-        self._kept: Change | None = None  # the argument of ``final_commit``
+        self._ending = Modification()  # the argument of ``final_commit``
 
     def is_final(self, error: BaseException) -> bool:
         """Return whether the job is dead-lettered after this error."""
@@ -147,25 +151,28 @@ class RunState:
         except ValueError as error:
             raise Reject(str(error)) from error
 
-    def final_commit(self, kept: Change | None) -> Modification | None:
+    def final_commit(self, ending: Modification | None) -> Modification | None:
         """Return the modification that finishes the job, or None if the task only has to be deleted.
 
-        ``kept`` is the change that moves the task to the done queue, if the job is kept. If there are follow-ups, this
+        ``ending`` moves the task to the done queue, or deletes it with a result. If there are follow-ups, this
         also tells the worker what to do if their keys are taken.
         """
-        if kept is None and not self._follow_ups and not self._modifications:
-            return None
-        self._kept = kept
+        if not self._follow_ups and not self._modifications:
+            return ending
+        self._ending = ending or Modification()
         if any(insert.key for _, insert in self._follow_ups):
             # The worker then calls ``on_id_conflict(task, error)``, and commits its result.
             self.context.on_id_conflict = HandlerFunction(self._resolve, is_async=True, arguments=2)
         return self._commit()
 
     def _commit(self) -> Modification:
-        changes = [] if self._kept is None else [self._kept]
-        own = Modification(
-            inserts=enqueue.inserts_of(self._follow_ups, self._replacing), changes=changes
-        )
+        own = replace(self._ending, inserts=enqueue.inserts_of(self._follow_ups, self._replacing))
+        if any(
+            it.id == self.id
+            for each in self._modifications
+            for it in (*each.changes, *each.deletes)
+        ):
+            own = replace(own, deletes=())  # the function has chosen another end for its task
         modifications = [own, *self._modifications]
         # Each field of a Modification is a list, such as ``inserts``. Concatenate the lists, field by field.
         merged_fields = {

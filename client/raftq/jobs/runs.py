@@ -9,7 +9,6 @@
 
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Generator
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -26,7 +25,6 @@ from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import encode_value
-from raftq.wire.documents import TaskResult
 from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context
 
@@ -47,7 +45,7 @@ class Run:
         self._keep_ms = self._header.keep_ms_or(function.config.keep_ms)
         self._created: list[tuple[RunState, CurrentJob]] = []  # see ``_objects``
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
-        self._for_history: list[TaskResult] = []  # the result of a job that is not kept
+        self._for_history: dict[str, object] = {}  # the result of a job that is not kept
         self.parent_ids = self._header.jobs
         """The ids of the parents: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
         self.is_large = False
@@ -125,7 +123,7 @@ class Run:
             )
         if self._keep_ms is None:
             if result is not None and self._function.config.history_ms != 0:
-                self._for_history = [result_for_history(self._task.id, result)]
+                self._for_history = result_for_history(result)
             return
         try:
             self._result = job_state.with_result(self._function.arguments, result)
@@ -151,11 +149,12 @@ class Run:
 
     def final_commit(self) -> Modification | None:
         """Return the commit of a successful run. None tells the worker just to delete the task."""
-        kept = None if self._keep_ms is None else self._move_to_done(self._keep_ms)
-        commit = self.state().final_commit(kept) if kept or self._created else None
-        if not self._for_history:
-            return commit
-        return replace(commit or Modification(), results=self._for_history)
+        ending = None
+        if self._keep_ms is not None:
+            ending = Modification(changes=[self._move_to_done(self._keep_ms)])
+        elif self._for_history:
+            ending = Modification(deletes=[self._task.delete(result=self._for_history)])
+        return self.state().final_commit(ending) if self._created else ending
 
     def _move_to_done(self, keep_ms: int) -> Change:
         fields = {**self._result, **self.state().new_fields}

@@ -14,9 +14,10 @@ from msgspec import UNSET, Raw, Struct, UnsetType
 
 from raftq.errors import InvalidRequest
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, with_doc_value
+from raftq.model.task_logs import Append, Post, Trim
 from raftq.model.values import cached_value, decode_json
 from raftq.wire import documents
-from raftq.wire.documents import Lost
+from raftq.wire.documents import Lost, Posted
 from raftq.wire.durations import Duration, duration_ms
 
 T = TypeVar("T")
@@ -33,6 +34,16 @@ class Target(NamedTuple):
     version: int
 
 
+class Delete(NamedTuple):
+    """A deletion of one task, made by :meth:`Task.delete`, which describes the fields."""
+
+    id: str
+    version: int
+    seen: int | None = None
+    force: bool = False
+    result: object = UNSET
+
+
 class Task(Struct, frozen=True, kw_only=True, dict=True):
     """A snapshot of a task at one version. Times are milliseconds since the epoch, by the cluster's clock.
 
@@ -45,6 +56,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     ``after``, ``group``, ``expires_ms``, ``keep_ms``, ``headers`` and ``key`` are explained in :class:`Insert`.
     ``cancelled`` says why the task was cancelled, and ``replaced`` that a later task has taken its key. ``duplicate``
     marks the result of an insert whose key was in use; only its ``id``, ``version`` and ``key`` describe that task.
+    ``parent`` is the workflow that has started the task. A ``suspended`` task is ready as soon as it gets mail.
 
     ``kind`` is ``task``, ``job`` or ``workflow``. ``reason_code`` is the cause of ``cancelled``, or else of ``err``:
     ``cancelled`` (on request), ``expired``, ``replaced``, ``dependency_failed``, ``timed_out``, ``forked``, ``failed``,
@@ -79,6 +91,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     cancelled: str = ""
     reason_code: str = ""
     kind: str = "task"
+    parent: str = ""
+    suspended: bool = False
     duplicate: bool = False
     value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
     value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")
@@ -125,9 +139,14 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
                 f"the value of task {self.id} is not a valid {name}: {error}"
             ) from error
 
-    def delete(self) -> Target:
-        """Return a deletion of this task, for ``modify(deletes=[…])``. It fails if the task has changed."""
-        return Target(self.id, self.version)
+    def delete(
+        self, *, seen: int | None = None, force: bool = False, result: object = UNSET
+    ) -> Delete:
+        """Return a deletion of this task, for ``modify(deletes=[…])``. It fails if the task has changed.
+
+        The arguments are as in :meth:`change`.
+        """
+        return Delete(self.id, self.version, seen, force, result)
 
     def depend(self) -> Target:
         """Return a condition for ``modify(depends=[…])``: this task must still have this version."""
@@ -149,6 +168,11 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         after: Sequence[str] = (),
         cancel: str = "",
         reason_code: documents.ReasonCode = "",
+        seen: int | None = None,
+        suspend: bool = False,
+        status: object = UNSET,
+        force: bool = False,
+        result: object = UNSET,
     ) -> "Change":
         """Return a change of this task, for ``modify(changes=[…])``.
 
@@ -162,7 +186,13 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         ``expires`` has passed does not run.
 
         ``cancel`` cancels the task with this reason, of up to 200 characters. It moves to ``QUEUE/done/gc=0`` as soon
-        as no client holds it. ``reason_code`` goes with ``cancel`` or ``err``.
+        as no client holds it. A workflow that has started gets the cancellation as mail, unless you hold it. To move or
+        delete such a workflow without its compensations, pass ``force``. ``reason_code`` goes with ``cancel`` or ``err``.
+
+        ``seen`` is the end of the task's inbox when you last read it: the change fails if mail has arrived since. With
+        ``suspend`` it succeeds, and any further mail makes the task ready. ``status`` is JSON of up to 32 KiB, which
+        :meth:`AsyncClient.logs` returns. ``result`` is for the parent and the history of a task that ends: a dict such
+        as ``{"value": 7}``, of up to 300 KiB.
         """
         return Change(
             id=self.id,
@@ -180,6 +210,11 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
             after=after,
             cancel=cancel,
             reason_code=reason_code,
+            seen=seen,
+            suspend=suspend,
+            status=status,
+            force=force,
+            result=result,
             task=self,
         )
 
@@ -217,6 +252,7 @@ class Insert:
     tasks in ``after`` succeed; with ``"result"``, also if one of them is replaced.
 
     ``kind`` says whether the task is a job or a workflow; ``enqueue`` sets it.
+    The workflow ``parent`` gets the task's outcome as mail. The same modification must append to its journal.
     """
 
     queue: str
@@ -237,6 +273,7 @@ class Insert:
     if_key_exists: documents.KeyRule = "replace_failed"
     after_needs: documents.AfterNeeds = "end"
     kind: documents.TaskKind = "task"
+    parent: str = ""
 
     @property
     def delay_ms(self) -> int | None:
@@ -273,6 +310,11 @@ class Change:
     after: Sequence[str] = ()
     cancel: str = ""
     reason_code: documents.ReasonCode = ""
+    seen: int | None = None
+    suspend: bool = False
+    status: object = UNSET
+    force: bool = False
+    result: object = UNSET
     task: Task | None = field(default=None, repr=False, compare=False)
     """The task before the change. It is not sent; it supplies the fields that the response leaves out."""
 
@@ -286,14 +328,16 @@ class Modification:
 
     inserts: Sequence[Insert] = ()
     changes: Sequence[Change] = ()
-    deletes: Sequence[Task | Target] = ()
+    deletes: Sequence[Task | Target | Delete] = ()
     depends: Sequence[Task | Target] = ()
+    appends: Sequence[Append] = ()
+    trims: Sequence[Trim] = ()
+    posts: Sequence[Post] = ()
     doc_inserts: Sequence[DocInsert] = ()
     doc_changes: Sequence[DocChange] = ()
     doc_deletes: Sequence[Doc | DocTarget] = ()
     doc_depends: Sequence[Doc | DocTarget | documents.DocDepend] = ()
     doc_leases: Sequence[documents.DocLease] = ()
-    results: Sequence[documents.TaskResult] = ()
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -308,13 +352,14 @@ class IndexedReply(Struct, kw_only=True):
 
 
 class Modified(IndexedReply, kw_only=True):
-    """The inserted and changed tasks and docs in the order of the request, and the doc sets whose leases changed."""
+    """The inserted and changed tasks and docs in the order of the request, the doc sets whose leases changed, and the posts."""
 
     inserted: list[Task]
     changed: list[Task]
     docs_inserted: list[Doc] = msgspec.field(default_factory=list)
     docs_changed: list[Doc] = msgspec.field(default_factory=list)
     doc_sets: list[DocSet] = msgspec.field(default_factory=list)
+    posted: list[Posted] = msgspec.field(default_factory=list)
 
 
 class Renewed(IndexedReply, kw_only=True):

@@ -67,9 +67,14 @@ def encode_value(
         data = bytes(value)
         _check_size(len(data), max_bytes)
         return UNSET, data
+    return encode_json(value, max_bytes), UNSET
+
+
+def encode_json(value: object, max_bytes: int = MAX_VALUE_BYTES) -> Raw:
+    """Return the JSON text of a value. Raises as :func:`encode_value`."""
     text = _encode_json(value)
     _check_size(len(text), max_bytes)
-    return Raw(text), UNSET
+    return Raw(text)
 
 
 class cached_value(cached_property[Any]):  # noqa: N801 - a decorator

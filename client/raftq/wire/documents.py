@@ -40,9 +40,14 @@ ReasonCode = Literal[
     "", "cancelled", "expired", "replaced", "dependency_failed", "timed_out", "forked", "failed", "needs_fork",
     "leases_expired", "incompatible",
 ]  # fmt: skip
+Position = Annotated[int, Meta(ge=0, le=2**53)]  # of a record in a task's log
+LogName = Literal["journal", "inbox"]
+SignalName = Annotated[str, Meta(min_length=1, max_length=200)]
+MAX_STATUS_BYTES = 32 * 1024
+MAX_RESULT_BYTES = 300 * 1024
 TaskState = Literal["", "ready", "claimed", "delayed", "blocked", "retrying", "scheduled"]
 Part = Literal[
-    "insert", "change", "delete", "depend",
+    "insert", "change", "delete", "depend", "append", "trim",
     "doc_insert", "doc_change", "doc_delete", "doc_depend", "doc_lease", "doc_claim", "task",
 ]  # fmt: skip
 
@@ -99,6 +104,8 @@ class Task(TopLevelReply, kw_only=True):
     cancelled: str | UnsetType = UNSET  # why the task was cancelled
     reason_code: str | UnsetType = UNSET  # the cause of ``cancelled``, or else of ``err``
     kind: str | UnsetType = UNSET  # ``job`` or ``workflow``; missing for a plain task
+    parent: str | UnsetType = UNSET  # the workflow that has started the task
+    suspended: bool | UnsetType = UNSET  # mail makes the task ready before ``at``
     duplicate: bool | UnsetType = UNSET  # nothing was inserted; ``id`` is the task with the key
     value: Raw | UnsetType = UNSET
     value_b64: bytes | UnsetType = UNSET
@@ -157,6 +164,8 @@ class Insert(Document):
     ``headers`` is metadata beside the value, such as a trace context: up to 64 strings by name. They never change.
 
     ``kind`` says whether the task is a job or a workflow.
+    When a task with a ``parent`` ends, its outcome is added to that workflow's inbox. The same request must append to
+    the parent's journal.
     """
 
     queue: QueueName
@@ -177,6 +186,7 @@ class Insert(Document):
     if_key_exists: KeyRule = "replace_failed"
     after_needs: AfterNeeds = "end"
     kind: TaskKind = "task"
+    parent: Id | UnsetType = UNSET
 
 
 class Change(Document):
@@ -188,9 +198,15 @@ class Change(Document):
     to 0, unless it gives another number.
 
     ``cancel`` cancels the task with this reason. It moves to ``QUEUE/done/gc=0`` for its ``keep_ms`` or an hour: at once,
-    or, if it stays held, when its holder releases it or the lease expires.
+    or, if it stays held, when its holder releases it or the lease expires. If it is a workflow that has started and you
+    do not hold it, it gets the cancellation as mail instead, and runs its compensations. Only its holder can move such
+    a workflow, change its value or delete it, unless you give ``force``.
 
     ``reason_code`` tells programs the cause of ``cancel``, or else of ``err``. It lasts as long as that text.
+
+    ``seen`` is the end of the task's inbox when you last read it. If mail has arrived since, the change is refused. With
+    ``suspend``, it is applied, and the task is ready as soon as it has further mail. ``status`` stores up to 32 KiB of
+    JSON beside the task's logs. ``result`` is as in a delete.
     """
 
     id: Id
@@ -209,6 +225,11 @@ class Change(Document):
     cancel: Annotated[str, Meta(max_length=200)] = ""
     reason_code: ReasonCode = ""
     after: Annotated[list[Id], Meta(max_length=1_000)] = []
+    seen: Position | UnsetType = UNSET
+    suspend: bool = False
+    status: Raw | UnsetType = UNSET
+    force: bool = False
+    result: Raw | UnsetType = UNSET
 
 
 class Target(Document):
@@ -218,17 +239,60 @@ class Target(Document):
     version: Version
 
 
-class TaskResult(Document):
-    """What the job history records about a task that the same request finishes. Nothing else keeps it.
+class Delete(Target):
+    """A task to delete. ``force`` and ``seen`` are as in a change.
 
-    ``value`` is the result, or with ``truncated`` a string with the start of its JSON text. ``omitted`` says why there
-    is no value.
+    ``result`` says how the task has ended, for its parent and for the job history; nothing else keeps it. It is an
+    object of up to 300 KiB. The history shows its member ``value``. If ``truncated`` is true, that is a string with the
+    start of the result's JSON text. ``omitted`` says why there is no value.
+    """
+
+    seen: Position | UnsetType = UNSET
+    force: bool = False
+    result: Raw | UnsetType = UNSET
+
+
+class Append(Document):
+    """A new entry in the journal of a task that you hold. It leaves the task's version unchanged.
+
+    ``claims`` must be that of the task as you claimed it, and ``position`` the end of the journal. With ``claims`` 0,
+    you append to a task that was never claimed, or that the request inserts. Several appends to one task need
+    consecutive positions.
     """
 
     id: Id
+    claims: Attempt
+    position: Position
+    value: Raw
+
+
+class Trim(Document):
+    """Delete the records before ``position`` from a log of a task that you hold. Trims are applied before appends."""
+
+    id: Id
+    log: LogName
+    position: Position
+
+
+class Post(Document):
+    """A signal for the inbox of the workflow with ``id``, or with ``queue`` and ``key``. It wakes a suspended workflow.
+
+    Of the signals with the same ``name`` and ``signal_id``, a workflow uses only the first.
+    """
+
+    name: SignalName
+    id: Id | UnsetType = UNSET
+    queue: QueueName | UnsetType = UNSET
+    key: TaskKey = ""
     value: Raw | UnsetType = UNSET
-    truncated: bool = False
-    omitted: Annotated[str, Meta(max_length=1_000)] = ""
+    signal_id: Annotated[str, Meta(max_length=200)] = ""
+
+
+class Posted(Reply):
+    """The workflow that a post has reached. ``accepted`` is false if it had ended, and so got nothing."""
+
+    id: str
+    accepted: bool
 
 
 class JobCompletion(Document):
@@ -332,7 +396,7 @@ class DocSet(Reply):
 class ModifyRequest(Document):
     """Inserts, changes, deletes and depends that are applied atomically.
 
-    Each id can be in one of the lists only, and once. ``dry_run`` returns the response that the request would get, and
+    Each id can be in one of these four lists only, and once. ``dry_run`` returns the response that the request would get, and
     changes nothing. The version of each set of docs that is written grows by one. After that, the caller holds the set
     for the longest ``lease_ms`` of its parts; without one, the set is released.
 
@@ -343,14 +407,16 @@ class ModifyRequest(Document):
     claimant: Claimant = ANONYMOUS
     inserts: list[Insert] = []
     changes: list[Change] = []
-    deletes: list[Target] = []
+    deletes: list[Delete] = []
     depends: list[Target] = []
+    appends: list[Append] = []
+    trims: list[Trim] = []
+    posts: list[Post] = []
     doc_inserts: list[DocInsert] = []
     doc_changes: list[DocChange] = []
     doc_deletes: list[DocTarget] = []
     doc_depends: list[DocDepend] = []
     doc_leases: list[DocLease] = []
-    results: list[TaskResult] = []
     completions: list[JobCompletion] = []
     by: Annotated[str, Meta(max_length=64)] = ""
     dry_run: bool = False
@@ -360,7 +426,8 @@ class ModifyRequest(Document):
 class ModifyReply(TopLevelReply, kw_only=True):
     """The inserted and changed tasks in the order of the request, without their values.
 
-    If the request changed docs, the response has these too, and the sets of ``doc_leases``.
+    If the request changed docs, the response has these too, and the sets of ``doc_leases``. ``posted`` has an item for
+    each post.
     """
 
     inserted: list[Task]
@@ -368,13 +435,15 @@ class ModifyReply(TopLevelReply, kw_only=True):
     docs_inserted: list[Doc] | UnsetType = UNSET
     docs_changed: list[Doc] | UnsetType = UNSET
     doc_sets: list[DocSet] | UnsetType = UNSET
+    posted: list[Posted] | UnsetType = UNSET
 
 
 class FailedPart(Reply):
     """One part of a modification that was refused.
 
     ``reason`` is ``exists`` (another task has the id of an insert), ``missing``, ``version`` (``version`` is the task's
-    current one), ``claimed`` (``claimant`` holds the task until ``until``) or ``shard`` (the task belongs to another
+    current one), ``claimed`` (``claimant`` holds the task until ``until``), ``position`` (the log does
+    not end there), ``unread_mail`` (the inbox has grown beyond ``seen``) or ``shard`` (the task belongs to another
     shard: insert it separately). Parts about docs have ``namespace``, and ``key`` if the set is known. ``id`` is empty
     if the part names a set.
     """
@@ -382,7 +451,7 @@ class FailedPart(Reply):
     part: Part
     index: int  # position in that list of the request, from 0
     id: str
-    reason: Literal["exists", "missing", "version", "claimed", "shard"]
+    reason: Literal["exists", "missing", "version", "claimed", "position", "unread_mail", "shard"]
     version: int | UnsetType = UNSET
     claimant: str | UnsetType = UNSET
     until: int | UnsetType = UNSET

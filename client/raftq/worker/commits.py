@@ -3,7 +3,7 @@
 Tasks that end while a commit is in progress are committed together in the next request.
 
 If the merged request is refused, each commit is sent separately, so that no task fails because of another one. A commit
-with docs, depends or keys is never merged, because that could change its outcome; except an
+with docs, depends, posts or keys is never merged, because that could change its outcome; except an
 ``IsolatedModification``.
 """
 
@@ -15,13 +15,14 @@ from dataclasses import fields, replace
 from operator import attrgetter
 from typing import Any, Final
 
+from msgspec import UNSET
+
 from raftq.client.async_client import MAX_PARTS, AsyncClient
 from raftq.errors import OutcomeUnknown, Overloaded, RaftqError, TooLarge
-from raftq.model.tasks import IsolatedModification, Modification, Target, Task
+from raftq.model.tasks import Delete, IsolatedModification, Modification, Target, Task
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
-from raftq.wire.documents import TaskResult
 from raftq.worker.completions import Operations
 from raftq.worker.stats import WorkerStats
 
@@ -31,7 +32,8 @@ RETRY: Final = Backoff(0.1, 5.0)  # between retries of a commit
 # If a queue is full, a commit is retried for this fraction of the remaining lease. The last backoff can double that
 # time, which still ends before the lease does.
 FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
-_MERGEABLE: Final = ("inserts", "changes", "deletes", "results")
+_MERGEABLE: Final = ("inserts", "changes", "deletes", "appends", "trims")
+_OMITTED_RESULT: Final = {"omitted": "the result exceeds the node's limit for a request"}
 _unmergeable_fields = attrgetter(
     *[field.name for field in fields(Modification) if field.name not in _MERGEABLE]
 )
@@ -124,7 +126,7 @@ class Committer:
            same key, without a limit, because it may have been applied.
         2. The request is merged: send each of its commits separately.
         3. The error is retryable: retry the request; for a full queue only until ``full_queue_deadline_s``.
-        4. The request is too large with the result that it has for the history: send it without.
+        4. The request is too large with the result of a task that it deletes: send it without.
         5. Otherwise report the error.
         """
         key = ""  # set after an unknown outcome; all further attempts must use it
@@ -153,8 +155,8 @@ class Committer:
                 break
         if is_merged:
             await asyncio.gather(*[self._send([commit]) for commit in commits])
-        elif isinstance(error, TooLarge) and any(it.value for it in modification.results):
-            commits[0].operations = _without_result_values(modification)
+        elif isinstance(error, TooLarge) and (smaller := _without_results(modification)):
+            commits[0].operations = smaller
             await self._send(commits)
         else:
             _report(commits, error)
@@ -184,15 +186,20 @@ def _is_retryable(error: Exception) -> bool:
     return isinstance(error, RaftqError) and error.retryable
 
 
-def _without_result_values(modification: Modification) -> Modification:
-    reason = "the result exceeds the node's limit for a request"
-    results = [TaskResult(id=result.id, omitted=reason) for result in modification.results]
-    return replace(modification, results=results)
+def _without_results(modification: Modification) -> Modification | None:
+    """Return the modification with the results of its deletes omitted, or None if it has none."""
+    deletes = [
+        delete._replace(result=_OMITTED_RESULT)
+        if isinstance(delete, Delete) and delete.result is not UNSET
+        else delete
+        for delete in modification.deletes
+    ]
+    return None if deletes == list(modification.deletes) else replace(modification, deletes=deletes)
 
 
 def _merge(commits: Sequence[_Commit]) -> Modification:
     """Return one modification with the operations of all commits."""
-    deletes: list[Task | Target] = []
+    deletes: list[Task | Target | Delete] = []
     modifications: list[Modification] = []
     for commit in commits:
         operations = commit.operations

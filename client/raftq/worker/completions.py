@@ -14,7 +14,7 @@ from typing import Final, Literal
 
 from msgspec import UNSET
 
-from raftq.model.tasks import Change, Modification, Target, Task
+from raftq.model.tasks import Change, Delete, Modification, Target, Task
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.error_text import truncate
 from raftq.worker.exceptions import IncompatibleCode, Snooze
@@ -65,7 +65,8 @@ class Completion:
             for change in modification.changes
         ]
         deletes = [
-            Target(id_, version) if target.id == id_ else target for target in modification.deletes
+            _update_own_delete(delete, version) if delete.id == id_ else delete
+            for delete in modification.deletes
         ]
         depends = [target for target in modification.depends if target.id != id_]
         touched = {part.id for part in (*modification.changes, *modification.deletes)}
@@ -88,6 +89,12 @@ def _update_own_change(change: Change, version: int, value: object) -> Change:
         delay_ms=change.delay_ms if sets_time else 0,
         value=value if change.value is UNSET else change.value,
     )
+
+
+def _update_own_delete(delete: Task | Target | Delete, version: int) -> Target | Delete:
+    if isinstance(delete, Delete):
+        return delete._replace(version=version)
+    return Target(delete.id, version)
 
 
 def postpone(task: Task, snooze: Snooze) -> Completion:

@@ -85,9 +85,10 @@ class Details(Struct, omit_defaults=True):
 
 
 class _Header(Struct):
-    """The fields that a job's header and the commit's ``result`` have about the end of a task."""
+    """The fields that a job's header and the ``result`` of a change or delete have about the end of a task."""
 
-    result: Raw = Raw()
+    result: Raw = Raw()  # in a header
+    value: Raw = Raw()  # in a ``result``
     truncated: Any = False
     omitted: Any = ""
     jobs: list[str] = field(default_factory=list)
@@ -149,7 +150,7 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[str, 
     if header is not _NO_HEADER and outcome == FINISHED:
         details.result_omitted = str(header.omitted)[:MAX_FIELD_BYTES]
         details.truncated += ["result"] if header.truncated else []
-        result = _json_field(bytes(header.result), "result", details)
+        result = _json_field(bytes(header.result or header.value), "result", details)
     if mark.journal:
         details.is_workflow = True
         details.steps, details.signals, is_complete = steps_and_signals(mark.journal)

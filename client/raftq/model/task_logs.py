@@ -1,0 +1,85 @@
+"""The parts of a modification that write the logs of a task: its journal and its inbox.
+
+Workflows are built from these. Positions count records from 0, and never repeat.
+"""
+
+from collections.abc import Iterable
+from dataclasses import KW_ONLY, dataclass
+
+from msgspec import UNSET
+
+from raftq.model.values import encode_json
+from raftq.wire import documents
+
+
+@dataclass(frozen=True, slots=True)
+class Append:
+    """A new entry, any JSON-serializable ``value``, in the journal of a task that you hold.
+
+    ``claims`` must be that of the task as you claimed it, and ``position`` the end of the journal. The task's version
+    does not matter, and stays as it is. With ``claims=0``, you append to a task that was never claimed.
+    """
+
+    id: str
+    claims: int
+    position: int
+    value: object
+
+
+@dataclass(frozen=True, slots=True)
+class Trim:
+    """Delete the records before ``position`` from the ``"journal"`` or ``"inbox"`` of a task that you hold."""
+
+    id: str
+    log: documents.LogName
+    position: int
+
+
+@dataclass(frozen=True, slots=True)
+class Post:
+    """A signal with a JSON-serializable ``value``, for the workflow with ``id``, or with ``queue`` and ``key``.
+
+    Of the signals with the same ``name`` and ``signal_id``, a workflow uses only the first.
+    """
+
+    name: str
+    value: object = UNSET
+    _: KW_ONLY
+    id: str = ""
+    queue: str = ""
+    key: str = ""
+    signal_id: str = ""
+
+
+def add_log_parts(
+    request: documents.ModifyRequest,
+    max_value_bytes: int,
+    appends: Iterable[Append],
+    trims: Iterable[Trim],
+    posts: Iterable[Post],
+) -> None:
+    """Add these parts to a request.
+
+    Raises:
+        InvalidRequest: a value cannot be encoded as JSON.
+        TooLarge: a value has more than ``max_value_bytes`` bytes.
+    """
+    for append in appends:
+        value = encode_json(append.value, max_value_bytes)
+        request.appends.append(
+            documents.Append(
+                id=append.id, claims=append.claims, position=append.position, value=value
+            )
+        )
+    for trim in trims:
+        request.trims.append(documents.Trim(id=trim.id, log=trim.log, position=trim.position))
+    for post in posts:
+        document = documents.Post(
+            name=post.name,
+            id=post.id or UNSET,
+            queue=post.queue or UNSET,
+            key=post.key,
+            value=UNSET if post.value is UNSET else encode_json(post.value, max_value_bytes),
+            signal_id=post.signal_id,
+        )
+        request.posts.append(document)

@@ -1,0 +1,63 @@
+"""Documents for reading the logs of a task: its journal and its inbox.
+
+The parts of a modification that write them are in :mod:`raftq.wire.documents`. A log lives as long as its task.
+Positions count records from 0, and never repeat.
+"""
+
+from typing import Literal
+
+from msgspec import UNSET, Raw, UnsetType
+
+from raftq.wire.documents import Document, Id, Position, Reply, TopLevelReply
+
+RecordType = Literal["entry", "signal", "cancel", "outcome"]
+
+
+class LogsRequest(Document):
+    """The journal and the inbox of a task, each from a position on. Without a position, you get no records of that log."""
+
+    id: Id
+    journal: Position | UnsetType = UNSET
+    inbox: Position | UnsetType = UNSET
+
+
+class LogRecord(Reply, omit_defaults=True):
+    """One record of a log. ``at`` is the log time at which it was added.
+
+    A journal has the type ``entry`` only. An inbox has these:
+
+    - ``signal``: ``name``, ``id`` and ``value`` are those of the post. ``sender`` is its token's name, or its claimant.
+    - ``cancel``: ``sender`` has cancelled the workflow, with the reason ``text``.
+    - ``outcome``: the child ``id`` has ended. ``reason_code`` is empty if it has succeeded, ``text`` is its error or
+      reason, and ``value`` is the ``result`` of the change or delete that ended it.
+    """
+
+    type: RecordType
+    at: int
+    value: Raw | UnsetType = UNSET
+    name: str = ""
+    id: str = ""
+    sender: str = ""
+    reason_code: str = ""
+    text: str = ""
+
+
+class LogPage(Reply):
+    """A part of a log, which holds the positions from ``start`` to ``end`` (exclusive).
+
+    ``position`` is that of the first of ``records``: the one that you asked for, limited to this range. A page is
+    limited in bytes, but has at least one record if there is any. Continue at ``position + len(records)``.
+    """
+
+    start: int
+    end: int
+    position: int
+    records: list[LogRecord]
+
+
+class LogsReply(TopLevelReply, kw_only=True):
+    """Both logs at one log index, and the ``status`` that a change has last stored, unless the task has ended."""
+
+    journal: LogPage
+    inbox: LogPage
+    status: Raw | UnsetType = UNSET
