@@ -19,6 +19,7 @@ from raftq.wire import (
     membership,
     queue_settings,
     queues,
+    task_logs,
     verification,
     workflow_api,
 )
@@ -89,7 +90,7 @@ _ALL: Final = (
         documents.ModifyRequest,
         documents.ModifyReply,
         "Insert, change and delete tasks and docs atomically",
-        (*_WRITE_ERRORS, "dependency", "store_full"),
+        (*_WRITE_ERRORS, "dependency", "task_not_found", "store_full"),
     ),
     VerbSpec(
         "modify_and_claim",
@@ -151,6 +152,15 @@ _ALL: Final = (
         events.TaskEventsRequest,
         events.TaskEventsReply,
         "List the events of one task",
+    ),
+    VerbSpec(
+        "logs",
+        "GET",
+        "/v1/tasks/{id}/logs",
+        task_logs.LogsRequest,
+        task_logs.LogsReply,
+        "Read the journal and the inbox of one task",
+        (*_REQUEST_ERRORS, "task_not_found", "unavailable", "value_damaged"),
     ),
     VerbSpec(
         "reason",

@@ -25,6 +25,7 @@ from raftq.wire import (
     membership,
     queue_settings,
     queues,
+    task_logs,
     verification,
 )
 from raftq.wire import documents as wire
@@ -65,6 +66,10 @@ from raftq_cluster.service.refusals import Refusal, over_limit
 from raftq_cluster.service.shard_rules import LOCAL, Forward, Local
 
 Result: TypeAlias = tuple[int, wire.Reply]
+
+MAX_LOG_PAGE_BYTES: Final = (
+    256 * 1024
+)  # so that decoding the smallest records blocks the event loop only briefly
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,6 +309,15 @@ def _is_newer(row: TaskRow, document: wire.TaskRequest) -> bool:
     return row.version > document.newer_than and row.queue != document.while_in
 
 
+async def _logs(service: ServiceApi, document: task_logs.LogsRequest, fmt: Format) -> Result:
+    check_id(document.id)
+    journal, inbox = none_if_unset(document.journal), none_if_unset(document.inbox)
+    answer = await service.read(queries.Logs(document.id, journal, inbox, MAX_LOG_PAGE_BYTES))
+    if answer.value is None:
+        raise Refusal("task_not_found", f"there is no task {document.id}", index=answer.index)
+    return answer.index, await responses.logs_document(answer.value, fmt)
+
+
 async def _job(service: ServiceApi, document: wire.JobRequest, fmt: Format) -> Result:
     """Read a job through the verb ``task``, which finds its shard and checks the permission."""
     loop = asyncio.get_running_loop()
@@ -527,6 +541,7 @@ _ALL: Final[tuple[Verb, ...]] = (
         Forward(by_queue="queue", by_id="after", merge=rules.tasks, lists_data=True),
     ),
     AsyncVerb("task", _task, Forward(by_id="id")),
+    AsyncVerb("logs", _logs, Forward(by_id="id")),
     AsyncVerb("settings", _settings, Forward(merge=rules.settings, lists_data=True)),
     # Events, statistics and problems.
     AsyncVerb("events", _events, Forward(follows_log=True)),

@@ -87,6 +87,7 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "queues": (sees({"exact": ["Q"]}), sees({}), sees({"sort": "tasks"})),
     "tasks": (requires({"queue": "Q"}, "read"), sees({"id": ["T"]}), sees({"after": "T"})),
     "task": (sees({"id": "T"}),),
+    "logs": (sees({"id": "T", "journal": 0, "inbox": 0}),),
     "job": (sees({"id": "T"}),),
     "events": (sees({"after": "0"}), sees({"after": "0", "id": ["T"]})),
     "task_events": (sees({"id": "T"}),),

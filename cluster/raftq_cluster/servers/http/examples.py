@@ -226,6 +226,31 @@ EXAMPLES: Final[dict[str, Example]] = {
         {"prefix": ["/mail/"], "after": "40", "wait_ms": 10_000},
         {"events": [_INSERTED, _FAILED], "cursor": "42-1"},
     ),
+    "logs": Example(
+        {"id": _ID, "journal": 0, "inbox": 0},
+        {
+            "journal": {
+                "start": 0,
+                "end": 1,
+                "position": 0,
+                "records": [{"type": "entry", "at": _NOW_MS - 900, "value": {"step": 1}}],
+            },
+            "inbox": {
+                "start": 0,
+                "end": 1,
+                "position": 0,
+                "records": [
+                    {
+                        "type": "signal",
+                        "at": _NOW_MS,
+                        "value": True,
+                        "name": "paid",
+                        "sender": "ada",
+                    }
+                ],
+            },
+        },
+    ),
     "task_events": Example(
         {"id": _ID}, {"events": [_INSERTED, _FAILED], "since": _NOW_MS - 60_000}
     ),

@@ -307,6 +307,8 @@ class AuthorizedService:
             # The results of these queries are filtered.
             case queries.Tasks():
                 return await self._read_tasks(query, stale=stale)
+            case queries.Logs():
+                return await self._read_logs(query, stale=stale)
             case TaskPage():
                 return await self._read_page(query, stale=stale)
             case queries.Queues() | queries.LargestQueues() | queries.Namespaces():
@@ -353,6 +355,13 @@ class AuthorizedService:
         answer = await self._read(everything, stale=stale)
         rows = [row for row in answer.value if allows(self._grants, permissions.READ, row.queue)]
         return ReadResult(answer.index, rows[: query.limit])
+
+    async def _read_logs(self, query: queries.Logs, *, stale: bool) -> ReadResult:
+        """Read the logs of a task, which is missing for a token that may not read it."""
+        answer = await self._read(query, stale=stale)
+        if answer.value is None or allows(self._grants, permissions.READ, answer.value.queue):
+            return answer
+        return ReadResult(answer.index, None)
 
     async def _read_page(self, page: TaskPage, *, stale: bool) -> ReadResult:
         if page.query.queue:

@@ -290,6 +290,8 @@ def _tasks_in(request: Any) -> Sequence[str]:
             return [id_]
         case queries.Tasks(queue=""):
             return request.ids
+        case queries.Logs():
+            return [request.id]
     return ()
 
 
@@ -329,7 +331,7 @@ def _modification_requirements(request: Any, queues: Mapping[str, str]) -> Itera
 
 def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requirement]:
     match query:
-        case queries.Tasks(queue=""):
+        case queries.Tasks(queue="") | queries.Logs():
             yield from (Requirement(READ, queue) for queue in queues.values())
         case queries.Tasks(key=key) if key:  # the latest use may have failed or finished
             for suffix in ("", DEAD_LETTER_SUFFIX, FINISHED_SUFFIX):

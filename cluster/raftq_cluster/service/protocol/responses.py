@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar
 
-from msgspec import UNSET, Raw, convert, json
+from msgspec import UNSET, Raw, UnsetType, convert, json
 
-from raftq.wire import diagnosis, docs, membership
+from raftq.wire import diagnosis, docs, membership, task_logs
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, value_from_json
 from raftq.wire.queue_settings import ConfigureReply, Settings
@@ -14,6 +14,7 @@ from raftq.wire.verification import MemberDigest, VerifyReply
 from raftq_cluster.backends.api import Status, Verification
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.log_records import LogRecord, records_of
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import (
     Claimed,
@@ -22,6 +23,8 @@ from raftq_cluster.core.outcomes import (
     DocsClaimed,
     Done,
     Failure,
+    LogPage,
+    LogsRead,
     Modified,
     NotDone,
     Outcome,
@@ -33,6 +36,7 @@ from raftq_cluster.core.outcomes import (
 )
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.refusals import refusal_of
 
 T = TypeVar("T")
@@ -76,6 +80,29 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
     if with_value:
         _embed_value(task, row.data, row.encoding, fmt)
     return task
+
+
+async def logs_document(logs: LogsRead, fmt: Format) -> task_logs.LogsReply:
+    """Return the document for the logs of a task. Values are encoded in ``fmt``."""
+
+    def embedded(value: bytes) -> Raw | UnsetType:
+        return value_from_json(value, fmt) if value else UNSET
+
+    def record_document(record: LogRecord) -> task_logs.LogRecord:
+        fields: dict[str, Any] = record._asdict() | {"value": embedded(record.value)}
+        return task_logs.LogRecord(**fields)
+
+    async def page_document(page: LogPage) -> task_logs.LogPage:
+        records = await convert_rows(records_of(page), record_document)
+        return task_logs.LogPage(
+            start=page.start, end=page.end, position=page.position, records=records
+        )
+
+    return task_logs.LogsReply(
+        journal=await page_document(logs.journal),
+        inbox=await page_document(logs.inbox),
+        status=embedded(logs.status),
+    )
 
 
 def failure_document(failure: Failure) -> diagnosis.Failure:
