@@ -65,6 +65,8 @@ class RequestGenerator:
         self._queues: list[str] = []
         self._keys: deque[str] = deque(["unused"], maxlen=_MAX_KNOWN)
         self._tasks: dict[str, int] = {}  # id -> version, oldest first
+        self._rows: dict[str, Document] = {}  # id -> the task in the last response
+        self._journals: dict[str, int] = {}  # id -> the end of its journal
         self._docs: dict[str, str] = {}  # id -> key
         self._sets: dict[str, int] = {}  # key -> version
         self._now_ms = 0
@@ -87,6 +89,7 @@ class RequestGenerator:
         document.pop("retention_ms", None)  # only SQS queues have it, and none is below ``prefix``
         if verb == "modify":
             self._keep_few_parts(document)
+            self._aim_log_parts(document)
             if not document.get("dry_run") and chance.random() < self._probability("and claim"):
                 claim = self._struct(request_type("claim"))
                 claim.pop("wait_ms", None)
@@ -106,12 +109,19 @@ class RequestGenerator:
             return
         for target in request.get("deletes", ()):
             self._tasks.pop(target["id"], None)
+            self._journals.pop(target["id"], None)
+        for append in request.get("appends", ()):
+            _remember(self._journals, append["id"], append["position"] + 1)
         for target in request.get("doc_deletes", ()):
             self._docs.pop(target["id"], None)
+        self._observe_rows(response)
+
+    def _observe_rows(self, response: Mapping[str, Any]) -> None:
         for row in (row for rows in response.values() if isinstance(rows, list) for row in rows):
             self._now_ms = max(self._now_ms, row.get("modified", 0))
             if "queue" in row:
                 _remember(self._tasks, row["id"], row["version"])
+                _remember(self._rows, row["id"], row)
             elif "key" in row:
                 self._sets[row["key"]] = row["version"]
                 if "id" in row:
@@ -125,17 +135,35 @@ class RequestGenerator:
     def _keep_few_parts(self, modify: Document) -> None:
         """Keep one or two of the lists, because one stale part makes the whole request fail."""
         lists = [name for name, value in modify.items() if isinstance(value, list)]
-        results = modify.get("results", [])
         self._chance.shuffle(lists)
         for name in lists[self._chance.choice((0, 1, 1, 1, 2)) :]:
             del modify[name]
-        modify.pop("results", None)
-        ending = [*modify.get("changes", ()), *modify.get("deletes", ())]
-        if "results" in lists and ending:  # a result belongs to a task that the request ends
-            modify["results"] = [results[0] | {"id": ending[0]["id"]}]
         if modify.keys().isdisjoint(lists):
             inserts = next(it for it in request_type("modify").fields if it.name == "inserts")
             modify["inserts"] = self._value(inserts.name, inserts.type)
+
+    def _aim_log_parts(self, modify: Document) -> None:
+        """Make appends, trims, posts, children and suspensions consistent with the last task in a response."""
+        row = next(reversed(self._rows.values()), {"id": "x", "queue": self.queue()})
+        end = self._journals.get(row["id"], 0)
+        for insert in [it for it in modify.get("inserts", ()) if "parent" in it]:
+            insert.update(parent=row["id"], if_key_exists="replace")
+            modify.setdefault("appends", [{"value": 1}])
+        for position, append in enumerate(modify.get("appends", ()), end):
+            append.update(id=row["id"], claims=row.get("claims", 0), position=position)
+        for trim in modify.get("trims", ()):
+            trim.update(id=row["id"], position=min(trim["position"], end))
+        workflows = [it for it in self._rows.values() if it.get("kind") == "workflow"] or [row]
+        for post in modify.get("posts", ()):
+            to = self._chance.choice(workflows)
+            post.pop("id", None)
+            is_by_key = post.pop("key", None) and "key" in to
+            post.update({"key": to["key"]} if is_by_key else {"id": to["id"]})
+            post.update({"queue": to["queue"]} if is_by_key or "queue" in post else {})
+        for change in [it for it in modify.get("changes", ()) if it.get("suspend")]:
+            for name in ("queue", "at", "lease_ms", "after"):
+                change.pop(name, None)
+            change.setdefault("delay_ms", _DURATIONS_MS[-1])
 
     def _struct(self, declared: inspect.StructType) -> Document:
         chance = self._chance
@@ -200,6 +228,8 @@ class RequestGenerator:
         chance, lowest = self._chance, max(0, int(declared.ge or 0))
         if name == "at":
             return max(0, self._now_ms + chance.choice((-1, 1)) * chance.choice(_DURATIONS_MS))
+        if name == "seen":  # few tasks have mail
+            return chance.choice((0, 0, 0, 1))
         if name == "wait_ms":  # a long wait would idle the client
             return chance.choice(_DURATIONS_MS[:3])
         return chance.choice((lowest, *(_DURATIONS_MS if "_ms" in name else (1, 2, 3))))

@@ -118,6 +118,9 @@ def _describe_failed_part(part: "FailedPart") -> str:
         "missing": "it does not exist",
         "version": f"it has changed and has version {part.version} now",
         "shard": "it belongs to another shard, so insert it separately",
-        "claimed": f"{part.claimant} has claimed it",
+        "claimed": f"{part.claimant} has claimed it" if part.claimant else "you do not hold it",
+        "position": "its log does not end at this position",
+        "cancelled": "it was cancelled",
+        "unread_mail": "it has new mail",
     }
     return f"{part.part} {part.id or part.key or ''}: {reasons.get(part.reason, part.reason)}"

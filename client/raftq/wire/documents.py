@@ -244,7 +244,8 @@ class Delete(Target):
 
     ``result`` says how the task has ended, for its parent and for the job history; nothing else keeps it. It is an
     object of up to 300 KiB. The history shows its member ``value``. If ``truncated`` is true, that is a string with the
-    start of the result's JSON text. ``omitted`` says why there is no value.
+    start of the result's JSON text. ``omitted`` says why there is no value; the node sets it in place of a result
+    that it cannot accept.
     """
 
     seen: Position | UnsetType = UNSET
@@ -443,7 +444,7 @@ class FailedPart(Reply):
 
     ``reason`` is ``exists`` (another task has the id of an insert), ``missing``, ``version`` (``version`` is the task's
     current one), ``claimed`` (``claimant`` holds the task until ``until``), ``position`` (the log does
-    not end there), ``unread_mail`` (the inbox has grown beyond ``seen``) or ``shard`` (the task belongs to another
+    not end there), ``cancelled`` (before its first append), ``unread_mail`` (the inbox has grown beyond ``seen``) or ``shard`` (the task belongs to another
     shard: insert it separately). Parts about docs have ``namespace``, and ``key`` if the set is known. ``id`` is empty
     if the part names a set.
     """
@@ -451,7 +452,9 @@ class FailedPart(Reply):
     part: Part
     index: int  # position in that list of the request, from 0
     id: str
-    reason: Literal["exists", "missing", "version", "claimed", "position", "unread_mail", "shard"]
+    reason: Literal[
+        "exists", "missing", "version", "claimed", "position", "cancelled", "unread_mail", "shard"
+    ]
     version: int | UnsetType = UNSET
     claimant: str | UnsetType = UNSET
     until: int | UnsetType = UNSET

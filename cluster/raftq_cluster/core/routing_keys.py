@@ -57,7 +57,8 @@ def _modification_parts(modify: op.Modify) -> list[Part]:
     appends = [append for append in more.appends if append[0] not in inserted]
     targets = (*changes, *modify.deletes, *modify.depends, *appends, *more.trims)
     parts = [Part("", id_) for id_, *_ in targets]
-    parts += [Part("", id_) if id_ else Part(queue) for id_, queue, *_ in more.posts]
+    for id_, queue, *_ in more.posts:
+        parts += [part for part in (Part("", id_), Part(queue)) if part.id or part.name]
     parts += [Part(new_queue, id_) for id_, _version, new_queue, *_ in changes if new_queue]
     docs: Any = chain(*op.docs_of(modify))  # their inserts, changes, deletes and so on
     parts += [Part(namespace) for namespace, *_ in docs]

@@ -39,7 +39,7 @@ from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.operations import Claim, Forget, Operation
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused, store_full
-from raftq_cluster.core.queries import AllSettings, Namespaces, QueueSettings, Tasks, Time
+from raftq_cluster.core.queries import AllSettings, Logs, Namespaces, QueueSettings, Tasks, Time
 from raftq_cluster.core.rules import CHANGES
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.usage import Growth
@@ -645,7 +645,7 @@ def _is_slow(query: ReadRequest) -> bool:
     """Return whether a query can hold the event loop for more than a fraction of a millisecond."""
     if isinstance(query, Tasks):
         return not 0 < len(query.ids) <= MAX_QUICK_READ_IDS
-    return not isinstance(query, Time | AllSettings | QueueSettings)
+    return not isinstance(query, Time | AllSettings | QueueSettings | Logs)
 
 
 def noop_cancel(**_: bool) -> None:

@@ -67,9 +67,9 @@ from raftq_cluster.service.shard_rules import LOCAL, Forward, Local
 
 Result: TypeAlias = tuple[int, wire.Reply]
 
-MAX_LOG_PAGE_BYTES: Final = (
-    256 * 1024
-)  # so that decoding the smallest records blocks the event loop only briefly
+# Decoding the records of a log blocks the event loop. So a page is short, and a longer one waits for a time slot.
+MAX_LOG_PAGE_BYTES: Final = 256 * 1024
+_QUICK_LOG_BYTES: Final = 16 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,6 +315,9 @@ async def _logs(service: ServiceApi, document: task_logs.LogsRequest, fmt: Forma
     answer = await service.read(queries.Logs(document.id, journal, inbox, MAX_LOG_PAGE_BYTES))
     if answer.value is None:
         raise Refusal("task_not_found", f"there is no task {document.id}", index=answer.index)
+    chunks = [*answer.value.journal.chunks, *answer.value.inbox.chunks]
+    if sum(len(chunk.value) for chunk in chunks) > _QUICK_LOG_BYTES:
+        await service.wait_for_slot()
     return answer.index, await responses.logs_document(answer.value, fmt)
 
 

@@ -131,4 +131,6 @@ def _is_unavailable(outcome: Outcome) -> bool:
 
 def _lacks_tasks(outcome: Outcome) -> bool:
     """Return whether an operation was refused only because its tasks do not exist."""
+    if getattr(outcome, "code", "") == "task_not_found":  # the workflow of a post
+        return True
     return {part.reason for part in getattr(outcome, "failed", ())} == {MISSING}

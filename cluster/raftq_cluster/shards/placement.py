@@ -23,7 +23,7 @@ _SLOW_PATH_KINDS: Final = {op.CLAIM_DOCS, op.CONFIGURE, op.CHANGE_SETTINGS, op.F
 def known_shards(locator: Locator, operations: Iterable[Any]) -> list[str]:
     """Return the shard of each operation, or "" if it is not known at once.
 
-    It is not known for ``_SLOW_PATH_KINDS``, for docs and links, for a task that must be searched for, and for parts in
+    It is not known for ``_SLOW_PATH_KINDS``, for links, for a task that must be searched for, and for parts in
     different shards.
     """
     owner = locator.owners.of
@@ -49,10 +49,16 @@ def known_shards(locator: Locator, operations: Iterable[Any]) -> list[str]:
 
 def _known_modify_shard(locator: Locator, modify: op.Modify) -> str:
     _kind, header, _claimant, inserts, changes, deletes, depends, more = modify
-    if more or op.links_of(modify):
+    if op.links_of(modify):
         return ""
     holder, grants = holder_of(modify), op.header_of(modify).grants if header else None
     queue_shard, task_shard = locator.owners.of, locator.shard_to_change
+    if more:  # such as the appends of a workflow's steps
+        parts = parts_of(modify)
+        shards = [
+            queue_shard(it.name) if it.name else task_shard(it.id, holder, grants) for it in parts
+        ]
+        return common_shard(shards)
     if len(inserts) + len(deletes) == 1 and not (changes or depends):  # the usual case
         return (
             queue_shard(inserts[0].queue) if inserts else task_shard(deletes[0].id, holder, grants)

@@ -20,7 +20,6 @@ from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
 
 from raftq import AsyncClient, DocInsert, Insert, InvalidRequest
 from raftq.testing import ManualClock, MemoryQueue
-from raftq.wire.documents import TaskResult
 from raftq.wire.durations import DAY_MS, HOUR_MS
 from raftq.wire.history import SearchRequest
 from raftq_cluster.backends.api import Backend, BackendError
@@ -105,7 +104,7 @@ async def test_search_history_by_id_returns_every_attempt(site: Site) -> None:
     site.pass_ms(200)
     (task,) = (await client.renew([task])).renewed
     site.pass_ms(50)
-    await client.modify(deletes=[task], results=[TaskResult(id=task.id, value=Raw(b"[7]"))])
+    await client.delete(task.delete(result={"value": [7]}))
 
     (record,) = (await client.search_history(id=task.id)).records
     assert (record.state, record.value, record.result) == ("finished", {"to": "ada"}, [7])

@@ -214,7 +214,7 @@ def placed(request: Any, place: str) -> Any:
 async def fill(node: Any, place: str) -> None:
     """Put something of each kind into the queues of one place."""
     failed = {"id": f"f{place[1:]}", "version": 0}
-    workflow = {"queue": "Q", "id": "T", "value": {"#": {"workflow": True}}}
+    workflow = {"queue": "Q", "id": "T", "kind": "workflow", "value": {"#": {"workflow": True}}}
     documents = (
         ("configure", {"pattern": "Q", "history_ms": 10**9}),
         ("modify", {"inserts": [{"queue": "Q", "id": "H"}]}),
@@ -352,7 +352,7 @@ async def test_policy_agent_matches_token_permissions(verb: str) -> None:
                 for by_agent in (False, True):
                     place += 1
                     await fill(node, f"/{place}")
-                    grants = parse_grants([f"{','.join(ALL - {lacks})}:/{place}/*"])
+                    grants = parse_grants([f"{','.join(ALL - set(lacks.split('|')))}:/{place}/*"])
                     service = AuthorizedService(node.service, Principal("a", grants))
                     if by_agent:
                         nobody, agent = Principal("a", ()), Agent(grants)

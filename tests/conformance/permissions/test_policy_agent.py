@@ -107,6 +107,26 @@ async def test_policy_agent_never_grants_name_as_pattern(
     await room.service.stop()
 
 
+@pytest.mark.parametrize(
+    ("grant", "allowed"),
+    [("signal:/w:paid", ["paid"]), ("signal:/w", ["paid", "*"]), ("change:/w", ["paid", "*"]), ("read:/w", [])],
+)  # fmt: skip
+async def test_policy_agent_allows_post_by_any_of_its_permissions(
+    tmp_path: Path, grant: str, allowed: list[str]
+) -> None:
+    class OneGrant(PolicyAgent):
+        async def allows(self, principal: Any, claimant: str, requirements: Any) -> bool:
+            return {(name, bit) for bit, name, _ in requirements} == set(parse_grants([grant]))
+
+    room = Room(tmp_path, OneGrant(""))
+    await room.service.start()
+    await room.ask("ops", "modify", inserts=[{"queue": "/w", "id": "w", "kind": "workflow"}])
+    for name in ("paid", "*"):
+        answer = await room.ask("bob", "modify", posts=[{"id": "w", "name": name}])
+        assert (answer == "ok") == (name in allowed)
+    await room.service.stop()
+
+
 async def test_listing_takes_name_with_star_literally(tmp_path: Path) -> None:
     room = Room(tmp_path, MailAgent(""))
     await room.service.start()

@@ -5,6 +5,7 @@ The first byte chooses: a document made of fields, in both encodings; or any byt
 
 import json
 from collections.abc import Iterator
+from itertools import starmap
 from typing import Any, Final
 
 import msgspec
@@ -20,6 +21,7 @@ from raftq.wire.formats import (
 )
 from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment
+from raftq_cluster.core import operations as op
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS, CompoundVerb, OperationVerb, Verb
@@ -96,15 +98,13 @@ def _read(verb: Verb, body: bytes, fmt: Format) -> Any:
 
 
 def _values(segment: Any) -> Iterator[bytes]:
-    """Stored JSON values of a modification's inserts and changes."""
-    for operation in segment:
-        if operation[0] in (2, 8):
-            for row in operation[4]:
-                if row[5] == 0 and row[4]:
-                    yield row[4]
-            for row in operation[5]:
-                if row[6] == 0 and row[5]:
-                    yield row[5]
+    """Stored JSON values of the parts of a modification."""
+    for modify in (op.Modify(*it) for it in segment if it[0] == op.MODIFY):
+        more = op.more_of(modify)
+        rows: list[Any] = [*starmap(op.Insert, modify.inserts), *starmap(op.Change, modify.changes)]
+        yield from (row.value for row in rows if row.value and row.encoding == op.JSON)
+        rows = [*starmap(op.Append, more.appends), *starmap(op.Post, more.posts)]
+        yield from (row.value for row in rows if row.value)
 
 
 def _check_value(text: bytes) -> None:
@@ -123,15 +123,24 @@ def _integer(digits: str) -> int | float:
 
 def _without_values(operation: Any) -> Any:
     """An operation, except for its fingerprint and its values, whose texts may differ: 1.0 and 1.00, spaces."""
-    if operation[0] not in (2, 8):
-        return (operation[:2], operation[3:])
-    inserts = [(*row[:4], _meaning(row[4], row[5]), *row[5:]) for row in operation[4]]
-    changes = [(*row[:5], _meaning(row[5] or b"", row[6]), *row[6:]) for row in operation[5]]
-    return (operation[:2], operation[3], inserts, changes, operation[6:10])
+    return (
+        operation[0],
+        op.header_of(operation)._replace(fingerprint=b""),
+        _meaning(operation[2:]),
+    )
 
 
-def _meaning(value: bytes, encoding: int) -> str:
-    return repr(json.loads(value, parse_int=float)) if value and encoding == 0 else repr(value)
+def _meaning(item: Any) -> Any:
+    if isinstance(item, tuple | list):
+        return list(map(_meaning, item))
+    if not isinstance(item, bytes):
+        return item
+    try:
+        value = json.loads(item, parse_int=float)
+    except ValueError:
+        return item
+    # The two decoders word their reasons differently.
+    return "omitted" if isinstance(value, dict) and "omitted" in value else repr(value)
 
 
 def _value(_verb: Verb, data: bytes, fmt: Format) -> None:

@@ -40,6 +40,7 @@ def requires(request: Any, permission: str, on: str = "Q") -> Rule:
 
 
 TASK: Final = {"id": "T", "version": 0}
+ENTRY: Final = {"claims": 0, "position": 0, "value": 1}
 SET: Final = {"namespace": "Q", "key": "k"}
 DOC: Final = {"namespace": "Q", "id": "D", "version": 0}
 
@@ -61,6 +62,14 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
         sees({"deletes": [TASK]}, "delete"),
         sees({"deletes": [TASK], "dry_run": True}, "delete"),
         sees({"depends": [TASK]}, "read"),
+        sees({"appends": [{"id": "H", **ENTRY, "claims": 1}], "claimant": "me"}, "change"),
+        Rule(
+            {"inserts": [{"queue": "Q", "id": "D"}], "appends": [{"id": "D", **ENTRY}]},
+            (Requirement("insert"), Requirement("change")),
+        ),
+        sees({"trims": [{"id": "H", "log": "inbox", "position": 0}], "claimant": "me"}, "change"),
+        sees({"posts": [{"id": "T", "name": "n"}]}, "signal|change"),
+        requires({"posts": [{"queue": "Q", "key": "k", "name": "n"}]}, "signal|change"),
         requires({"doc_inserts": [{"namespace": "Q", "key": "new"}]}, "insert"),
         requires({"doc_changes": [DOC]}, "change"),
         requires({"doc_deletes": [DOC]}, "delete"),

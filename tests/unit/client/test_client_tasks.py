@@ -68,7 +68,7 @@ def test_task_repr_is_short():
 
 
 def test_task_delete_and_depend_carry_version():
-    assert task().delete() == task().depend() == Target("t1", 3)
+    assert task().delete()[:2] == task().depend() == Target("t1", 3)
 
 
 def test_change_document_writes_only_given_fields():

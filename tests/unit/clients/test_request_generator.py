@@ -82,6 +82,6 @@ async def test_request_generator_uses_every_field_in_an_accepted_request() -> No
             generator.observe(document, response)
             unused.difference_update(used_paths(verb, document))
     assert unused == set()
-    assert refusals.keys() <= {"dependency", "invalid", "store_full"}
+    assert refusals.keys() <= {"dependency", "invalid", "store_full", "task_not_found"}
     assert refusals["invalid"] < requests / 10
     assert refusals.total() < requests / 2

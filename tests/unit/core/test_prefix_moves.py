@@ -23,7 +23,7 @@ from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions, queries
-from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
 from raftq_cluster.core.handlers import prefix_moves
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Done, Modified, Refused
@@ -234,6 +234,15 @@ def test_former_owner_does_not_store_that_a_task_is_missing():
     new = move(old)
     assert old.do(delete).code == "dependency"
     assert move(new, old, epoch=3).do(delete) == Modified((), ())
+
+
+def test_former_owner_does_not_store_that_the_workflow_of_a_post_is_missing():
+    old = DocTable()
+    old.do(modify(inserts=[op.Insert("/ns", "w", kind=WORKFLOW)]))
+    post = modify(**KEY)._replace(more=op.More(posts=[op.Post(id="w", name="n")]))
+    new = move(old)
+    assert old.do(post).code == "task_not_found"
+    assert move(new, old, epoch=3).do(post).posted[0].accepted
 
 
 def test_copy_is_hidden_until_it_is_opened():

@@ -18,7 +18,7 @@ from tests.support.in_process.shard_pair import JoinedShards, joined_shards
 
 from raftq.wire import workflows
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
-from raftq.wire.documents import Target
+from raftq.wire.documents import Insert, Target
 from raftq.wire.formats import Format, MalformedError, decode, encode
 from raftq.wire.verbs import SPECS
 from raftq_cluster.auth.tokens import Principal, parse_grants
@@ -66,8 +66,11 @@ class Header(Struct, omit_defaults=True):
 
 # Like versions, these fields are refused unless they match another field. A retention needs an SQS queue.
 MUST_MATCH: Final = {
+    ("Append", "claims"),
+    ("Change", "suspend"),
     ("DocDepend", "key"),
-    ("TaskResult", "id"),
+    ("Insert", "parent"),
+    ("Post", "key"),
     ("ConfigureRequest", "retention_ms"),
 }
 STORED_FORMS: Final = {"header": Header, "mailbox": workflows.Waits, "journal": workflows.Entry}
@@ -84,19 +87,21 @@ def names_of(team: str, number: str) -> dict[str, Any]:
         ),
         **dict.fromkeys(("id", *selections), id_),
         **dict.fromkeys(claimants, "worker"),
-        **dict.fromkeys(("version", "step", "number"), 1),
+        **dict.fromkeys(("version", "step", "number", "claims"), 1),
         "queues": [queue],
         "after": [id_],
         "namespace": namespace,
         "DocDepend.id": id_,
+        "Post.id": id_,
+        "Append.id": f"{id_}b",
+        "position": 0,
         **{f"Doc{name}.version": 0 for name in ("Change", "Target", "Depend")},
         "DocLease.version": 0,
         "DocLease.lease_ms": 0,
         "ClaimRequest.wait_ms": 1,
         "FailureRequest.retried": True,
         "FailuresRequest.retried": True,
-        "ModifyRequest.deletes": [Target(id=f"{id_}b", version=1)],
-        "TaskResult.id": f"{id_}b",
+        "ModifyRequest.inserts": [Insert(queue=queue)],  # a request needs a part
         "time": START_MS,
         "rate": "1/s",
         "rate_per_group": "1/s",
@@ -133,6 +138,7 @@ async def prepare(service: Any, known: Mapping[str, Any], stored: Mapping[str, R
     """Store a doc, and claim a task and a workflow, whose header, mailbox or journal ``stored`` can replace."""
     queue, id_ = known["queue"], known["id"]
     task = {"queue": queue, "id": id_, "value": {"#": stored.get("header", {"workflow": True})}}
+    task["kind"] = "workflow"
     inserted, _ = (
         await ask(service, "modify", {"inserts": [task, {"queue": queue, "id": f"{id_}b"}]})
     ).inserted

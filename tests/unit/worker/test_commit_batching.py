@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raftq import DependencyError, OutcomeUnknown, Overloaded
+from raftq import Append, Delete, DependencyError, OutcomeUnknown, Overloaded, Post, TooLarge, Trim
 from raftq.model.tasks import Insert, Modification, Target
 from raftq.testing import ManualClock
 from raftq.wire.documents import DocInsert
@@ -111,6 +111,34 @@ async def test_committer_retries_unknown_outcome_unchanged(
     await clock.advance(10_000)
     assert await done == [None, None]
     assert cluster.asked == [(2, ""), (2, "k")]
+
+
+async def test_committer_batches_appends_and_trims_but_no_posts(
+    cluster: Cluster, clock: ManualClock
+) -> None:
+    committer = Committer(cluster, clock, WorkerStats())  # type: ignore[arg-type] # the same
+    parts = [
+        Modification(deletes=[Target("a", 1)], posts=[Post("paid", id="b")]),
+        Modification(deletes=[Target("b", 1)], appends=[Append("b", 1, 0, None)]),
+        Modification(deletes=[Target("c", 1)], trims=[Trim("c", "inbox", 1)]),
+    ]
+    for _ in parts:
+        cluster.gate.release()
+    await asyncio.gather(*(commit(committer, each) for each in parts))
+    assert [count for count, _ in cluster.asked] == [1, 2]
+
+
+@pytest.mark.parametrize("refusals", [1, 2])
+async def test_committer_omits_result_of_too_large_commit_once(
+    cluster: Cluster, clock: ManualClock, refusals: int
+) -> None:
+    committer = Committer(cluster, clock, WorkerStats())  # type: ignore[arg-type] # the same
+    cluster.refused["a"] = [TooLarge("too many bytes")] * refusals
+    for _ in range(3):
+        cluster.gate.release()
+    ending = commit(committer, Modification(deletes=[Delete("a", 1, result={"value": 1})]))
+    (error,) = await asyncio.gather(ending, return_exceptions=True)
+    assert (len(cluster.asked), error is None) == (2, refusals == 1)
 
 
 async def test_committer_sends_docs_and_depends_unbatched(

@@ -71,10 +71,11 @@ def _report(
     doc_changes = len(
         [*result.docs_inserted, *result.docs_changed, *result.doc_sets, *request.doc_deletes]
     )
-    changes_nothing = not (tasks or doc_changes or request.deletes)
-    if doc_changes:
-        plural = "" if doc_changes == 1 else "s"
-        invocation.say_done(f"{doc_changes} change{plural} of docs", "made")
+    log_changes = len([*request.appends, *request.trims]) + sum(it.accepted for it in result.posted)
+    changes_nothing = not (tasks or doc_changes or log_changes or request.deletes)
+    for count, what in ((doc_changes, "docs"), (log_changes, "logs")):
+        if count:
+            invocation.say_done(f"{count} change{'s' * (count > 1)} of {what}", "made")
     if tasks or changes_nothing:
         report_rows(invocation, client, tasks, "inserted or changed")
     if request.deletes:

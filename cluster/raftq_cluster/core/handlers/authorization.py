@@ -150,11 +150,15 @@ def required_permissions(
         queue_of: returns the queue of the task with an id, or "" if the task is missing.
     """
     _, _, _, inserts, changes, deletes, depends, _ = modify
+    more = op.more_of(modify)
+    appended = {append[0] for append in more.appends}
     for insert in inserts:
         queue, id_ = insert[:2]
         yield RequiredPermission(id_, MAY_INSERT, queue, is_source=False)
         if insert[-1] and op.InsertOptions(*insert[-1]).parent:  # the parent gets the task's result
             yield RequiredPermission(id_, READ, queue, is_source=False)
+        if id_ in appended:  # workers trust a journal
+            yield RequiredPermission(id_, MAY_CHANGE, queue, is_source=False)
     for change in changes:
         id_, _, destination = change[:3]
         queue = queue_of(id_)
@@ -172,9 +176,10 @@ def required_permissions(
                 or change[10]
             ):
                 yield RequiredPermission(id_, MAY_CHANGE, destination, is_source=False)
-    # Deletes, depends and links each need one permission on the queue in which their task is.
+    # Deletes, depends, appends, trims and links each need one permission on the queue in which their task is.
     others = [(deleted, MAY_DELETE) for deleted, _, _ in deletes]
     others += [(depended_on, READ) for depended_on, _, _ in depends]
+    others += [(written[0], MAY_CHANGE) for written in (*more.appends, *more.trims)]
     others += [(awaited, READ) for awaited in _awaited_ids(modify)]
     for id_, permission in others:
         if queue := queue_of(id_):

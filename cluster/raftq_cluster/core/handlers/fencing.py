@@ -86,4 +86,6 @@ def misses_tasks(outcome: Outcome) -> bool:
     """Return whether an outcome says that a task does not exist. If prefixes move, it may be in another shard."""
     if isinstance(outcome, Renewed):
         return any(lost.reason == MISSING for lost in outcome.lost)
-    return isinstance(outcome, Refused) and any(part.reason == MISSING for part in outcome.failed)
+    return isinstance(outcome, Refused) and (
+        outcome.code == "task_not_found" or any(part.reason == MISSING for part in outcome.failed)
+    )

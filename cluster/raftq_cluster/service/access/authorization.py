@@ -296,7 +296,7 @@ class AuthorizedService:
 
     # --- queries and events -------------------------------------------------------------------
 
-    async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:
+    async def read(self, query: ReadRequest, *, stale: bool = False) -> ReadResult:  # noqa: PLR0911 - one for each kind of filter
         """Answer a query, leaving out what the token may not read.
 
         Raises:

@@ -20,6 +20,7 @@ The agent is not asked about ``admin``, nor about requests that name no queue an
 """
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
@@ -31,11 +32,22 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers.authorization import required_permissions
+from raftq_cluster.core.handlers.cancellation import working_queue
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
-from raftq_cluster.core.permissions import ADMIN, CHANGE, CLAIM, NAMES, READ, Grants, covers
+from raftq_cluster.core.permissions import (
+    ADMIN,
+    CHANGE,
+    CLAIM,
+    NAMES,
+    READ,
+    SIGNAL,
+    Grants,
+    allows_signal,
+    covers,
+)
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.permissions import PERMISSION_TO_SETTLE, permissions_for_docs
 from raftq_cluster.service.access.worker_data import is_worker_insert
@@ -187,7 +199,10 @@ class PolicyService(AuthorizedService):
             queues = await self._queues_of(_tasks_in(request))
             requirements.update(
                 requirement
-                for requirement in _requirements(request, queues)
+                for requirement in (
+                    *_requirements(request, queues),
+                    *await self._signal_requirements(request, queues),
+                )
                 if isinstance(request, _Listing) or not requirement.pattern.endswith("*")
             )
         missing = [
@@ -206,6 +221,30 @@ class PolicyService(AuthorizedService):
         return AuthorizedService(
             self._service, self.principal, digest=self._digest, waits=self._waits, granted=granted
         )
+
+    async def _signal_requirements(
+        self, request: Any, queues: Mapping[str, str]
+    ) -> set[Requirement]:
+        """Return the permissions that the token lacks for the posts of a request.
+
+        Any of three allows a post, so ask the agent for each in turn. If it grants none, return the last.
+        """
+        names = defaultdict[str, set[str]](set)
+        for post in op.more_of(request).posts if isinstance(request, op.Modify) else ():
+            queue = post.queue or working_queue(queues.get(post.id, ""), "")
+            if queue and not allows_signal(self._grants, queue, post.name):
+                names[queue].add(post.name)
+        requirements = set[Requirement]()
+        for queue, of_queue in names.items():
+            named = [Requirement(SIGNAL, f"{queue}:{name}") for name in of_queue]
+            chosen = named
+            if len(names) <= MAX_SEPARATE_CHECKS and not queue.endswith("*"):
+                named = [one for one in named if not one.pattern.endswith("*")]
+                for chosen in (named, [Requirement(CHANGE, queue)], [Requirement(SIGNAL, queue)]):
+                    if chosen and await self._ask_agent(_caller_of(request), chosen):
+                        break
+            requirements.update(chosen)
+        return requirements
 
     async def _granted_permissions(
         self, claimant: str, missing: Sequence[Requirement], *, is_listing: bool
@@ -281,9 +320,20 @@ def _tasks_in(request: Any) -> Sequence[str]:
     """Return the ids of the tasks on whose queues a request needs a permission."""
     match request:
         case op.Modify():
-            parts: Sequence[Any] = (*request.changes, *request.deletes, *request.depends)
+            more = op.more_of(request)
+            parts: Sequence[Any] = (
+                *request.changes,
+                *request.deletes,
+                *request.depends,
+                *more.appends,
+                *more.trims,
+            )
             awaited = [id_ for _position, after in op.links_of(request) for id_ in after]
-            return [id_ for id_, *_other_fields in parts] + awaited
+            return (
+                [id_ for id_, *_other_fields in parts]
+                + awaited
+                + [post.id for post in more.posts if post.id]
+            )
         case op.Renew():
             return [id_ for id_, _version in request.targets]
         case op.ClaimDocs(task=(id_, _version, _queue)) if id_:

@@ -39,12 +39,13 @@ from raftq_cluster.service.names import (
     check_task_key,
 )
 from raftq_cluster.service.protocol.jobs import completions_as_changes
+from raftq_cluster.service.protocol.task_logs import log_parts_of, result_of, status_of
 from raftq_cluster.service.refusals import Refusal, over_limit
 
 # ``_new(Type, fields)`` is twice as fast as calling a named tuple's class (scripts/bench, http-cpu).
 _new: Final = tuple.__new__
 _FINGERPRINT_BYTES: Final = 8  # detects mistakes; need not resist attacks
-_NO_RESULTS: Final[dict[str, bytes]] = {}
+_NO_CHANGE_OPTIONS: Final = op.ChangeOptions()
 T = TypeVar("T")
 
 
@@ -91,19 +92,21 @@ def modify_of(service: Builder, document: wire.ModifyRequest, fmt: Format) -> op
         document = completions_as_changes(document, fmt)
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
+    more_count = doc_part_count + len(document.appends) + len(document.trims) + len(document.posts)
     link_count = 0  # a link makes one task wait for another (``after``)
     for insert in document.inserts:
         link_count += len(insert.after)
     for change in document.changes:
         link_count += len(change.after)
-    _check_parts(document, link_count + doc_part_count, limits)
+    _check_parts(document, link_count + more_count, limits)
     by = _by_of(document)
     # Without a key there is no fingerprint, and it is faster to add the ids of tasks at once.
     draft = _draft_of(document, limits, fmt, None if key else service.new_id)
     if link_count:
         _check_links(document)
-    if doc_part_count:
-        draft = draft._replace(more=op.More(doc_parts_of(document, limits, fmt)))
+    if more_count:
+        doc_parts = doc_parts_of(document, limits, fmt) if doc_part_count else op.NO_DOCS
+        draft = draft._replace(more=log_parts_of(document, limits, fmt)._replace(docs=doc_parts))
     if not (key or by or doc_part_count):
         return draft
     header = _new(op.Header, (key, fingerprint_of(key, draft), "", None, by, ()))
@@ -134,25 +137,6 @@ def modify_and_claim_of(
         raise
 
 
-def _results_of(document: wire.ModifyRequest, fmt: Format) -> dict[str, bytes]:
-    """Return the results by task id. A value is never a reason to refuse the request, whose work has been done."""
-    if len(document.results) > len(document.changes) + len(document.deletes):
-        raise Refusal("invalid", "there are more results than changes and deletes", field="results")
-    check_ids([result.id for result in document.results], "results")
-    results = {}
-    for result in document.results:
-        fields: dict[str, object] = {
-            name: value for name in ("truncated", "omitted") if (value := getattr(result, name))
-        }
-        if not isinstance(result.value, UnsetType):
-            try:
-                fields["result"] = Raw(value_to_json(result.value, fmt))
-            except MalformedError as error:
-                fields["omitted"] = str(error)
-        results[result.id] = json.encode(fields)
-    return results
-
-
 def _draft_of(
     document: wire.ModifyRequest, limits: Limits, fmt: Format, new_id: Callable[[], str] | None
 ) -> op.Modify:
@@ -160,16 +144,15 @@ def _draft_of(
 
     An insert that names no id gets one from ``new_id``. If that is None, the id is "" until :func:`with_ids` fills it in.
     """
-    results = _results_of(document, fmt) if document.results else _NO_RESULTS
     inserts = [
         _insert_of(insert, f"inserts[{position}]", limits, fmt, new_id)
         for position, insert in enumerate(document.inserts)
     ]
     changes = [
-        _change_of(change, f"changes[{position}]", limits, fmt, results.get(change.id, b""))
+        _change_of(change, f"changes[{position}]", limits, fmt)
         for position, change in enumerate(document.changes)
     ]
-    deletes = _deletes_of(document.deletes, results) if document.deletes else []
+    deletes = _deletes_of(document.deletes, fmt) if document.deletes else []
     depends = []
     if document.depends:
         depends = [op.Depend(*target) for target in _targets(document.depends, "depends")]
@@ -177,11 +160,17 @@ def _draft_of(
     return _new(op.Modify, fields)
 
 
-def _deletes_of(documents: Sequence[wire.Target], results: Mapping[str, bytes]) -> list[op.Delete]:
+def _deletes_of(documents: Sequence[wire.Delete], fmt: Format) -> list[op.Delete]:
     check_ids([document.id for document in documents], "deletes")
     deletes = []
     for document in documents:
-        options = op.DeleteOptions("", results[document.id]) if document.id in results else ()
+        options: op.DeleteOptions | tuple[()] = ()
+        if document.result is not UNSET or document.seen is not UNSET or document.force:
+            options = op.DeleteOptions(
+                result=result_of(document.result, fmt),
+                seen=none_if_unset(document.seen),
+                force=document.force,
+            )
         deletes.append(_new(op.Delete, (document.id, document.version, options)))
     return deletes
 
@@ -193,8 +182,9 @@ def _by_of(document: wire.ModifyRequest) -> str:
     if not by or by == claimant:
         return ""
     check_claimant(by, "by")
-    # Only changes and deletes can act on a task that the claimant holds.
-    return by if document.changes or document.deletes else ""
+    # Inserts and docs cannot act on a task that the claimant holds.
+    acts = document.changes or document.deletes or document.appends or document.trims
+    return by if acts or document.posts else ""
 
 
 def with_ids(service: Builder, draft: op.Modify, header: HeaderTuple) -> op.Modify:
@@ -311,15 +301,18 @@ def _insert_of(
         document.group,
         _optional_fields_of(document, limits, path),
         wire.KINDS.index(document.kind),
-        _insert_options_of(document) if document.after or document.key else (),
+        _insert_options_of(document, path)
+        if document.after or document.key or document.parent
+        else (),
     )
     return _new(op.Insert, fields)
 
 
-def _insert_options_of(document: wire.Insert) -> op.InsertOptions:
-    return op.InsertOptions(
-        tuple(document.after), document.if_key_exists if document.key else op.FAIL
-    )
+def _insert_options_of(document: wire.Insert, path: str) -> op.InsertOptions:
+    if parent := document.parent or "":
+        check_id(parent, f"{path}.parent")
+    key_rule = document.if_key_exists if document.key else op.FAIL
+    return op.InsertOptions(tuple(document.after), key_rule, parent)
 
 
 def _optional_fields_of(document: wire.Insert, limits: Limits, path: str) -> OptionalTuple:
@@ -366,9 +359,7 @@ def _check_links(document: wire.ModifyRequest) -> None:
             raise Refusal("invalid", "after cannot be combined with at or lease_ms", field=path)
 
 
-def _change_of(
-    document: wire.Change, path: str, limits: Limits, fmt: Format, result: bytes
-) -> op.Change:
+def _change_of(document: wire.Change, path: str, limits: Limits, fmt: Format) -> op.Change:
     queue = none_if_unset(document.queue)
     if queue is not None:
         check_queue(queue, f"{path}.queue")
@@ -379,7 +370,16 @@ def _change_of(
     check_err(err or "", limits, path)
     if document.reason_code and not (err or document.cancel):
         raise Refusal("invalid", "a reason_code needs err or cancel", field=f"{path}.reason_code")
-    options = (tuple(document.after), document.cancel or "", document.reset_claims, "", result)
+    options = op.ChangeOptions(
+        after=tuple(document.after),
+        cancel=document.cancel or "",
+        reset_claims=document.reset_claims,
+        result=result_of(document.result, fmt),
+        seen=none_if_unset(document.seen),
+        suspend=document.suspend,
+        status=status_of(document.status, path, fmt),
+        force=document.force,
+    )
     return op.Change(
         document.id,
         document.version,
@@ -393,7 +393,7 @@ def _change_of(
         err,
         none_if_unset(document.expired_leases),
         document.reason_code,
-        op.ChangeOptions(*options) if any(options) else (),
+        () if options == _NO_CHANGE_OPTIONS else options,
     )
 
 

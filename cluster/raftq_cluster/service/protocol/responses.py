@@ -75,6 +75,7 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
         task.replaced, task.duplicate = optional.replaced or UNSET, optional.duplicate or UNSET
         task.after_needs = optional.after_needs or UNSET
         task.reason_code = optional.reason_code or UNSET
+        task.parent, task.suspended = optional.parent or UNSET, optional.suspended or UNSET
         if with_value and optional.headers:
             task.headers = decode_headers(optional.headers)
     if with_value:
@@ -160,6 +161,8 @@ def render_modify(index: int, outcome: Outcome, fmt: Format) -> wire.ModifyReply
         reply.docs_inserted = _docs(modified.docs_inserted, fmt, with_value=False)
         reply.docs_changed = _docs(modified.docs_changed, fmt, with_value=False)
         reply.doc_sets = [set_document(row) for row in modified.sets]
+    if modified.posted:
+        reply.posted = [wire.Posted(id=row.id, accepted=row.accepted) for row in modified.posted]
     return reply
 
 

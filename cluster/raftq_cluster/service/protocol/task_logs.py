@@ -1,0 +1,104 @@
+"""Check and convert the parts of a modification that write the logs of a task, and the JSON that goes with them.
+
+A workflow copies signals and the results of its children into its journal. So they are limited here, where they enter,
+to what fits into an entry.
+"""
+
+from typing import Final
+
+from msgspec import Raw, UnsetType, json
+
+from raftq.wire import documents as wire
+from raftq.wire.formats import Format, MalformedError, check_nesting, value_to_json
+from raftq.wire.workflows import MAX_PAYLOAD_BYTES, MAX_PAYLOAD_NESTING
+from raftq_cluster.core import operations as op
+from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.names import check_id, check_queue, check_task_key
+from raftq_cluster.service.refusals import Refusal, over_limit
+
+_MAX_RESULT_NESTING: Final = MAX_PAYLOAD_NESTING + 3  # a payload is at most a field of its error
+
+
+def log_parts_of(document: wire.ModifyRequest, limits: Limits, fmt: Format) -> op.More:
+    """Return the appends, trims and posts of a request.
+
+    Raises:
+        Refusal: ``invalid`` or ``too_large``.
+    """
+    appends = []
+    for position, append in enumerate(document.appends):
+        path = f"appends[{position}]"
+        check_id(append.id, f"{path}.id")
+        value = _json_of(append.value, fmt, f"{path}.value")
+        _check_size(value, "max_value_bytes", limits.max_value_bytes, f"{path}.value")
+        appends.append(op.Append(append.id, append.claims, append.position, value))
+    for position, trim in enumerate(document.trims):
+        check_id(trim.id, f"trims[{position}].id")
+    trims = [op.Trim(trim.id, trim.log, trim.position) for trim in document.trims]
+    posts = [_post_of(post, f"posts[{at}]", fmt) for at, post in enumerate(document.posts)]
+    return op.More(appends=appends, trims=trims, posts=posts)
+
+
+def _post_of(document: wire.Post, path: str, fmt: Format) -> op.Post:
+    id_, queue = document.id or "", document.queue or ""
+    if bool(id_) == bool(document.key) or (document.key and not queue):
+        raise Refusal("invalid", "give either id, or queue and key", field=path)
+    if id_:
+        check_id(id_, f"{path}.id")
+    if queue:
+        check_queue(queue, f"{path}.queue")
+    check_task_key(document.key, f"{path}.key")
+    value = b""
+    if not isinstance(document.value, UnsetType):
+        value = _json_of(document.value, fmt, f"{path}.value")
+        check_payload(value, f"{path}.value")
+    return op.Post(id_, queue, document.key, document.name, value, document.signal_id)
+
+
+def check_payload(text: bytes, field: str) -> None:
+    """Refuse JSON that is too large or too deep for a workflow. Raises as :func:`log_parts_of`."""
+    _check_size(text, "max_payload_bytes", MAX_PAYLOAD_BYTES, field)
+    try:
+        check_nesting(text, MAX_PAYLOAD_NESTING)
+    except MalformedError as error:
+        raise Refusal("invalid", str(error), field=field) from None
+
+
+def status_of(status: Raw | UnsetType, path: str, fmt: Format) -> bytes | None:
+    """Return the status of the change at ``path`` as JSON, or None if it has none. Raises as :func:`log_parts_of`."""
+    if isinstance(status, UnsetType):
+        return None
+    text = _json_of(status, fmt, f"{path}.status")
+    _check_size(text, "max_status_bytes", wire.MAX_STATUS_BYTES, f"{path}.status")
+    return text
+
+
+def result_of(result: Raw | UnsetType, fmt: Format) -> bytes:
+    """Return the result of a change or delete as JSON, or b"" if it has none.
+
+    A result is never a reason to refuse the request, whose work has been done. Instead it becomes ``{"omitted": WHY}``.
+    """
+    if isinstance(result, UnsetType):
+        return b""
+    try:
+        text = value_to_json(result, fmt)
+        check_nesting(text, _MAX_RESULT_NESTING)
+    except MalformedError as error:
+        return json.encode({"omitted": str(error)})
+    if len(text) > wire.MAX_RESULT_BYTES:
+        why = f"the result has {len(text)} bytes, and the limit is {wire.MAX_RESULT_BYTES}"
+        return json.encode({"omitted": why})
+    return text if text.startswith(b"{") else b'{"omitted":"the result is not an object"}'
+
+
+def _json_of(value: Raw, fmt: Format, field: str) -> bytes:
+    try:
+        return value_to_json(value, fmt)
+    except MalformedError as error:
+        raise Refusal("invalid", str(error), field=field) from None
+
+
+def _check_size(text: bytes, limit_name: str, limit: int, field: str) -> None:
+    if len(text) > limit:
+        what = f"{field.rpartition('.')[2]} has {len(text)} bytes as JSON"
+        raise over_limit("too_large", what, limit_name, limit, field)

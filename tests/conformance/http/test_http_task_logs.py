@@ -1,0 +1,67 @@
+"""The logs of a task over HTTP, in JSON and in MessagePack."""
+
+from typing import Any
+
+import pytest
+from tests.conformance.http.test_http_verbs import FORMATS
+from tests.support.in_process.http_node import Header, serving
+from tests.support.in_process.node import ELSEWHERE, MEMORY, POSTGRES, RAFT, START_MS
+
+pytestmark = pytest.mark.asyncio
+
+
+@FORMATS
+@pytest.mark.parametrize("store", [MEMORY, RAFT, POSTGRES, ELSEWHERE], indirect=True)
+async def test_logs_returns_what_modify_has_written(fmt: Header) -> None:
+    value = {"n": [None, "é" * 5_000]}  # long enough for a chunk on disk
+    async with serving() as node, node.peer() as peer:
+        for document in (
+            {
+                "inserts": [{"queue": "/q", "id": "a/b"}],
+                "appends": [{"id": "a/b", "claims": 0, "position": 0, "value": value}],
+            },
+            {"changes": [{"id": "a/b", "version": 0, "status": [1]}]},
+            {"posts": [{"id": "a/b", "name": "n", "value": value}], "claimant": "me"},
+        ):
+            reply = await peer.ask("POST", "/v1/modify", fmt, document=document)
+        logs = await peer.ask("GET", "/v1/tasks/a%2Fb/logs?journal=0&inbox=0", fmt)
+    assert reply.document()["posted"] == [{"id": "a/b", "accepted": True}]
+    page, record = {"start": 0, "end": 1, "position": 0}, {"at": START_MS, "value": value}
+    assert logs.document() == {
+        "journal": page | {"records": [record | {"type": "entry"}]},
+        "inbox": page | {"records": [record | {"type": "signal", "name": "n", "sender": "me"}]},
+        "status": [1],
+    }
+
+
+def nested(depth: int) -> Any:
+    return [nested(depth - 1)] if depth else 0
+
+
+APPEND = {"id": "t", "claims": 1, "position": 0, "value": 1}
+POST = {"id": "t", "name": "n"}
+
+
+@pytest.mark.parametrize("store", [MEMORY], indirect=True)
+async def test_modify_rejects_invalid_log_part_and_names_its_field() -> None:
+    cases: list[tuple[str, dict[str, Any], str, str]] = [
+        ("appends", APPEND | {"id": "a b"}, "invalid", ".id"),
+        ("appends", APPEND | {"position": -1}, "invalid", ".position"),
+        ("appends", APPEND | {"value": nested(300)}, "invalid", ".value"),
+        ("appends", APPEND | {"value": "x" * 2**20}, "too_large", ".value"),
+        ("trims", {"id": "t", "log": "other", "position": 0}, "invalid", ".log"),
+        ("posts", {"name": "n"}, "invalid", ""),
+        ("posts", {"name": "n", "key": "k"}, "invalid", ""),
+        ("posts", POST | {"queue": "/q", "key": "k"}, "invalid", ""),
+        ("posts", POST | {"queue": "a b"}, "invalid", ".queue"),
+        ("posts", POST | {"value": nested(101)}, "invalid", ".value"),
+        ("posts", POST | {"value": "x" * 2**18}, "too_large", ".value"),
+        ("changes", {"id": "t", "version": 0, "status": "x" * 2**15}, "too_large", ".status"),
+        ("inserts", {"queue": "/q", "parent": "a b"}, "invalid", ".parent"),
+    ]
+    async with serving() as node, node.peer() as peer:
+        for name, part, code, field in cases:
+            problem = (await peer.ask("POST", "/v1/modify", document={name: [part]})).document()
+            assert (problem["code"], problem["field"]) == (code, f"{name}[0]{field}")
+        many = await peer.ask("POST", "/v1/modify", document={"posts": [POST] * 1_001})
+    assert many.document()["limit_name"] == "max_operations"
