@@ -4,6 +4,7 @@ An app registers functions and finds their jobs. :mod:`raftq.jobs.functions` enq
 :mod:`raftq.jobs.worker_setup` creates the worker that runs them.
 """
 
+import re
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
@@ -42,13 +43,12 @@ from raftq.jobs.migration_hints import (
 )
 from raftq.jobs.resources import AsyncResource, Resource
 from raftq.jobs.scheduling.schedule import Schedule
-from raftq.jobs.scheduling.scheduler import schedules_queue
+from raftq.jobs.scheduling.scheduler import SCHEDULES
 from raftq.jobs.serialization.arguments import decode_custom, encode_custom
 from raftq.jobs.worker_setup import worker_of
-from raftq.model.tasks import Insert
+from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, Insert
 from raftq.wire.documents import Order
 from raftq.wire.durations import Duration, duration_ms, duration_s
-from raftq.wire.workflows import CHORES_SUFFIX
 from raftq.worker.handlers import is_async_function
 from raftq.worker.log_records import add_job_to_log_records
 from raftq.worker.worker import MAX_ATTEMPTS, Worker
@@ -353,8 +353,6 @@ class App(MigrationHints):
         timezone: str | tzinfo = "UTC",
     ) -> Workflow[..., Any]:
         queue = self._new_queue(function, name or getattr(function, "__name__", ""))
-        if len((queue + CHORES_SUFFIX).encode()) > MAX_JOB_QUEUE_BYTES:
-            raise ValueError(f"{queue} is too long for a workflow: give it a shorter name=")
         check_limits(queue, (max_running, max_running_per_group), (), None)
         config = JobConfig(
             attempts=attempts,
@@ -363,12 +361,12 @@ class App(MigrationHints):
             expires_ms=None if expires is None else duration_ms(expires),
             keep_ms=duration_ms(keep),
             history_ms=history_ms_of(history),
+            max_running=max_running,
+            max_running_per_group=max_running_per_group,
             schedule=schedule_of(schedule, timezone),
         )
-        limits = {"max_running": max_running, "max_running_per_group": max_running_per_group}
-        slot_limits = {setting: limit for setting, limit in limits.items() if limit is not None}
         timeout_ms = 0 if timeout is None else duration_ms(timeout)
-        workflow = Workflow[..., Any](self, function, queue, config, timeout_ms, slot_limits)
+        workflow = Workflow[..., Any](self, function, queue, config, timeout_ms)
         if config.schedule is not None:
             _check_needs_no_arguments(workflow)
         self.functions[queue] = workflow
@@ -379,10 +377,8 @@ class App(MigrationHints):
             raise ValueError(f"{function!r} has no name: give it one with @app.job(name=…)")
         queue = f"{self.path}/{name}"
         is_at_prompt = hasattr(sys, "ps1")  # redefining is normal in a REPL
-        if queue == schedules_queue(self.path):
-            raise ValueError(
-                f"{queue} is reserved for the app's schedules: give the job another name="
-            )
+        if role := _reserved_role(queue):
+            raise ValueError(f"{queue} is reserved for {role}: give the job another name=")
         if queue in self.functions and not is_at_prompt:
             raise ValueError(f"there are two jobs {queue}: give one of them another name=")
         if len(queue.encode()) > MAX_JOB_QUEUE_BYTES:
@@ -517,6 +513,15 @@ class App(MigrationHints):
 
 
 adopt_client: Final = App._adopt_client  # noqa: SLF001 - for the command line; not public
+
+
+def _reserved_role(queue: str) -> str:
+    """Return what the cluster takes a queue for because of its name, or "" if it is an ordinary queue."""
+    if queue.endswith(SCHEDULES):
+        return "the app's schedules"
+    if queue.endswith(DEAD_LETTER_QUEUE_SUFFIX):
+        return "dead-lettered jobs"
+    return "tasks that the cluster deletes (gc=)" if re.search("[/;]gc=", queue) else ""
 
 
 def _check_needs_no_arguments(function: JobFunction[..., Any]) -> None:

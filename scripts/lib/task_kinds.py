@@ -168,6 +168,8 @@ _FINISH: Final = _moving(f"{QUEUE}/done/gc=0")
 KINDS: Final[dict[str, Sequence[Step]]] = {
     "plain": [_PLAIN],
     "job": [_inserting(lambda _: {"kind": JOB})],
+    "job with keep": [_inserting(lambda _: {"kind": JOB, **_with(keep_ms=DAY_MS)})],
+    "own keep": [_inserting(lambda n: _with(keep_ms=n + 1))],
     "value on disk": [_inserting(lambda _: {"value": bytes(512)}), _spill],
     "delayed": [_inserting(lambda n: {"arrival": op.DELAY, "ms": DAY_MS + 1_000 * n})],
     "own priority": [_inserting(lambda n: {"priority": n + 1})],

@@ -94,6 +94,8 @@ class RequestGenerator:
                 claim = self._struct(request_type("claim"))
                 claim.pop("wait_ms", None)
                 return "modify_and_claim", {"modify": document, "claim": claim}
+        elif verb == "signal_workflow":
+            self._aim_signal(document)
         elif "only" in document:
             document["only"] = [
                 it for it in SETTING_NAMES if it in document or it in document["only"]
@@ -142,6 +144,17 @@ class RequestGenerator:
             inserts = next(it for it in request_type("modify").fields if it.name == "inserts")
             modify["inserts"] = self._value(inserts.name, inserts.type)
 
+    def _aim_signal(self, signal: Document) -> None:
+        """Name a known workflow, either by its id or by its function and key."""
+        workflows = [it for it in self._rows.values() if it.get("kind") == "workflow"]
+        to = self._chance.choice(workflows or [{"id": "x", "queue": self.queue()}])
+        signal.pop("id", None)
+        if signal.pop("key", None) and "key" in to:
+            signal.update(workflow=to["queue"], key=to["key"])
+        else:
+            signal.pop("workflow", None)
+            signal["id"] = to["id"]
+
     def _aim_log_parts(self, modify: Document) -> None:
         """Make appends, trims, posts, children and suspensions consistent with the last task in a response."""
         row = next(reversed(self._rows.values()), {"id": "x", "queue": self.queue()})
@@ -178,6 +191,8 @@ class RequestGenerator:
             present = [name for name in names if name in document]
             for name in chance.sample(present, max(0, len(present) - 1)):
                 del document[name]
+        if not (document.get("err") or document.get("cancel")):
+            document.pop("reason_code", None)
         if "version" in document:
             self._aim(document)
         return document

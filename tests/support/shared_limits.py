@@ -33,7 +33,7 @@ WITH_SHARE: Final = {
     "service.events.window.MAX_TRACKED_PREFIXES": "test_event_window_keeps_events_of_quiet_prefix_beside_busy_one",
     "service.workers.MAX_WORKERS": "test_workers_keeps_other_team_beside_many_names",
     "service.workers.MAX_NAMES": "test_workers_lists_other_team_beside_claims_with_many_queues",
-    "service.workflows.MAX_NAMESPACES": "test_workflow_list_ignores_namespaces_of_other_teams",
+    "service.workflows.MAX_QUEUES": "test_workflow_list_ignores_queues_of_other_teams",
 }
 # Limits that all teams share, without a share for each -> words from their known limitation in SECURITY.md.
 WITHOUT_SHARE: Final = {
@@ -93,7 +93,9 @@ _NOT_SHARED: Final = """
     core.snapshots.prefix_copy MAX_SCANNED
     core.tables.discarded MAX_FREED
     core.tables.docs MAX_DELETED_SETS MAX_STALE_DELETIONS
+    core.tables.functions MAX_BYTES MAX_CONTAINERS
     core.tables.gc_names MAX_SECONDS
+    core.tables.history MAX_JOURNAL_BYTES
     core.tables.idempotency MAX_EXPIRED
     core.tables.list_view MAX_COPIED
     core.tables.numbered_queues MAX_FOLDS_PER_ENTRY
@@ -121,7 +123,7 @@ _NOT_SHARED: Final = """
     history.rows MAX_BINARY_BYTES MAX_PARENTS
     history.search MAX_EXAMINED_ROWS MAX_ATTEMPTS
     history.store MAX_INSERTED_ROWS
-    history.workflows MAX_JOURNAL_BYTES MAX_ITEMS MAX_RETRIES
+    history.workflows MAX_ENTRIES MAX_ITEMS MAX_RETRIES
     servers.admission MAX_ANONYMOUS_BODY_BYTES
     servers.connection_limits MAX_REFUSED
     servers.http.batching MAX_BATCHED_BODY_BYTES MAX_BATCH_OPERATIONS
@@ -148,7 +150,9 @@ _NOT_SHARED: Final = """
     service.names MAX_ID_BYTES MAX_CLAIMANT_BYTES MAX_QUEUE_BYTES MAX_GROUP_BYTES MAX_KEY_BYTES MAX_NAMESPACE_BYTES
     service.names MAX_DOC_KEY_BYTES
     service.protocol.long_replies MAX_ESTIMATE_BYTES
+    service.protocol.task_logs MAX_RESULT_NESTING
     service.service MAX_QUICK_READ_IDS MAX_LISTED_IDS
+    service.verbs MAX_LOG_PAGE_BYTES
     service.workers MAX_CLAIMS
     service.workflows MAX_TRIES MAX_PAGES MAX_PREFIXES
     shards.connection MAX_SILENT_CHECKS

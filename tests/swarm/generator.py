@@ -31,13 +31,12 @@ from tests.swarm import steps
 from tests.swarm.binding import HOLDER, START_MS
 from tests.swarm.episode import LIMITS
 from tests.swarm.guarantees import SQS_QUEUE
-from tests.swarm.invariants import WATCHER_SUFFIX
 from tests.swarm.steps import Entry, Retry, Step
 
 OPERATIONS: Final[tuple[Any, ...]] = get_args(op.Operation)
 # The history changes no state, so it is no feature to draw: every other episode has it throughout.
 SETTINGS: Final = tuple(name for name in SettingsRow._fields[1:] if name != "history_ms")
-_IDS: Final = ("a", "b", "a" + WATCHER_SUFFIX, "b" + WATCHER_SUFFIX, *"efgh")
+_IDS: Final = ("a", "b", "aw", "bw", *"efgh")
 _FAULTS: Final = (steps.Outage, steps.ConcurrentSnapshot, steps.Migrate)
 _SPECIAL_QUEUES: Final = (
     "/a/err", "/a/done/gc=0", "/a/after", "/a/after;gc=0", f"/b/gc={START_MS // 1_000 + 30}",
@@ -65,6 +64,13 @@ _PREREQUISITES: Final = {
     "retention_ms": "/sqs/a queue", "/sqs/a": "retention_ms", "batches_groups": "order group batches max_running",
 }  # fmt: skip
 _CARRY_LOGS: Final = ("ConcurrentSnapshot", "Migrate", "Import", "MovePrefix", "/a/done/gc=0")
+_ADMISSION_LIMITS: Final = (
+    "max_running",
+    "max_running_per_group",
+    "rate",
+    "rate_per_group",
+    "order",
+)
 _RATES: Final = ("1/h", "1/h", "30/m", "2/s", "300/s")
 _SETTING_VALUES: Final[dict[str, tuple[Any, ...]]] = {
     "order": get_args(Order)[1], "paused": (True, True, False), "lease_ms": (500,), "min_lease_ms": (100,),
@@ -79,6 +85,7 @@ _GRANTS: Final = (
     (("/a*", permissions.READ | permissions.INSERT | permissions.CLAIM),),
     (("/*", permissions.ALL),),
 )
+_FAILURE: Final[dict[str, Any]] = {"queue": "/a/err", "err": "boom"}  # fields of a change
 ENTRIES: Final = 30  # in an episode
 
 
@@ -100,14 +107,18 @@ class Generator:
         self._random = random = Random(seed)
         self._has_history = seed % 2 == 0
         self._declares_history = seed % 4 == 1  # the doc "a" in this namespace declares it for /a
-        self._number = b"0" if seed % 8 == 5 else b"1"  # as that doc's value, 0 turns it off
+        # As that doc's value, the first turns it off, and gives plain inserts a ``keep_ms``.
+        self._number = b'{"history_ms":0,"keep_ms":60000}' if seed % 8 == 5 else b"1"
         self._spill_period = (0, 1, 3)[seed % 3]  # like the history, the disk is no feature to draw
-        self._has_logs = seed % 5 == 3  # logs must meet every other feature
+        self._has_reruns = seed % 11 == 5  # of workflows, which also meet a limit
+        self._has_logs = seed % 5 == 3 or self._has_reruns  # logs must meet every other feature
         self._pick: Callable[[Any], Any] = random.choice
         pick = self._pick
         enabled = set(random.sample(_FEATURES, pick((2, 3, 4, 6, 10, 30))))
         if self._has_logs:
             enabled.add(pick(_CARRY_LOGS))
+        if self._has_reruns:
+            enabled |= {"task_keys", "group", pick(_ADMISSION_LIMITS)}
         for _ in range(2):  # prerequisites have some of their own
             enabled.update(*[_PREREQUISITES.get(name, "").split() for name in enabled])
         self._enabled = enabled
@@ -187,6 +198,8 @@ class Generator:
                 (self._wait, self._wait, self._end_child, self._end_child, self._intrude)
             )
             yield Entry([step()])
+        if self._has_reruns and self._random.random() < 0.5:
+            yield self._rerun()
         if next_kind is op.MovePrefix and not self._machine.prefixes.closed and self._uses("key"):
             yield from self._finish_task()
 
@@ -205,11 +218,33 @@ class Generator:
         claimant = self._pick((HOLDER,) * 9 + ("w2",))
         return Entry([[op.Modify(op.MODIFY, self._header(), claimant, **parts, more=more)]])
 
+    def _rerun(self) -> Entry:
+        """Start a workflow with a key, or replace, fail or requeue one."""
+        task = self._machine.tasks.get(self._workflow_id())
+        if task is not None and task.id in self._machine.logs and self._random.random() < 0.5:
+            code = self._pick(("failed", "needs_fork", "undo_failed", "incompatible"))
+            failure = {"queue": "/a/err", "err": "boom", "reason_code": code}
+            fields = {"queue": task.traits.origin, "err": ""} if task.traits.origin else failure
+            change = op.Change(task.id, 0, arrival=op.DELAY, **fields)
+            return Entry([[op.Modify(op.MODIFY, (), HOLDER, changes=[change])]])
+        insert = op.Insert(
+            "/a",
+            self._task_id(exists=False),
+            group=self._pick(self._groups),
+            optional=OptionalFields(key=self._pick("xxy")),
+            kind=WORKFLOW,
+            options=op.InsertOptions(key_rule=self._pick(op.REPLACING_RULES)),
+        )
+        claim = self._draw(op.Claim, queues=("/a",))
+        return Entry([[op.Modify(op.MODIFY, (), "", [insert]), claim]])
+
     def _wait(self) -> list[Any]:
-        """Act as a workflow's worker: claim it, or release it until mail comes, mostly with a new child."""
+        """Act as a workflow's worker: claim it, fail it, or release it until mail comes, mostly with a new child."""
         task = self._machine.tasks[self._workflow_id()]
         if not task.work.claimant:
             return [self._draw(op.Claim, queues=(task.queue.name,))]
+        if self._random.random() < 0.15:
+            return [self._write(task.id, HOLDER, _FAILURE | {"arrival": op.DELAY})]
         options = self._draw(op.ChangeOptions, suspend=True, after=(), cancel="")
         release = op.Change(
             task.id, 0, None, op.DELAY, self._pick(self._durations_ms), options=options
@@ -229,8 +264,7 @@ class Generator:
         task = self._pick(children)
         if not task.work.claims and self._random.random() < 0.5:
             return [self._draw(op.Claim, queues=(task.queue.name,))]
-        code = self._pick(("", "", "incompatible"))
-        failure = {"queue": "/a/err", "err": "boom", "reason_code": code}
+        failure = _FAILURE | {"reason_code": self._pick(("", "", "incompatible", "undo_failed"))}
         fields = self._pick((None, failure, {"queue": "/a/done/gc=0"}, {}))
         return [self._write(task.id, HOLDER, fields)]
 
@@ -395,6 +429,10 @@ class Generator:
         fitting = [id_ for id_ in self._ids if (id_ in self._machine.tasks) == exists]
         return str(self._pick(fitting if fitting and self._random.random() < 0.95 else self._ids))
 
+    def _queue_of(self, id_: str) -> str:
+        task = self._machine.tasks.get(id_)
+        return "" if task is None else task.queue.name
+
     def _awaited_id(self) -> str:
         """Prefer the oldest task, so that it gets more dependents than one entry unblocks."""
         return str(self._pick([self._task_id(), *list(self._machine.tasks)[:1] * 2]))
@@ -459,6 +497,10 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "cancel": lambda g, _: "why" * g._uses("cancels"),
     "reset_claims": lambda g, _: g._uses("resets"),
     "expected_queue": lambda g, _: g._pick(g._queues) if g._uses("queues", 0.5) else "",
+    # Depends are rare, so they mostly name their task's queue.
+    "Depend.expected_queue": lambda g, earlier: (
+        _FIELDS["expected_queue"](g, earlier) or g._queue_of(earlier["id"])
+    ),
     "result": lambda g, _: g._pick((b"", b'{"result":1}')) if g._has_history else b"",
     "claimant": lambda g, _: g._claimant(),
     "queue": lambda g, _: g._pick(g._queues),
@@ -487,6 +529,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "cancelled": _one_of("", "forged"),
     "duplicate": _one_of(False, True),
     "moved_at": _one_of(0, 1),
+    "admitted": lambda _, earlier: earlier["replaced"],
     "suspended": lambda _, earlier: earlier["replaced"],
     "OptionalFields.parent": lambda _, earlier: "a" * earlier["duplicate"],
     "parent_stamp": lambda _, earlier: int(earlier["duplicate"]),

@@ -14,6 +14,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.dialect_operations import DEDUPLICATE, SETTLE
 from raftq_cluster.core.field_types import OptionalFields, key_of
 from raftq_cluster.core.handlers.fencing import misses_tasks
+from raftq_cluster.core.handlers.unblocking import remove_ended_links
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.outcomes import (
     Claimed,
@@ -31,6 +32,7 @@ from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.rates import parse_rate
 from raftq_cluster.core.tables.task_lists import DELETED
 from tests.swarm import moves
+from tests.swarm.admission import AdmissionChecker, goes_on, is_admitted
 from tests.swarm.binding import NEW_ID
 from tests.swarm.mail import MailChecker
 from tests.swarm.steps import require
@@ -56,6 +58,10 @@ _WAKE_UP_MS: Final = 10  # waiting claims hear of a rate token up to this much l
 
 def is_finished(row: TaskRow) -> bool:
     return row.queue.endswith("gc=0")
+
+
+def _with_history(machine: Machine) -> set[str]:
+    return {queue for queue, function in machine.docs.functions.items() if function.history_ms}
 
 
 def _fields(row: TaskRow) -> OptionalFields:
@@ -128,11 +134,13 @@ class GuaranteeChecker:
         self._declared: set[str] = set()  # the queues whose history a doc has turned on
         self._logs = LogChecker(machine)
         self._mail = MailChecker(machine)
+        self._admission = AdmissionChecker(machine)
         self._forget_history()
 
     def _forget_history(self) -> None:
         self._logs.start_over()
         self._mail.start_over()
+        self._admission.start_over()
         self._versions: dict[str, int] = {}  # the highest of each id
         self._responses: dict[
             str, tuple[bytes, int, Any]
@@ -145,12 +153,16 @@ class GuaranteeChecker:
         ] = {}  # queue and group -> rate and used tokens
         self._awaited: dict[Task, dict[str, Task]] = {}  # as objects, because ids are reused
         self._ended: set[Task] = set()
-        self._failed: set[Task] = set()  # those that were cancelled when they ended first
+        # By dependent: whether an awaited task was cancelled when it first ended. It may be requeued for later ones.
+        self._has_failed: dict[Task, dict[Task, bool]] = {}
 
     def _served(self) -> list[Task]:
         """Return the tasks, without the copies of those that another shard owns."""
         is_away = self._machine.prefixes.is_away
         return [task for task in self._machine.tasks.values() if not is_away(task.queue.name)]
+
+    def _must_stop(self, row: TaskRow) -> bool:
+        return _is_stopping(row) and not goes_on(self._machine, row)
 
     def _is_past_retention(self, row: TaskRow) -> bool:
         machine = self._machine
@@ -179,7 +191,8 @@ class GuaranteeChecker:
             self._check_marks(before, after)
         self._logs.check()
         self._mail.check(operation, outcome)
-        self._marks_seen, self._declared = len(self._marks), set(machine.docs.function_queues)
+        self._admission.check(operation, outcome)
+        self._marks_seen, self._declared = len(self._marks), _with_history(machine)
         return before, after
 
     def _check_marks(self, before: Rows, after: Rows) -> None:
@@ -195,7 +208,7 @@ class GuaranteeChecker:
         marked = {(row.id, row.queue): row.version for row in left}
         for id_, row in before.items():
             if id_ not in after or after[id_].queue != row.queue:
-                is_declared = row.queue in machine.docs.function_queues
+                is_declared = row.queue in _with_history(machine)
                 if is_declared != (row.queue in self._declared):
                     continue  # by the same operation
                 has_history = is_declared or bool(machine.settings.resolve(row.queue).history_ms)
@@ -235,7 +248,7 @@ class GuaranteeChecker:
             is_failed_child = (
                 has_ended and id_ in after and _fields(after[id_]).reason_code == "leases_expired"
             )
-            if has_ended and not (_is_stopping(row) or is_failed_child):
+            if has_ended and not (self._must_stop(row) or is_failed_child):
                 require(self._is_overdue(row), "a task expires that must not", row, now_ms)
                 is_paused = machine.settings.resolve(row.queue).paused
                 require(not is_paused, "a task expires in a paused queue", row)
@@ -284,9 +297,8 @@ class GuaranteeChecker:
         tasks, tracked = self._machine.tasks, {}
         for task, awaited in self._awaited.items():
             ended = [one for one in awaited.values() if one.pos == DELETED or one.has_ended()]
-            self._failed.update(
-                [one for one in ended if one not in self._ended and one.is_cancelled()]
-            )
+            has_failed = self._has_failed[task]
+            has_failed |= {one: one.is_cancelled() for one in ended if one not in has_failed}
             self._ended.update(ended)
             if tasks.get(task.id) is task and before[task.id].version == task.version:
                 remaining = task.traits.after or ()
@@ -301,7 +313,7 @@ class GuaranteeChecker:
                 failed = [
                     id_
                     for id_, one in awaited.items()
-                    if id_ not in remaining and one in self._failed
+                    if id_ not in remaining and has_failed.get(one)
                 ]
                 if failed and not remaining and not task.has_ended():
                     own = _fields(before[task.id])
@@ -320,6 +332,7 @@ class GuaranteeChecker:
                 live = [tasks[other] for other in row.after.split() if other in tasks]
                 # A task with a higher number has reused the id of the awaited one.
                 tracked[tasks[id_]] = {one.id: one for one in live if one.seq < tasks[id_].seq}
+                self._has_failed[tasks[id_]] = {}
         self._awaited = tracked
 
     # --- idempotency keys ------------------------------------------------------------------------
@@ -396,6 +409,9 @@ class GuaranteeChecker:
         """Run an operation, and check its outcome and effects."""
         machine = self._machine
         self._handler_calls += 1
+        if operation[0] == op.CLAIM and machine.links.ended:  # the claim would begin with this
+            remove_ended_links(machine)
+            self._observe()
         was_behind = operation[0] == op.CLAIM and machine.has_work_due(machine.now_ms)
         held = self._held()
         away = machine.prefixes.away
@@ -494,18 +510,25 @@ class GuaranteeChecker:
             old, settings = before[row.id], resolve(row.queue)
             require(old.at <= now_ms and not old.after, "a task is claimed that is not ready", old)
             require(not self._is_overdue(old), "an expired task is delivered", old, now_ms)
-            require(not _is_stopping(old) or is_finished(old), "a cancelled task is claimed", old)
+            require(
+                not self._must_stop(old) or is_finished(old), "a cancelled task is claimed", old
+            )
+            require(not settings.paused, "a task is claimed from a paused queue", old)
+            if is_admitted(old):
+                continue
             if settings.order == "strict" and row.group:
                 same = [
                     one
                     for one in before.values()
                     if (one.queue, one.group) == (row.queue, row.group)
                 ]
-                started = [one for one in same if one.claims and one.at > now_ms]
+                started = [
+                    one for one in same if (one.claims and one.at > now_ms) or is_admitted(one)
+                ]
                 require(not started, "a task overtakes another in strict order", old, started)
-            require(not settings.paused, "a task is claimed from a paused queue", old)
             self._spend(row)
-        self._check_batches(claim, outcome)
+        starts = tuple(row for row in outcome.tasks if not is_admitted(before[row.id]))
+        self._check_batches(claim, Claimed(starts))
         ready = [
             row for row in self._rows.values() if row.queue in claim.queues and row.at <= now_ms
         ]
@@ -513,14 +536,16 @@ class GuaranteeChecker:
         if is_complete and len(outcome.tasks) < claim.limit:
             require(not ready, "a claim misses a ready task", ready)
         served = Counter(
-            (row.queue, row.group) for row in outcome.tasks if not self._is_batched(claim, row)
+            (row.queue, (row.group, row not in starts))
+            for row in outcome.tasks
+            if not self._is_batched(claim, row)
         )
         for row in ready if is_complete else ():
             most = max(
                 [count for (queue, _), count in served.items() if queue == row.queue], default=0
             )
             require(
-                most <= served[row.queue, row.group] + 1,
+                most <= served[row.queue, (row.group, is_admitted(row))] + 1,
                 "groups are not served round-robin",
                 outcome,
             )
@@ -541,7 +566,9 @@ class GuaranteeChecker:
                 skipped = [
                     one.id
                     for one in task.queue.ready
-                    if one.traits.group == row.group and one.seq < task.seq
+                    if one.traits.group == row.group
+                    and one.seq < task.seq
+                    and not is_admitted(one.row())
                 ]
                 require(not skipped, "a batch skips a task", outcome, skipped)
 
@@ -553,7 +580,7 @@ class GuaranteeChecker:
             row.group and (settings.max_running_per_group or settings.rate_per_group),
             row.group and settings.order == "strict",
         )
-        return bool(settings.paused) or any(limits)
+        return bool(settings.paused) or (any(limits) and not is_admitted(row))
 
     def _rate(self, queue: str, group: str) -> str | None:
         settings = self._machine.settings.resolve(queue)
@@ -572,8 +599,10 @@ class GuaranteeChecker:
                 self._buckets[row.queue, group] = (text, rate.consume(empty_at_us, now_ms))
 
     def _held(self) -> list[tuple[str, str]]:
-        """Return the queue and group of each held task. A lease counts until an entry has processed its expiry."""
-        held = [task for task in self._machine.tasks.values() if task.is_held()]
+        """Return the queue and group of each held or admitted task. A lease counts until an entry has processed its expiry."""
+        held = [
+            task for task in self._machine.tasks.values() if task.is_held() or task.traits.admitted
+        ]
         return [(task.queue.name, group) for task in held for group in {"", task.traits.group}]
 
     def _check_limits(self, before: list[tuple[str, str]], after: list[tuple[str, str]]) -> None:

@@ -3,26 +3,25 @@
 from collections import Counter
 from collections.abc import Iterable
 from sys import maxsize
-from typing import Final
 
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.patterns import prefix_of
-from raftq_cluster.core.queries import AwaitedFailures, Failures
+from raftq_cluster.core.queries import DeadChildren, Failures
 from raftq_cluster.core.stored_value import Stored, Value
 from raftq_cluster.core.tables import overhead
-from raftq_cluster.core.tables.docs import SET_BYTES, declared_retention_ms
+from raftq_cluster.core.tables.docs import SET_BYTES
 from raftq_cluster.core.tables.error_masks import mask_error
+from raftq_cluster.core.tables.functions import declared_queue, function_of
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
 from raftq_cluster.core.tables.queue import BUCKET_SHIFT, Queue, Task
 from raftq_cluster.core.tables.task_fields import NO_WORK
 from raftq_cluster.core.tables.task_lists import WAITING
+from tests.swarm.admission import goes_on, is_admitted
 from tests.swarm.guarantees import SQS_QUEUE, deadline_ms, retention_end_ms
 from tests.swarm.steps import require
-
-WATCHER_SUFFIX: Final = "w"  # of the query ``AwaitedFailures``; some generated ids end with it
 
 
 def _equal(name: str, stored: object, recounted: object) -> None:
@@ -41,7 +40,7 @@ def check_invariants(machine: Machine) -> None:
     _check_links(machine, tasks)
     _check_task_keys(machine, tasks)
     _check_failures(machine, tasks)
-    _check_awaited_failures(machine, tasks)
+    _check_dead_children(machine, tasks)
     _check_idempotency_keys(machine)
     _check_docs(machine)
     _check_usage(machine, tasks)
@@ -158,6 +157,12 @@ def _check_queue(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
             max(task.work.claims for task in tasks),
         ),
     )
+    admitted = [task for task in tasks if is_admitted(task.row())]
+    _equal(
+        "admitted workflows",
+        (stats.running or stats.claimed, stats.woken or 0),
+        (len({*admitted, *filter(Task.is_held, tasks)}), len({*admitted} & {*ready})),
+    )
     delayed = [task for task in tasks if task.pos < 0 and not task.is_held()]
     blocked = {task.id for task in delayed if task.traits.after}
     _equal("blocked tasks", queue.blocked, blocked)
@@ -182,13 +187,15 @@ def _check_groups(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
     if queue.groups is None:
         _equal("groups", {task.traits.group for task in tasks}, {""})
         return
-    held = Counter(task.traits.group for task in tasks if task.is_held())
+    admitted = {task for task in tasks if is_admitted(task.row())}
+    held = Counter(task.traits.group for task in tasks if task.is_held() or task in admitted)
+    tasks = [task for task in tasks if task not in admitted]
     retrying = {
         task.traits.group
         for task in tasks
         if task.pos <= WAITING and task.work.claims and not task.is_held()
     }
-    claimable = 0
+    claimable = sum(task.pos >= 0 for task in admitted)
     for group, ready in Counter(task.traits.group for task in tasks if task.pos >= 0).items():
         if not group:
             claimable += ready
@@ -223,8 +230,11 @@ def _check_task_keys(machine: Machine, tasks: list[Task]) -> None:
         elif fields.key and not task.has_ended():
             running.append((scoped, task.id))
         if (fields.cancelled or fields.replaced) and not task.has_ended():
-            is_stopping = task.is_held() or (fields.cancelled and task.traits.after)
-            require(bool(is_stopping), "a cancelled or replaced task can run", task.row())
+            is_stopping = task.is_held() or bool(fields.cancelled and task.traits.after)
+            # The logs of a copy can arrive after its task.
+            is_copy = machine.import_progress is not None or not machine.find_task(task.id)
+            is_stopping = is_stopping or is_copy or goes_on(machine, task.row())
+            require(is_stopping, "a cancelled or replaced task can run", task.row())
     keys = machine.task_keys
     _equal(
         "task keys",
@@ -250,18 +260,17 @@ def _check_failures(machine: Machine, tasks: list[Task]) -> None:
     _equal("failures", counted, {error: (len(ms), min(ms), max(ms)) for error, ms in times.items()})
 
 
-def _check_awaited_failures(machine: Machine, tasks: list[Task]) -> None:
+def _check_dead_children(machine: Machine, tasks: list[Task]) -> None:
     recounted = [
-        (watcher.queue.name, task.id)
+        (parent.queue.name, task.id)
         for task in tasks
-        if task.is_dead_lettered()
+        if task.traits.origin
         and not machine.prefixes.is_away(task.queue.name)
-        and (watcher := machine.tasks.get(task.id + WATCHER_SUFFIX))
-        and task.id in (watcher.traits.after or ())
+        and (parent := machine.parent_of(task))
     ]
-    found = machine.query(AwaitedFailures(WATCHER_SUFFIX), 0)
+    found = machine.query(DeadChildren(), 0)
     rows = [(queue, row.id) for queue in found for row in found[queue]]
-    _equal("awaited failures", sorted(rows), sorted(recounted))
+    _equal("dead children", sorted(rows), sorted(recounted))
 
 
 def _check_idempotency_keys(machine: Machine) -> None:
@@ -294,12 +303,12 @@ def _check_docs(machine: Machine) -> None:
         "quotas of locks", docs._empty_by_token, Counter(one.token for one in empty if one.token)
     )
     declared = {
-        one.declared_queue(): declared_retention_ms(one.docs[one.key].value)
+        queue: function_of(doc.value)
         for one in sets
-        if one.declared_queue() and one.key in one.docs
+        for doc in one.docs.values()
+        if (queue := declared_queue(one.namespace.name, one.key)) and len(one.docs) == 1
     }
-    turned_on = {queue: ms for queue, ms in declared.items() if ms}
-    _equal("declared retentions", docs.function_queues, turned_on)
+    _equal("function records", docs.functions, declared)
     unscheduled = {(one.delete_at(), one.namespace.name, one.key) for one in empty} - set(
         docs.deletion_heap
     )

@@ -134,19 +134,25 @@ class MailChecker:
         self, modify: op.Modify, by_id: dict[str, Task], mail: list[tuple[Task, LogRecord]]
     ) -> None:
         for insert in starmap(op.Insert, modify.inserts):
-            if parent := op.InsertOptions(*insert.options).parent:
-                self._parents[self._machine.tasks[insert.id]] = by_id[parent]
+            if parent_id := op.InsertOptions(*insert.options).parent:
+                self._parents[self._machine.tasks[insert.id]] = by_id[parent_id]
         results = {id_: op.DeleteOptions(*options).result for id_, _, options in modify.deletes}
         results |= {change[0]: op.ChangeOptions(*change[-1]).result for change in modify.changes}
         expected = []
         for child, parent in list(self._parents.items()):
             if _is_over(child):
                 del self._parents[child]
+                is_linked = child.pos != DELETED and self._machine.parent_of(child) is not None
+                require(not is_linked, "a child could report a second end", child.row())
                 if parent.pos != DELETED:
                     expected.append((parent.id, child.id, self._reason_code(child, modify)))
             elif child.is_dead_lettered() and child.queue.name != self._before[child].row.queue:
                 code = OptionalFields(*child.traits.optional).reason_code
-                may_wait = code in ("incompatible", "undo_failed") or _is_over(parent)
+                owes_undos = self._machine.has_journal(child) and code not in (
+                    "failed",
+                    "needs_fork",
+                )
+                may_wait = code == "incompatible" or owes_undos or _is_over(parent)
                 require(may_wait, "a failed child keeps its parent waiting", child.row())
         outcomes = [(task, record) for task, record in mail if record.type == OUTCOME]
         found = [(task.id, record.id, record.reason_code) for task, record in outcomes]

@@ -4,9 +4,27 @@ import argparse
 import logging
 import sys
 from collections import Counter
+from collections.abc import Callable
+from itertools import product
 from pathlib import Path
+from typing import Final
 
-from tests.workflows import operators, properties
+import raftq
+from tests.workflows import incidents, operators, properties
+
+CHECKS: Final[dict[str, Callable[[int], Counter[str]]]] = {
+    "uninterrupted": properties.check_uninterrupted,
+    "requeue": properties.check_requeue,
+    "fork": properties.check_fork,
+    "operator": operators.check_operator,
+    "releases": properties.check_releases,
+    "operator-and-releases": operators.check_operator_and_releases,
+    "incidents": incidents.check_incidents,
+}
+CHECKS_WITH_FAULTS: Final[dict[str, Callable[[int], Counter[str]]]] = {
+    "faults": properties.check_faults,
+    "shutdowns": properties.check_shutdowns,
+}
 
 
 def main() -> None:
@@ -15,6 +33,9 @@ def main() -> None:
     parser.add_argument("--programs", type=int, default=100)
     parser.add_argument(
         "--no-faults", action="store_true", help="skip the runs with a fault at each write"
+    )
+    parser.add_argument(
+        "--only", action="append", choices=[*CHECKS, *CHECKS_WITH_FAULTS], help="run this check"
     )
     parser.add_argument("--write", type=Path, metavar="FILE", help="only store the journals")
     parser.add_argument("--replay", type=Path, metavar="FILE", help="only replay stored journals")
@@ -26,16 +47,15 @@ def main() -> None:
         return
     if options.replay:
         counts, seeds = properties.check_replay(options.replay), range(0)
-    for seed in seeds:
+    checks = CHECKS if options.no_faults else CHECKS | CHECKS_WITH_FAULTS
+    if options.only:
+        checks = {name: (CHECKS | CHECKS_WITH_FAULTS)[name] for name in options.only}
+    for seed, (name, check) in product(seeds, checks.items()):
         try:
-            counts += properties.check_uninterrupted(seed) + properties.check_requeue(seed)
-            counts += properties.check_fork(seed) + operators.check_operator(seed)
-            counts += properties.check_releases(seed) + operators.check_operator_and_releases(seed)
-            if not options.no_faults:
-                counts += properties.check_faults(seed) + properties.check_shutdowns(seed)
-        except AssertionError as error:
+            counts += check(seed)
+        except (AssertionError, raftq.RaftqError) as error:
             counts["failed"] += 1
-            sys.stdout.write(f"seed {seed}: {str(error)[:1_500]}\n")
+            sys.stdout.write(f"seed {seed}, {name}: {error!r:.1500}\n")
     sys.stdout.write("".join(f"{name}: {count}\n" for name, count in sorted(counts.items())))
     sys.exit(bool(counts["failed"]))
 

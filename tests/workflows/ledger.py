@@ -7,10 +7,14 @@ number of its effect, a *receipt*, which its undo gets.
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from copy import deepcopy
+from itertools import count
+from random import Random
 from typing import Any
 
 import raftq
 from raftq.wire.workflows import TimelineStep
+from raftq.workflows import WorkflowReport
 from tests.workflows.programs import DeclinedError, Interpreter, Node, Program, World
 
 
@@ -22,9 +26,13 @@ class Ledger(World):
         self.violations: list[str] = []
         self.outages: set[int] = set()  # the labels of the work that fails now; an undo has -label
         self.keys = defaultdict[int, list[str]](list)  # by label
-        self.receipts: dict[str, int] = {}  # by key
+        self.receipts: dict[tuple[int, str], int] = {}  # by label and key
         self.undo_keys = defaultdict[int, set[str]](set)  # by receipt
         self.refunds = Counter[int]()  # by receipt
+        self._nodes = list(program.root.walk())
+        self._next_receipts = count(1)
+        self._restores = 0
+        self._unchecked: set[int] = set()  # labels whose work may run under any keys
         self._may_repeat: set[int] = set()
         self._must_repeat: set[int] = set()
         # The labels that run again with each command of the workflow: more than one for a child.
@@ -34,6 +42,33 @@ class Ledger(World):
 
     def interpreter(self, flow: Any) -> Interpreter:
         return Accountant(flow, self)
+
+    def choose_outages(self, random: Random, rate: float) -> None:
+        """Let this share of the steps, jobs and undos fail from now on."""
+        labels = sorted(sign * node.label for node in self._nodes for sign in (1, -1))
+        self.outages = {label for label in labels if random.random() < rate}
+
+    def check_undos(self, report: WorkflowReport) -> None:
+        """Check that a workflow which has ended without success has undone its steps."""
+        undoable = {str(node.label) for node in self._nodes if node.kind == "undoable"}
+        receipts = {it.result for it in report.steps if it.name in undoable and it.state == "done"}
+        is_undone = report.state == "finished" or receipts <= self.refunds.keys()
+        assert is_undone, f"a step was not undone: {report}"
+
+    def backup(self) -> Any:
+        """Return a copy of the effects so far, for :meth:`restore`."""
+        return deepcopy((self.keys, self.undo_keys, self.refunds, self._may_repeat))
+
+    def restore(self, backup: Any) -> None:
+        """Forget the effects since a backup of the cluster, which no longer knows them either.
+
+        Concurrent steps may get other keys now, because they can begin in another order. A worker that has not noticed
+        the restore may still retry such a step under its old key.
+        """
+        later, self._restores = self.keys, self._restores + 1
+        self.keys, self.undo_keys, self.refunds, self._may_repeat = deepcopy(backup)
+        retried = [node.label for node in self._nodes if node.kind in ("flaky", "snoozing")]
+        self._unchecked |= {it for it in retried if later[it] != self.keys[it]}
 
     def note_fork(self, steps: Sequence[TimelineStep], step: int) -> None:
         """Allow a new key for the work that a fork at ``step`` asks for again: all but that of the steps before it."""
@@ -48,6 +83,10 @@ class Ledger(World):
         done = self._labels_of([job for job in jobs if job.state == "done"])
         self._may_repeat |= self._labels_of(jobs) - done
 
+    def note_deletion(self, label: int) -> None:
+        """Allow a new child in the place of a deleted one, whose worker may also finish it without noticing."""
+        self._unchecked.update(self._labels[label])
+
     def _labels_of(self, steps: Sequence[TimelineStep]) -> set[int]:
         named = {int(step.name) for step in steps if step.name.isdecimal()}
         children = [step.arguments["label"] for step in steps if step.child]
@@ -55,7 +94,7 @@ class Ledger(World):
 
     def _note_effect(self, label: int, key: str) -> int:
         is_new, keys = key not in self.keys[label], self.keys[label]
-        if is_new and keys and label not in self._may_repeat:
+        if is_new and keys and label not in self._may_repeat | self._unchecked:
             self.violations.append(f"{label} is repeated under a new key, although nobody asked")
         if not is_new and label in self._must_repeat:
             self.violations.append(f"{label} was asked for again, but has an old key")
@@ -63,7 +102,9 @@ class Ledger(World):
             keys.append(key)
             self._may_repeat.discard(label)
         self._must_repeat.discard(label)
-        return self.receipts.setdefault(key, len(self.receipts) + 1)
+        if is_new:
+            self.receipts[label, key] = next(self._next_receipts)
+        return self.receipts[label, key]
 
     async def _work(self, node: Node, attempt: int = 0) -> None:
         await asyncio.sleep(node.seconds)
@@ -74,7 +115,10 @@ class Ledger(World):
 
     async def call(self, node: Node, attempt: int) -> int:
         """Run a job. It has no key that outlasts a retry, so only its success is an effect."""
+        restores = self._restores
         await self._work(node, attempt)
+        if restores != self._restores:  # its task may be lost, or may run again
+            return 0
         return self._note_effect(node.label, raftq.current_job().id)
 
     async def step(self, node: Node, relied_on: Sequence[int]) -> int:

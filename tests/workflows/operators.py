@@ -16,16 +16,16 @@ from raftq.workflows import WorkflowReport
 from tests.workflows.ledger import Ledger
 from tests.workflows.programs import Node, Program, generate, with_undos
 from tests.workflows.releases import Deploys
-from tests.workflows.simulation import FAULTS, MAX_S, Fault, Run
+from tests.workflows.simulation import FAULTS, MAX_S, QUEUE, Fault, Run
 
 ACTIONS: Final = 10
 KEY: Final = "7"
 _ENDED: Final = ("finished", "failed", "cancelled")
 
 
-def saga_of(seed: int) -> Program:
+def saga_of(seed: int, depth: int = 3) -> Program:
     """Return a random program between a payment and a shipment. Some call ``flow.compensate``."""
-    random, program, labels = Random(f"saga {seed}"), generate(seed), count(1_000)
+    random, program, labels = Random(f"saga {seed}"), generate(seed, depth), count(1_000)
 
     def leaf(kind: str) -> Node:
         return Node(kind, next(labels), random.randrange(1_000, 5_000) / 1_000, [])
@@ -93,9 +93,8 @@ class OperatedRun(Run):
             assert holder.id == self._ids[-1], "the newest run does not have the key"
 
     def _change_outages(self) -> None:
-        nodes, rate = list(self.program.root.walk()), self._random.choice([0, 0, 0.05, 0.2])
-        outages = {sign * node.label for node in nodes for sign in (1, -1)}
-        self.ledger.outages = {label for label in sorted(outages) if self._random.random() < rate}
+        nodes = list(self.program.root.walk())
+        self.ledger.choose_outages(self._random, self._random.choice([0, 0, 0.05, 0.2]))
         if self._random.random() < 0.5:
             self.ledger.outages |= {it.label for it in nodes if it.kind.startswith("failing")}
         if self._random.random() < 0.3:
@@ -104,8 +103,7 @@ class OperatedRun(Run):
     async def _pause(self) -> None:
         """Send some signals, and wait for a while or until the newest run has ended."""
         for name in self._random.choices("ab", k=self._random.randrange(3)):
-            await self.client.signal_workflow(name, 1, id=self._ids[-1])
-            self.notice_mail()
+            await self.signal(name, 1, id=self._ids[-1])
         if self._random.random() < 0.6:
             await self._end_of(self._ids[-1])
         else:
@@ -119,12 +117,19 @@ class OperatedRun(Run):
         for _ in range(MAX_S // 30):
             if (await self.client.task(id_)).queue != self.world.workflow.queue:
                 return await self._read(id_)
+            await self._retry_undos_of_children()
             await self.clock.sleep(30)
         raise AssertionError(f"it does not end: {await self._read(id_)}")
 
+    async def _retry_undos_of_children(self) -> None:
+        """A child whose undo has failed holds up its parent until someone requeues it."""
+        for child in await self.client.tasks(f"{QUEUE}/err"):
+            if child.parent and child.reason_code == "undo_failed":
+                self.ledger.outages = {label for label in self.ledger.outages if label > 0}
+                self.counts["requeues of children"] += await self.client.requeue(id=child.id)
+
     async def _cancel(self, report: WorkflowReport) -> None:
-        self.counts["cancellations"] += (await self.client.cancel_workflow(id=report.id)).accepted
-        self.notice_mail()
+        self.counts["cancellations"] += await self.cancel(report.id)
 
     async def _requeue(self, report: WorkflowReport) -> bool:
         """A requeue runs something, or is refused with the advice that the report has."""
@@ -218,7 +223,4 @@ def _check_end(run: OperatedRun) -> None:
     assert not run.ledger.violations, run.ledger.violations
     *earlier, last = run.reports
     assert [it.successor for it in earlier] == [it.id for it in run.reports[1:]], "two successors"
-    if last.state != "finished":  # it has taken over the compensations
-        undoable = {str(it.label) for it in run.program.root.walk() if it.kind == "undoable"}
-        receipts = {it.result for it in last.steps if it.name in undoable and it.state == "done"}
-        assert receipts <= run.ledger.refunds.keys(), f"a step was not undone: {last}"
+    run.ledger.check_undos(last)  # it has taken over the compensations

@@ -47,19 +47,19 @@ class Program(NamedTuple):
         return not is_cancelled and all(n.kind not in ONLY_IN_WORKFLOWS for n in self.root.walk())
 
 
-def generate(seed: int) -> Program:
+def generate(seed: int, depth: int = 3) -> Program:
     """Return the program of a seed. Those of every third seed run on plain asyncio."""
     random, labels, is_plain = Random(seed), count(1), seed % 3 == 0
 
-    def node(depth: int) -> Node:
-        is_leaf = depth == 0 or (depth < 3 and random.random() < 0.3)
+    def node(height: int) -> Node:
+        is_leaf = height == 0 or (height < depth and random.random() < 0.3)
         kinds = LEAVES if is_leaf else BRANCHES
         kind = random.choice([k for k in kinds if not (is_plain and k in ONLY_IN_WORKFLOWS)])
         size = 0 if is_leaf else BRANCHES[kind] or random.randint(2, 3)
         seconds = random.randrange(1_000, 20_000) / 1_000
-        return Node(kind, next(labels), seconds, [node(depth - 1) for _ in range(size)])
+        return Node(kind, next(labels), seconds, [node(height - 1) for _ in range(size)])
 
-    root = node(3)
+    root = node(depth)
     mail = [random.choice(SIGNALS) for _ in range(random.randrange(5))]
     mail += ["cancel"] if not is_plain and random.random() < 0.35 else []
     times = random.sample(range(1, 40_000), len(mail))

@@ -14,17 +14,17 @@ from typing import Any, Final, NamedTuple
 import raftq
 from raftq.wire import workflows as wire
 from raftq.wire.workflow_api import ANY_SIGNAL
-from raftq.workflows import CodeChanged, store
+from raftq.workflows import CodeChanged
+from raftq.workflows.journal import read_journal
 from tests.workflows.ledger import Accountant, Ledger
 from tests.workflows.programs import SIGNALS, Interpreter, Node, Program, World, app_of
-from tests.workflows.simulation import Run
+from tests.workflows.simulation import QUEUE, Run
 
 KINDS: Final = ("safe", "patched", "broken")
 TIMERS: Final = ("sleep", "signal", "approval", "wait_for", "timeout")
 # An exception may not leave these nodes, whose next part can look just like the one that has raised.
 HANDLERS: Final = ("finally", "gather", "group")
 MAP_ITEMS: Final = 4
-QUEUE: Final = "/shop/order"
 SIGNAL_INTERVAL_S: Final = (
     80  # then each waiting workflow gets its signal, because it may have no timeout
 )
@@ -203,7 +203,7 @@ class Deploys:
             run.deploy([self._app(number) for number in numbers])
             if self._releases[1].typo and not self._has_operator:
                 task = await run.client.task("order")
-                journal = await store.read_journal(run.client, task)
+                journal = await read_journal(run.client, task.id)
                 self._has_broken_code_passed_check |= not self._mismatch(1, task, journal)
 
     async def send_signals(self, run: Run) -> None:
@@ -212,14 +212,13 @@ class Deploys:
             await run.clock.sleep(SIGNAL_INTERVAL_S)
             for report in await run.client.workflows(QUEUE, signal=ANY_SIGNAL):
                 for name in report.waits.signals if report.waits else ():
-                    await run.client.signal_workflow(name, 1, id=report.id)
-            run.notice_mail()
+                    await run.signal(name, 1, id=report.id)
 
     async def collect(self, run: Run) -> None:
         """Read the journals of all workflows, at the end of the run."""
         for suffix in ("", "/err", "/done/gc=0"):
             for task in await run.client.tasks(QUEUE + suffix):
-                self._journals.append((task, await store.read_journal(run.client, task)))
+                self._journals.append((task, await read_journal(run.client, task.id)))
 
     def _mismatch(self, number: int, task: raftq.Task, journal: list[wire.Entry]) -> str:
         workflow: Any = self._app(number).functions[QUEUE]

@@ -6,6 +6,7 @@ of a program end.
 
 import asyncio
 import selectors
+from collections import defaultdict
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -17,8 +18,9 @@ import raftq
 from raftq.testing.memory import MemoryQueue, _MemoryTransport
 from raftq.wire import workflows as wire
 from raftq.worker import worker
-from raftq.workflows import WorkflowReport, definition, runner, store
-from raftq.workflows.values import to_raw
+from raftq.workflows import WorkflowReport, definition, runner
+from raftq.workflows.journal import read_journal
+from raftq_cluster.core.machine import Machine
 from tests.workflows.programs import PlainFlow, Program, World, app_of, interpret, signal_value
 
 T = TypeVar("T")
@@ -33,14 +35,17 @@ FAULTS: Final[tuple[Fault, ...]] = (
 
 START_MS: Final = 1_700_000_000_000
 MAX_S: Final = 1_500  # no program takes longer
+MAX_TURNS: Final = 200_000  # of the event loop, likewise
 LEASE_S: Final = 10_000
+QUEUE: Final = "/shop/order"
+_WRITES: Final = ("modify", "cancel", "cancel_workflow")  # the verbs of a worker that get faults
 
 
 class _VirtualLoop(asyncio.SelectorEventLoop):
     """Moves its clock instead of waiting."""
 
     def __init__(self) -> None:
-        self.now = 0.0
+        self.now, self._turns = 0.0, 0
         selector = selectors.SelectSelector()
         selector.select = self._pass_time  # type: ignore[method-assign]
         super().__init__(selector)
@@ -48,6 +53,8 @@ class _VirtualLoop(asyncio.SelectorEventLoop):
     def _pass_time(self, timeout: float | None = None) -> list[Any]:
         assert timeout is not None, "all tasks wait for each other"
         self.now += timeout or 1e-9
+        self._turns += 1
+        assert self._turns < MAX_TURNS, f"it is busy without end, at {self.now} s"
         return []
 
     def time(self) -> float:
@@ -103,7 +110,8 @@ class _Connection(_MemoryTransport):
         self.serving = asyncio.create_task(self.worker.serve())
 
     async def call(self, verb: str, document: Any, *args: Any, **kwargs: Any) -> Any:
-        fault = self._run.fault_at_write() if verb == "modify" and not self.is_dead else None
+        is_write = verb in _WRITES
+        fault = self._run.fault_at_write() if is_write and not self.is_dead else None
         if fault in ("dies before", "loses its leases"):
             await self._run.replace_worker(self, is_dead=fault == "dies before")
         if fault == "drains":
@@ -112,8 +120,8 @@ class _Connection(_MemoryTransport):
             raise asyncio.CancelledError
         try:
             response = await super().call(verb, document, *args, **kwargs)
-            if verb == "modify":
-                await self._run.announce(document)
+            if is_write:
+                await self._run.announce()
         finally:
             if fault == "dies after":
                 await self._run.replace_worker(self, is_dead=True)
@@ -171,7 +179,9 @@ class Run:
         self.program, self._fault, self._position = program, fault, position
         self._requeues, self._fork_at = requeues, fork_at
         self._connections: list[_Connection] = []
-        self._runners: list[runner.Runner] = []
+        self._runners = defaultdict[str, list[runner.Runner]](list)  # by task id
+        self._inbox_ends: dict[str, int] = {}  # that the runners were told of
+        self._cancelled: set[str] = set()  # the jobs whose workers were told
         self._takeovers: list[asyncio.Task[None]] = []
         with (
             mock.patch.object(definition, "Runner", self._new_runner),
@@ -184,27 +194,47 @@ class Run:
     def outcome(self) -> tuple[str, Any]:
         return self.reports[-1].state, self.reports[-1].result
 
-    def _new_runner(self, *args: Any) -> runner.Runner:
-        self._runners.append(runner.Runner(*args))
-        return self._runners[-1]
+    @property
+    def machine(self) -> Machine:
+        return self.queue._node._backend._machine
+
+    def _new_runner(self, program: Any, services: Any, task: raftq.Task, context: Any) -> Any:
+        self._runners[task.id].append(runner.Runner(program, services, task, context))
+        return self._runners[task.id][-1]
 
     def fault_at_write(self) -> Fault | None:
         self.writes += 1
         return self._fault if self.writes == self._position else None
 
-    async def announce(self, request: Any) -> None:
-        """Tell the workers about mail and cancelled jobs, which they would notice only later."""
-        if any(doc.secondary_key for doc in request.doc_inserts):
-            self.notice_mail()
-        cancelled = {change.id for change in request.changes if change.cancel}
-        for connection in self._connections:
-            for run in [] if connection.is_dead else connection.worker.active_runs:
-                if run.lease.on_task_changed and run.lease.task.id in cancelled:
-                    await connection.worker.services.leases.read_again([run.lease])
+    async def announce(self) -> None:
+        """Tell the workers about new mail and cancelled jobs, which they would notice only later."""
+        machine = self.machine
+        for id_, logs in machine.logs.items():
+            if logs.inbox.end != self._inbox_ends.get(id_, 0):
+                self._inbox_ends[id_] = logs.inbox.end
+                for each in self._runners[id_]:
+                    each.notice_mail()
+        for connection in [it for it in self._connections if not it.is_dead]:
+            for lease in [run.lease for run in connection.worker.active_runs]:
+                task = machine.tasks.get(lease.task.id) if lease.on_task_changed else None
+                if task is not None and task.is_cancelled() and task.id not in self._cancelled:
+                    self._cancelled.add(task.id)
+                    await connection.worker.services.leases.read_again([lease])
 
-    def notice_mail(self) -> None:
-        for each in self._runners:
-            each.notice_mail()
+    def forget_announcements(self, restored: Machine) -> None:
+        """Continue from the mail of a restored cluster, without telling the workers."""
+        self._inbox_ends = {id_: logs.inbox.end for id_, logs in restored.logs.items()}
+        self._cancelled.clear()
+
+    async def cancel(self, id_: str) -> bool:
+        """Cancel a workflow, and return whether it had not ended."""
+        is_accepted = (await self.client.cancel_workflow(id=id_)).accepted
+        await self.announce()
+        return is_accepted
+
+    async def signal(self, name: str, value: object, **selection: str) -> None:
+        await self.client.signal_workflow(name, value, **selection)
+        await self.announce()
 
     async def replace_worker(self, old: _Connection, *, is_dead: bool) -> None:
         """End the leases of a worker, and start another. Unless it is dead, it goes on without noticing."""
@@ -253,14 +283,41 @@ class Run:
     async def _main(self) -> None:
         self.clock = _Clock()
         self.queue = MemoryQueue(clock=self.clock)
-        self.client = client = self.queue.async_client()
-        _, insert = self.world.workflow.prepare((self.program.root.label,), {})
-        await client.modify(inserts=[replace(insert, id="order", key=self._key)])
+        self.client = self.queue.async_client()
+        await self._enqueue_first()
         self._start_workers()
         try:
             await (self._drive() if self._deploys is None else self._drive_under(self._deploys))
         finally:
             await self._stop()
+        await self._check_leftovers()
+
+    async def _enqueue_first(self) -> None:
+        _, insert = self.world.workflow.prepare((self.program.root.label,), {})
+        await self.client.modify(inserts=[replace(insert, id="order", key=self._key)])
+
+    async def _check_leftovers(self) -> None:
+        """Nothing remains once the failed tasks are deleted and ``keep`` has passed, although no worker runs."""
+        for queue in await self.client.queues():
+            if queue.name.endswith("/err"):
+                failed = await self.client.tasks(queue.name)
+                await self.client.modify(deletes=[task.delete(force=True) for task in failed])
+        await self.clock.sleep(2 * 86_400)
+        await self.client.configure("/shop/*")  # any write lets time pass in the cluster
+        await self.clock.sleep(60)
+        assert not (queues := await self.client.queues()), f"tasks remain: {queues}"
+        machine = self.machine
+        left = (
+            machine.value_bytes,
+            machine.logs,
+            machine.usage_by_prefix,
+            machine.overhead.size_bytes,
+        )
+        assert not any(left), f"data remains: {left}"
+        docs = {f"/shop/{it.key}" for it in machine.docs.sets()}
+        assert docs <= self.app.functions.keys(), (
+            f"docs remain beside those of the functions: {docs}"
+        )
 
     async def _drive_under(self, deploys: Deploys) -> None:
         self._rollout = asyncio.create_task(deploys.roll_out(self))
@@ -277,19 +334,16 @@ class Run:
         client = self.client
         for number, (at, what) in enumerate(self.program.mail):
             await self.clock.sleep_until(at)
-            event = (
-                wire.Cancel()
-                if what == "cancel"
-                else wire.Signal(what, to_raw(signal_value(number)))
-            )
-            await store.post(client, self.world.workflow.queue, "order", event)
-            self.notice_mail()
+            if what == "cancel":
+                await self.cancel("order")
+            else:
+                await self.signal(what, signal_value(number), id="order")
         await self._until_end()
         with suppress(raftq.InvalidRequest):  # it needs a fork
             if self._requeues and await client.requeue("/shop/order/err"):
                 self.world.is_repaired = True
                 await self._until_end()
-        self.journal = await store.read_journal(client, await client.task("order"))
+        self.journal = await read_journal(client, "order")
         if self._fork_at is not None and (steps := self.reports[0].steps):
             step = 1 + int(self._fork_at * len(steps))
             with suppress(ValueError):  # an earlier step was undone
@@ -301,11 +355,13 @@ class Run:
         for connection in self._connections:
             connection.worker.stop_now()
         await asyncio.wait([connection.serving for connection in self._connections])
+        for connection in [it for it in self._connections if not it.is_dead]:
+            connection.serving.result()  # raises if the worker has crashed
         self.writes = writes
 
     async def _until_end(self, id_: str = "order") -> None:
         for _ in range(MAX_S // 30):
             await self.clock.sleep(30)
-            if (await self.client.task(id_)).queue != "/shop/order":
+            if (await self.client.task(id_)).queue != QUEUE:
                 break
         self.reports.append(await self.world.workflow.job(id=id_)._read(self.client))

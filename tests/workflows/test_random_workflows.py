@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.workflows import operators, properties
+from tests.workflows import incidents, operators, properties
 from tests.workflows.simulation import FAULTS
 
 pytestmark = [
     pytest.mark.slow,
     # A simulated crash can cancel a handler before it has begun.
-    pytest.mark.filterwarnings("ignore:coroutine .*register.* was never awaited"),
+    pytest.mark.filterwarnings("ignore:coroutine .*(register|handler_of).* was never awaited"),
 ]
 
 JOURNALS = Path(__file__).parent.parent / "vectors" / "workflow_journals"
@@ -50,6 +50,11 @@ def test_releases_of_random_workflow_write_only_to_journals_that_they_understand
 @pytest.mark.parametrize("seed", range(10))
 def test_operator_of_random_workflow_repeats_and_skips_no_effect_during_deploys(seed):
     operators.check_operator_and_releases(seed)
+
+
+@pytest.mark.parametrize("seed", [*range(25), 37, 55])
+def test_incidents_of_random_workflows_repeat_skip_and_leave_nothing(seed):
+    incidents.check_incidents(seed)
 
 
 @pytest.mark.parametrize(

@@ -287,14 +287,6 @@ IMPORTED: Final = TableLayout(
 # --- jobs and schedules ---------------------------------------------------------------------------
 
 
-def _job_state(task: "Task", now_ms: int) -> str:
-    from raftq.jobs.job_state import state_of
-    from raftq.jobs.listing import queue_of_function
-
-    state = state_of(task, queue_of_function(task.queue), now_ms)
-    return "retrying" if state == "scheduled" and task.err else state
-
-
 def _running_for(task: "Task", now_ms: int) -> str:
     return format_duration(now_ms - task.claimed_at) if task.claimed_at and task.at > now_ms else ""
 
@@ -330,7 +322,11 @@ JOBS: Final = TableLayout(
     noun="job", key="id", columns=(*_JOB_NAME_COLUMNS, *_JOB_DETAIL_COLUMNS), document=job_document
 )
 JOBS_WITH_STATE: Final = JOBS._replace(
-    columns=(*_JOB_NAME_COLUMNS, Column("state", "STATE", _job_state), *_JOB_DETAIL_COLUMNS)
+    columns=(
+        *_JOB_NAME_COLUMNS,
+        Column("state", "STATE", lambda task, _: task.state),
+        *_JOB_DETAIL_COLUMNS,
+    )
 )
 JOB_COUNTS: Final = TableLayout(
     noun="function",

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
@@ -11,28 +11,27 @@ if TYPE_CHECKING:
     from raftq.jobs.job_state import State
 
     # A column of ``raftq jobs``: a job state, except that scheduled jobs with an error count as "retrying".
-    DisplayState: TypeAlias = State | Literal["retrying"]
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 # Suffix of the queue that holds an app's schedules, which are not jobs.
 SCHEDULES: Final = "/schedules"
 MOVE_LOSES_JOURNAL: Final = "Its workflows cannot move without their journals."
-ACTIVE_STATES: Final[dict["DisplayState", str]] = {
+ACTIVE_STATES: Final[dict["State", str]] = {
     "blocked": "waiting for other jobs",
     "scheduled": "due later",
     "retrying": "waiting for their next attempt",
     "waiting": "ready to run",
     "running": "being run by a worker",
 }
-FINAL_STATES: Final[dict["DisplayState", str]] = {
+FINAL_STATES: Final[dict["State", str]] = {
     "failed": "dead-lettered after their last attempt",
     "finished": "kept with their results",
     "cancelled": "cancelled and still kept",
 }
 
 
-def state_options(states: dict["DisplayState", str]) -> Callable[[Command], Command]:
+def state_options(states: dict["State", str]) -> Callable[[Command], Command]:
     """Add a flag for each state."""
 
     def add(function: Command) -> Command:
@@ -64,19 +63,9 @@ def served_functions(client: "Client") -> set[str]:
 
 
 def has_workflows(client: "Client", queue: str) -> bool:
-    """Return whether a function is known to be a workflow: it has chores, a worker that waits for them, or workflows.
-
-    One of the first two holds once a workflow is claimed, but a token for the function alone sees neither.
-    """
+    """Return whether a function has workflows that have not ended."""
     from raftq.errors import InvalidRequest, PermissionDenied
-    from raftq.model.tasks import MAX_QUEUE_BYTES
-    from raftq.wire.workflows import CHORES_SUFFIX
 
-    chores = queue + CHORES_SUFFIX
-    if len(chores.encode()) > MAX_QUEUE_BYTES:
-        return False
-    if client.queues(exact=chores) or any(queue in each.workflows for each in client.workers()):
-        return True
     try:
         return bool(
             client.workflows(queue, limit=1) or client.workflows(queue, state="failed", limit=1)
@@ -114,40 +103,26 @@ def functions_under(client: "Client", path: str) -> list[str]:
 def find_jobs(
     client: "Client",
     path: str,
-    display_state: "DisplayState | None",
+    state: "State | None",
     err: str = "",
     text: str = "",
     *,
     omit_values: bool = True,
 ) -> Iterator[list["Task"]]:
-    """Yield pages of the jobs under ``path`` that are in ``display_state``, or in any state if it is None.
+    """Yield pages of the jobs under ``path`` that are in ``state``, or in any state if it is None.
 
     Only jobs whose last error contains ``err`` and whose arguments contain ``text`` are included.
     """
     from raftq.jobs.listing import queues_for_state
 
-    state: State | None = "scheduled" if display_state == "retrying" else display_state
     for queue in functions_under(client, path):
         for task_queue in queues_for_state(queue, state):
             for tasks in pages_of(client, task_queue, state, omit_values=omit_values and not text):
                 matching = [
-                    task
-                    for task in tasks
-                    if err in task.err
-                    and _has_display_state(task, display_state)
-                    and _arguments_contain(task, text)
+                    task for task in tasks if err in task.err and _arguments_contain(task, text)
                 ]
                 if matching:
                     yield matching
-
-
-def _has_display_state(task: "Task", display_state: "DisplayState | None") -> bool:
-    """Tell "retrying" jobs from "scheduled" ones. ``pages_of`` has already filtered by all other states."""
-    if display_state == "retrying":
-        return bool(task.err)
-    if display_state == "scheduled":
-        return not task.err
-    return True
 
 
 def _arguments_contain(task: "Task", text: str) -> bool:

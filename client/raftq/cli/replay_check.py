@@ -19,9 +19,8 @@ from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.incompatible import refuse_workflow
 from raftq.jobs.serialization.arguments import decode_custom
-from raftq.jobs.serialization.header import read_header
 from raftq.workflows import CodeChanged, Workflow
-from raftq.workflows.store import read_journal
+from raftq.workflows.journal import read_journal
 
 
 class QueueReplay(NamedTuple):
@@ -71,9 +70,9 @@ def _mismatch(client: Client, function: JobFunction[Any, Any], task: Task) -> st
 
     try:
         if isinstance(function, Workflow):
-            function.check_journal(run_on(client, partial(read_journal, task=task)), task)
+            function.check_journal(run_on(client, partial(read_journal, id_=task.id)), task)
         else:
-            refuse_workflow(function, read_header(task.value))
+            refuse_workflow(function, task)
             function.arguments.decode(task.value, decode)
     except (CodeChanged, TypeError) as error:
         return str(error)

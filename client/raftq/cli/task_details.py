@@ -11,7 +11,6 @@ from raftq.jobs.job_state import (
     PROGRESS,
     RESULT,
     header_of,
-    is_failed_child,
 )
 from raftq.wire.durations import format_duration
 from raftq.wire.printable import printable
@@ -70,8 +69,7 @@ def _has_claimant(task: "Task") -> bool:
 
 
 def _ended_job_fields(task: "Task", header: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    state = "failed" if is_failed_child(task) else "cancelled" if task.cancelled else "finished"
-    yield "state", f"{state}, kept until {local_clock(task.at)}"
+    yield "state", f"{task.state}, kept until {local_clock(task.at)}"
     if task.cancelled:
         yield "reason", printable(task.cancelled)
     if RESULT in header:

@@ -39,7 +39,7 @@ def _step_line(step: "TimelineStep") -> str:
         step.state + (f" after {format_duration(step.ended - step.started)}" if step.ended else ""),
         f"until {local_clock(step.arguments)}" if step.kind == "timer" and not step.ended else "",
         f"attempt {len(step.retries) + 1}" if step.retries else "",
-        f"child {step.child}" if step.child and step.kind != "slot" else "",
+        f"child {step.child}" if step.child else "",
         _short(outcome if step.state == "done" else last_error.partition("\n")[0]),
     ]
     return f"{step.number:>3}  {'  '.join(filter(None, parts))}"

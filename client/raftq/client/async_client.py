@@ -91,7 +91,6 @@ from raftq.wire.events import (
     TaskEventsReply,
     TaskEventsRequest,
 )
-from raftq.wire.forks import advice_in
 from raftq.wire.formats import encode
 from raftq.wire.membership import ClusterReply
 from raftq.wire.queue_settings import (
@@ -421,9 +420,9 @@ class AsyncClient:
         """Return the cluster's time in ms since the epoch. It determines when tasks are ready and leases expire."""
         return (await self._calls.reply("time", documents.TimeRequest(), documents.TimeReply)).now
 
-    async def settings(self, *, stale: bool = False, internal: bool = False) -> list[Settings]:
-        """List the settings of queues, sorted by pattern. ``internal`` adds those that workers store for workflows."""
-        request = SettingsRequest(consistency=consistency(stale), internal=internal)
+    async def settings(self, *, stale: bool = False) -> list[Settings]:
+        """List the settings of queues, sorted by pattern."""
+        request = SettingsRequest(consistency=consistency(stale))
         return (await self._calls.reply("settings", request, SettingsReply)).settings
 
     async def configure(
@@ -1134,7 +1133,7 @@ async def requeue_all(
 
     def is_wanted(task: Task) -> bool:
         nonlocal skipped
-        is_skipped = errors.matches(task) and bool(advice_in(task.id, task.err))
+        is_skipped = errors.matches(task) and task.reason_code == "needs_fork"
         skipped += is_skipped
         return errors.matches(task) and not is_skipped
 

@@ -44,12 +44,12 @@ def _size_bytes(value: Any) -> int:
 
 
 def delete_unclaimed(
-    client: Client, queue: str, limit: int, errors: ErrorFilter = _ANY_ERROR
+    client: Client, queue: str, limit: int, errors: ErrorFilter = _ANY_ERROR, *, force: bool = False
 ) -> int:
     """Delete up to ``limit`` unclaimed tasks that match ``errors``. Return how many were deleted."""
     deleted = 0
     for tasks in unclaimed(client, queue, errors):
-        deletes = [task.delete() for task in tasks[: limit - deleted]]
+        deletes = [task.delete(force=force) for task in tasks[: limit - deleted]]
         deleted += run_on(client, partial(modify_skipping_conflicts, deletes=deletes))
         if deleted >= limit:
             break

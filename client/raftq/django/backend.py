@@ -28,14 +28,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections, connections
 from django.utils.module_loading import autodiscover_modules
 
-import raftq.model.tasks
 from raftq.app import App
-from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import run_on
 from raftq.errors import JobNotFound, NotFound
 from raftq.jobs import Job, JobFunction, current_job
 from raftq.jobs.definition import inline_runner
-from raftq.jobs.job_state import state_of
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.serialization.header import read_header
 from raftq.worker.error_text import format_error
@@ -237,16 +233,12 @@ class RaftqBackend(BaseTaskBackend):
             TaskResultDoesNotExist: there is no such task, or its result is no longer kept.
             TypeError: this code does not have the task.
         """
-
-        async def fetch(client: AsyncClient) -> tuple[raftq.model.tasks.Task, int]:
-            return await client.task(result_id), await client.time()
-
         try:
             function = self.app.find(result_id).function
-            stored_job, now_ms = run_on(self.app.client, fetch)
+            stored_job = self.app.client.task(result_id)
         except (JobNotFound, NotFound) as error:
             raise TaskResultDoesNotExist(result_id) from error
-        state = state_of(stored_job, function.queue, now_ms)
+        state = stored_job.state
         status = _STATUSES.get(state, TaskResultStatus.READY)
         error_text = "the task was cancelled" if state == "cancelled" else stored_job.err
         header = read_header(stored_job.value)

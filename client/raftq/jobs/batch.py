@@ -51,7 +51,6 @@ class Batch:
 
         That happens if no batch is for its cluster, or if it comes from a task or thread that has outlived the block.
         """
-        job.check_can_be_deferred()
         app = job.function.app
         if app is not self._app and app.client.destination != self._app.client.destination:
             return self._outer is not None and self._outer.add(job, insert)

@@ -28,7 +28,6 @@ from raftq.jobs.job_state import (
     with_header,
     without_fields,
 )
-from raftq.jobs.serialization.header import read_header
 from raftq.model.tasks import Change, Task
 from raftq.wire.workflows import failed_child_refusal
 from raftq.worker.completions import Replacement
@@ -51,7 +50,7 @@ def replacement(task: Task, queue: str, keep_ms: int | None) -> Replacement | No
 def refuse_failed_child(task: Task) -> None:
     """Raise InvalidRequest for a failed child, whose workflow may already have compensated for it."""
     if is_failed_child(task):
-        raise InvalidRequest(failed_child_refusal(task.id, read_header(task.value).parent or ""))
+        raise InvalidRequest(failed_child_refusal(task.id, task.parent))
 
 
 def requeued(task: Task, queue: str, now_ms: int) -> Change | None:

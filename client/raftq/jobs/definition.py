@@ -61,7 +61,6 @@ class JobDefinition(Protocol):
     dead_letter_queue: str
     config: JobConfig
     arguments: Arguments
-    related_queues: dict[str, dict[str, Any]]
     is_workflow: ClassVar[bool]
 
     def keep_ms(self) -> int | None: ...

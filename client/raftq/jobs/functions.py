@@ -24,7 +24,6 @@ from typing import (
     TypeVar,
 )
 
-from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import arun_on, call_on
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
@@ -104,8 +103,6 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         self.config = config
         self.arguments = Arguments(function)
         self.name = queue.rpartition("/")[2]
-        self.related_queues: dict[str, dict[str, Any]] = {}
-        """The other queues that a worker of this function claims from, each with its settings."""
         self._options: _Options = {}  # set by options(), for the jobs that this copy enqueues
 
     def __repr__(self) -> str:
@@ -237,12 +234,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         if in_transaction and inline_runner(app) is None:
             job.is_by_key = bool(job.key)  # whether it is a duplicate is decided after the commit
             return self._insert_in_transaction(insert)
-        return (arun_on if is_async else call_on)(
-            app.client, partial(self._send, job=job, insert=insert)
-        )
-
-    async def _send(self, client: AsyncClient, job: Job[Any], insert: Insert) -> None:
-        await send(client, job, insert)
+        return (arun_on if is_async else call_on)(app.client, partial(send, job=job, insert=insert))
 
     def _insert_in_transaction(self, insert: Insert) -> Any:
         if insert.after:
@@ -287,6 +279,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         job.dependencies = dependencies
         if job.is_rerun:
             self._check_rerun()
+        keep_ms = self.keep_ms()
         insert = Insert(
             self.queue,
             value,
@@ -300,7 +293,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             key=key,
             if_key_exists="replace" if job.is_rerun else "replace_failed",
             kind="workflow" if self.is_workflow else "job",
-            **self._retention(can_be_cancelled=bool(dependencies or key)),
+            expires=self._expires_ms() / 1_000 or None,
+            keep=None if keep_ms is None else max(keep_ms, 1) / 1_000,  # 0 would mean none
         )
         return job, insert
 
@@ -360,22 +354,12 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
     def _expires_ms(self) -> int:
         return self._options.get("expires_ms") or self.config.expires_ms or 0
 
-    def _retention(self, *, can_be_cancelled: bool) -> dict[str, Any]:
-        """Return the insert's fields for the cluster's own cancellations: the expiry, and how long to keep the job."""
-        expires_ms, keep_ms = self._expires_ms(), self.keep_ms()
-        fields = {"expires": expires_ms / 1_000} if expires_ms else {}
-        if keep_ms and (expires_ms or can_be_cancelled):
-            fields["keep"] = keep_ms / 1_000
-        return fields
-
     def _header(self, parents: list[str], *, is_blocked: bool) -> dict[str, Any]:
         """Return the header of a new job. ``parents`` are the ids of the jobs among its arguments."""
         options = self._options
         header: dict[str, Any] = {}
         if parents:
             header[job_state.JOBS] = parents
-        if "keep_ms" in options:
-            header[job_state.KEEP_MS] = options["keep_ms"]
         # The cluster does not expire the job if it is inserted in the caller's transaction, so the worker checks this
         # deadline too.
         expires_ms = self._expires_ms()

@@ -12,7 +12,7 @@ import inspect
 import re
 from collections.abc import Callable, Container, Coroutine
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial, wraps
 from typing import (
     Any,
@@ -35,7 +35,7 @@ from raftq.errors import (
     RaftqError,
     TooLarge,
 )
-from raftq.jobs import cancel_and_rerun, job_state
+from raftq.jobs import cancel_and_rerun, job_state, results
 from raftq.jobs.cancel_and_rerun import RETRY_PAUSE_S, change_held
 from raftq.jobs.definition import JobDefinition, active_run, inline_runner
 from raftq.jobs.job_state import State
@@ -212,9 +212,8 @@ class Job(MigrationHints, Generic[R_co]):
             raise await job_not_found(
                 client, self.known_id, [self.function.queue], error.detail
             ) from None
-        now_ms = await client.time()
-        state = job_state.state_of(task, self.function.queue, now_ms)
-        reason = ""
+        state, reason = task.state, ""
+        assert state  # it was read
         if state == "cancelled" and task.queue == self.function.queue:
             reason = "it was cancelled, and its function has not ended yet"
         elif state == "cancelled":
@@ -227,7 +226,7 @@ class Job(MigrationHints, Generic[R_co]):
             with suppress(NotFound):  # the job has just ended
                 waiting = await client.reason(task.id)
                 reason = "" if waiting.code in {"running", "ended"} else waiting.text
-        progress, err = read_header(task.value).progress, job_state.error_of(task)
+        progress, err = read_header(task.value).progress, task.err
         return Status(
             state=state, reason=reason, attempt=task.attempt, error=err, progress=progress
         )
@@ -244,9 +243,7 @@ class Job(MigrationHints, Generic[R_co]):
         workflow_ids: list[str] = []
 
         def cancel(task: Task) -> Change | None:
-            if read_header(
-                task.value
-            ).workflow:  # another release has started it, and it may have undos
+            if task.kind == "workflow":  # another release has started it, and it may have undos
                 workflow_ids.append(task.id)
                 return None
             # The program that holds an external job would not notice the cancellation, so such a job ends at once.
@@ -263,11 +260,6 @@ class Job(MigrationHints, Generic[R_co]):
         """Like ``acancel``, over the given client. For a workflow that cancels its child."""
         return await self._cancel(client)
 
-    def check_can_be_deferred(self) -> None:
-        """Raise MisuseError unless a batch or a follow-up can enqueue this job with a plain insert."""
-        if self.is_rerun and self.function.is_workflow:
-            raise MisuseError("a workflow with rerun= cannot be part of a batch, nor a follow-up")
-
     async def _finish(self, client: AsyncClient, result: object = None) -> bool:
         """Finish an ``external`` job with a result, such as an approval. Return False if it had already ended.
 
@@ -278,8 +270,9 @@ class Job(MigrationHints, Generic[R_co]):
 
         def finish(task: Task) -> Change:
             # Without a ``keep``, it is moved too: its deletion by another client would not count as a success.
-            keep_ms = read_header(task.value).keep_ms_or(self.function.config.keep_ms)
-            return job_state.move_to_done(task, self.function.queue, keep_ms or 0, **fields)
+            keep_ms = job_state.keep_ms_of(task, self.function.config.keep_ms)
+            change = job_state.move_to_done(task, self.function.queue, keep_ms or 0, **fields)
+            return replace(change, result=results.of_success(task, fields))
 
         return await self._end(client, finish) is not None
 
@@ -338,7 +331,7 @@ class Job(MigrationHints, Generic[R_co]):
             raise JobFailed(task.err)
         if task.cancelled:
             return False
-        if read_header(task.value).keep_ms_or(self.function.config.keep_ms) is None:
+        if job_state.keep_ms_of(task, self.function.config.keep_ms) is None:
             raise JobNotFound(f"the result of {self} is not kept; {KEEP_HINT}")
         is_done = job_state.is_done(task, self.function.queue)
         _check_may_wait(self, is_done=is_done)
@@ -346,7 +339,7 @@ class Job(MigrationHints, Generic[R_co]):
 
     def _decode_result(self, task: Task) -> R_co:
         if job_state.is_failed_child(task):
-            raise JobFailed(job_state.error_of(task))
+            raise JobFailed(task.err)
         if task.cancelled:
             raise JobFailed(_cancelled_text(task))
         header = read_header(task.value)

@@ -1,20 +1,17 @@
-"""A worker's part in the job history: it turns the history on for its functions, and reports their results."""
+"""A worker's part in the job history: it sets the retention for its functions, and reports their results."""
 
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
 from msgspec import UNSET, Raw, json
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import DependencyError, InvalidRequest, Overloaded, PermissionDenied, RaftqError
-from raftq.jobs.cancel_and_rerun import MAX_TRIES
+from raftq.errors import Overloaded, PermissionDenied, RaftqError
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.serialization.arguments import encode
-from raftq.model.docs import DocInsert
 from raftq.wire.durations import DAY_MS
-from raftq.wire.history import DEFAULT_HISTORY_MS, FUNCTIONS_SUFFIX, MAX_FIELD_BYTES
+from raftq.wire.history import MAX_FIELD_BYTES
 from raftq.wire.queue_settings import Settings
 
 _MAX_REASON_CHARS: Final = 500
@@ -39,22 +36,10 @@ def result_for_history(result: object) -> dict[str, object]:
 
 
 async def write_retention(client: AsyncClient, functions: Sequence[JobDefinition]) -> None:
-    """Declare the retention of functions with docs. Where a setting contradicts ``history=``, override that too.
+    """Override the settings that contradict ``history=``, because they take precedence over the function records.
 
-    Only the latter needs the permission ``admin``. A refusal is logged, because jobs must run without a history too.
-
-    Raises:
-        Overloaded: the cluster has no room for the docs.
+    That needs the permission ``admin``. A refusal is logged, because jobs must run without a history too.
     """
-    by_path: dict[str, dict[str, int | None]] = {}
-    for function in functions:
-        path, _, name = function.queue.rpartition("/")
-        by_path.setdefault(path, {})[name] = function.config.history_ms
-    for path, retentions in by_path.items():
-        try:
-            await _declare(client, path + FUNCTIONS_SUFFIX, retentions)
-        except (PermissionDenied, InvalidRequest) as error:
-            _warn(error, f"{path}/*", DEFAULT_HISTORY_MS)
     rows: Sequence[Settings] | None = None
     for function in functions:
         wanted = function.config.history_ms
@@ -65,23 +50,11 @@ async def write_retention(client: AsyncClient, functions: Sequence[JobDefinition
             if _retention_ms(rows, function.queue) not in (None, wanted):
                 await client.configure(function.queue, history=wanted / 1_000)
         except (PermissionDenied, Overloaded) as error:
-            _warn(error, function.queue, wanted)
+            warn_about_retention(error, function.queue, wanted)
 
 
-async def _declare(client: AsyncClient, namespace: str, wanted: dict[str, int | None]) -> None:
-    """Store a doc for each function. ``wanted`` has the retention by function name: None for the default, 0 for off."""
-    for _ in range(MAX_TRIES):
-        docs = await client.docs(namespace, id=list(wanted), limit=len(wanted))
-        missing = sorted(wanted.keys() - {doc.id for doc in docs})
-        inserts = [DocInsert(namespace, name, wanted[name], id=name) for name in missing]
-        changes = [doc.change(value=wanted[doc.id]) for doc in docs if doc.value != wanted[doc.id]]
-        with suppress(DependencyError):  # another worker was faster
-            if inserts or changes:
-                await client.modify(doc_inserts=inserts, doc_changes=changes)
-            return
-
-
-def _warn(error: RaftqError, pattern: str, retention_ms: int) -> None:
+def warn_about_retention(error: RaftqError, pattern: str, retention_ms: int) -> None:
+    """Log that the history of some queues may not have this retention, and how to set it."""
     _log.warning(
         "cannot set the retention of the job history: %s. An administrator can: raftq queues set '%s' --history %s",
         error,

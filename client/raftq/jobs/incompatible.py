@@ -8,12 +8,11 @@ forever.
 from typing import Final
 
 from raftq.jobs import job_state
-from raftq.jobs.children import NoCompatibleCode
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.run_state import RunState
-from raftq.jobs.serialization.header import Header
+from raftq.model.tasks import Task
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
-from raftq.worker.exceptions import IncompatibleCode, Reject
+from raftq.worker.exceptions import IncompatibleCode, NoCompatibleCode, Reject
 
 MAX_INCOMPATIBLE_MS: Final = (
     3_600_000  # how long a job may stay incompatible; a deploy is over by then
@@ -24,9 +23,9 @@ INCOMPATIBLE_PAUSE_MS: Final = (
 MAX_INCOMPATIBLE_PAUSE_MS: Final = 60_000
 
 
-def refuse_workflow(function: JobDefinition, header: Header) -> None:
+def refuse_workflow(function: JobDefinition, task: Task) -> None:
     """Raise TypeError if a job function is given the task of a workflow, whose steps it would repeat."""
-    if header.workflow:
+    if task.kind == "workflow":
         raise TypeError(f"{function.name} was started as a workflow, but is a job here")
 
 
@@ -45,5 +44,4 @@ def incompatible_error(job: RunState, function: JobDefinition, error: TypeError)
         return NoCompatibleCode(f"{error}; for an hour, no worker's code has matched the job")
     pause_ms = incompatible_pause_ms(incompatible_ms)
     value = job_state.incompatible_value(job.task, job.new_fields)
-    # Nodes and clients do not count an error as a failure if its text ends with OTHER_CODE_SUFFIX.
     return IncompatibleCode(f"{error}; the job {OTHER_CODE_SUFFIX}", pause_ms, value)

@@ -1,4 +1,4 @@
-"""Read the state of a job from its task, and read and write the header in the task's value.
+"""Read and write the header in the value of a job's task. The node reports the job's state (``Task.state``).
 
 A job is a task, and the task's queue shows most of its state. For the function ``mail`` of the app ``/shop``:
 
@@ -18,44 +18,38 @@ applies.
 from collections.abc import Mapping
 from dataclasses import replace
 from hashlib import blake2b
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from msgspec import UNSET
 
 from raftq.jobs.serialization.arguments import Arguments
 from raftq.jobs.serialization.header import HEADER, read_header
-from raftq.model.tasks import MAX_QUEUE_BYTES, Change, Task, dead_letter_queue
-from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
-from raftq.wire.workflows import CHILD_FAILED
+from raftq.model.tasks import MAX_QUEUE_BYTES, Change, Task
+from raftq.wire.documents import JobState
 
-State: TypeAlias = Literal[
-    "waiting", "scheduled", "blocked", "running", "failed", "finished", "cancelled"
-]
+State: TypeAlias = JobState
 
 # The cluster deletes a task in a gc=0 queue at its arrival time, which is set to the end of the job's keep time.
 DONE_SUFFIX: Final = "/done/gc=0"
 MAX_JOB_QUEUE_BYTES: Final = MAX_QUEUE_BYTES - len(DONE_SUFFIX)
 _UNIQUE_BYTES: Final = 16
 JOB: Final = "#job"  # in the encoded form of a job argument: the field with the job's id
-CHILD_KEEP_MS: Final = 30 * 86_400_000  # a child's outcome waits so long for its workflow
+FAILURE_CODES: Final = ("failed", "leases_expired", "needs_fork", "undo_failed")
 # Reasons for ``Task.cancelled``.
 ON_REQUEST: Final = "on request"
 EXPIRED: Final = "no worker started it in time"
 
 # Header fields that are set when the job is enqueued.
-KEEP_MS: Final = "keep_ms"  # overrides the ``keep`` of the function
 JOBS: Final = "jobs"  # the ids of the jobs among the arguments
 START_DEADLINE: Final = (
     "start_deadline"  # start deadline, in ms since the epoch by the enqueuer's clock
 )
-PARENT: Final = "parent"  # the id of the workflow that waits for this job
 # The W3C trace context of the program that enqueued the job, if it traces its jobs.
 TRACE_CONTEXT: Final = ("traceparent", "tracestate")
 
 # Header fields with the job's progress and outcome.
 PROGRESS: Final = "progress"
 RESULT: Final = "result"
-ERROR: Final = "error"  # the exception of a failed job with a PARENT, which is kept as cancelled
 RESULT_ZONES: Final = "result_zones"  # zone names, because JSON stores only UTC offsets
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
@@ -71,31 +65,9 @@ def done_queue(queue: str) -> str:
     return queue + DONE_SUFFIX
 
 
-def state_of(task: Task, queue: str, now_ms: int) -> State:
-    """Return the state of a job. ``queue`` is its function's queue, and ``now_ms`` the cluster's time."""
-    if task.cancelled:  # its function may still run
-        return "failed" if is_failed_child(task) else "cancelled"
-    if task.queue == done_queue(queue):
-        return "finished"
-    if task.queue == dead_letter_queue(queue):
-        return "failed"
-    if task.after:
-        return "blocked"
-    if task.at <= now_ms:
-        return "waiting"
-    # At version 0, the claimant is only the client that inserted the task, and holds no lease.
-    return "running" if task.claimant and task.version else "scheduled"
-
-
 def is_failed_child(task: Task) -> bool:
-    """Return whether a job has failed and has handed its error to its workflow. The value may be omitted."""
-    return task.cancelled.startswith(CHILD_FAILED)
-
-
-def error_of(task: Task) -> str:
-    """Return the last error of a job, with its traceback."""
-    stored = read_header(task.value).error if is_failed_child(task) else None
-    return task.err if stored is None else stored.text
+    """Return whether a job has failed and has handed its error to its workflow. The task must come from a read."""
+    return bool(task.cancelled) and task.state == "failed"
 
 
 def is_done(task: Task, queue: str) -> bool:
@@ -111,7 +83,12 @@ def is_held(task: Task, queue: str, now_ms: int) -> bool:
 
 def has_failed(task: Task) -> bool:
     """Return whether a job has the error of a failed run. Being incompatible does not count as a failure."""
-    return bool(task.err) and not task.err.endswith(OTHER_CODE_SUFFIX)
+    return bool(task.err) and task.reason_code != "incompatible"
+
+
+def keep_ms_of(task: Task, function_keep_ms: int | None) -> int | None:
+    """Return how long a job is kept after its end, or None if it is deleted. The task's own ``keep_ms`` wins."""
+    return task.keep_ms or function_keep_ms
 
 
 def has_started(task: Task) -> bool:
@@ -176,7 +153,7 @@ def cancellation(task: Task, queue: str, keep_ms: int | None, reason: str) -> Ch
 
     Without any ``keep``, the cluster keeps the job for an hour.
     """
-    keep_ms = read_header(task.value).keep_ms_or(keep_ms)
+    keep_ms = keep_ms_of(task, keep_ms)
     if keep_ms is None:
         return task.change(delay=0, cancel=reason)
     return replace(move_to_done(task, queue, keep_ms), cancel=reason)

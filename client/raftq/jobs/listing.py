@@ -7,17 +7,17 @@ from typing import Final, NamedTuple, get_args
 from msgspec import UNSET
 
 from raftq.client.async_client import FIRST, PAGE_TASKS, AsyncClient
-from raftq.jobs.job_state import DONE_SUFFIX, State, done_queue, is_failed_child
+from raftq.jobs.job_state import DONE_SUFFIX, State, done_queue
 from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, Task, dead_letter_queue
 from raftq.wire.documents import TaskState
 from raftq.wire.queues import Queue
-from raftq.wire.workflows import INTERNAL_SUFFIXES
 
 # Maps the state of a job to the state of its task, by which the node can filter a page.
 _TASK_STATES: Final[dict[State | None, TaskState]] = {
     "waiting": "ready",
     "running": "claimed",
-    "scheduled": "delayed",
+    "scheduled": "scheduled",
+    "retrying": "retrying",
     "blocked": "blocked",
 }
 
@@ -62,16 +62,7 @@ async def page_of_jobs(
     page = await client.page(
         queue, cursor, state=_TASK_STATES.get(state, ""), limit=limit, omit_values=omit_values
     )
-    return JobPage([task for task in page.tasks if _is_in_state(task, state)], page.next)
-
-
-def _is_in_state(task: Task, state: State | None) -> bool:
-    """Return whether a task is in ``state``, for the states that the node's filter cannot distinguish."""
-    if state == "scheduled":  # for a job, this includes retrying
-        return not task.after
-    if state in {"finished", "cancelled"}:
-        return bool(task.cancelled) == (state == "cancelled") and not is_failed_child(task)
-    return True
+    return JobPage([task for task in page.tasks if state in (None, task.state)], page.next)
 
 
 @dataclass(slots=True)
@@ -116,8 +107,6 @@ def count_jobs(queues: Iterable[Queue], known: Iterable[str] = ()) -> list[JobCo
         return counts.setdefault(name, JobCounts(name))
 
     for queue in queues:
-        if queue.name.endswith(INTERNAL_SUFFIXES):
-            continue
         entry = entry_for(queue_of_function(queue.name))
         if queue.name.endswith(DONE_SUFFIX):
             entry.finished += queue.tasks

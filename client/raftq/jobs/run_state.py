@@ -120,7 +120,6 @@ class RunState:
 
     def add_follow_up(self, job: Job[Any], insert: Insert) -> None:
         """Add a prepared job as a follow-up. Raise ``Reject`` if the final commit would be too large."""
-        job.check_can_be_deferred()
         if any(one.is_by_key for one in job.dependencies.values()):
             raise MisuseError(
                 "a follow-up cannot wait for a job that is given by key: use job(id=…)"

@@ -9,12 +9,15 @@
 
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Generator
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from msgspec import UNSET
+
 from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, RaftqError, TooLarge
-from raftq.jobs import job_state
+from raftq.jobs import job_state, results
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.dependencies import Headers, is_job, referred_job
 from raftq.jobs.functions import JobFunction
@@ -42,10 +45,10 @@ class Run:
         self._context = context
         self._header = read_header(task.value)
         # How long the finished job is kept with its result. None means that it is deleted, and the result dropped.
-        self._keep_ms = self._header.keep_ms_or(function.config.keep_ms)
+        self._keep_ms = job_state.keep_ms_of(task, function.config.keep_ms)
         self._created: list[tuple[RunState, CurrentJob]] = []  # see ``_objects``
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
-        self._for_history: dict[str, object] = {}  # the result of a job that is not kept
+        self._reported: object = UNSET  # for the parent, or the history of a job that is not kept
         self.parent_ids = self._header.jobs
         """The ids of the parents: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
         self.is_large = False
@@ -100,7 +103,7 @@ class Run:
         """
         function = self._function
         try:
-            refuse_workflow(function, self._header)
+            refuse_workflow(function, self._task)
             arguments = function.arguments.decode(self._task.value, partial(self._decode, parents))
         except TypeError as error:
             raise incompatible_error(self.state(), function, error) from error
@@ -121,14 +124,17 @@ class Run:
                 f"the function returned a {type(result).__name__}, and nothing runs that: a job cannot yield, and a"
                 " decorator of an async def job has to await it"
             )
-        if self._keep_ms is None:
+        if self._keep_ms is None and not self._task.parent:
             if result is not None and self._function.config.history_ms != 0:
-                self._for_history = result_for_history(result)
+                self._reported = result_for_history(result)
             return
         try:
             self._result = job_state.with_result(self._function.arguments, result)
         except TypeError as error:  # a retry would repeat the work and fail here again
             raise Reject(f"the function has run, but {error}") from error
+        self._reported = results.of_success(self._task, self._result)
+        if self._keep_ms is None:
+            return
         try:
             encode_value(self._move_to_done(self._keep_ms).value)
         except TooLarge:
@@ -152,10 +158,11 @@ class Run:
         ending = None
         if self._keep_ms is not None:
             ending = Modification(changes=[self._move_to_done(self._keep_ms)])
-        elif self._for_history:
-            ending = Modification(deletes=[self._task.delete(result=self._for_history)])
+        elif self._reported is not UNSET:
+            ending = Modification(deletes=[self._task.delete(result=self._reported)])
         return self.state().final_commit(ending) if self._created else ending
 
     def _move_to_done(self, keep_ms: int) -> Change:
         fields = {**self._result, **self.state().new_fields}
-        return job_state.move_to_done(self._task, self._function.queue, keep_ms, **fields)
+        change = job_state.move_to_done(self._task, self._function.queue, keep_ms, **fields)
+        return change if self._reported is UNSET else replace(change, result=self._reported)

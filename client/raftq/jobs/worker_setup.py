@@ -15,8 +15,7 @@ from typing import Any, Protocol, cast
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
 from raftq.errors import InvalidRequest
-from raftq.jobs import cancel_and_rerun, job_state
-from raftq.jobs.children import end_of_failed_child
+from raftq.jobs import cancel_and_rerun, job_state, results
 from raftq.jobs.definition import JobApp, JobDefinition
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
@@ -74,7 +73,7 @@ def worker_of(
         queue: each for queue, each in _functions_of(apps).items() if each.config.is_external
     }
     schedules = ScheduleRunner(all_functions, served)
-    queues = [queue for _, each in runnable for queue in (each.queue, *each.related_queues)]
+    queues = [function.queue for _, function in runnable]
     if not queues:
         raise InvalidRequest(
             "a worker needs at least one queue: its apps have no @app.job that is not external"
@@ -82,7 +81,7 @@ def worker_of(
     schedule_queues = dict.fromkeys(schedules_queue(app.path) for app in apps)
     if len(queues) + len(schedule_queues) > MAX_CLAIM_QUEUES:
         raise InvalidRequest(
-            f"a worker can serve {MAX_CLAIM_QUEUES:,} queues, and needs one for each job and three for each workflow:"
+            f"a worker can serve {MAX_CLAIM_QUEUES:,} queues, and needs one for each job and workflow:"
             " split the functions into several apps, with separate workers"
         )
     worker = Worker(client, *queues, *schedule_queues, **options)
@@ -149,7 +148,7 @@ def handle_jobs(
         replacement=partial(
             cancel_and_rerun.replacement, queue=function.queue, keep_ms=function.config.keep_ms
         ),
-        instead_of_move=end_of_failed_child,
+        failed_result=results.of_failure,
         timeout=function.config.timeout_s,
     )
 

@@ -7,7 +7,7 @@ To save bytes, the response to a change leaves out what the client already knows
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType
@@ -25,6 +25,7 @@ T = TypeVar("T")
 DEAD_LETTER_QUEUE_SUFFIX: Final = "/err"
 MAX_QUEUE_BYTES: Final = 256  # the longest queue name that a node accepts
 MAX_ATTEMPT: Final = 2**31 - 1  # the highest ``attempt`` that a node accepts
+_ONLY_IN_READS: Final = ("claimed_at", "state", "function")
 
 
 class Target(NamedTuple):
@@ -62,7 +63,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     ``cancelled`` (on request), ``expired``, ``replaced``, ``dependency_failed``, ``timed_out``, ``forked``, ``failed``,
     ``needs_fork``, ``leases_expired`` or ``incompatible``. Compare it, and not the texts, which can change.
 
-    Two tasks are equal if their values and all fields except ``claimed_at`` are equal.
+    Only reads return ``state``, as in ``job.status()``, and ``function``, the work queue of a job or workflow. Two tasks
+    are equal if their values and all fields except these two and ``claimed_at`` are equal.
     """
 
     id: str
@@ -91,6 +93,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     cancelled: str = ""
     reason_code: str = ""
     kind: str = "task"
+    state: documents.JobState | Literal[""] = ""
+    function: str = ""
     parent: str = ""
     suspended: bool = False
     duplicate: bool = False
@@ -105,7 +109,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Task):
             return NotImplemented
-        names = [name for name in self.__struct_fields__ if name != "claimed_at"]
+        names = [name for name in self.__struct_fields__ if name not in _ONLY_IN_READS]
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
     @cached_value
@@ -338,11 +342,6 @@ class Modification:
     doc_deletes: Sequence[Doc | DocTarget] = ()
     doc_depends: Sequence[Doc | DocTarget | documents.DocDepend] = ()
     doc_leases: Sequence[documents.DocLease] = ()
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class IsolatedModification(Modification):
-    """A modification whose docs and depends concern only its own task, so merging it cannot change its outcome."""
 
 
 class IndexedReply(Struct, kw_only=True):

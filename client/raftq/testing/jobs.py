@@ -19,7 +19,6 @@ from raftq.transport.clock import SYSTEM_CLOCK
 from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import Duration, duration_ms
 from raftq.wire.queues import Queue
-from raftq.wire.workflows import SLOTS_SUFFIX
 from raftq.worker.worker import Worker
 from raftq_cluster.core.tables.rate_tokens import WAKE_MS
 
@@ -127,14 +126,8 @@ class InMemoryApp:
 
         async def busy_queues() -> list[str]:
             queues = await client.queues(exact=worker.queues)
-            busy = self._with_work(queues, now_ms)
-            if busy or not any(name.endswith(SLOTS_SUFFIX) for name in worker.queues):
-                return busy
-            await settle(LOOP_TURNS_PER_CHECK)  # a slot that was just claimed reaches the worker
-            if running := [run.lease.task.queue for run in worker.active_runs]:
-                return running
-            queues = await client.queues(exact=worker.queues)
-            return self._with_work(queues, now_ms)
+            names = [queue.name for queue in queues if _may_have_work(queue, now_ms)]
+            return [name for name in names if self.queue.is_busy(name)]
 
         try:
             async with asyncio.timeout(self._jobs_timeout_s):
@@ -150,16 +143,8 @@ class InMemoryApp:
                 " the clock of the test does not move while they run"
             ) from None
 
-    def _with_work(self, queues: list[Queue], now_ms: int) -> list[str]:
-        """Return the names of the queues in which a job is running, or can start now."""
-        return [
-            it.name for it in queues if _may_have_work(it, now_ms) and self.queue.is_busy(it.name)
-        ]
-
 
 def _may_have_work(queue: Queue, now_ms: int) -> bool:
-    if queue.name.endswith(SLOTS_SUFFIX):  # a slot stays claimed while its workflow lives
-        return False
     # A claim that waits for the rate limit is woken up to WAKE_MS late.
     is_rate_limited = queue.next_claim_at is not UNSET and queue.next_claim_at > now_ms - WAKE_MS
     return queue.claimed > 0 or not is_rate_limited

@@ -185,7 +185,8 @@ ReasonCode: TypeAlias = Literal[
     "failed",  # it has failed permanently
     "after",  # it is blocked until other tasks have ended
     "retry",  # it has failed, and its next attempt is not due yet
-    "other_code",  # it is a job that needs another version of the program: see ``OTHER_CODE_SUFFIX``
+    "other_code",  # it is a job that needs another version of the program (``incompatible``)
+    "suspended",  # it is a workflow that waits for a signal or a child
     "delayed",  # its arrival time has not come
     "paused",  # its queue is paused
     "max_running",  # this and the next three: the queue's setting of that name allows no claim now
@@ -197,11 +198,7 @@ ReasonCode: TypeAlias = Literal[
 ]
 
 OTHER_CODE_SUFFIX: Final = "is waiting for a worker with compatible code"
-"""The end of an error text that does not count as a failure.
-
-During a deployment, a worker can claim a job that was made for another version of its program. The worker then
-releases the job with an error that ends in these words. Nodes and clients recognize such a job by them.
-"""
+"""How messages describe the reason code ``incompatible``."""
 
 
 class ReasonRequest(Document):
@@ -248,7 +245,6 @@ class Worker(Reply, kw_only=True):
     last_seen_at: int
     queues: list[str]
     ended_at: int = 0
-    workflows: list[str] = field(default_factory=list)  # those of ``queues`` that have workflows
 
 
 class WorkersReply(TopLevelReply, kw_only=True):

@@ -38,13 +38,16 @@ TaskKind = Literal["task", "job", "workflow"]
 KINDS: Final[tuple[TaskKind, ...]] = get_args(TaskKind)
 ReasonCode = Literal[
     "", "cancelled", "expired", "replaced", "dependency_failed", "timed_out", "forked", "failed", "needs_fork",
-    "leases_expired", "incompatible",
+    "leases_expired", "incompatible", "undo_failed",
 ]  # fmt: skip
 Position = Annotated[int, Meta(ge=0, le=2**53)]  # of a record in a task's log
 LogName = Literal["journal", "inbox"]
 SignalName = Annotated[str, Meta(min_length=1, max_length=200)]
 MAX_STATUS_BYTES = 32 * 1024
 MAX_RESULT_BYTES = 300 * 1024
+JobState = Literal[
+    "waiting", "scheduled", "retrying", "blocked", "running", "failed", "finished", "cancelled"
+]
 TaskState = Literal["", "ready", "claimed", "delayed", "blocked", "retrying", "scheduled"]
 Part = Literal[
     "insert", "change", "delete", "depend", "append", "trim",
@@ -76,6 +79,9 @@ class Task(TopLevelReply, kw_only=True):
     ``claimant`` holds the task until ``at``. At version 0 no client holds it; ``claimant`` is then empty, or names the
     client that inserted the task through EntroQ's protocol. A listing says in ``claimed_at`` since when the claimant
     has held it, unless the node does not know.
+
+    Only reads return ``state`` and ``function``. A task is ``failed`` if it is dead-lettered: it is in ``QUEUE/err``, or
+    a change with ``err`` has moved it.
     """
 
     id: str
@@ -96,7 +102,7 @@ class Task(TopLevelReply, kw_only=True):
     error: str | UnsetType = UNSET  # the short form of ``err``, by which failures are grouped
     group: str | UnsetType = UNSET  # groups are served round-robin
     expires_ms: int | UnsetType = UNSET  # how long the task stays ready if no client claims it
-    keep_ms: int | UnsetType = UNSET  # how long the task is kept after it has expired
+    keep_ms: int | UnsetType = UNSET  # how long the task is kept after its end
     headers: dict[str, str] | UnsetType = UNSET  # metadata beside the value
     key: str | UnsetType = UNSET
     replaced: bool | UnsetType = UNSET  # a later task has taken its key
@@ -106,6 +112,8 @@ class Task(TopLevelReply, kw_only=True):
     kind: str | UnsetType = UNSET  # ``job`` or ``workflow``; missing for a plain task
     parent: str | UnsetType = UNSET  # the workflow that has started the task
     suspended: bool | UnsetType = UNSET  # mail makes the task ready before ``at``
+    state: JobState | UnsetType = UNSET
+    function: str | UnsetType = UNSET  # the work queue of a job or workflow, also after it has left
     duplicate: bool | UnsetType = UNSET  # nothing was inserted; ``id`` is the task with the key
     value: Raw | UnsetType = UNSET
     value_b64: bytes | UnsetType = UNSET
@@ -163,7 +171,8 @@ class Insert(Document):
 
     ``headers`` is metadata beside the value, such as a trace context: up to 64 strings by name. They never change.
 
-    ``kind`` says whether the task is a job or a workflow.
+    ``kind`` says whether the task is a job or a workflow. In the queue of a function that a worker has declared, a
+    ``task`` gets the function's kind, and its ``keep_ms`` if it has none.
     When a task with a ``parent`` ends, its outcome is added to that workflow's inbox. The same request must append to
     the parent's journal.
     """
@@ -297,11 +306,10 @@ class Posted(Reply):
 
 
 class JobCompletion(Document):
-    """The end of a job that you have claimed. Copy ``id``, ``version``, ``queue`` and ``value`` from its task.
+    """The end of a job that you have claimed. Copy ``id``, ``version``, ``queue``, ``value`` and any ``keep_ms`` from its task.
 
-    Without ``error``, the job has finished. It is kept with its ``result`` for ``keep_ms``, unless it was enqueued with a
-    retention of its own. With ``error``, it has failed: it is dead-lettered, or if it is a child, its workflow gets
-    the error. To retry a job, change it instead.
+    Without ``error``, the job has finished. It is kept with its ``result`` for ``keep_ms``. With ``error``, it has
+    failed: it is dead-lettered, or if it is a child, its workflow gets the error. To retry a job, change it instead.
     """
 
     id: Id
@@ -557,7 +565,7 @@ class Job(TopLevelReply, kw_only=True):
 
     id: str
     queue: str
-    state: Literal["waiting", "scheduled", "blocked", "running", "failed", "finished", "cancelled"]
+    state: JobState
     attempt: int
     arguments: dict[str, Raw]
     progress: Raw | UnsetType = UNSET

@@ -19,22 +19,13 @@ from raftq.wire import workflows as wire
 from raftq.wire.command_line import command_line
 from raftq.wire.workflows import Entry, Event, Row
 
-# The state machine has copies of both texts, and refuses a requeue by them (``core/handlers/cancellation.py``).
-FORKED_AS: Final = "it was forked as "  # begins the ``Task.cancelled`` of a forked dead letter
-NO_REQUEUE: Final = " cannot be requeued: "  # follows the task's id, in a line of its error
 MAX_PREDECESSORS: Final = 100
 _FAILURES: Final = (wire.Failed, wire.Stopped)
 
 
 def fork_advice(id_: str, why: str, original: str = "") -> str:
     """Return the line that refuses a requeue. It names the fork of the workflow ``original``, or else of ``id_``."""
-    return f"{id_}{NO_REQUEUE}{why}. Instead, run: {command_line('raftq fork', original or id_)}"
-
-
-def advice_in(id_: str, err: str) -> str:
-    """Return the :func:`fork_advice` in a task's error, or "". Advice that it only quotes has another id."""
-    _, begin, rest = err.rpartition(f"\n{id_}{NO_REQUEUE}")
-    return begin and begin[1:] + rest.partition("\n")[0]
+    return f"{id_} cannot be requeued: {why}. Instead, run: {command_line('raftq fork', original or id_)}"
 
 
 class Obstacle(NamedTuple):
@@ -190,12 +181,12 @@ def deadline_of(entries: Sequence[Entry]) -> int | None:
     return times[-1] if times else None
 
 
-def forked_journal(entries: Sequence[Entry], id_: str, step: int, run: str) -> list[Entry]:
-    """Return the journal ``run`` of a fork of the workflow ``id_``, at a step that has no :func:`obstacle`."""
+def forked_journal(entries: Sequence[Entry], id_: str, step: int, fork_id: str) -> list[Entry]:
+    """Return the journal of the fork ``fork_id`` of the workflow ``id_``, at a step that has no :func:`obstacle`."""
     if not any(isinstance(event, wire.Start) for event in _events_of(entries)):
         return []
     cut = _cut(entries, step)
     forks = [event for event in _events_of(entries) if isinstance(event, wire.Redo)]
     earlier = next((redo.predecessors for redo in reversed(forks) if redo.predecessors), [])
     redo = wire.Redo([], f"forked at step {step}", [id_, *earlier][:MAX_PREDECESSORS])
-    return [*cut.head[:-1], replace(cut.head[-1], fork=run), *cut.tail, Entry(cut.time, [redo])]
+    return [*cut.head[:-1], replace(cut.head[-1], fork=fork_id), *cut.tail, Entry(cut.time, [redo])]

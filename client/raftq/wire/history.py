@@ -11,11 +11,6 @@ from raftq.wire.documents import Document, Reply, TimeMs, TopLevelReply
 
 DEFAULT_HISTORY_MS: Final = 7 * 86_400_000
 """The retention for a function's queue without the setting ``history_ms``."""
-FUNCTIONS_SUFFIX: Final = "/raftq-history"
-"""The doc with the key and id ``NAME`` in the namespace ``APP/raftq-history`` turns the history of ``APP/NAME`` on.
-
-Its value is the retention in ms, or null for the default. The setting ``history_ms`` overrides it.
-"""
 MAX_FIELD_BYTES: Final = 16_384  # a record's value, result and error are truncated to this size
 
 RecordState: TypeAlias = Literal["finished", "failed", "cancelled"]

@@ -128,10 +128,9 @@ class ConfigureReply(TopLevelReply, kw_only=True):
 
 
 class SettingsRequest(Document):
-    """Ask for all settings, sorted by pattern. ``internal`` adds those that workers store for their workflows."""
+    """Ask for all settings, sorted by pattern."""
 
     consistency: Literal["linearizable", "stale"] = "linearizable"
-    internal: bool = False
 
 
 class SettingsReply(TopLevelReply, kw_only=True):

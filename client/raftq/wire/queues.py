@@ -47,6 +47,14 @@ class Queue(TopLevelReply, kw_only=True):
     rate_per_group: str | UnsetType = UNSET  # ``rate`` for each group
     blocked: int = 0  # the delayed tasks that wait for other tasks
     retrying: int = 0  # the other delayed tasks that have an error
+    role: Literal["work", "dead_letter", "done", "schedules"] = "work"
+    function: str = ""  # the work queue to which this one belongs, or its own name
+    kind: str | UnsetType = UNSET  # ``job`` or ``workflow``, if a worker has declared ``function``
+    # What ``max_running`` limits: the claimed tasks and the workflows that have started. Missing if it is ``claimed``.
+    running: int | UnsetType = UNSET
+    woken: int | UnsetType = (
+        UNSET  # the ready tasks that are such workflows; no limit applies to them
+    )
 
 
 class QueuesTotal(TopLevelReply, kw_only=True):

@@ -289,7 +289,7 @@ _ALL: Final = (
         workflow_api.SignalWorkflowRequest,
         workflow_api.DeliveryReply,
         "Send a signal to a workflow",
-        _DELIVERY_ERRORS,
+        (*_WRITE_ERRORS, "task_not_found", "store_full"),
     ),
     VerbSpec(
         "cancel_workflow",

@@ -13,6 +13,7 @@ from raftq.wire.documents import (
     Document,
     DurationMs,
     IdempotencyKey,
+    JobState,
     Priority,
     Reply,
     TaskKey,
@@ -24,9 +25,7 @@ MAX_NAME_CHARS: Final = 200  # of a signal's name, and of its id
 MAX_WORKFLOW_BYTES: Final = 243  # leaves room for the suffixes of a function's other queues
 ANY_SIGNAL: Final = "*"
 
-WorkflowState: TypeAlias = Literal[
-    "waiting", "scheduled", "blocked", "running", "failed", "finished", "cancelled"
-]
+WorkflowState: TypeAlias = JobState
 
 
 class StartWorkflowRequest(Document):
@@ -96,7 +95,7 @@ class ForkWorkflowRequest(WorkflowSelection, kw_only=True):
 
     The new workflow takes over the key and the pending compensations. It reuses the steps before ``step``, and runs the
     others with new idempotency keys. The default is the workflow's ``fork_step``. A workflow can be forked only once, and
-    not while a newer one has its key. A retry with the same idempotency key starts no second one.
+    not while a newer one has its key. A child cannot be forked. A retry with the same idempotency key starts no second one.
     """
 
     step: Annotated[int, Meta(ge=0, le=2**31 - 1)] = 0
@@ -129,7 +128,7 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     ``error`` says why it has failed, was cancelled, or cannot continue. ``parent`` is the id of the workflow that waits
     for it. Lists omit the timeline: ``steps`` and ``signals`` since the last restart, oldest first, and ``repeats``, the
     numbers of the steps that a requeue runs again. ``truncated`` says that the timeline is incomplete. ``fork_step``
-    is where a fork continues a failed or cancelled workflow, and ``successor`` the id of its fork. If it has ended or
+    is the default step of a fork, if there is one, and ``successor`` the id of its fork. If it has ended or
     failed and cannot be requeued, ``requeue_refusal`` says why, and what to run instead.
     """
 

@@ -1,21 +1,20 @@
 """The stored form of workflows. Pure, and independent of a workflow's code, so a node can use it too.
 
-For the workflow function ``order`` of the app ``/shop``:
+A workflow is one task, which owns two logs:
 
-    the task in /shop/order         who may write (its lease), when to wake (its time), and the state (its queue)
-    docs in /shop/order/journal     one :class:`Entry` each; only the task's claimant appends
-    docs in /shop/order/mail        one doc set for each workflow: its :class:`Waits`, and events that no entry has yet
-    tasks in …/raftq-chores         :data:`Chore`, each blocked until another task ends
-    tasks in …/raftq-slots          one for each live workflow, if the function has ``max_running``
+    the task        who may write (its lease), when to wake (its time), and the state (its queue)
+    its journal     one :class:`Entry` in each record; only the task's holder appends
+    its inbox       signals, a cancellation, and the outcomes of children, until an entry takes them
+    its status      :class:`Waits`
 
 An entry has *events*, which the body is given, and the *commands* that it asked for in response. Commands are numbered
 from 1 in the order of the journal, and events refer to them by that number. All times are the cluster's, in ms since
 the epoch. ``raftq/workflows/DESIGN.md`` has the invariants.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from hashlib import blake2b
-from typing import Any, Final, Literal, Protocol, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 from msgspec import Raw, Struct, field
@@ -28,23 +27,12 @@ MAX_ERROR_BYTES: Final = 4_000  # of a stored error's text, of its arguments, an
 MAX_ENTRIES: Final = 50_000  # of a journal
 MAX_JOURNAL_BYTES: Final = 16 * 2**20
 MAX_ENTRY_COMMANDS: Final = 200  # the others stay pending
-ENTRIES_PER_SET: Final = 1_000  # of the journal; one request reads one set
-CHORES_SUFFIX: Final = "/raftq-chores"
-SLOTS_SUFFIX: Final = "/raftq-slots"
-INTERNAL_SUFFIXES: Final = (CHORES_SUFFIX, SLOTS_SUFFIX)
-REPORT_SUFFIX: Final = ".r"  # the id of a child's :class:`Report` is the child's id with this
-# A failed child is kept as cancelled, and its ``Task.cancelled`` begins with this.
-CHILD_FAILED: Final = "it has failed, which its workflow handles: "
-RESTARTS: Final = "restarts"  # the header field that counts the earlier journals of a task
-IS_WORKFLOW: Final = (
-    "workflow"  # the header field that marks a workflow before any worker has run it
-)
 SUCCESSOR: Final = "successor"  # the header field with the id of the workflow's fork
 # The header field of a fork whose journal is not complete yet: the id of its original, and its step.
 FORK_OF: Final = "fork_of"
 _UID_BYTES: Final = 10
 
-Kind: TypeAlias = Literal["step", "timer", "job", "workflow", "enqueue", "slot"]
+Kind: TypeAlias = Literal["step", "timer", "job", "workflow", "enqueue"]
 
 
 class StoredError(Struct, omit_defaults=True):
@@ -57,9 +45,15 @@ class StoredError(Struct, omit_defaults=True):
     fields: dict[str, Any] = field(default_factory=dict)
 
 
-def child_failure_reason(error: str) -> str:
-    """Return the ``Change.cancel`` of a child that has failed with this error."""
-    return (CHILD_FAILED + " ".join(error.partition("\n")[0].split()))[:200]
+class ChildResult(Struct, omit_defaults=True):
+    """The ``result`` of the commit that ends a child. ``omitted`` says why a request could not carry its value."""
+
+    value: Raw = field(default_factory=lambda: Raw(b"null"))
+    zones: Any = None
+    error: StoredError | None = None
+    omitted: str = ""
+    can_resume: bool = False
+    """Whether the child is a workflow that a requeue of its parent can continue."""
 
 
 def failed_child_refusal(id_: str, parent: str) -> str:
@@ -81,7 +75,6 @@ class Start(_Event):
     arguments: Raw
     seed: str
     timeout_ms: int = 0
-    needs_slot: bool = False
     parents: dict[str, Any] = field(default_factory=dict)
 
 
@@ -99,25 +92,16 @@ class Signal(_Event):
 
 
 class Cancel(_Event):
-    """A request to cancel the workflow. ``id`` lets the node recognize a retry."""
+    """A request to cancel the workflow."""
 
     sender: str = ""
-    id: str = ""
+    reason: str = ""
     at: int = 0
     """When it was sent, if no step has begun since. It does not wait for retries that were due later."""
 
 
-class Rerun(_Event):
-    """A request to enqueue the workflow's key again at its end, with this task value and these options."""
-
-    arguments: Raw
-    delay_ms: int | None = None
-    at: int | None = None
-    expires_ms: int | None = None
-
-
 class Seen(_Event):
-    """Identities of signals that an earlier journal has received. Each journal after a restart has such an event."""
+    """Identities of signals that an earlier journal has received."""
 
     ids: list[str]
 
@@ -140,9 +124,8 @@ class Full(_Event):
 
 
 class Forked(_Event):
-    """A fork has its first worker. It waits for a slot of its own if it needs one, and then its timers continue."""
+    """A fork has its first worker. Its timers continue."""
 
-    needs_slot: bool
     timeout_ms: int = 0
     """The timeout in that worker's code, or 0 for none. It replaces the original's."""
 
@@ -161,9 +144,10 @@ class Done(CommandEvent):
 
 
 class Failed(CommandEvent):
-    """The command has failed permanently."""
+    """The command has failed permanently. ``can_resume`` is that of a :class:`ChildResult`."""
 
     error: StoredError
+    can_resume: bool = False
 
 
 class Stopped(CommandEvent):
@@ -185,7 +169,6 @@ Event: TypeAlias = (
     Start
     | Signal
     | Cancel
-    | Rerun
     | Seen
     | Redo
     | Full
@@ -198,7 +181,7 @@ Event: TypeAlias = (
 )
 
 
-# --- docs and tasks -----------------------------------------------------------------------------
+# --- entries ------------------------------------------------------------------------------------
 
 
 class Row(Struct, array_like=True, omit_defaults=True):
@@ -225,7 +208,7 @@ def is_timeout(row: Row) -> bool:
 
 
 class Entry(Struct, omit_defaults=True):
-    """One doc of the journal. ``patches`` has the names for which ``flow.patched`` first returned True here."""
+    """One record of the journal. ``patches`` has the names for which ``flow.patched`` first returned True here."""
 
     time: int = field(name="t")
     events: list[Event] = field(name="in", default_factory=list)
@@ -262,9 +245,8 @@ class StuckReason(Struct):
 
 
 class Waits(Struct, omit_defaults=True):
-    """What the workflow with the task ``id`` waited for at its last release. It is the first doc of the mailbox."""
+    """What a workflow waited for at its last release. It is stored as the task's status."""
 
-    id: str
     signals: list[str] = field(default_factory=list)
     children: list[str] = field(default_factory=list)
     until: int = 0
@@ -272,120 +254,17 @@ class Waits(Struct, omit_defaults=True):
     problem: StuckReason | None = None
 
 
-class Sweep(Struct, tag="sweep"):
-    """Delete the docs of the workflow ``id`` once its task is gone; or only the journal ``run``, after a restart."""
-
-    id: str
-    uid: str
-    run: str = ""
-
-
-class Report(Struct, tag="report"):
-    """Post the outcome of the task ``child`` to the workflow ``id``, and then keep the child for ``keep_ms``."""
-
-    id: str
-    run: str
-    number: int
-    child: str
-    keep_ms: int | None = None
-
-
-class Slot(Struct, tag="slot"):
-    """A place under ``max_running``, which the command ``number`` of the workflow ``id`` waits for."""
-
-    id: str
-    run: str
-    number: int
-
-
-class FreeSlot(Struct, tag="free"):
-    """Delete the task ``slot``, because its workflow has ended."""
-
-    slot: str
-
-
-Chore: TypeAlias = Sweep | Report | Slot | FreeSlot
-
 decode_entry: Final = msgspec.json.Decoder(Entry).decode
-decode_event: Final = msgspec.json.Decoder(Event).decode
 decode_waits: Final = msgspec.json.Decoder(Waits).decode
 
 
-# --- names --------------------------------------------------------------------------------------
+def run_of(task_id: str, created: int, journal_start: int) -> str:
+    """Return the name of a workflow's journal, which seeds its random values and idempotency keys.
 
-
-def journal_namespace(queue: str) -> str:
-    """Return the namespace with the journals of a function's workflows."""
-    return f"{queue}/journal"
-
-
-def mail_namespace(queue: str) -> str:
-    """Return the namespace with the mailboxes of a function's workflows."""
-    return f"{queue}/mail"
-
-
-def uid_of(task_id: str, created: int) -> str:
-    """Return the key of a workflow's mailbox, which is also the id of its :class:`Waits`.
-
-    No client can choose ``created``, so none can insert a task that inherits the docs of another.
+    Each restart begins a new one. No client can choose ``created``, so none can insert a task with the keys of another.
     """
-    return blake2b(f"{task_id}\n{created}".encode(), digest_size=_UID_BYTES).hexdigest()
-
-
-def run_of(uid: str, header: Mapping[str, Any]) -> str:
-    """Return the name of a workflow's current journal. Each restart begins a new one."""
-    restarts = header.get(RESTARTS)
-    return f"{uid}.{restarts if type(restarts) is int and 0 < restarts < 2**53 else 0}"
-
-
-def journal_key(run: str, index: int) -> str:
-    """Return the key of the doc set with a journal's entry ``index``, counted from 0."""
-    return f"{run}/{index // ENTRIES_PER_SET}"
-
-
-def entry_id(run: str, index: int) -> str:
-    """Return the doc id of an entry. It has the index, so two writers can never both append."""
-    return f"{run}/{index:05}"
-
-
-def mail_position(mailbox_version: int | None) -> str:
-    """Return the secondary key for new mail, which sorts after all that the mailbox has at this version."""
-    return f"{0 if mailbox_version is None else mailbox_version + 1:016}"
-
-
-# --- delivering mail ----------------------------------------------------------------------------
-
-
-class WorkflowTask(Protocol):
-    """What :func:`wake_action` reads of a task."""
-
-    @property
-    def queue(self) -> str: ...
-    @property
-    def claimant(self) -> str: ...
-    @property
-    def claims(self) -> int: ...
-    @property
-    def at(self) -> int: ...
-    @property
-    def modified(self) -> int: ...
-
-
-def wake_action(
-    task: WorkflowTask, queue: str, event: Event, *, has_mailbox: bool
-) -> Literal["wake", "touch", "depend"]:
-    """Return what the modify that inserts mail must do with a task that is in ``queue`` or its dead-letter queue.
-
-    - ``wake``: move it to ``queue``, ready at once.
-    - ``touch``: raise its version and keep its time. A rerun replaces only a task without mail, by version.
-    - ``depend``: require its version. Its worker's release requires the mailbox's version, so no wake-up is lost.
-    """
-    if not task.claims:
-        return "wake" if isinstance(event, Cancel) else "depend" if has_mailbox else "touch"
-    if task.claimant:
-        return "depend"
-    is_asleep = task.queue == queue and task.at > task.modified
-    return "wake" if is_asleep or isinstance(event, Cancel) else "depend"
+    digest = blake2b(f"{task_id}\n{created}".encode(), digest_size=_UID_BYTES).hexdigest()
+    return f"{digest}.{journal_start}"
 
 
 # --- reading a journal --------------------------------------------------------------------------

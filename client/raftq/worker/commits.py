@@ -3,8 +3,7 @@
 Tasks that end while a commit is in progress are committed together in the next request.
 
 If the merged request is refused, each commit is sent separately, so that no task fails because of another one. A commit
-with docs, depends, posts or keys is never merged, because that could change its outcome; except an
-``IsolatedModification``.
+with docs, depends, posts or keys is never merged, because that could change its outcome.
 """
 
 import asyncio
@@ -19,7 +18,7 @@ from msgspec import UNSET
 
 from raftq.client.async_client import MAX_PARTS, AsyncClient
 from raftq.errors import OutcomeUnknown, Overloaded, RaftqError, TooLarge
-from raftq.model.tasks import Delete, IsolatedModification, Modification, Target, Task
+from raftq.model.tasks import Delete, Modification, Target, Task
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import Clock
@@ -178,8 +177,7 @@ class Committer:
 
 def _is_mergeable(modification: Modification) -> bool:
     has_keys = any(getattr(insert, "key", "") for insert in modification.inserts)  # not checked yet
-    is_isolated = isinstance(modification, IsolatedModification)
-    return not has_keys and (is_isolated or not any(_unmergeable_fields(modification)))
+    return not (has_keys or any(_unmergeable_fields(modification)))
 
 
 def _is_retryable(error: Exception) -> bool:

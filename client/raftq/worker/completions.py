@@ -15,9 +15,9 @@ from typing import Final, Literal
 from msgspec import UNSET
 
 from raftq.model.tasks import Change, Delete, Modification, Target, Task
-from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.error_text import truncate
 from raftq.worker.exceptions import IncompatibleCode, Snooze
+from raftq.worker.handlers import HandlerFunction
 
 Kind = Literal["done", "retried", "moved", "released", "lost"]
 """The counter of ``WorkerStats`` that a commit increments. A cancelled task also counts as lost."""
@@ -51,6 +51,8 @@ class Completion:
     """Why the task has failed."""
     waits_for: str = ""
     """What ends the release of a workflow, if not only its time; for the log."""
+    fallback: HandlerFunction | None = None
+    """Is called with the task and the error if the commit is refused for any reason, and continues as the handler."""
 
     def for_version(self, version: int, id_: str, value: object = UNSET) -> Operations:
         """Return what to commit, updated to the task's version after all renewals.
@@ -101,7 +103,7 @@ def postpone(task: Task, snooze: Snooze) -> Completion:
     """Release a task as the handler has requested with ``Snooze``, without counting a failure."""
     change = replace(_release_change(task, snooze.delay_ms), value=snooze.value)
     if isinstance(snooze, IncompatibleCode):
-        change = replace(change, err=truncate(str(snooze)))
+        change = replace(change, err=truncate(str(snooze)), reason_code="incompatible")
     return Completion(kind="released", modification=Modification(changes=[change]))
 
 
@@ -119,7 +121,7 @@ def release(
 def _release_change(task: Task, delay_ms: int) -> Change:
     # Keep the task's error (None), unless it is only the message that an earlier ``IncompatibleCode`` has left.
     return task.change(
-        delay=delay_ms / 1_000, err="" if task.err.endswith(OTHER_CODE_SUFFIX) else None
+        delay=delay_ms / 1_000, err="" if task.reason_code == "incompatible" else None
     )
 
 

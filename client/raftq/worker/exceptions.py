@@ -6,6 +6,7 @@ these exceptions inside an exception group.
 
 from msgspec import UNSET
 
+from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import Duration, duration_ms
 
 
@@ -30,12 +31,21 @@ class Reject(Exception):  # noqa: N818 - control flow, not an error
     It counts as a failure, and the message is stored as the task's error. ``stop_worker`` also stops the worker.
     """
 
+    reason_code: ReasonCode = ""
+    """Set by raftq's own handlers, for ``Task.reason_code``."""
+
     def __init__(
         self, err: str = "", *, queue: str | None = None, stop_worker: bool = False
     ) -> None:
         super().__init__(err)
         self.queue = queue
         self.stop_worker = stop_worker
+
+
+class NoCompatibleCode(Reject):
+    """Dead-letters a job, even if it is a child. Its workflow must not fail and compensate because of a deploy."""
+
+    reason_code: ReasonCode = "incompatible"
 
 
 class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
@@ -52,8 +62,7 @@ class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
 class IncompatibleCode(Snooze):
     """This worker's code cannot run the task, but another worker's may. No failure is counted.
 
-    ``value`` is stored as the task's value, and ``err`` as its error. ``err`` must end with ``OTHER_CODE_SUFFIX`` from
-    ``raftq.wire.diagnosis``, because nodes, clients and workers distinguish it from a real failure by that text.
+    ``value`` is stored as the task's value, and ``err`` as its error, with the reason code ``incompatible``.
     """
 
     def __init__(self, err: str, delay_ms: int, value: object) -> None:

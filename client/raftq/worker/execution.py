@@ -6,7 +6,8 @@ A run (:class:`TaskRun`) goes through these phases. It can skip some, for exampl
     working      the handler runs
     aborting     the lease is lost or the drain is over, and the handler has CANCEL_S to end
     committing   a ``Completion`` is sent; if it fails on another task or a doc, the run is "working" once more, with
-                 a dependency handler: the user's ``on_dependency``, or raftq's own ``Context.on_id_conflict``
+                 a dependency handler: the user's ``on_dependency``, or raftq's own ``Context.on_id_conflict``;
+                 or with its ``fallback``
     finalized    it will commit nothing more
 
 Four events make the worker interrupt a handler. They decide what is committed; the first line that applies wins:
@@ -32,7 +33,7 @@ from typing import Any, Final, Literal
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, Overloaded
-from raftq.model.tasks import IsolatedModification, Task
+from raftq.model.tasks import Task
 from raftq.transport.clock import Clock
 from raftq.worker.commits import Committer
 from raftq.worker.completions import Completion, Replacement, postpone, release
@@ -425,7 +426,9 @@ class TaskRun:
             self._on_commit_outcome(completion, error)
             return
         on_outcome = partial(self._run_step, self._on_commit_outcome, completion)
-        self._services.commits.submit(operations, on_outcome, self.lease.expires_at)
+        # A fallback does not wait for a full queue.
+        until_s = self._services.clock.monotonic() if completion.fallback else self.lease.expires_at
+        self._services.commits.submit(operations, on_outcome, until_s)
         # An interrupted handler that still runs keeps its slot, so the worker must not claim another task for it.
         if (self._work is None or self._work.done()) and not completion.stop_worker:
             self.allows_next_claim = True
@@ -449,11 +452,12 @@ class TaskRun:
 
     def _on_commit_error(self, completion: Completion, error: Exception) -> None:
         """Choose the next step after a failed commit. If a queue is full, the task is released to run again later."""
-        if isinstance(error, DependencyError) and self._concerns_own_task(error):
+        if completion.fallback is not None:
+            self._work_again(completion.fallback, error)
+        elif isinstance(error, DependencyError) and self._concerns_own_task(error):
             self._on_own_task_conflict(completion, error)
         elif isinstance(error, DependencyError):
-            is_isolated = isinstance(completion.modification, IsolatedModification)
-            self._call_on_dependency(error, is_isolated=is_isolated)
+            self._call_on_dependency(error)
         elif isinstance(error, Overloaded):  # ``store_full``; the committer retries the other kind
             self._log(logging.WARNING, "task %s has to run again: %s", self.lease.task.id, error)
             self._commit(release(self.lease.task, delay_ms=FULL_QUEUE_DELAY_MS))
@@ -498,19 +502,21 @@ class TaskRun:
         id_ = self.lease.task.id
         return any(part.id == id_ and not part.part.startswith("doc_") for part in error.failed)
 
-    def _call_on_dependency(self, error: DependencyError, *, is_isolated: bool) -> None:
+    def _call_on_dependency(self, error: DependencyError) -> None:
         """Call the dependency handler about the failed parts of the commit. If there is none, retry the task later."""
         on_dependency = self._services.on_dependency
-        # Ids of new tasks are taken, or a workflow has got mail.
-        if is_isolated or all(part.part == "insert" for part in error.failed):
+        if all(part.part == "insert" for part in error.failed):  # ids of new tasks are taken
             on_dependency = self.lease.context.on_id_conflict or on_dependency
         if on_dependency is None or self._has_called_on_dependency:
             self._commit(self._config.policy.retry_or_move(self.lease.task, error))
             return
         self._has_called_on_dependency = True
+        self._work_again(on_dependency, error)
+
+    def _work_again(self, function: HandlerFunction, error: Exception) -> None:
         self.allows_next_claim = False
         self._services.leases.unfreeze(self.lease)
-        self._start(on_dependency, error)
+        self._start(function, error)
 
 
 def _ignore_result(work: asyncio.Future[Any]) -> None:

@@ -98,7 +98,7 @@ class Context:
 
         # For handlers that raftq itself provides, such as the one that runs jobs.
         self.on_id_conflict: HandlerFunction | None = None
-        """Called instead of the worker's ``on_dependency`` if only ids of a commit's inserts exist, or if it is isolated."""
+        """Called instead of the worker's ``on_dependency`` if only ids of a commit's inserts exist."""
         self.call: Callable[..., Any] = call_directly
         """``call(function, *args)`` calls the function. The worker can interrupt a thread only during such a call.
 

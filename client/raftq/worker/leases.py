@@ -191,11 +191,6 @@ class LeaseRenewer:
             self._renewal_alarm.set()
         return lease
 
-    def task_of(self, id_: str) -> Task | None:
-        """Return the newest version of a task that the worker holds."""
-        lease = self._leases.get(id_)
-        return None if lease is None else lease.task
-
     def drop(self, lease: Lease) -> None:
         """Stop renewing a lease."""
         if self._leases.get(lease.task.id) is lease:
@@ -426,6 +421,7 @@ class LeaseRenewer:
     async def read_again(self, changed: Sequence[Lease]) -> None:
         """Read tasks that other clients have changed, and end the leases that the worker no longer holds."""
         ids = [lease.task.id for lease in changed]
+        known_versions = {lease.task.id: lease.task.version for lease in changed}
         claimant = self._client.claimant
 
         def read(_key: str) -> Awaitable[list[Task]]:
@@ -444,7 +440,8 @@ class LeaseRenewer:
                 or self._leases.get(task.id) is not lease
             ):
                 self._mark_lost(lease, "version")
-            elif task.version > lease.task.version:
+            # An older version than before the read means that the cluster was restored from a backup.
+            elif task.version > lease.task.version or task.version < known_versions[task.id]:
                 lease.task = task  # the lease's expiry time stays the same
                 lease.on_task_changed(task)
 
@@ -480,6 +477,8 @@ class LeaseRenewer:
                 "task %s of %s was %s: its handler has to stop", task.id, task.queue, cause
             )
             lease.end("lost")
+        elif lease.is_frozen:  # after a shutdown; otherwise its commit would be retried forever
+            lease.end_reason = "lost"
 
     def _extend(self, lease: Lease, task: Task, began_s: float) -> None:
         """Record a renewed version, unless the fallback thread or the event loop has already recorded a newer one."""
@@ -577,9 +576,9 @@ def _value_bytes(lease: Lease) -> int:
 
 
 def _lost_tasks(error: DependencyError) -> list[Lost]:
-    # The filter narrows the type to the reasons of ``Lost``. The other two concern inserts, and a write has none.
+    # The filter narrows the type to the reasons of ``Lost``. The others concern parts that a write does not have.
     return [
         Lost(id=part.id, reason=part.reason)
         for part in error.failed
-        if part.reason not in ("exists", "shard")
+        if part.reason in ("missing", "version", "claimed")
     ]

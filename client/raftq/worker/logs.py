@@ -15,7 +15,6 @@ from raftq.transport.clock import Clock
 from raftq.wire.durations import MINUTE_MS, format_duration
 from raftq.wire.log_stream import non_blocking
 from raftq.wire.printable import printable
-from raftq.wire.workflows import INTERNAL_SUFFIXES
 from raftq.worker.completions import Completion
 from raftq.worker.contexts import run_in_copy
 from raftq.worker.error_text import frames_of, headline, own_message
@@ -46,9 +45,7 @@ class TaskLog:
     def __call__(
         self, level: int, text: str, *args: object, exc_info: Any = None, **fields: object
     ) -> None:
-        """Write a line. Routine lines about the bookkeeping of workflows get the level DEBUG."""
-        if level == logging.INFO and self.task.queue.endswith(INTERNAL_SUFFIXES):
-            level = logging.DEBUG
+        """Write a line."""
         if _log.isEnabledFor(level):
             extra = {"task": self.task.id, "queue": self.task.queue, **fields}
             run_in_copy(
@@ -104,8 +101,10 @@ class TaskLog:
             self(logging.WARNING, text, *values, exc_info=exc_info, attempt=attempt)
         else:
             attempt = change.attempt or self.task.attempt
-            text = "%s failed permanently and was moved to %s: %s"
-            self(logging.ERROR, text, name, change.queue, why, exc_info=exc_info, attempt=attempt)
+            text, where = "%s failed permanently and was moved to %s: %s", change.queue
+            if self.task.parent:  # the cluster decides where it goes
+                text, where = "%s, a child of %s, failed permanently: %s", self.task.parent
+            self(logging.ERROR, text, name, where, why, exc_info=exc_info, attempt=attempt)
 
 
 class DoneLog:
@@ -203,8 +202,7 @@ def logging_to_stderr(level: int = logging.INFO, *, with_process: bool = False) 
 
 
 def abbreviate_queues(queues: tuple[str, ...]) -> str:
-    """Return the first ``MAX_LOGGED_QUEUES`` names for a log line, and how many others there are. Omit internal ones."""
-    queues = tuple(name for name in queues if not name.endswith(INTERNAL_SUFFIXES))
+    """Return the first ``MAX_LOGGED_QUEUES`` names for a log line, and how many others there are."""
     names = ", ".join(queues[:MAX_LOGGED_QUEUES])
     omitted = len(queues) - MAX_LOGGED_QUEUES
     return f"{names} and {omitted} others" if omitted > 0 else names

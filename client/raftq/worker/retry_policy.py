@@ -15,7 +15,7 @@ from typing import Final
 from msgspec import UNSET
 
 from raftq.errors import InvalidRequest
-from raftq.model.tasks import Change, Modification, Task, next_attempt
+from raftq.model.tasks import Modification, Task, next_attempt
 from raftq.model.tasks import dead_letter_queue as default_dead_letter_queue
 from raftq.transport.backoff import Backoff
 from raftq.worker.completions import DONE, Completion, with_lists
@@ -44,8 +44,8 @@ class RetryPolicy:
     """The exceptions after which a task is retried. Any other one moves it to the dead-letter queue at once."""
     failed_value: Callable[[Task], object] = _keep_value
     """Returns the value to store at a retry or a move; UNSET keeps it. Jobs update their header with this."""
-    instead_of_move: Callable[[Task, str, BaseException | None], Change | None] | None = None
-    """Gets a task that has failed permanently, its ``err`` and the error. May return a change to commit instead."""
+    failed_result: Callable[[Task, BaseException], object] | None = None
+    """Returns the ``result`` of a move after this error, which the task's parent gets; UNSET for none."""
 
     def __post_init__(self) -> None:
         """Check the types now, because a string, say from the environment, would crash the worker at a failure."""
@@ -83,7 +83,7 @@ class RetryPolicy:
 
     def give_up_unchanged(self, task: Task, error: BaseException) -> Completion:
         """Dead-letter a task without the hooks that rewrite its value, because the new value cannot be stored."""
-        plain = replace(self, failed_value=_keep_value, instead_of_move=None)
+        plain = replace(self, failed_value=_keep_value, failed_result=None)
         return plain.give_up(task, error)
 
     def retry_or_move(self, task: Task, error: BaseException) -> Completion:
@@ -140,8 +140,10 @@ class RetryPolicy:
         """Move a task to ``queue`` with the error ``err``, ready at once. ``attempt=None`` counts no failure."""
         value = self.failed_value(task)
         change = task.change(queue=queue, delay=0, attempt=attempt, err=err, value=value)
-        if self.instead_of_move is not None:
-            change = self.instead_of_move(task, err, error) or change
+        if self.failed_result is not None and error is not None:
+            change = replace(change, result=self.failed_result(task, error))
+        if isinstance(error, Reject):
+            change = replace(change, reason_code=error.reason_code)
         modification = Modification(changes=[change])
         return Completion(
             kind="moved", modification=modification, stop_worker=stop_worker, error=error

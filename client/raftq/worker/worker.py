@@ -22,7 +22,7 @@ from typing import Any, Final, Literal, NoReturn, TypeVar
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
 from raftq.errors import ConnectionLost, InvalidRequest, MisuseError, RaftqError, Unavailable
-from raftq.model.tasks import Change, Task
+from raftq.model.tasks import Task
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.event_loop import running_loop
@@ -184,7 +184,7 @@ class Worker:
         timeout: Duration | None = None,
         failed_value: Callable[[Task], object] | None = None,
         replacement: Callable[[Task], Replacement | None] | None = None,
-        instead_of_move: Callable[[Task, str, BaseException | None], Change | None] | None = None,
+        failed_result: Callable[[Task, BaseException], object] | None = None,
     ) -> None:
         """Give one of the worker's queues its own handler and retry policy. Call this before the worker runs.
 
@@ -194,7 +194,7 @@ class Worker:
         The last three arguments are hooks for jobs, which keep their state in the task's value. ``failed_value``
         returns the value to store in a failed task.
         ``replacement`` returns what to commit for a running task that another client has changed, say to cancel it.
-        ``instead_of_move`` may return a change that replaces the move to the dead-letter queue.
+        ``failed_result`` returns the ``result`` of a move to the dead-letter queue, for the task's parent.
 
         Raises:
             InvalidRequest: ``queue`` is not one of the queues that were passed to the constructor.
@@ -207,7 +207,7 @@ class Worker:
             "attempts": attempts,
             "backoff": None if backoff is None else Backoff(duration_s(backoff), MAX_RETRY_S),
             "failed_value": failed_value,
-            "instead_of_move": instead_of_move,
+            "failed_result": failed_result,
         }
         given: dict[str, Any] = {name: new for name, new in overrides.items() if new is not None}
         policy = replace(self._policy, retry_on=retry_on, **given)

@@ -18,7 +18,7 @@ from raftq.jobs.serialization.header import read_header
 from raftq.model.tasks import Task
 from raftq.wire import workflows as wire
 from raftq.wire.forks import has_failed
-from raftq.wire.workflows import Entry, Event
+from raftq.wire.workflows import Entry
 
 _FAILURES: Final = (wire.Failed, wire.Stopped)
 _STATES: Final = {  # by ``Entry.outcome``
@@ -117,9 +117,9 @@ def _missed_signal(recorded: Entry, replayed: Entry) -> str:
 
 def is_started_job(task: Task) -> bool:
     """Return whether a task has run as a job. As a workflow, it would repeat that work under other idempotency keys."""
-    header = read_header(task.value)
-    has_run = bool(task.attempt or task.expired_leases) or header.progress is not None
-    return has_run and not header.workflow
+    if task.kind == "workflow":
+        return False
+    return bool(task.attempt or task.expired_leases) or read_header(task.value).progress is not None
 
 
 def refuse_started_job(task: Task) -> None:
@@ -128,10 +128,11 @@ def refuse_started_job(task: Task) -> None:
         raise CodeChanged("it was started as a job, but is a workflow here")
 
 
-def needs_no_code(entries: Sequence[Entry], mail: Sequence[Event]) -> bool:
-    """Return whether the mail cancels a workflow that has failed, and has run all its undos."""
+def needs_no_code(entries: Sequence[Entry]) -> bool:
+    """Return whether any worker can cancel a workflow: it has not started, or has failed and run all its undos."""
+    if not any(isinstance(it, wire.Start) for entry in entries for it in entry.events):
+        return True
     rows = [row for entry in entries for row in entry.commands]
     undos = [number for number, row in enumerate(rows, 1) if row.undoes]
     done = {it.number for entry in entries for it in entry.events if isinstance(it, wire.Done)}
-    is_cancelled = any(isinstance(event, wire.Cancel) for event in mail)
-    return is_cancelled and has_failed(entries) and done.issuperset(undos[-1:])
+    return has_failed(entries) and done.issuperset(undos[-1:])

@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 import msgspec
 
-from raftq.client.async_client import AsyncClient
 from raftq.errors import MisuseError, RaftqError
-from raftq.jobs import job_state
+from raftq.jobs import cancel_and_rerun, job_state, results
 from raftq.jobs.config import JobConfig
 from raftq.jobs.definition import JobApp, active_run, inline_runner
 from raftq.jobs.dependencies import is_job, referred_job
@@ -18,12 +17,11 @@ from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware
 from raftq.jobs.handles import Job
 from raftq.jobs.serialization.arguments import decode_custom
-from raftq.model.tasks import Insert, Modification, Task
+from raftq.model.tasks import Insert, Task
 from raftq.wire import workflows as wire
 from raftq.worker.handlers import Context, is_async_function
 from raftq.worker.signatures import annotations_of, signature_of
 from raftq.worker.worker import Worker
-from raftq.workflows import chores, store
 from raftq.workflows.compatibility import CodeChanged, refuse_started_job
 from raftq.workflows.determinism import warn_about_nondeterminism
 from raftq.workflows.flow import AsyncFlow
@@ -59,7 +57,6 @@ class Workflow(JobFunction[P, R_co]):
         queue: the queue of its workflows.
         config: the defaults of its steps, and how it is scheduled and kept.
         timeout_ms: when a workflow is cancelled, from its start; 0 means never.
-        slot_limits: the settings ``max_running`` and ``max_running_per_group``, if it has them.
     """
 
     is_workflow = True
@@ -72,20 +69,12 @@ class Workflow(JobFunction[P, R_co]):
         queue: str,
         config: JobConfig,
         timeout_ms: int,
-        slot_limits: dict[str, int],
     ) -> None:
         stand_in = _without_flow(function)
         super().__init__(app, stand_in, queue, config)
         self.function = function
         self.arguments.check_result()
         self._timeout_ms = timeout_ms
-        self._needs_slot = bool(slot_limits)
-        # Code without a limit serves the slots too, because an earlier release may have had one.
-        slot_settings = {**slot_limits, "order": "priority"} if slot_limits else {}
-        self.related_queues = {
-            queue + wire.CHORES_SUFFIX: {},
-            queue + wire.SLOTS_SUFFIX: slot_settings,
-        }
         self._as_job = JobFunction[..., Any](app, stand_in, queue, config)  # for ``referred_job``
         self._was_inspected = False
 
@@ -104,24 +93,8 @@ class Workflow(JobFunction[P, R_co]):
         if inline_runner(self.app) is not None:
             raise MisuseError("app.inline() cannot run workflows: use raftq.testing.InMemoryApp")
         job, insert = super().prepare(args, kwargs)
-        header = job_state.header_of_value(insert.value) | {wire.IS_WORKFLOW: True}
-        insert = replace(insert, value=job_state.with_header(insert.value, header))
         to_raw(insert.value)  # refuses arguments that the journal could not store
-        if job.is_rerun and insert.after:
-            raise ValueError("a workflow with rerun= cannot wait for other jobs")
-        return job, replace(insert, if_key_exists="keep")
-
-    async def _send(self, client: AsyncClient, job: Job[Any], insert: Insert) -> None:
-        if not job.is_rerun:
-            await super()._send(client, job, insert)
-            return
-        # The deadline would count from now, whereas ``expires`` counts from the end of the current workflow.
-        header = job_state.header_of_value(insert.value)
-        value = job_state.with_header(
-            insert.value, job_state.without_fields(header, job_state.START_DEADLINE)
-        )
-        request = wire.Rerun(to_raw(value), insert.delay_ms, insert.at, insert.expires_ms)
-        job.is_by_key = not await store.rerun(client, insert, request)
+        return job, insert if job.is_rerun else replace(insert, if_key_exists="keep")
 
     # --- running --------------------------------------------------------------------------------
 
@@ -132,18 +105,20 @@ class Workflow(JobFunction[P, R_co]):
             body=self.body,
             middlewares=middlewares,
             timeout_ms=self._timeout_ms,
-            needs_slot=self._needs_slot,
         )
 
         async def run(task: Task, context: Context) -> Any:
             return await Runner(program, worker.services, task, context).run()
 
-        async def run_chore(task: Task) -> Modification | None:
-            return await chores.run_chore(worker.services.client, self.queue, task)
-
-        worker.handle(self.queue, run)
-        for queue in self.related_queues:
-            worker.handle(queue, run_chore, attempts=0)
+        worker.handle(
+            self.queue,
+            run,
+            # Only until its first entry. A later cancellation is mail.
+            replacement=partial(
+                cancel_and_rerun.replacement, queue=self.queue, keep_ms=self.config.keep_ms
+            ),
+            failed_result=results.of_failure,
+        )
 
     def _inspect_once(self) -> None:
         if not self._was_inspected:

@@ -10,7 +10,7 @@ from raftq.jobs.serialization.arguments import encode
 from raftq.model.tasks import Task
 from raftq.wire import workflows as wire
 from raftq.wire.workflow_api import MAX_NAME_CHARS, DeliveryReply, WorkflowReport
-from raftq.workflows import store
+from raftq.workflows.journal import read_journal
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -131,7 +131,7 @@ class WorkflowHandle(Job[R_co]):
             JobNotFound: the workflow is no longer kept.
         """
         task = await self._fetch_task(client)
-        entries = await store.read_journal(client, task)
+        entries = await read_journal(client, task.id)
         cast(_Replayable, self.function).check_journal(entries, task)
 
     # The public methods.

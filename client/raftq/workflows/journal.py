@@ -1,30 +1,37 @@
-"""The journal and the mailbox of a workflow, for the worker that holds its task.
+"""The journal and the inbox of a workflow: read them, and append for the worker that holds its task.
 
-Each append depends on the task's version and inserts a doc whose id has the entry's index. So a worker that has lost its
-lease, or whose replay is behind the journal, appends nothing.
-
-A short workflow needs one read. If it has no mailbox at its first claim, it has no journal either, because a fork
-creates both. Later mail is noticed by the commit that ends the claim, which requires an unchanged mailbox.
+An append names the claim and the end of the journal. So a worker that has lost its lease, or whose cluster was restored
+from a backup, appends nothing. The last entry of a claim shares the commit that ends the claim. If that is refused, the
+entry is stored on its own, so that no result of a step is lost, and the next claim tries the rest again.
 """
 
 import asyncio
-import math
+import logging
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Raw
 
-from raftq.errors import DependencyError
-from raftq.model.docs import Doc, DocTarget
-from raftq.model.tasks import Change, Insert, IsolatedModification, Modification, Task
+from raftq.client.async_client import AsyncClient
+from raftq.errors import DependencyError, NotFound, Overloaded
+from raftq.model.task_logs import Append, Trim
+from raftq.model.tasks import Change, Insert, Modification, Task
 from raftq.wire import workflows as wire
-from raftq.worker.exceptions import Snooze
+from raftq.wire.task_logs import LogPage, LogRecord, LogsReply
+from raftq.worker.commits import FULL_QUEUE_LEASE_FRACTION
+from raftq.worker.completions import Completion
+from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
-from raftq.workflows import store
+from raftq.worker.handlers import HandlerFunction
 
-MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024  # and one more event; so an entry fits into a doc
+MAX_ENTRY_EVENT_BYTES: Final = 400 * 1024  # and one more event; so an entry fits into a value
+FULL_STORE_WAIT_S: Final = 10.0  # for room for an entry; then the workflow leaves the worker
+FULL_STORE_PAUSE: Final = "1m"  # before the steps of that entry run again
+
+_log = logging.getLogger("raftq.worker")
 
 
 def count_fitting(events: Sequence[wire.Event]) -> int:
@@ -37,136 +44,181 @@ def count_fitting(events: Sequence[wire.Event]) -> int:
     return len(events)
 
 
-class TimedEvent(NamedTuple):
-    """An event, when it happened, and its doc if it is mail."""
+async def read_journal(client: AsyncClient, id_: str) -> list[wire.Entry]:
+    """Return the journal of a task. It is empty if the task is a plain job, or is gone."""
+    try:
+        texts = await _texts_from(client, id_, (await client.logs(id_, journal=0)).journal)
+    except NotFound:
+        return []
+    return [wire.decode_entry(text) for text in texts]
 
-    at: int
-    event: wire.Event
-    mail: Doc | None = None
+
+async def _texts_from(client: AsyncClient, id_: str, page: LogPage) -> list[Raw]:
+    """Return the entries of the first page of a journal, and of all later ones."""
+    texts: list[Raw] = []
+    while True:
+        if page.position == page.start:  # the workflow may have restarted meanwhile
+            texts.clear()
+        texts += [record.value or Raw() for record in page.records]
+        if (position := page.position + len(page.records)) >= page.end:
+            return texts
+        page = (await client.logs(id_, journal=position)).journal
+
+
+class Draft(NamedTuple):
+    """An entry, how many records of the inbox it takes, its children, the changes that free their keys, and their journals."""
+
+    entry: wire.Entry
+    mail_count: int = 0
+    inserts: Sequence[Insert] = ()
+    changes: Sequence[Change] = ()
+    appends: Sequence[Append] = ()
 
 
 class Journal:
-    """Reads and writes the docs of one workflow during one claim."""
+    """Reads and writes the logs of one workflow during one claim.
 
-    def __init__(self, services: WorkerServices, task: Task, keep_ms: int) -> None:
-        self.queue = task.queue
-        self.run = store.run_of(task)
+    Its methods raise ``Snooze`` if the claim cannot go on: the task is lost or deleted, its journal is not the one that
+    this worker has replayed, or the store is full.
+    """
+
+    def __init__(self, services: WorkerServices, task: Task) -> None:
+        self.run = ""
         self.length = self.size_bytes = 0
-        self.is_mailbox_empty = False
-        """Whether the mailbox was empty when it was last read. Only then may the claim end."""
+        self.unread = 0
+        """How many records the inbox had at the last read, less those that entries have taken since."""
+        self.last_problem: wire.StuckReason | None = None  # of the last release
         self._services = services
         self._task = task
-        self._keep_ms = keep_ms
-        self._waits: Doc | None = None  # the first doc of the mailbox, which has its version
+        self._end = self._inbox_start = 0
+        self._deferred: tuple[Draft, Draft] | None = None
 
-    async def read(self) -> list[wire.Entry]:
-        """Return the entries."""
-        if self._task.claims == 1:
-            await self.read_mail()
-            if self._waits is None:
-                return []
-        docs = await store.read_journal_docs(self._services.client, self.queue, self.run)
-        texts = [store.json_of(doc) for doc in docs]
+    async def read(self) -> tuple[list[wire.Entry], list[LogRecord]]:
+        """Return the entries, and the oldest mail."""
+        client, task = self._services.client, self._task
+        try:
+            logs = await client.logs(task.id, journal=0, inbox=0)
+            texts = await _texts_from(client, task.id, logs.journal)
+        except NotFound:
+            raise Snooze(0) from None
+        self.run = wire.run_of(task.id, task.created, logs.journal.start)
         self.length, self.size_bytes = len(texts), sum(map(len, texts))
-        return [wire.decode_entry(text) for text in texts]
+        self._end, self._inbox_start = logs.journal.end, logs.inbox.start
+        self.unread = logs.inbox.end - logs.inbox.start
+        self.last_problem = wire.decode_waits(logs.status or b"{}").problem
+        return [wire.decode_entry(text) for text in texts], logs.inbox.records
 
-    async def read_mail(self) -> list[TimedEvent]:
-        """Return the oldest mail; fewer than ``MAX_MAIL`` events only if that is all."""
-        docs = await store.read_mailbox(self._services.client, self._task, store.MAX_MAIL + 1)
-        self._waits = docs[0] if docs else None
-        self.is_mailbox_empty = len(docs) <= 1
-        return [
-            TimedEvent(doc.created, wire.decode_event(store.json_of(doc)), doc) for doc in docs[1:]
-        ]
+    async def read_mail(self) -> list[LogRecord]:
+        """Return the oldest mail: ``unread`` records, unless they exceed a page."""
+        inbox = (await self._read_inbox(self._inbox_start)).inbox
+        self.unread = inbox.end - inbox.start
+        return inbox.records
 
-    def last_problem(self) -> wire.StuckReason | None:
-        """Return the problem that the last release has recorded. The mailbox must have been read."""
-        return (
-            None if self._waits is None else wire.decode_waits(store.json_of(self._waits)).problem
-        )
+    async def find_cancel(self) -> LogRecord | None:
+        """Return the cancellation among the unread mail, if there is one."""
+        position = self._inbox_start
+        while position < self._inbox_start + self.unread:
+            records = (await self._read_inbox(position)).inbox.records
+            if cancel := next((it for it in records if it.type == "cancel"), None):
+                return cancel
+            position += max(1, len(records))
+        return None
 
-    async def append(
-        self,
-        entry: wire.Entry,
-        mail: Sequence[Doc],
-        inserts: Sequence[Insert],
-        changes: Sequence[Change],
-    ) -> None:
-        """Store an entry, delete the mail that it has taken, and insert its children, atomically. ``changes`` free their keys.
+    async def _read_inbox(self, position: int) -> LogsReply:
+        try:
+            logs = await self._services.client.logs(self._task.id, inbox=position)
+        except NotFound:
+            raise Snooze(0) from None
+        if logs.journal.end != self._end:
+            raise Snooze(0)
+        return logs
+
+    async def append(self, draft: Draft) -> None:
+        """Store an entry, delete the mail that it takes, and insert its children, atomically.
 
         Raises:
-            Snooze: the lease is lost, or the journal has entries that this worker has not seen.
-            RaftqError: the node has refused the request. Without ``inserts``, a full node is waited for instead.
+            RaftqError: the node has refused the request. Only without children is a full store waited for.
         """
-        text = Raw(msgspec.json.encode(entry))
-        # Many small appends share a request. Those that are large or often refused would only delay the others.
-        kind = Modification if inserts or mail else IsolatedModification
-        sweepers = [] if self.length else [store.sweeper(self.queue, self._task, self._keep_ms)]
-        modification = kind(
-            doc_inserts=[store.entry_doc(self.queue, self.run, self.length, text)],
-            doc_deletes=mail,
-            inserts=[*inserts, *sweepers],
-            changes=changes,
-            depends=[self._newest_task()],
+        text = Raw(msgspec.json.encode(draft.entry))
+        error = await self._commit(
+            self._parts(draft, text), 0 if draft.inserts else FULL_STORE_WAIT_S
         )
-        while error := await self._commit(modification, waits_for_capacity=not inserts):
-            if not isinstance(error, DependencyError):
-                raise error
-            modification = await self._after_conflict(modification, error)
-        self.length += 1
+        if isinstance(error, DependencyError):
+            if any(part.id == self._task.id for part in error.failed):
+                raise Snooze(0)
+        elif isinstance(error, Overloaded) and not draft.inserts:
+            raise self._pause_for(error)
+        if error is not None:
+            raise error
+        self._end, self.length = self._end + 1, self.length + 1
+        self._inbox_start += draft.mail_count
+        self.unread -= draft.mail_count
         self.size_bytes += len(text)
 
-    def _newest_task(self) -> Task:
-        renewed = self._services.leases.task_of(self._task.id)
-        is_same_claim = renewed is not None and renewed.claims == self._task.claims
-        if renewed is not None and is_same_claim and renewed.version > self._task.version:
-            self._task = renewed
-        return self._task
+    def _parts(self, draft: Draft, text: Raw | None = None) -> Modification:
+        task = self._task
+        trim = Trim(task.id, "inbox", self._inbox_start + draft.mail_count)
+        return Modification(
+            appends=[Append(task.id, task.claims, self._end, text or draft.entry), *draft.appends],
+            trims=[trim] if draft.mail_count else [],
+            inserts=draft.inserts,
+            changes=draft.changes,
+        )
 
-    async def _commit(self, parts: Modification, *, waits_for_capacity: bool) -> Exception | None:
+    async def _commit(self, parts: Modification, wait_s: float) -> Exception | None:
         outcome: asyncio.Future[Exception | None] = self._services.threads.loop.create_future()
 
         def on_outcome(error: Exception | None) -> None:
             if not outcome.done():
                 outcome.set_result(error)
 
-        until_s = math.inf if waits_for_capacity else self._services.clock.monotonic()
+        until_s = self._services.clock.monotonic() + wait_s / FULL_QUEUE_LEASE_FRACTION
         self._services.commits.submit(parts, on_outcome, until_s)
         return await outcome
 
-    async def _after_conflict(self, parts: Modification, error: DependencyError) -> Modification:
-        """Return the append with new versions, if it has failed only because of a renewal or of more mail."""
-        client, failed = self._services.client, {part.part for part in error.failed}
-        if failed & {"insert", "change"} and not failed & {"depend", "doc_insert"}:
-            raise error
-        held = await client.tasks(id=self._task.id, claimant=client.claimant)
-        is_held = bool(held) and held[0].claims == self._task.claims and not held[0].cancelled
-        if "doc_insert" in failed or not is_held:
-            raise Snooze(0) from None
-        self._task = held[0]
-        mail = parts.doc_deletes
-        if "doc_delete" in failed:
-            mailbox = await store.read_mailbox(client, self._task, limit=1)
-            if not mailbox or any(part.reason == "missing" for part in error.failed):
-                raise Snooze(0) from None  # someone has deleted it
-            mail = [DocTarget(doc.namespace, doc.id, mailbox[0].version) for doc in mail]
-        return replace(parts, depends=[self._task], doc_deletes=mail)
+    def _pause_for(self, error: Overloaded) -> Snooze:
+        text = "task %s of %s is released for %s, and then repeats what it could not store: %s"
+        _log.warning(text, self._task.id, self._task.queue, FULL_STORE_PAUSE, error)
+        return Snooze(FULL_STORE_PAUSE)
 
-    def final_commit(
-        self,
-        change: Change,
-        waits: wire.Waits,
-        entries: Sequence[Any] = (),
-        inserts: Sequence[Insert] = (),
-    ) -> Modification:
-        """Return the commit that ends the claim, with the doc inserts ``entries``. It fails if mail has come since."""
-        if self._waits is not None:
-            updated = [self._waits.change(value=waits)]
-            return IsolatedModification(
-                changes=[change], doc_changes=updated, doc_inserts=entries, inserts=inserts
-            )
-        sweepers = [] if self.length else [store.sweeper(self.queue, self._task)]
-        docs = [store.waits_doc(self.queue, self._task, waits), *entries]
-        return IsolatedModification(
-            changes=[change], doc_inserts=docs, inserts=[*inserts, *sweepers]
+    # --- the end of the claim -------------------------------------------------------------------
+
+    def defer(self, draft: Draft, fallback: Draft) -> None:
+        """Leave the last entry to :meth:`completion`. ``fallback`` is that entry without its children."""
+        self._deferred = draft, fallback
+
+    @property
+    def seen(self) -> int:
+        """The end of the inbox at the last read."""
+        return self._inbox_start + self.unread
+
+    def completion(
+        self, ending: Completion, entries: Sequence[wire.Entry] = (), *, is_restart: bool = False
+    ) -> Completion:
+        """Add the deferred entry and ``entries`` to the commit that ends the claim. A restart first empties the journal."""
+        task = self._task
+        parts = Modification() if self._deferred is None else self._parts(self._deferred[0])
+        positions = enumerate(entries, self._end + len(parts.appends))
+        appends = [Append(task.id, task.claims, position, entry) for position, entry in positions]
+        modification = replace(
+            parts,
+            changes=ending.modification.changes,
+            appends=[*parts.appends, *appends],
+            trims=[Trim(task.id, "journal", self._end)] if is_restart else parts.trims,
         )
+        fallback = HandlerFunction(partial(self._after_refusal, ending), is_async=True, arguments=2)
+        return replace(ending, modification=modification, fallback=fallback)
+
+    async def _after_refusal(self, ending: Completion, _task: Task, error: Exception) -> Completion:
+        if self._deferred is not None:
+            draft, self._deferred = self._deferred[1], None
+            is_cancelled = bool(ending.modification.changes[0].cancel)
+            has_results = any(isinstance(it, wire.Done) for it in draft.entry.events)
+            if isinstance(error, Overloaded) and is_cancelled and not has_results:
+                return self.completion(ending)  # a cancellation needs no space
+            await self.append(draft)
+        elif isinstance(error, Overloaded):
+            raise self._pause_for(error)
+        elif not isinstance(error, DependencyError):
+            raise Reject(f"the commit of the workflow was refused: {error}") from error
+        raise Snooze(0)

@@ -37,7 +37,7 @@ from raftq.workflows.matching import describe, is_optional
 MAX_CARRIED_IDS: Final = 1_000  # a restart remembers the ids of so many signals
 _IDS_PER_EVENT: Final = 100  # which keeps it smaller than the largest signal
 _MAX_AWAITED: Final = 100  # signals that an entry notes
-CHILD_KINDS: Final = ("job", "workflow", "slot")  # commands that another task completes
+CHILD_KINDS: Final = ("job", "workflow")  # commands that another task completes
 
 Decode: TypeAlias = Callable[[Any, Any], Any]  # takes a result as JSON types, and its time zones
 Body: TypeAlias = Callable[["Machine", wire.Start], Callable[[], Awaitable[Any]]]
@@ -65,6 +65,7 @@ class Failure(NamedTuple):
     redo: wire.Redo  # the last event of its journal
     source: str  # the name of the step or child that has raised its error, or ""
     needs_fork: bool  # whether a requeue would run nothing
+    has_undo_failed: bool
 
 
 class Command(OrderedFuture):
@@ -78,6 +79,8 @@ class Command(OrderedFuture):
     failures = 0
     crashes = 0
     must_stop = False
+    can_resume = False  # whether it is a failed child workflow that a requeue can continue
+    resumes = ""  # after that requeue, the id of that child
     is_fixed = False  # whether a timer is for a date, which a fork does not move
     is_placeholder = False  # whether a timer exists only during replay
     cancelled_at = 0  # as ``asked_at``
@@ -126,8 +129,8 @@ class Machine:
         self._new_receivers: list[asyncio.Future[Any]] = []
         self._new_maps: dict[str, int] = {}
         self.outcome: Outcome | None = None
-        self.rerun: wire.Rerun | None = None
-        self.is_cancel_requested = self.has_timed_out = self.is_restarted = False
+        self.is_cancel_requested = self.has_timed_out = False
+        self.cancel_reason = ""
         self.fork_point = ForkPoint[Command](self._reseed, lambda: self.pending)
         self.predecessors: list[str] = []  # if it is a fork
         self.undos: dict[Command, Any] = {}  # the results of the steps that may need their undo
@@ -137,7 +140,6 @@ class Machine:
         self._seed = self._run_name = ""
         self._random: Random | None = None
         self._timeout_ms = self._redone_ms = 0
-        self._slot: Command | None = None
         self._deadline: Command | None = None
         self._main: asyncio.Task[None] | None = None
         self.is_replaying = False
@@ -255,8 +257,6 @@ class Machine:
         """Return the pending commands that may begin. While cancelled work is still ending, only timers may."""
         if not self.pending:
             return []
-        if self._slot is not None and not self._slot.done():  # a fork has asked for more already
-            return [self._slot] if self._slot in self.pending else []
         is_held = self._is_cancel_held() or any(
             command.must_stop and command.kind in ("step", "job") for command in self.open.values()
         )
@@ -326,8 +326,8 @@ class Machine:
         gone with new code, unless steps were undone.
         """
         failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
-        # A new child would repeat the steps that the old one has done.
-        children = [command for command in failed if command.kind == "workflow"]
+        # A child that starts anew would repeat the steps that the old one has done.
+        children = [it for it in failed if it.kind == "workflow" and not it.can_resume]
         cause = self._cause_of(error) or next(iter(children), None)
         if self._overflow is not None and not (cause is not None and cause.row.undoes):
             needs_fork = True
@@ -343,7 +343,7 @@ class Machine:
             failed=0 if cause is None else cause.number,
         )
         source = next((it.row.name for raised, it in self._raised if raised is error), "")
-        return Failure(redo, source, needs_fork)
+        return Failure(redo, source, needs_fork, has_undo_failed=bool(self.undos))
 
     def _cause_of(self, error: BaseException) -> Command | None:
         """Return the command that has failed with this error or with one of its causes, or whose time has run out."""
@@ -358,10 +358,9 @@ class Machine:
     def carried(self) -> list[Event]:
         """Return the events with which the next journal begins, after a restart."""
         ids = list(self._signal_ids)[-MAX_CARRIED_IDS:]
-        starts = range(0, max(1, len(ids)), _IDS_PER_EVENT)
-        events: list[Event] = [*self._signals.values()]
-        events += [wire.Seen(ids[start : start + _IDS_PER_EVENT]) for start in starts]
-        return events if self.rerun is None else [*events, self.rerun]
+        starts = range(0, len(ids), _IDS_PER_EVENT)
+        seen = [wire.Seen(ids[start : start + _IDS_PER_EVENT]) for start in starts]
+        return [*self._signals.values(), *seen]
 
     def close(self) -> None:
         """End the body's coroutines. Their ``finally`` blocks run, but begin no commands."""
@@ -480,12 +479,10 @@ class Machine:
         self._run_name, self._timeout_ms = start.seed, start.timeout_ms
         self._seed = self._seed or start.seed
         begin = self._body(self, start)
-        self._main = self.loop.create_task(self._run(start, begin))
+        self._main = self.loop.create_task(self._run(begin))
 
-    async def _run(self, start: wire.Start, begin: Callable[[], Awaitable[Any]]) -> None:
+    async def _run(self, begin: Callable[[], Awaitable[Any]]) -> None:
         try:
-            if start.needs_slot:
-                await self._ask_for_slot()
             self._start_deadline()
             self.outcome = Outcome("finished", await begin())
         except BaseException as error:
@@ -498,10 +495,6 @@ class Machine:
             await self.compensate(only_dropped=has_succeeded)
         except Exception as error:  # noqa: BLE001 - it becomes the workflow's error
             self.outcome = Outcome("failed", error)
-
-    def _ask_for_slot(self) -> Command:
-        self._slot = Command(self, Row("slot", "", None))
-        return self._slot
 
     def _start_deadline(self) -> None:
         if self._timeout_ms and self.outcome is None:
@@ -544,10 +537,6 @@ class Machine:
 
     def _on_seen(self, seen: wire.Seen) -> None:
         self._signal_ids |= dict.fromkeys(seen.ids)
-        self.is_restarted = True
-
-    def _on_rerun(self, rerun: wire.Rerun) -> None:
-        self.rerun = rerun
 
     def _on_retry(self, retry: wire.Retry) -> None:
         command = self.open[retry.number]
@@ -580,6 +569,7 @@ class Machine:
 
     def _on_failed(self, failed: wire.Failed) -> None:
         command = self._close_unsuccessful(failed.number)
+        command.can_resume = failed.can_resume
         if self._overflow is not None and self._is_cancel_held():  # which would cancel the cleanup
             self._stopped.append(command)
         elif not command.done():
@@ -596,7 +586,7 @@ class Machine:
                 f"step {stopped.number}, {command.row.name}, was cancelled, but now the code waits for it"
             )
         else:
-            error = ChildCancelled(f"{command.row.child} has not run to its end")
+            error = ChildCancelled(f"{command.row.child or command.resumes} has not run to its end")
             command.set_exception(self.blame(command, error))
 
     def _close_unsuccessful(self, number: int) -> Command:
@@ -608,22 +598,22 @@ class Machine:
         self._redone_ms = self.loop.now_ms
         self._was_dead_lettered = self._has_failed() and not redo.predecessors
         if redo.predecessors:
-            self.rerun, self.predecessors, self._run_name = None, redo.predecessors, self._seed
+            self.predecessors, self._run_name = redo.predecessors, self._seed
             for command in self.pending:  # the operator has asked for these again
-                command.first_number, command.key = 0, ""
+                command.first_number, command.key, command.resumes = 0, "", ""
         for command in [command for command in self.open.values() if command.kind != "timer"]:
             del self.open[command.number]
+            command.resumes = command.row.child if command.kind == "workflow" else ""
             command.number = command.failures = command.crashes = command.at = 0
             if not command.done():
                 self.pending[command], command.must_stop = None, False
 
     def _on_forked(self, forked: wire.Forked) -> None:
         self._timeout_ms = forked.timeout_ms
-        if self._slot is None or self._slot.done():  # otherwise it was forked at its slot
-            self._resume_timers(needs_slot=forked.needs_slot)
+        self._resume_timers()
         self.fork_point.leave()
 
-    def _resume_timers(self, *, needs_slot: bool) -> None:
+    def _resume_timers(self) -> None:
         """Timers keep the time that they had left at the forked step, or they would all fire at once."""
         if self._deadline is not None:
             self._deadline.cancel()
@@ -631,30 +621,21 @@ class Machine:
             timer = self.open.pop(number)
             self.cancelled_timers.append(number)
             timer.number, self.pending[timer] = 0, None
-        timers = [each for each in self.pending if each.kind == "timer" and not each.is_fixed]
-        stopped_ms = self._redone_ms
-
-        def resume(_slot: object = None) -> None:
-            for timer in timers:
-                at_ms = timer.row.arguments + self.loop.now_ms - stopped_ms
+        for timer in self.pending:
+            if timer.kind == "timer" and not timer.is_fixed:
+                at_ms = timer.row.arguments + self.loop.now_ms - self._redone_ms
                 timer.row = Row("timer", "", at_ms, timer.row.digest)
-            self._start_deadline()
-
-        if needs_slot:
-            self._ask_for_slot().add_done_callback(resume)
-        else:
-            resume()
+        self._start_deadline()
 
     # --- cancellation ---------------------------------------------------------------------------
 
     def _on_cancel(self, cancel: wire.Cancel) -> None:
-        self.rerun = None
+        self.cancel_reason = self.cancel_reason or cancel.reason
         for command in self.open.values():
             if command.kind == "step" and 0 < cancel.at < command.at:
                 command.at = max(command.at, self.loop.now_ms + 1)  # its retry has not begun
         # It comes from the dead-letter queue, perhaps with an undo to retry.
-        is_dead_lettered = self._has_failed() and (self.is_over() or self._was_dead_lettered)
-        if is_dead_lettered or not self.has_started():
+        if self._has_failed() and (self.is_over() or self._was_dead_lettered):
             self.outcome = Outcome("cancelled")
         self._request_cancel()
 
@@ -675,7 +656,7 @@ class Machine:
                 command.must_stop |= command.kind in CHILD_KINDS
 
     def _is_cancel_held(self) -> bool:
-        return self.is_cancel_requested and self.has_started() and not self._is_cancel_delivered
+        return self.is_cancel_requested and not self._is_cancel_delivered
 
     def _may_be_running(self, command: Command) -> bool:
         return command.kind != "timer" and command.at <= self.loop.now_ms

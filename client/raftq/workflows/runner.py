@@ -2,14 +2,14 @@
 
 Each turn collects events, feeds them to the machine, and appends one entry with them and the commands that they have
 caused. Work begins only when its entry is stored. If an append fails, the machine is ahead of the journal, so it is
-discarded with the claim.
+discarded with the claim. An entry after which nothing runs here is stored by the commit that ends the claim.
 """
 
 import asyncio
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -20,29 +20,30 @@ from raftq.jobs.dependencies import aended_jobs
 from raftq.jobs.handler import Middleware
 from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.jobs.serialization.stored_errors import store_error
-from raftq.model.docs import Doc
+from raftq.model.task_logs import Append
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire import workflows as wire
-from raftq.wire.forks import FORKED_AS, fork_advice
+from raftq.wire.forks import fork_advice, has_failed
+from raftq.wire.task_logs import LogRecord
 from raftq.wire.workflows import MAX_ENTRIES, MAX_ENTRY_COMMANDS, MAX_JOURNAL_BYTES
 from raftq.worker.completions import Completion
 from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
-from raftq.worker.handlers import Context, HandlerFunction
+from raftq.worker.handlers import Context
 from raftq.worker.retry_policy import SUSPECT_EXPIRED_LEASES
 from raftq.worker.worker import MAX_EXPIRED_LEASES
-from raftq.workflows import chores, compatibility, store
+from raftq.workflows import children, compatibility
 from raftq.workflows.attempts import Attempt, StepEnvironment
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.endings import Endings
-from raftq.workflows.journal import Journal, TimedEvent, count_fitting
+from raftq.workflows.journal import Draft, Journal, count_fitting, read_journal
 from raftq.workflows.machine import CHILD_KINDS, Body, Command, Machine
 from raftq.workflows.values import to_raw
 
-POLL_S: Final = 1.0  # how often the mailbox is read while a step runs
+POLL_S: Final = 1.0  # how often the inbox is read while a step runs
 # Expired leases in one step. Fewer than a worker's ``max_expired_leases``, so that the body can still compensate.
 MAX_CRASHES: Final = 5
-# Of both limits, for a cancellation and its undos. A page of the journal must fit into one message between shards.
+# Of both limits, for a cancellation and its undos.
 RESERVE_FACTOR: Final = 1.25
 UNDO_BYTES: Final = 512  # of the journal, set aside for each undo that may have to run
 SMALL_RESULT_BYTES: Final = 512  # a full journal keeps no larger result, unless an undo needs it
@@ -59,14 +60,14 @@ class Program:
     body: Body
     middlewares: Sequence[Middleware]
     timeout_ms: int
-    needs_slot: bool
 
 
-async def _release() -> None:
-    raise Snooze(0)  # mail has come just before the commit
+class TimedEvent(NamedTuple):
+    """An event, when it happened, and whether it is a record of the inbox."""
 
-
-_RELEASE: Final = HandlerFunction(_release, is_async=True, arguments=0)
+    at: int
+    event: wire.Event
+    is_mail: bool = False
 
 
 class Runner:
@@ -77,9 +78,9 @@ class Runner:
     ) -> None:
         self._program, self._services, self._task, self._context = program, services, task, context
         self._header = read_header(task.value)
-        keep_ms = self._header.keep_ms_or(program.function.config.keep_ms) or 0
+        keep_ms = job_state.keep_ms_of(task, program.function.config.keep_ms) or 0
         self._machine = Machine(program.body)
-        self._journal = Journal(services, task, keep_ms)
+        self._journal = Journal(services, task)
         self._endings = Endings(program.function, task, self._journal, keep_ms)
         self._environment = StepEnvironment(
             program.function, program.middlewares, context, services
@@ -87,6 +88,7 @@ class Runner:
         self._loop = services.threads.loop
         self._wakeup = asyncio.Event()
         self._events: list[TimedEvent] = []  # of this worker, which no entry has yet
+        self._first_mail: list[LogRecord] | None = None  # which came with the journal
         self._worker_name = services.client.claimant  # for the first entry of this claim
         self._refusal = ""  # why children are still pending
         # By the number of an open command.
@@ -104,56 +106,48 @@ class Runner:
         return max(estimate, self._min_now_ms, self._machine.loop.now_ms)
 
     def notice_mail(self) -> None:
-        """Read the mailbox in the next turn."""
+        """Read the inbox in the next turn."""
         self._poll_at_s = 0.0
         self._wakeup.set()
 
     async def run(self) -> Completion:
         """Run until the workflow has ended or only waits, and return the commit."""
-        self._context.on_id_conflict = _RELEASE
-        entries: list[wire.Entry] = []
+        self._refuse_incomplete_fork()
+        self._poll_at_s = self._loop.time() + POLL_S
+        entries, self._first_mail = await self._journal.read()
+        if successor := self._header.successor:  # someone has moved it back
+            return self._endings.cancelled(f"it was forked as {successor}", "forked")
         try:
-            if successor := self._header.successor:  # someone has moved it back
-                return self._endings.cancelled(FORKED_AS + successor)
-            self._refuse_incomplete_fork()
-            entries = await self._journal.read()
-            if self._journal.is_mailbox_empty:  # it has just been read
-                self._poll_at_s = self._loop.time() + POLL_S
             self._machine.replay(entries)
-            deadline_ms = self._header.start_deadline
+            # The cluster expires a task with ``expires_ms``, and knows when it was due.
+            deadline_ms = None if self._task.expires_ms else self._header.start_deadline
             if self._machine.has_started():
-                if self._header.incompatible_since is not None:
-                    return self._endings.marked()
                 self._resume()
             elif deadline_ms is not None and deadline_ms < self._task.modified:
-                return self._endings.cancelled(job_state.EXPIRED)
-            elif self._machine.outcome is None and not await self._start():
-                return self._endings.marked()
+                return self._endings.cancelled(job_state.EXPIRED, "expired")
+            else:
+                compatibility.refuse_started_job(self._task)
+                self._events.append(TimedEvent(0, await self._start_event()))
             return await self._take_turns()
-        except CodeChanged as error:
-            return await self._leave_to_other_code(error, entries)
+        except (CodeChanged, Reject) as error:
+            is_all_known = len(entries) == self._journal.length
+            needs_no_code = is_all_known and compatibility.needs_no_code(entries)
+            if needs_no_code and (cancel := await self._journal.find_cancel()):
+                return self._endings.cancelled(cancel.text or job_state.ON_REQUEST)
+            if not isinstance(error, CodeChanged):
+                raise
+            progress_ms = entries[-1].time if entries else 0
+            return self._endings.code_changed(error, self._now_ms(), progress_ms)
         finally:
             self._machine.close()
             await self._abort_work()
 
-    async def _leave_to_other_code(
-        self, error: CodeChanged, entries: list[wire.Entry]
-    ) -> Completion:
-        mail = [each.event for each in await self._journal.read_mail()]
-        is_all_known = len(mail) < store.MAX_MAIL and len(entries) == self._journal.length
-        if not (is_all_known and compatibility.needs_no_code(entries, mail)):
-            progress_ms = entries[-1].time if entries else 0
-            return self._endings.code_changed(error, self._now_ms(), progress_ms)
-        unstarted = Machine(self._program.body)
-        for event in mail:
-            if isinstance(event, wire.Cancel | wire.Rerun):
-                unstarted.feed(self._now_ms(), event)
-        return self._endings.end(unstarted, self._now_ms())
-
     def _refuse_incomplete_fork(self) -> None:
         if origin := self._header.fork_of:
             advice = fork_advice(self._task.id, "its journal is incomplete", origin[0])
-            raise Reject(f"the fork was interrupted\n{advice}")
+            error = Reject(f"the fork was interrupted\n{advice}")
+            error.reason_code = "needs_fork"
+            raise error
 
     async def _abort_work(self) -> None:
         for alarm in self._alarms.values():
@@ -164,30 +158,9 @@ class Runner:
             self._wakeup.clear()
             await self._wakeup.wait()
 
-    async def _start(self) -> bool:
-        """Append the start, or return False if the header must first say that the task is a workflow.
-
-        A workflow that cannot start still takes its mail, which may cancel it.
-        """
-        try:
-            compatibility.refuse_started_job(self._task)
-            start = await self._start_event()
-            if not self._header.workflow or self._header.incompatible_since is not None:
-                self._program.body(self._machine, start)  # other arguments may be meant for a job
-                return False
-            self._events.append(TimedEvent(0, start))
-            await self._append(*await self._collect())
-        except (CodeChanged, Reject, Snooze):
-            while not (self._machine.has_started() or self._journal.is_mailbox_empty):
-                self._poll_at_s = 0.0
-                await self._append(*await self._collect())
-            if self._machine.has_started() or self._machine.outcome is None:
-                raise
-        return True
-
     def _resume(self) -> None:
         if self._machine.fork_point.is_passed:
-            forked = wire.Forked(self._program.needs_slot, self._program.timeout_ms)
+            forked = wire.Forked(self._program.timeout_ms)
             self._events.append(TimedEvent(0, forked))
         if self._task.expired_leases:
             self._record_crash()
@@ -229,35 +202,68 @@ class Runner:
             to_raw(parents)  # their results are part of the entry too
         except RaftqError as error:
             raise Reject(f"the arguments of the workflow cannot be stored: {error}") from None
-        needs_slot = program.needs_slot and not self._machine.is_restarted  # it keeps its slot
-        run = self._journal.run
-        return wire.Start(arguments, run, program.timeout_ms, needs_slot, dict(parents))
+        return wire.Start(arguments, self._journal.run, program.timeout_ms, dict(parents))
 
     async def _take_turns(self) -> Completion:
-        machine = self._machine
+        machine, context = self._machine, self._context
         while True:
             self._wakeup.clear()
-            has_appended = await self._append(*await self._collect())
+            now_ms, events = await self._collect()
+            mail_count = sum(each.is_mail for each in events)
+            fed = self._feed(now_ms, self._within_limits(now_ms, events))
+            expects_mail = self._expects_mail(mail_count)
+            if fed and not expects_mail and self._is_last_entry(now_ms):
+                self._defer(now_ms, fed, mail_count)
+                return self._end_claim()
+            has_appended = await self._append(now_ms, fed, mail_count)
             if self._has_recovered_from_crashes():
                 raise Snooze(0)  # resets the count, so that the workflow no longer runs alone
             await self._begin_work()
-            if self._events or (has_appended and not self._refusal and machine.recordable()):
+            if expects_mail and not context.is_worker_stopping:
+                self._poll_at_s = 0.0
+            elif self._events or (has_appended and not self._refusal and machine.recordable()):
                 continue
-            if self._attempts:
+            elif self._attempts:
                 poll = self._loop.call_later(self._poll_at_s - self._loop.time(), self.notice_mail)
                 try:
                     await self._wakeup.wait()
                 finally:
                     poll.cancel()
-            elif not self._journal.is_mailbox_empty and not self._context.is_worker_stopping:
-                self._poll_at_s = 0.0
-            elif not self._journal.is_mailbox_empty or self._postponed_steps():
+            elif self._journal.unread or self._postponed_steps():
                 raise Snooze(0)
-            elif machine.is_over():
-                self._warn_about_unread_signals()
-                return self._endings.end(machine, self._now_ms())
-            elif self._context.is_worker_stopping or not self._due_timers(self._now_ms()):
-                return self._endings.sleep(machine, self._now_ms(), self._refusal)
+            elif context.is_worker_stopping or not self._due_timers(self._now_ms()):
+                return self._end_claim()
+
+    def _expects_mail(self, mail_count: int) -> bool:
+        """Return whether more mail is there, or is likely while children end quickly. A read costs less than a replay."""
+        kinds = (command.kind for command in self._machine.open.values())
+        is_busy = mail_count > 1 and any(kind in CHILD_KINDS for kind in kinds)
+        return is_busy or self._journal.unread > mail_count
+
+    def _is_last_entry(self, now_ms: int) -> bool:
+        """Return whether nothing is left to do on this worker once the events that were just fed are stored."""
+        machine, commands = self._machine, self._machine.recordable()
+        if self._attempts or self._events or len(commands) > MAX_ENTRY_COMMANDS:
+            return False
+        if machine.outcome is not None and machine.outcome.state == "restarted":
+            return False  # the next journal is named after the end of this one
+        return all(
+            (it.kind in CHILD_KINDS and not it.resumes)
+            or (it.kind == "timer" and it.row.arguments > now_ms)
+            for it in commands
+        ) and all(self._only_waits(it, now_ms) for it in machine.open.values())
+
+    def _only_waits(self, command: Command, now_ms: int) -> bool:
+        if command.kind not in CHILD_KINDS:
+            return command.at > now_ms and not command.must_stop
+        must_cancel = command.must_stop and command.undo is None
+        return bool(command.row.child) and (not must_cancel or command.number in self._handled)
+
+    def _end_claim(self) -> Completion:
+        if not self._machine.is_over():
+            return self._endings.sleep(self._machine, self._now_ms(), self._refusal)
+        self._warn_about_unread_signals()
+        return self._endings.end(self._machine, self._now_ms())
 
     def _warn_about_unread_signals(self) -> None:
         receivers = self._machine.receiving_tasks.items()
@@ -292,15 +298,10 @@ class Runner:
         """Return the time of the next entry, and its events in the order of the cluster's clock."""
         now_ms = self._now_ms()
         events: list[TimedEvent] = []
-        # No timer fires before the mail that is older has been read.
-        if self._loop.time() >= self._poll_at_s or self._due_timers(now_ms):
-            self._poll_at_s = self._loop.time() + POLL_S
-            events = await self._journal.read_mail()
-            if events:
-                now_ms, self._poll_at_s = max(now_ms, *[each.at for each in events]), 0.0
-                if not (self._attempts or self._events):
-                    events = list(map(_with_time_of_cancel, events))
-            complete_ms = events[-1].at - 1 if len(events) >= store.MAX_MAIL else now_ms
+        if (mail := await self._read_mail(now_ms)) is not None:
+            events = self._events_of(mail)
+            now_ms = max(now_ms, events[-1].at) if events else now_ms
+            complete_ms = events[-1].at - 1 if len(mail) < self._journal.unread else now_ms
             timers = self._due_timers(complete_ms)
             events += [TimedEvent(timer.at, wire.Done(timer.number)) for timer in timers]
         own, self._events = self._events, []
@@ -313,14 +314,44 @@ class Runner:
                 del events[count:]
         return now_ms, events
 
+    async def _read_mail(self, now_ms: int) -> list[LogRecord] | None:
+        """Return the oldest mail, or None if no read is due. No timer fires before the mail that is older was read."""
+        mail, self._first_mail = self._first_mail, None
+        read_ms = -1 if mail is None else self._task.modified
+        is_timer_due = any(timer.at > read_ms for timer in self._due_timers(now_ms))
+        if not (is_timer_due or self._loop.time() >= self._poll_at_s):
+            return mail
+        self._poll_at_s = self._loop.time() + POLL_S
+        return await self._journal.read_mail()
+
+    def _events_of(self, mail: Sequence[LogRecord]) -> list[TimedEvent]:
+        """The outcome of a child that no command waits for, as after a restart, gets the number 0.
+
+        Times never decrease, even after a move to a shard whose clock is behind, because an entry takes the oldest mail.
+        """
+        numbers = {it.row.child: it.number for it in self._machine.open.values()} if mail else {}
+        events, at = [], 0
+        for record in mail:
+            at = max(at, record.at)
+            event: wire.Event
+            if record.type == "outcome":
+                event = children.event_of(record, numbers.get(record.id, 0))
+            elif record.type == "cancel":
+                is_idle = not (self._attempts or self._events)
+                event = wire.Cancel(record.sender, record.text, record.at if is_idle else 0)
+            else:
+                value = record.value or msgspec.Raw(b"null")
+                event = wire.Signal(record.name, value, record.id, record.sender)
+            events.append(TimedEvent(at, event, is_mail=True))
+        return events
+
     def _feed(self, now_ms: int, events: Sequence[TimedEvent]) -> list[wire.Event]:
         """Feed the events that still matter to the machine, and return them."""
         fed: list[wire.Event] = []
-        for _, event, mail in events:
+        for _, event, _ in events:
             if isinstance(event, wire.CommandEvent):
-                command = self._machine.open.get(event.number)
-                if command is None or (mail is not None and command.kind not in CHILD_KINDS):
-                    continue  # a cancelled timer, or a child that was reported twice
+                if event.number not in self._machine.open:
+                    continue  # such as a cancelled timer
                 self._handled.discard(event.number)
                 if alarm := self._alarms.pop(event.number, None):
                     alarm.cancel()
@@ -330,10 +361,8 @@ class Runner:
 
     # --- entries --------------------------------------------------------------------------------
 
-    async def _append(self, now_ms: int, events: Sequence[TimedEvent]) -> bool:
-        """Feed the events, and store them with the commands that may begin. Return False if there was nothing."""
-        mail = [each.mail for each in events if each.mail is not None]
-        fed = self._feed(now_ms, self._within_limits(now_ms, events))
+    async def _append(self, now_ms: int, fed: list[wire.Event], mail_count: int) -> bool:
+        """Store the events with the commands that may begin. Return False if there was nothing."""
         max_children, self._refusal = MAX_ENTRY_COMMANDS, ""
         # For a child whose key is in use: the change that frees the key, or None if there is none.
         conflicts: dict[Command, Change | None] = {}
@@ -342,38 +371,64 @@ class Runner:
             if postponed := set(self._postponed_steps()):
                 commands = [command for command in commands if command not in postponed]
             commands = _limited(commands, max_children)
-            if not (fed or mail or commands):
+            if not (fed or mail_count or commands):
                 return False
-            children = {
-                command: chores.child_inserts(
-                    self._journal.queue, self._task, self._journal.run, number, command
-                )
-                for number, command in enumerate(commands, self._machine.command_count + 1)
-                if command.kind in _INSERTING_KINDS and conflicts.get(command, True)
-            }
-            changes = [change for command in children if (change := conflicts.get(command))]
-            entry = self._entry(now_ms, fed, commands, children)
+            inserts = self._inserts_of(commands, conflicts)
+            copies = await self._copy_journals(inserts)
+            changes = [change for command in inserts if (change := conflicts.get(command))]
+            entry = self._entry(now_ms, fed, commands, inserts)
             try:
-                await self._store(entry, mail, children, changes)
+                await self._journal.append(
+                    Draft(entry, mail_count, [*inserts.values()], changes, copies)
+                )
             except RaftqError as error:
-                if not children:
+                if not inserts:
                     raise
-                conflicting = _conflicting(children, error)
+                conflicting = _conflicting(inserts, error)
                 for command in conflicting:
-                    is_first = command not in conflicts
-                    insert, client = children[command][0], self._services.client
+                    client, predecessors = self._services.client, self._machine.predecessors
                     conflicts[command] = (
-                        await chores.free_key(client, insert, self._machine.predecessors)
-                        if is_first
+                        await children.key_takeover(client, inserts[command], predecessors)
+                        if predecessors and command not in conflicts
                         else None
                     )
                 if not conflicting:
                     # A full queue must not cost the results of steps, so try with fewer children.
-                    max_children = (len(children) + 2) // 4
+                    max_children = (len(inserts) + 2) // 4
                     self._refusal = "" if max_children else f"a child cannot be enqueued: {error}"
             else:
-                self._machine.record(commands, entry.commands)
+                self._record(commands, entry)
                 return True
+
+    async def _copy_journals(self, inserts: dict[Command, Insert]) -> list[Append]:
+        """Return the journals of the children that resume failed ones. Remove those whose original is no longer kept."""
+        copies: list[Append] = []
+        for command in [command for command in inserts if command.resumes]:
+            entries = await read_journal(self._services.client, command.resumes)
+            if has_failed(entries) and (id_ := inserts[command].id):
+                copies += [Append(id_, 0, position, it) for position, it in enumerate(entries)]
+            else:
+                del inserts[command]
+        return copies
+
+    def _defer(self, now_ms: int, fed: list[wire.Event], mail_count: int) -> None:
+        """Leave the last entry to the commit that ends the claim."""
+        commands, self._refusal = self._machine.recordable(), ""
+        inserts = self._inserts_of(commands, {})
+        entry = self._entry(now_ms, fed, commands, inserts)
+        childless = self._entry(now_ms, fed, _limited(commands, 0), {}) if inserts else entry
+        draft = Draft(entry, mail_count, [*inserts.values()])
+        self._journal.defer(draft, fallback=Draft(childless, mail_count))
+        self._record(commands, entry)
+
+    def _inserts_of(
+        self, commands: Sequence[Command], conflicts: dict[Command, Change | None]
+    ) -> dict[Command, Insert]:
+        return {
+            command: children.insert_of(command, number, self._task, self._journal.run)
+            for number, command in enumerate(commands, self._machine.command_count + 1)
+            if command.kind in _INSERTING_KINDS and conflicts.get(command, True)
+        }
 
     def _within_limits(self, now_ms: int, events: Sequence[TimedEvent]) -> Sequence[TimedEvent]:
         """Return the events to store. A full journal cancels the body, and keeps its reserve for the undos."""
@@ -386,7 +441,9 @@ class Runner:
             " call flow.restart(…) when flow.is_long()"
         )
         if max(length / MAX_ENTRIES, size_bytes / MAX_JOURNAL_BYTES) >= RESERVE_FACTOR:
-            raise Reject(f"{error}\n{fork_advice(self._task.id, 'its journal is full')}")
+            full = Reject(f"{error}\n{fork_advice(self._task.id, 'its journal is full')}")
+            full.reason_code = "undo_failed" if undos else "needs_fork"
+            raise full
         kept = [
             each._replace(event=self._without_large_result(each.event, error))
             for each in events
@@ -409,13 +466,13 @@ class Runner:
         now_ms: int,
         events: list[wire.Event],
         commands: Sequence[Command],
-        children: dict[Command, list[Insert]],
+        inserts: dict[Command, Insert],
     ) -> wire.Entry:
         rows = [
             command.row
             if command.kind not in _INSERTING_KINDS
             else msgspec.structs.replace(
-                command.row, child=children[command][0].id if command in children else ""
+                command.row, child=inserts[command].id if command in inserts else ""
             )
             for command in commands
         ]
@@ -423,18 +480,11 @@ class Runner:
         entry.is_partial = len(commands) < len(self._machine.recordable())
         return self._machine.with_notes(entry)
 
-    async def _store(
-        self,
-        entry: wire.Entry,
-        mail: Sequence[Doc],
-        children: dict[Command, list[Insert]],
-        changes: Sequence[Change],
-    ) -> None:
-        inserts = [insert for each in children.values() for insert in each]
-        await self._journal.append(entry, mail, inserts, changes)
+    def _record(self, commands: Sequence[Command], entry: wire.Entry) -> None:
         for reason in filter(None, self._machine.read_signals.values()):
             _log.warning("task %s of %s has dropped %s", self._task.id, self._task.queue, reason)
         self._worker_name = ""
+        self._machine.record(commands, entry.commands)
 
     # --- work -----------------------------------------------------------------------------------
 
@@ -471,14 +521,14 @@ class Runner:
         number, child = command.number, command.row.child
         if command.kind == "enqueue":
             self._end_command(wire.Done(number, to_raw(child)))
+        elif not child and command.resumes:
+            self._end_command(wire.Stopped(number))
         elif not child:
             error = DependencyError(f"the key of the child is in use in {command.row.name}")
             self._end_command(wire.Failed(number, store_error(error)))
         elif command.must_stop and command.undo is None:
             self._handled.add(number)
-            await chores.cancel_child(self._services.client, command)
-            if command.kind == "slot":  # which has no chore that reports its end
-                self._end_command(wire.Stopped(number))
+            await children.cancel(self._services.client, command)
 
     def _end_command(self, event: Any) -> None:
         self._attempts.pop(event.number, None)
@@ -492,21 +542,15 @@ class Runner:
             self._wakeup.set()
 
 
-def _with_time_of_cancel(mail: TimedEvent) -> TimedEvent:
-    if not isinstance(mail.event, wire.Cancel):
-        return mail
-    return mail._replace(event=msgspec.structs.replace(mail.event, at=mail.at))
-
-
 def _limited(commands: list[Command], max_children: int) -> list[Command]:
     """Return as many commands as fit into an entry."""
-    children = [command for command in commands if command.kind in _INSERTING_KINDS]
-    left_out = set(children[max_children:])
+    inserting = [command for command in commands if command.kind in _INSERTING_KINDS]
+    left_out = set(inserting[max_children:])
     return [command for command in commands if command not in left_out][:MAX_ENTRY_COMMANDS]
 
 
-def _conflicting(children: dict[Command, list[Insert]], error: RaftqError) -> set[Command]:
+def _conflicting(inserts: dict[Command, Insert], error: RaftqError) -> set[Command]:
     """Return the commands whose tasks were refused because their keys are in use."""
     failed = error.failed if isinstance(error, DependencyError) else []
     ids = {part.id for part in failed if part.reason == "exists"}
-    return {command for command, inserts in children.items() if inserts[0].id in ids}
+    return {command for command, insert in inserts.items() if insert.id in ids}

@@ -18,10 +18,9 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 from raftq_cluster.core.events import Raw
 from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.operations import Claim, Insert, Operation
-from raftq_cluster.core.outcomes import Outcome, TaskRow
+from raftq_cluster.core.outcomes import Outcome, TaskRow, ValueRow
 from raftq_cluster.core.queries import Query, Tasks
 from raftq_cluster.core.snapshots.snapshot import Record
-from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.usage import Growth
@@ -388,8 +387,8 @@ class EventListener(Protocol):
         """Called with the events of each applied entry that has any."""
         ...
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark], docs: DocStore) -> None:
-        """Called after :meth:`applied` with the entry's marks for the job history, if it has any. Do not keep ``docs``."""
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
+        """Called after :meth:`applied` with the entry's marks for the job history, if it has any."""
         ...
 
 
@@ -443,7 +442,7 @@ class Backend(Protocol):
         """
         ...
 
-    def load_values(self, rows: Sequence[TaskRow]) -> Awaitable[list[TaskRow | None]]:
+    def load_values(self, rows: Sequence[ValueRow]) -> Awaitable[list[ValueRow | None]]:
         """Return the rows with their values in memory, and None for each row whose value is damaged.
 
         Outcomes, query results and exports need no such call. It is for rows that an event listener gets, which must

@@ -35,7 +35,7 @@ from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.backends.waiting_claims import WaitingClaims
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Claim, Operation, Tick
-from raftq_cluster.core.outcomes import NotDone, Outcome, TaskRow
+from raftq_cluster.core.outcomes import NotDone, Outcome, ValueRow
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.prefixes import PrefixRow
@@ -98,7 +98,7 @@ class LogBackend(ABC):
         if applied.events and self._event_listener is not None:
             self._event_listener.applied(index, machine.now_ms, applied.events)
             if applied.marks:
-                self._event_listener.marked(index, machine.now_ms, applied.marks, machine.docs)
+                self._event_listener.marked(index, machine.now_ms, applied.marks)
         if self._ready_listener is not None:
             self._ready_listener(machine.still_claimable(applied.ready))
         if not self._is_tick_scheduled and machine.is_behind():
@@ -146,7 +146,7 @@ class LogBackend(ABC):
         if isinstance(outcome, NotDone):
             raise BackendError(UNAVAILABLE, outcome.detail)
 
-    async def load_values(self, rows: Sequence[TaskRow]) -> list[TaskRow | None]:
+    async def load_values(self, rows: Sequence[ValueRow]) -> list[ValueRow | None]:
         return list(rows)  # all values are in memory
 
     def prefixes(self) -> tuple[PrefixRow, ...]:

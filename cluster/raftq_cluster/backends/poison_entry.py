@@ -146,7 +146,7 @@ class Recovery:
 
     def _report_marks(self, machine: Machine, marks: Sequence[Mark]) -> None:
         if marks and self._listener is not None:
-            self._listener.marked(machine.index, machine.now_ms, marks, machine.docs)
+            self._listener.marked(machine.index, machine.now_ms, marks)
 
     def check_can_resume(self, machine: Machine, now_ms: int) -> None:
         """Check that nodes can run on the replayed state at the time ``now_ms``. The state does not change.

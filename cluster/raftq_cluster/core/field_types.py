@@ -31,13 +31,14 @@ JOB: Final = 1
 WORKFLOW: Final = 2
 Kind: TypeAlias = Annotated[int, Bounds(PLAIN_TASK, WORKFLOW)]
 Order: TypeAlias = Annotated[str, ("random", "fifo", "priority", "strict")]
+LogName: TypeAlias = Annotated[str, ("journal", "inbox")]  # see ``log_records``
 Rate: TypeAlias = Annotated[str, RATE_MARKER]
 NEEDS_RESULT: Final = "result"
 AfterNeeds: TypeAlias = Annotated[str, ("", "success", NEEDS_RESULT)]  # "" is any end
 ReasonCode: TypeAlias = Annotated[
     str,
     ("", "cancelled", "expired", "replaced", "dependency_failed", "timed_out", "forked", "failed", "needs_fork",
-     "leases_expired", "incompatible"),
+     "leases_expired", "incompatible", "undo_failed"),
 ]  # fmt: skip
 
 
@@ -67,6 +68,7 @@ class OptionalFields(NamedTuple):
     parent: str = ""  # the id of the workflow that has inserted it; see ``handlers/parents``
     parent_stamp: Moment = 0  # that task's ``stamp``, until it has got the outcome; then 0
     stamp: Moment = 0  # tells a task that has had children from other tasks with its id
+    admitted: bool = False  # the workflow counts toward its queue's limits; see ``State.admit``
 
 
 OptionalTuple: TypeAlias = OptionalFields | tuple[()]
@@ -74,6 +76,7 @@ OptionalTuple: TypeAlias = OptionalFields | tuple[()]
 _HEADERS: Final = OptionalFields._fields.index("headers")
 _KEY: Final = OptionalFields._fields.index("key")
 _MOVED_AT: Final = OptionalFields._fields.index("moved_at")
+_ADMITTED: Final = OptionalFields._fields.index("admitted")
 _REASON_CODE: Final = OptionalFields._fields.index("reason_code")
 _SUSPENDED: Final = OptionalFields._fields.index("suspended")
 _PARENT_STAMP: Final = OptionalFields._fields.index("parent_stamp")
@@ -108,6 +111,11 @@ def is_suspended(optional: Sequence[Any]) -> bool:
 def owes_outcome(optional: Sequence[Any]) -> bool:
     """Return whether the optional fields are those of a child whose end its parent has not been told."""
     return len(optional) > _PARENT_STAMP and optional[_PARENT_STAMP] != 0
+
+
+def is_admitted(optional: Sequence[Any]) -> bool:
+    """Return ``admitted`` among the optional fields of a task."""
+    return len(optional) > _ADMITTED and bool(optional[_ADMITTED])
 
 
 def expires_ms_of(optional: Sequence[Any]) -> int:

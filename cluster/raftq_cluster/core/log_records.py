@@ -9,7 +9,7 @@ Numbers are little-endian, and strings are UTF-8. This format is part of snapsho
 
 from collections.abc import Iterator
 from struct import Struct
-from typing import Annotated, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from raftq_cluster.core.outcomes import LogPage
 from raftq_cluster.core.stored_value import Stored, UnloadedValueError
@@ -17,7 +17,6 @@ from raftq_cluster.core.stored_value import Stored, UnloadedValueError
 # The logs of a task.
 JOURNAL: Final = "journal"
 INBOX: Final = "inbox"
-LogName: TypeAlias = Annotated[str, (JOURNAL, INBOX)]
 
 # The types of records. A journal has only entries, and an inbox only the others, which are called mail.
 ENTRY: Final = "entry"

@@ -192,7 +192,7 @@ class Machine(State):
         if self.rate_limits.rate_changed and not is_importing:  # groups have a new rate
             self._notify_waiters(group_rates.apply_changed_rates(self, self.max_groups))
         if self.links.ended and not is_importing:  # tasks are blocked by others that have ended
-            unblocking.remove_ended_links(self, self.max_ended_links)
+            unblocking.remove_ended_links(self)
 
         ready, self.claims_to_wake = self.claims_to_wake, {}
         if self.has_limits():
@@ -211,6 +211,7 @@ class Machine(State):
     ) -> None:
         """Start an entry with ``State.begin``, and do the due work that needs a handler."""
         self.begin(index, now_ms, seed)
+        self.links.budget = self.max_ended_links
         if self.import_progress is not None:
             return
         if self.rate_limits.throttled:  # groups that wait for their next rate token

@@ -28,6 +28,7 @@ from raftq_cluster.core.field_types import (
     Count,
     Encoding,
     Kind,
+    LogName,
     Number,
     OptionalTuple,
     Order,
@@ -35,7 +36,6 @@ from raftq_cluster.core.field_types import (
     Rate,
     ReasonCode,
 )
-from raftq_cluster.core.log_records import LogName
 from raftq_cluster.core.request_header import UNLIMITED as UNLIMITED  # noqa: PLC0414 - re-exported
 from raftq_cluster.core.request_header import Header as Header  # noqa: PLC0414 - re-exported
 from raftq_cluster.core.request_header import HeaderTuple

@@ -5,7 +5,7 @@ refusal is an outcome too, not an exception.
 """
 
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raftq_cluster.core.field_types import (
     PLAIN_TASK,
@@ -16,7 +16,6 @@ from raftq_cluster.core.field_types import (
     Number,
     OptionalTuple,
 )
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 from raftq_cluster.core.stored_value import Stored, UnloadedValueError, Value
 
 # The values of ``FailedPart.part`` and ``FailedDoc.part``. A doc set is the docs of a namespace with the same key.
@@ -135,6 +134,10 @@ class ChunkRow(NamedTuple):
     value: Value
 
 
+ValueRow: TypeAlias = TaskRow | ChunkRow
+"""A row whose ``value`` may be on disk."""
+
+
 class LogPage(NamedTuple):
     """Some records of a log that has the positions ``start <= position < end``.
 
@@ -154,6 +157,13 @@ class LogsRead(NamedTuple):
     status: bytes
     journal: LogPage
     inbox: LogPage
+
+
+class StatusRow(NamedTuple):
+    """The status of a task, as JSON."""
+
+    id: str
+    status: bytes
 
 
 class Claimed(NamedTuple):
@@ -320,6 +330,10 @@ Outcome: TypeAlias = (
 )
 
 
+Role: TypeAlias = Literal["work", "dead_letter", "done", "schedules"]
+"""What a queue is for; see ``tables/task_state``."""
+
+
 class QueueStats(NamedTuple):
     """Counts of one queue. ``tasks`` = ``ready`` + ``claimed`` + ``delayed``.
 
@@ -345,6 +359,10 @@ class QueueStats(NamedTuple):
     rate_per_group: str | None = None
     blocked: int = 0  # this and the next are parts of ``delayed``
     retrying: int = 0
+    kind: int = PLAIN_TASK  # that of the function to which the queue belongs
+    # What ``max_running`` limits: the claimed tasks and the admitted workflows. None if that equals ``claimed``.
+    running: int | None = None
+    woken: int | None = None  # the ready tasks that are admitted workflows; None if there are none
 
 
 class QueueTotals(NamedTuple):
@@ -363,15 +381,15 @@ class QueueTotals(NamedTuple):
     finished: int = 0
     oldest_ready_at: int | None = None
 
-    def plus(self, counts: Iterable[tuple[str, int, int, int, int | None, bool]]) -> "QueueTotals":
+    def plus(self, counts: Iterable[tuple[Role, int, int, int, int | None, bool]]) -> "QueueTotals":
         """Return these totals plus the counts of more queues, each in the form that ``Queue.counts`` returns."""
         queues, ready, paused, claimed, delayed, failed, finished, oldest = self
-        for name, tasks, ready_here, claimed_here, oldest_here, is_paused in counts:
+        for role, tasks, ready_here, claimed_here, oldest_here, is_paused in counts:
             queues += 1
-            if name.endswith(DEAD_LETTER_SUFFIX):
+            if role == "dead_letter":
                 failed += tasks
                 continue
-            if name.endswith(FINISHED_SUFFIX):
+            if role == "done":
                 finished += tasks
                 continue
             claimed += claimed_here

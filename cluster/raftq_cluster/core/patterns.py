@@ -8,13 +8,12 @@ from typing import Final
 DEAD_LETTER_SUFFIX: Final = "/err"
 # Suffix of queues that keep finished jobs for a while; the same as in ``raftq.jobs.job_state``.
 FINISHED_SUFFIX: Final = "/done/gc=0"
-# Suffix of the namespace whose keys name an app's functions with a history; the same as in ``raftq.wire.history``.
-FUNCTIONS_SUFFIX: Final = "/raftq-history"
+SCHEDULES_SUFFIX: Final = "/schedules"
+# Suffix of the namespace with an app's function records; the same as in ``raftq.jobs.scheduling.deploy_sync``.
+FUNCTIONS_SUFFIX: Final = "/raftq-functions"
 # The docs that order all nodes to delete records of the history. Clients cannot name it, because of the space. An
 # import adds to these docs and never deletes them, because the history outlives it, also on a node that is down.
 DELETIONS_NAMESPACE: Final = "history deletions"
-# The queues with the bookkeeping of workflows. Listings, events and metrics omit them unless they are named exactly.
-INTERNAL_SUFFIXES: Final = ("/raftq-chores", "/raftq-slots")
 SQS_PREFIX: Final = "/sqs/"  # the same as in ``raftq.wire.queues``
 _MAX_QUEUE_BYTES: Final = 256  # the maximum length of a queue's name in UTF-8
 

@@ -7,7 +7,7 @@ A grant is ``(pattern, permissions)``: a pattern of queue names, and a bit mask 
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from raftq_cluster.core.patterns import FINISHED_SUFFIX, INTERNAL_SUFFIXES, matches
+from raftq_cluster.core.patterns import FINISHED_SUFFIX, SCHEDULES_SUFFIX, matches
 
 READ: Final = 1
 INSERT: Final = 2
@@ -28,8 +28,8 @@ NAMES: Final[dict[int, str]] = {
 }
 ALL: Final = sum(NAMES)
 EVERYWHERE: Final = "*"  # the pattern of all queues
-# The queues of finished jobs, of schedules, and of the bookkeeping of workflows.
-_WORKER_SUFFIXES: Final = (FINISHED_SUFFIX, "/schedules", *INTERNAL_SUFFIXES)
+# The queues of finished jobs and of schedules.
+_WORKER_SUFFIXES: Final = (FINISHED_SUFFIX, SCHEDULES_SUFFIX)
 
 Grant: TypeAlias = tuple[str, int]
 Grants: TypeAlias = Sequence[Grant]

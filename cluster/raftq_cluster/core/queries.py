@@ -92,10 +92,17 @@ class Logs(NamedTuple):
     max_bytes: int = MAX_PAGE_BYTES
 
 
+class Statuses(NamedTuple):
+    """The statuses of those of the given tasks that are in ``queue`` and have one. Result: ``list[StatusRow]``."""
+
+    queue: str
+    ids: tuple[str, ...]
+
+
 class GroupUse(NamedTuple):
     """How much of its limits one group of a queue is using.
 
-    Result: ``(claimed, next_claim_at)``. ``claimed`` is the number of the group's claimed tasks, or 0 if the queue
+    Result: ``(claimed, next_claim_at)``. ``claimed`` is the number of the group's held or admitted tasks, or 0 if the queue
     has no ``max_running_per_group``; in strict order, a wait for a retry counts too.
     ``next_claim_at`` is the time from which the group's rate allows the next claim,
     or 0 if the rate imposes no wait.
@@ -207,13 +214,11 @@ class Digest(NamedTuple):
     """The digest of the whole state. Result: ``str`` (32 hexadecimal digits)."""
 
 
-class AwaitedFailures(NamedTuple):
-    """The dead-lettered tasks that have a *watcher*: a task whose id is theirs followed by ``suffix``, and waits for them.
+class DeadChildren(NamedTuple):
+    """The dead-lettered tasks for which a workflow waits.
 
-    Result: ``dict[str, list[TaskRow]]``, the tasks without their values, by the queue of their watcher.
+    Result: ``dict[str, list[TaskRow]]``, the tasks without their values, by the queue of their parent.
     """
-
-    suffix: str
 
 
 Query: TypeAlias = (
@@ -232,7 +237,8 @@ Query: TypeAlias = (
     | DryRun
     | Failures
     | OneFailure
-    | AwaitedFailures
+    | Statuses
+    | DeadChildren
     | Collectable
     | Digest
 )

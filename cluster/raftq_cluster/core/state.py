@@ -21,7 +21,9 @@ from typing import Any, Final
 from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED, INSERTED, Raw
 from raftq_cluster.core.events import DELETED as DELETED_EVENT
 from raftq_cluster.core.field_types import (
+    WORKFLOW,
     OptionalFields,
+    OptionalTuple,
     as_inserted,
     is_suspended,
     optional_bytes,
@@ -40,6 +42,7 @@ from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.failures import FailureTable
 from raftq_cluster.core.tables.first_versions import FirstVersions
 from raftq_cluster.core.tables.gc_index import GcIndex
+from raftq_cluster.core.tables.groups import Group
 from raftq_cluster.core.tables.history import HistoryMarks
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.import_progress import ImportProgress
@@ -277,13 +280,15 @@ class State:
 
     # --- tasks -----------------------------------------------------------------------------------
 
-    def insert(self, insert: Insert, claimant: str) -> Task:
+    def insert(self, insert: Insert, claimant: str) -> Task:  # noqa: C901 - inlined for speed
         """Create a task and add it to its queue. The caller has checked that the id and the key are unused.
 
         ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
         ``make_task`` and ``place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
         """
         name, id_, arrival, ms, value, encoding, attempt, priority, err, needs_serial, is_new_id, group, optional, kind, _ = insert  # fmt: skip
+        if not kind and name in self.docs.functions:
+            kind, optional = self.declared_fields(name, optional)
         now_ms = self.now_ms
         queue = self.queues.get(name)
         if queue is None:
@@ -331,8 +336,20 @@ class State:
             self.timers.add(task)
         return task
 
+    def declared_fields(self, queue: str, optional: OptionalTuple) -> tuple[int, OptionalTuple]:
+        """Return the kind and the optional fields for an insert that names no kind, into the queue of a function."""
+        function = self.docs.functions[queue]
+        if function.keep_ms and not OptionalFields(*optional).keep_ms:
+            return function.kind, with_fields(optional, keep_ms=function.keep_ms)
+        return function.kind, optional
+
     def lease(  # noqa: C901 - inlined for speed
-        self, queue: Queue, claimant: str, lease_ms: int, needs_serial: bool, group: str = ""
+        self,
+        queue: Queue,
+        claimant: str,
+        lease_ms: int,
+        needs_serial: bool,
+        group: Group[Task] | None = None,
     ) -> Task:
         """Claim the next ready task of a queue, which must have a claimable one, or else the next one of ``group``.
 
@@ -341,9 +358,9 @@ class State:
         """
         if self.copies is not None:
             self.save_queue(queue)
-        if not queue.is_sorted and self.sorts_left and not group:
-            self.sorts_left -= queue.sort_some(self.sorts_left)
-        task = queue.take_of_group(group, self.prng) if group else queue.take_ready(self.prng)
+        if not queue.is_sorted and self.sorts_left:
+            self.sorts_left -= queue.sort_some(self.sorts_left, group)
+        task = queue.take_ready(self.prng) if group is None else queue.take_of(group, self.prng)
         self.touched.append(task.seq)
         if self.copies is not None:
             self.save(task)
@@ -365,7 +382,7 @@ class State:
         now_ms = self.now_ms
         task.version = version = task.version + 1
         self.events.append((CLAIMED, queue.name, task.id, version, claimant, now_ms - task.at))
-        if queue.history_ms or queue.name in self.docs.function_queues:
+        if queue.history_ms or queue.name in self.docs.functions:
             self.history.claimed_at[task.id] = now_ms
         if lease_ms < 0 or queue.has_lease_bounds:
             lease_ms = queue.effective.clamp_lease_ms(lease_ms)
@@ -374,11 +391,29 @@ class State:
             task.serial = queue.take_serial()
         if task.serial:
             queue.serials[task.serial] = task
-        queue.held += 1  # ``count_held`` inlined
-        if task.traits.group:
-            queue.use_groups().add_held(task.traits.group, 1)
         self.timers.add(task)
+        if task.traits.group or task.traits.kind == WORKFLOW:
+            queue.count_held(task, 1)
+            self.admit(task)
+        else:
+            queue.held += 1  # ``count_held`` inlined
         return task
+
+    def admit(self, task: Task) -> None:
+        """Admit a task if it is held and has a journal. Call this whenever either has become true.
+
+        An admitted workflow counts toward ``max_running`` and ``max_running_per_group`` until it leaves its queue. In
+        return, no limit or rate applies to its further claims. The counts do not change here, because it is held.
+        """
+        traits = task.traits
+        if (
+            traits.kind == WORKFLOW
+            and not traits.admitted
+            and task.is_held()
+            and self.has_journal(task)
+        ):
+            self.set_fields(task, admitted=True)
+            task.queue.use_groups()
 
     def take_out(self, task: Task) -> None:
         """Remove a task from the ready list or the timers, so that it can be changed and placed again."""
@@ -408,6 +443,7 @@ class State:
             self._make_ready(task)
         else:
             self.add_waiting(task)
+            self.admit(task)
 
     def add_waiting(self, task: Task) -> None:
         """Put a task into the timers, and count it as held if it has a lease."""
@@ -422,6 +458,7 @@ class State:
         task.at = self.now_ms + lease_ms
         task.queue.count_held(task, 1)
         self.timers.add(task)
+        self.admit(task)
 
     def _make_ready(self, task: Task) -> None:
         queue = task.queue
@@ -445,15 +482,15 @@ class State:
         if has_lease and not is_proxy and task.work.claimant == (claimant or ANONYMOUS):
             kind = DONE
         self.events.append((kind, queue.name, task.id, task.version, claimant))
-        if queue.history_ms or self.history.claimed_at or queue.name in self.docs.function_queues:
+        if queue.history_ms or self.history.claimed_at or queue.name in self.docs.functions:
             self.mark(kind, task, claimant)
         if task.pos <= WAITING:  # ``take_out`` inlined
             self.timers.remove(task)
-            if has_lease:
-                queue.held -= 1  # ``count_held`` inlined
-                if task.traits.group:
-                    queue.use_groups().add_held(task.traits.group, -1)
-            elif task.traits.group:
+            if not (task.traits.group or task.traits.admitted):
+                queue.held -= 1 if has_lease else 0  # ``count_held`` inlined
+            elif has_lease:
+                queue.count_held(task, -1)
+            else:
                 queue.set_retrying(task, False)
         else:
             self._drop_ready(task)
@@ -465,9 +502,12 @@ class State:
         """Report an event to the job history, before the task changes; see ``tables/history``."""
         queue = task.queue
         retention_ms = queue.history_ms
-        if queue.effective.history_ms is None:
-            retention_ms = self.docs.function_queues.get(queue.name, 0)
+        if queue.effective.history_ms is None and queue.name in self.docs.functions:
+            retention_ms = self.docs.functions[queue.name].history_ms
+        count = len(self.history.marks)
         self.history.add(kind, task, by, after, retention_ms)
+        if task.id in self.logs and len(self.history.marks) > count:
+            self.history.attach_journal(self.logs[task.id])
 
     def collect_ready_task(self, queue: Queue) -> None:
         """Delete the next ready task of a queue whose ``gc=`` is due."""
@@ -857,6 +897,8 @@ class State:
         if task.id in self.logs:
             self._move_logs(task, queue)
         task.queue = queue
+        if task.traits.admitted:  # only in a restore or an import, because a move clears it
+            queue.count_admitted(task, 1)
         if task.work.claims:
             queue.count_claims(0, task.work.claims)
         queue.start_retention(task)
@@ -869,6 +911,8 @@ class State:
             queue.claimed_once -= 1
         elif claims:
             queue.count_claims(claims, 0)
+        if task.traits.admitted:
+            queue.count_admitted(task, -1)
         if task.serial:
             queue.serials.pop(task.serial, None)
         queue.size -= 1

@@ -12,12 +12,11 @@ from raftq.wire.durations import DAY_MS
 from raftq.wire.history import DEFAULT_HISTORY_MS, Selection
 from raftq_cluster.backends.api import UNKNOWN, Backend, BackendError
 from raftq_cluster.core.queries import AllSettings, Time
-from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.history import eviction, store
 from raftq_cluster.history.database import Database, Program, T
 from raftq_cluster.history.deletions import EVERY_QUEUE, Deletions, overlap
-from raftq_cluster.history.marks import recorded, rows_on_disk, with_values
+from raftq_cluster.history.marks import rows_on_disk, with_values
 from raftq_cluster.history.ownership import OwnedDatabase
 from raftq_cluster.history.peers import (
     CALL,
@@ -77,10 +76,10 @@ class History:
         """See ``EventListener.restart``."""
         self._recorder.restart(index, now_ms)
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark], docs: DocStore) -> None:
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
         """See ``EventListener.marked``."""
         try:
-            self._add(index, now_ms, recorded(marks, docs))
+            self._add(index, now_ms, marks)
         except Exception:  # noqa: BLE001 - the history must never stop a node
             _log.exception("the job history skips the log entry %d", index)
             self._recorder.restart(index, now_ms)  # which leaves a gap

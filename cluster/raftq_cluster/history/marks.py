@@ -1,41 +1,37 @@
-"""Complete the marks of a log entry with what the state machine leaves out: journals, and values on disk."""
+"""Complete the marks of a log entry with the values and the chunks of journals that are on disk."""
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
+from typing import Any
 
-from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.patterns import INTERNAL_SUFFIXES
+from raftq_cluster.core.outcomes import ValueRow
 from raftq_cluster.core.stored_value import Stored
-from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.history.recorder import OMITTED
-from raftq_cluster.history.workflows import with_journals
 
 
-def recorded(marks: Sequence[Mark], docs: DocStore) -> Sequence[Mark]:
-    """Return the marks that the history records, with the journals of their workflows."""
-    public = [mark for mark in marks if not mark.before.queue.endswith(INTERNAL_SUFFIXES)]
-    return with_journals(public, docs)
-
-
-def rows_on_disk(marks: Sequence[Mark]) -> list[TaskRow]:
-    """Return the last row of each mark whose value is on disk."""
-    return [row for mark in marks if _is_on_disk(row := mark.after or mark.before)]
+def rows_on_disk(marks: Sequence[Mark]) -> list[ValueRow]:
+    """Return the last row of each mark's task, and the chunks of its journal, if their values are on disk."""
+    return [row for mark in marks for row in _rows_of(mark) if _is_on_disk(row)]
 
 
 async def with_values(
-    marks: Sequence[Mark], loaded: Awaitable[Sequence[TaskRow | None]]
+    marks: Sequence[Mark], loaded: Awaitable[Sequence[ValueRow | None]]
 ) -> list[Mark]:
     """Replace the ``rows_on_disk`` by the loaded ones. A damaged value stays a reference."""
     rows = iter(await loaded)
-    result = []
-    for mark in marks:
-        row = next(rows) if _is_on_disk(mark.after or mark.before) else None
-        if row is None:
-            result.append(mark)
-        else:
-            result.append(mark._replace(after=row) if mark.after else mark._replace(before=row))
-    return result
+    return [_with_rows(mark, rows) for mark in marks]
 
 
-def _is_on_disk(row: TaskRow) -> bool:
+def _with_rows(mark: Mark, loaded: Iterator[Any]) -> Mark:
+    rows: list[Any] = [next(loaded) or row if _is_on_disk(row) else row for row in _rows_of(mark)]
+    if mark.journal is not None:
+        mark = mark._replace(journal=mark.journal._replace(chunks=tuple(rows[1:])))
+    return mark._replace(after=rows[0]) if mark.after else mark._replace(before=rows[0])
+
+
+def _rows_of(mark: Mark) -> tuple[ValueRow, ...]:
+    return (mark.after or mark.before, *(() if mark.journal is None else mark.journal.chunks))
+
+
+def _is_on_disk(row: ValueRow) -> bool:
     return type(row.value) is Stored and row.value is not OMITTED

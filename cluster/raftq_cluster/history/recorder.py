@@ -131,7 +131,9 @@ def _without_contents(mark: Mark) -> Mark:
         return row._replace(value=OMITTED, err=first_line(row.err), optional=optional)
 
     after = None if mark.after is None else bare(mark.after)
-    return mark._replace(before=bare(mark.before), after=after, result=_OMITTED_RESULT, journal=())
+    return mark._replace(
+        before=bare(mark.before), after=after, result=_OMITTED_RESULT, journal=None
+    )
 
 
 def _size_of(mark: Mark) -> int:
@@ -139,6 +141,6 @@ def _size_of(mark: Mark) -> int:
     size_bytes = _MARK_BYTES + len(before.value) + len(result)
     if before.optional:
         size_bytes += optional_bytes(before.optional)
-    if journal:
-        size_bytes += sum(map(len, journal))
+    if journal is not None:
+        size_bytes += sum(len(chunk.value) for chunk in journal.chunks)
     return size_bytes if after is None else size_bytes + len(after.value) + len(after.err)

@@ -7,12 +7,11 @@ cluster starts from a snapshot, so nothing else could supply them.
 from collections.abc import Awaitable, Callable, Sequence
 
 from raftq_cluster.core.events import Raw
-from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.tables.docs import DocStore
+from raftq_cluster.core.outcomes import ValueRow
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.history import store
 from raftq_cluster.history.database import Database
-from raftq_cluster.history.marks import recorded, rows_on_disk, with_values
+from raftq_cluster.history.marks import rows_on_disk, with_values
 from raftq_cluster.history.recorder import Recorder
 
 
@@ -29,15 +28,15 @@ class ReplayedMarks:
     def applied(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
         """Ignore the events."""
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark], docs: DocStore) -> None:
-        self._recorder.add(index, now_ms, recorded(marks, docs))
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
+        self._recorder.add(index, now_ms, marks)
 
     async def write(
         self,
         database: Database,
         index: int,
         now_ms: int,
-        load: Callable[[Sequence[TaskRow]], Awaitable[Sequence[TaskRow | None]]] | None = None,
+        load: Callable[[Sequence[ValueRow]], Awaitable[Sequence[ValueRow | None]]] | None = None,
     ) -> None:
         """Add the rows that a store lacks, after the replay has ended with this entry. Raises ``BackendError``.
 

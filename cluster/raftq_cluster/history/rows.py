@@ -20,9 +20,9 @@ from raftq_cluster.core import events
 from raftq_cluster.core.field_types import OptionalFields
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.patterns import FINISHED_SUFFIX
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.tables.task_state import role_of, state_of
 from raftq_cluster.history.workflows import steps_and_signals
 
 # The outcomes of rows. The first three are the states of records.
@@ -93,7 +93,6 @@ class _Header(Struct):
     omitted: Any = ""
     jobs: list[str] = field(default_factory=list)
     zones: Raw = Raw()
-    error: Any = None  # of a workflow's child, which is kept as cancelled if it fails
 
 
 _NO_CONTENTS: Final = ("", "", "", "")  # of an attempt
@@ -113,7 +112,7 @@ def rows_of(index: int, now_ms: int, marks: Sequence[Mark]) -> list[Row]:
     for position, mark in enumerate(marks, last_position(index - 1) + 1):
         kind, _, retention_ms, started, task, after, _, _ = mark
         outcome = _OUTCOME_OF_EVENT[kind]
-        if kind == events.MOVED and after is not None and after.queue.endswith(FINISHED_SUFFIX):
+        if kind == events.MOVED and after is not None and role_of(after.queue) == "done":
             outcome = FINISHED  # by another client, unless it is cancelled
         worker = task.claimant if task.version else ""  # at version 0, it only inserted the task
         error = after.err if after is not None and outcome in {FAILED, RETRIED} else ""
@@ -134,14 +133,14 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[str, 
     task = mark.after or mark.before
     details = Details(group=task.group, priority=task.priority)
     value, header = _value_and_header(task, details)
-    if mark.result:
+    if mark.result and not header.result:  # a child has both
         header = _header_in(mark.result)
     key = ""
     if task.optional:
         fields = OptionalFields(*task.optional)
         key, details.headers = fields.key, _headers(fields.headers, details)
-        if fields.cancelled and isinstance(header.error, dict):
-            outcome, error = FAILED, str(header.error.get("text"))
+        if fields.cancelled and state_of(task, task.modified) == "failed":  # a workflow's child
+            outcome, error = FAILED, task.err
         elif fields.cancelled:
             outcome, details.reason = CANCELLED, fields.cancelled
     if outcome == CANCELLED and mark.by != mark.before.claimant:  # a holder only carries it out
@@ -151,7 +150,7 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[str, 
         details.result_omitted = str(header.omitted)[:MAX_FIELD_BYTES]
         details.truncated += ["result"] if header.truncated else []
         result = _json_field(bytes(header.result or header.value), "result", details)
-    if mark.journal:
+    if mark.journal is not None:
         details.is_workflow = True
         details.steps, details.signals, is_complete = steps_and_signals(mark.journal)
         details.truncated += [] if is_complete else ["steps"]

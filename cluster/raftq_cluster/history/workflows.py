@@ -3,71 +3,31 @@
 ``raftq.wire.workflows`` defines the journal. Any worker can write one, so a journal that cannot be read is left out.
 """
 
-from collections.abc import Sequence
+from itertools import takewhile
 from typing import Any, Final
 
 from msgspec import MsgspecError, json
 
 from raftq.wire import workflows
 from raftq.wire.history import Retry, Signal, Step
-from raftq_cluster.core.events import EXPIRED, RELEASED, RETRIED
-from raftq_cluster.core.queries import Docs
-from raftq_cluster.core.tables.docs import DocStore
-from raftq_cluster.core.tables.history import Mark
+from raftq_cluster.core.log_records import records_of
+from raftq_cluster.core.outcomes import LogPage
 
-MAX_JOURNAL_BYTES: Final = 4 * 2**20  # of the entries that are read
+MAX_ENTRIES: Final = 1_000  # that are read
 MAX_ITEMS: Final = 500  # steps in a record, and also signals
 MAX_TEXT_CHARS: Final = 500  # of a step's arguments, result or error, and of a signal's value
 MAX_RETRIES: Final = 10  # that a step lists; the last ones
-_ENDS_ATTEMPT_ONLY: Final = frozenset({EXPIRED, RELEASED, RETRIED})
 
 
-def with_journals(marks: Sequence[Mark], docs: DocStore) -> Sequence[Mark]:
-    """Return the marks of an entry, with the journal in each that ends a workflow. ``docs`` is as of that entry."""
-    queues = {mark.before.queue for mark in marks}
-    of_workflows = {queue for queue in queues if docs.sets_of(workflows.journal_namespace(queue))}
-    if not of_workflows:
-        return marks
-    return [
-        mark._replace(journal=_journal_of(mark, docs))
-        if mark.before.queue in of_workflows and mark.kind not in _ENDS_ATTEMPT_ONLY
-        else mark
-        for mark in marks
-    ]
+def steps_and_signals(journal: LogPage) -> tuple[list[Step], list[Signal], bool]:
+    """Return the steps and the signals in the journal of a mark, and whether these are all.
 
-
-def _journal_of(mark: Mark, docs: DocStore) -> list[bytes]:
-    """Return the first entries of a workflow's newest journal. If there are more, an empty one ends the list."""
-    task = mark.before
-    namespace, uid = (
-        workflows.journal_namespace(task.queue),
-        workflows.uid_of(task.id, task.created),
-    )
-    # A key is UID.RESTARTS/PAGE. The journals before a restart may not have been deleted yet.
-    keys = docs.keys_of(Docs(namespace, (), None, f"{uid}.", f"{uid}/", MAX_ITEMS, True))
-    runs = {key.partition("/")[0] for key in keys}
-    run = max(runs, key=lambda name: (len(name), name), default="")
-    first_page = Docs(
-        namespace, (), workflows.journal_key(run, 0), "", "", workflows.ENTRIES_PER_SET, False
-    )
-    entries: list[bytes] = []
-    size_bytes = 0
-    for doc, _ in docs.find_docs(first_page):
-        size_bytes += len(doc.value)
-        if size_bytes > MAX_JOURNAL_BYTES:
-            return [*entries, b""]
-        entries.append(doc.value)
-    return (
-        [*entries, b""]
-        if workflows.journal_key(run, workflows.ENTRIES_PER_SET) in keys
-        else entries
-    )
-
-
-def steps_and_signals(journal: Sequence[bytes]) -> tuple[list[Step], list[Signal], bool]:
-    """Return the steps and the signals in a journal from :func:`with_journals`, and whether these are all."""
+    They end before a chunk that is still on disk, because it could not be loaded.
+    """
+    chunks = takewhile(lambda chunk: isinstance(chunk.value, bytes), journal.chunks)
+    entries = records_of(journal._replace(chunks=tuple(chunks)))[:MAX_ENTRIES]
     try:
-        timeline = workflows.timeline(map(workflows.decode_entry, filter(None, journal)))
+        timeline = workflows.timeline(workflows.decode_entry(entry.value) for entry in entries)
         steps = list(map(_step, timeline.steps[:MAX_ITEMS]))
         signals = [
             Signal(name=_cut(it.name), value=_text(it.value), sender=_cut(it.sender), at=it.at)
@@ -75,11 +35,8 @@ def steps_and_signals(journal: Sequence[bytes]) -> tuple[list[Step], list[Signal
         ]
     except (MsgspecError, IndexError, ValueError, RecursionError):
         return [], [], False
-    return (
-        steps,
-        signals,
-        all(journal) and max(len(timeline.steps), len(timeline.signals)) <= MAX_ITEMS,
-    )
+    is_short = max(len(timeline.steps), len(timeline.signals)) <= MAX_ITEMS
+    return steps, signals, is_short and len(entries) == journal.end - journal.start
 
 
 def _step(step: workflows.TimelineStep) -> Step:

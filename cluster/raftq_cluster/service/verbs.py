@@ -31,7 +31,6 @@ from raftq.wire import (
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format
 from raftq.wire.verbs import SPECS
-from raftq.wire.workflows import CHORES_SUFFIX
 from raftq_cluster.backends.api import (
     FIRST_PAGE,
     AddMember,
@@ -49,7 +48,6 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, Outcome, TaskRow
-from raftq_cluster.core.patterns import INTERNAL_SUFFIXES
 from raftq_cluster.service import shard_rules as rules
 from raftq_cluster.service import workflows
 from raftq_cluster.service.api import ServiceApi
@@ -199,10 +197,10 @@ async def _tasks(service: ServiceApi, document: wire.TasksRequest, fmt: Format) 
         return not document.omit_values and len(row.value) <= document.max_value_bytes
 
     check_listing([row for row in rows if shows_value(row)], service.limits)
-    events = service.events()
+    events, now_ms = service.events(), await _now_ms(service)
 
     def convert_row(row: TaskRow) -> wire.Task:
-        return _listed_task(events, fmt, row, with_value=shows_value(row))
+        return _listed_task(events, fmt, row, now_ms, with_value=shows_value(row))
 
     tasks = await convert_rows(rows, convert_row)
     return index, wire.TasksReply(tasks=tasks, next=cursor or UNSET)
@@ -228,16 +226,23 @@ async def _read_listing(
         page = TaskPage(query, document.cursor or FIRST_PAGE, document.after)
         answer = await service.read(page, stale=is_stale)
         rows, cursor = answer.value
-        if not document.queue:
-            rows = [row for row in rows if not row.queue.endswith(INTERNAL_SUFFIXES)]
         return answer.index, rows, cursor
     answer = await service.read(query, stale=is_stale)
     return answer.index, answer.value, ""
 
 
-def _listed_task(events: EventView, fmt: Format, row: TaskRow, *, with_value: bool) -> wire.Task:
+async def _now_ms(service: ServiceApi) -> int:
+    now_ms: int = (await service.read(queries.Time(), stale=True)).value
+    return now_ms
+
+
+def _listed_task(
+    events: EventView, fmt: Format, row: TaskRow, now_ms: int, *, with_value: bool
+) -> wire.Task:
     claimed_at = events.claimed_at(row.id) if row.claimant else 0
-    return responses.task_document(row, fmt, with_value=with_value, claimed_at=claimed_at)
+    return responses.task_document(
+        row, fmt, with_value=with_value, claimed_at=claimed_at, now_ms=now_ms
+    )
 
 
 def check_listing(rows: Iterable[TaskRow | DocRow], limits: Limits) -> int:
@@ -265,7 +270,8 @@ async def _task(service: ServiceApi, document: wire.TaskRequest, fmt: Format) ->
     else:
         answer = await service.read(query, stale=document.consistency == "stale")
     row = _only_row(answer, document.id)
-    return answer.index, _listed_task(service.events(), fmt, row, with_value=True)
+    now_ms = await _now_ms(service)
+    return answer.index, _listed_task(service.events(), fmt, row, now_ms, with_value=True)
 
 
 def _one_task(id_: str, *, omit_values: bool) -> queries.Tasks:
@@ -329,8 +335,7 @@ async def _job(service: ServiceApi, document: wire.JobRequest, fmt: Format) -> R
     while True:
         index, task = await call(service, VERBS["task"], request, "json")
         assert isinstance(task, wire.Task)
-        now_ms = (await service.read(queries.Time(), stale=True)).value
-        job = jobs.job_document(task, now_ms, fmt)
+        job = jobs.job_document(task, fmt)
         left_ms = int((deadline - loop.time()) * 1_000)
         if job.state in jobs.ENDED_STATES or left_ms <= 0:
             return index, job
@@ -403,11 +408,7 @@ async def _durations(service: ServiceApi, document: events.DurationsRequest, _: 
 async def _failures(service: ServiceApi, document: diagnosis.FailuresRequest, _: Format) -> Result:
     query = queries.Failures(tuple(document.prefix), document.limit, retried=document.retried)
     answer = await service.read(query, stale=document.consistency == "stale")
-    items = [
-        responses.failure_document(row)
-        for row in answer.value
-        if not (row.origin or row.queue).endswith(INTERNAL_SUFFIXES)  # ``problems`` reports those
-    ]
+    items = list(map(responses.failure_document, answer.value))
     return answer.index, diagnosis.FailuresReply(failures=items)
 
 
@@ -425,10 +426,6 @@ async def _workers(service: ServiceApi, _document: diagnosis.WorkersRequest, _: 
         convert({"node": node, **worker._asdict()}, diagnosis.Worker)
         for node, worker in service.workers()
     ]
-    for item in items:
-        chores = [name for name in item.queues if name.endswith(CHORES_SUFFIX)]
-        item.workflows = [name.removesuffix(CHORES_SUFFIX) for name in chores]
-        item.queues = [name for name in item.queues if not name.endswith(INTERNAL_SUFFIXES)]
     return service.cluster().index, diagnosis.WorkersReply(workers=items)
 
 
@@ -461,11 +458,7 @@ async def _settings(
     service: ServiceApi, document: queue_settings.SettingsRequest, _: Format
 ) -> Result:
     answer = await service.read(queries.AllSettings(), stale=document.consistency == "stale")
-    rows = [
-        responses.settings_document(row)
-        for row in answer.value
-        if document.internal or not row.pattern.endswith(INTERNAL_SUFFIXES)
-    ]
+    rows = list(map(responses.settings_document, answer.value))
     return answer.index, queue_settings.SettingsReply(settings=rows)
 
 
@@ -528,8 +521,8 @@ _ALL: Final[tuple[Verb, ...]] = (
     OperationVerb("forget", requests.forget_of, responses.render_forget),
     OperationVerb("claim_docs", requests.claim_docs_of, responses.render_claim_docs),
     OperationVerb("start_workflow", workflows.start_of, workflows.render_start),
+    OperationVerb("signal_workflow", workflows.signal_of, workflows.render_signal),
     # Built on other verbs, each of which finds its own shard.
-    AsyncVerb("signal_workflow", partial(workflows.signal, _call_by_name), LOCAL),
     AsyncVerb("cancel_workflow", partial(workflows.cancel, _call_by_name), LOCAL),
     AsyncVerb("fork_workflow", partial(workflows.fork, _call_by_name), LOCAL),
     AsyncVerb("workflows", partial(workflows.read, _call_by_name), LOCAL),

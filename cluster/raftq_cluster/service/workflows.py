@@ -1,8 +1,8 @@
 """Start, signal, cancel, fork and read workflows for clients that know nothing of how they are stored.
 
-``raftq.wire.workflows`` defines the stored form. Each verb checks the client's permission on the workflow function, and
-then works on its queues and docs with the node's own. So a client that may send a signal needs no access to a mailbox.
-The work consists of other verbs, which makes it the same on each backend and through shards.
+``raftq.wire.workflows`` defines the stored form. A start and a signal are each one modification. The other verbs check
+the client's permission on the workflow function, and then work on its queues with the node's own. That work consists of
+other verbs, which makes it the same on each backend and through shards.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -10,63 +10,56 @@ from hashlib import blake2b
 from typing import Any, Final, TypeAlias
 
 from msgspec import UNSET, MsgspecError, Raw, json
-from msgspec.structs import replace
 
 from raftq.wire import documents as wire
 from raftq.wire import forks, workflows
 from raftq.wire import workflow_api as api
 from raftq.wire.command_line import command_line
-from raftq.wire.diagnosis import WorkersRequest
-from raftq.wire.docs import DocsRequest, NamespacesRequest
-from raftq.wire.formats import Format, MalformedError, check_nesting
+from raftq.wire.formats import Format
+from raftq.wire.queues import QueuesRequest
+from raftq.wire.task_logs import LogsRequest
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
-from raftq_cluster.core.operations import UNLIMITED, Operation
-from raftq_cluster.core.outcomes import Outcome
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX, companion_queue
-from raftq_cluster.core.tables.idempotency import WINDOW_MS
+from raftq_cluster.core.operations import Operation
+from raftq_cluster.core.outcomes import Modified, Outcome
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
+from raftq_cluster.core.queries import Statuses
+from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
+from raftq_cluster.service.protocol.task_logs import check_payload
 from raftq_cluster.service.protocol.workflows import (
+    ForkOf,
     add_timeline,
     for_msgpack,
     fork_of,
-    fork_start,
+    fork_parts,
+    fork_refusal,
     fork_step,
-    function_of,
     has_ended,
-    header_of,
-    mail_request,
-    new_mailbox,
-    refuse_fork_of_child,
     succession,
     successor_of,
-    sweeper,
     waits_of,
     workflow_document,
 )
-from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of
+from raftq_cluster.service.refusals import Refusal, refusal_of
 
 Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int, Any]]]
 """Executes the verb with this name, with values in JSON."""
-_Mail: TypeAlias = workflows.Signal | workflows.Cancel
 
-MAX_TRIES: Final = 20  # of a delivery to a workflow that keeps changing
+MAX_TRIES: Final = 20  # of a fork of a workflow that keeps changing
 MAX_PAGES: Final = 20  # of tasks that one list request examines
-MAX_NAMESPACES: Final = 100_000  # in which a list looks for workflow functions
-_MAX_PREFIXES: Final = 100  # in one listing of namespaces
-_FORK_ENTRIES: Final = 8  # in one modification; each has at most 1 MiB
+MAX_QUEUES: Final = 100_000  # in which a list looks for workflow functions
+_MAX_PREFIXES: Final = 100  # in one listing of queues
 _ID_BYTES: Final = 10
-# The cluster deletes these tasks when they are due, and listings omit their queue.
-_RECEIPTS_SUFFIX: Final = "/gc=0" + workflows.CHORES_SUFFIX
 _SCAN_TASKS: Final = 500  # in one page, when a filter drops most of them
 _SUFFIXES: Final = ("", DEAD_LETTER_SUFFIX, FINISHED_SUFFIX)  # the queues of a function
 _QUEUE_OF_STATE: Final = {"failed": (1, 2), "finished": (2,), "cancelled": (2,), "": (0, 1, 2)}
 
 
 class _Store:
-    """The tasks and docs of workflows, with the node's permissions and the client's quotas."""
+    """The tasks and logs of workflows, with the node's permissions and the client's quotas."""
 
     def __init__(self, call: Call, client: ServiceApi) -> None:
         self._call = call
@@ -80,101 +73,64 @@ class _Store:
         self.index, reply = await self._call(self._service, verb, document)
         return reply
 
-    async def require(self, permission: int, function: str, signal: str = "") -> None:
-        if not await self.allows(permission, function, signal):
-            name = f"{function}:{signal}" if signal else function
-            raise refusal_of(forbidden(permission, name))
+    async def require(self, permission: int, function: str) -> None:
+        if not await self.client.allows(permission, function):
+            raise refusal_of(forbidden(permission, function))
 
-    async def allows(self, permission: int, function: str, signal: str = "") -> bool:
-        if not signal:
-            return await self.client.allows(permission, function)
-        if await self.client.allows(permissions.SIGNAL | permissions.CHANGE, function):
-            return True
-        return await self.client.allows(permissions.SIGNAL, f"{function}:{signal}")
-
-    async def find(
-        self, selection: api.WorkflowSelection, permission: int, signal: str = ""
-    ) -> wire.Task | None:
+    async def find(self, selection: api.WorkflowSelection, permission: int) -> wire.Task | None:
         """Return the task of a workflow. Without the permission, an id alone finds nothing."""
-        function = selection.workflow
-        if bool(selection.id) == bool(selection.key) or (selection.key and not function):
-            raise Refusal("invalid", "give either id, or workflow and key", field="id")
-        if function:
-            _check_function(function)
-            await self.require(permission, function, signal)
+        _check_selection(selection)
+        if function := selection.workflow:
+            await self.require(permission, function)
+        task: wire.Task | None
         if selection.key:
-            tasks = (
-                await self.ask("tasks", wire.TasksRequest(queue=function, key=selection.key))
-            ).tasks
+            request = wire.TasksRequest(queue=function, key=selection.key)
+            task = next(iter((await self.ask("tasks", request)).tasks), None)
         else:
-            tasks = await self.by_id(selection.id)
-        for task in tasks:
-            own = function_of(task.queue)
-            is_selected = (
-                own == function if function else await self.allows(permission, own, signal)
-            )
-            if is_selected and await self._is_workflow(task):
-                found: wire.Task = task
-                return found
-        return None
+            task = await self.by_id(selection.id)
+        if task is None or task.kind != "workflow":
+            return None
+        own = work_queue_of(task.queue)
+        is_selected = own == function if function else await self.client.allows(permission, own)
+        return task if is_selected else None
 
-    async def by_id(self, id_: str) -> list[wire.Task]:
-        try:  # unlike a listing by ids, this verb needs only the task's shard
-            return [await self.ask("task", wire.TaskRequest(id=id_))]
+    async def by_id(self, id_: str) -> wire.Task | None:
+        # Unlike a listing by ids, this verb needs only the task's shard.
+        task: wire.Task | None = await self._unless_missing("task", wire.TaskRequest(id=id_))
+        return task
+
+    async def _unless_missing(self, verb: str, document: wire.Document) -> Any:
+        try:
+            return await self.ask(verb, document)
         except Refusal as refusal:
             if refusal.code != "task_not_found":
                 raise
-            return []
+            return None
 
-    async def receipts(self, receipt: wire.Insert) -> list[wire.Task]:
-        """Return the task that this insert has made in an earlier request, if there is one."""
-        request = wire.TasksRequest(queue=receipt.queue, key=receipt.key)
-        return list((await self.ask("tasks", request)).tasks)
+    async def waits(self, tasks: Sequence[wire.Task]) -> dict[str, workflows.Waits | None]:
+        """Return what some tasks of one queue wait for, by their ids. Those without a status are left out."""
+        if not tasks:
+            return {}
+        query = Statuses(tasks[0].queue, tuple(task.id for task in tasks))
+        return {row.id: waits_of(row.status) for row in (await self._service.read(query)).value}
 
-    async def _is_workflow(self, task: wire.Task) -> bool:
-        """Tell a workflow from a job, which mail would wake too early. Plain inserts have no mark in their header."""
-        function = function_of(task.queue)
-        if len(function.encode()) > api.MAX_WORKFLOW_BYTES:
-            return False
-        return (
-            workflows.IS_WORKFLOW in header_of(task)
-            or await self.has_run(function)
-            or bool(await self.waits(function, [task]))
-        )
-
-    async def has_run(self, function: str) -> bool:
-        """Return whether a function has journals, or a worker that runs it as a workflow."""
-        journals = NamespacesRequest(exact=[workflows.journal_namespace(function)])
-        if (await self.ask("namespaces", journals)).namespaces:
-            return True
-        workers = (await self.ask("workers", WorkersRequest())).workers
-        return any(function in worker.workflows and not worker.ended_at for worker in workers)
-
-    async def waits(self, function: str, tasks: Sequence[wire.Task]) -> dict[str, wire.Doc]:
-        """Return the first doc of each task's mailbox, if it has one, by the id of the task."""
-        ids = {workflows.uid_of(task.id, task.created): task.id for task in tasks}
-        request = DocsRequest(
-            namespace=workflows.mail_namespace(function), id=list(ids), limit=len(ids)
-        )
-        docs = (await self.ask("docs", request)).docs if ids else []
-        return {ids[doc.id]: doc for doc in docs}
-
-    async def journal(self, task: wire.Task) -> tuple[list[workflows.Entry], bool]:
+    async def journal(self, id_: str) -> tuple[list[workflows.Entry], bool]:
         """Return the entries of a workflow's journal, and whether these are all."""
-        namespace = workflows.journal_namespace(function_of(task.queue))
-        run = workflows.run_of(workflows.uid_of(task.id, task.created), header_of(task))
         entries: list[workflows.Entry] = []
-        size_bytes = 0
+        position = size_bytes = 0
         while size_bytes <= self.client.limits.max_listing_bytes:
-            key, limit = workflows.journal_key(run, len(entries)), workflows.ENTRIES_PER_SET
-            page = await self.ask("docs", DocsRequest(namespace=namespace, key=key, limit=limit))
+            logs = await self._unless_missing("logs", LogsRequest(id=id_, journal=position))
+            if logs is None or (entries and logs.journal.position != position):
+                break  # it was deleted, or has restarted
+            values = [record.value for record in logs.journal.records]
             try:
-                entries += [workflows.decode_entry(doc.value or b"") for doc in page.docs]
+                entries += list(map(workflows.decode_entry, values))
             except (MsgspecError, RecursionError):  # no worker has written this
                 break
-            if len(page.docs) < limit:
+            position = logs.journal.position + len(values)
+            if position == logs.journal.end:
                 return entries, True
-            size_bytes += sum(len(doc.value) for doc in page.docs)
+            size_bytes += sum(map(len, values))
             await self.client.wait_for_slot()
         return entries, False
 
@@ -186,25 +142,34 @@ def _not_found(selection: api.WorkflowSelection) -> Refusal:
 
 def _check_function(name: str) -> None:
     check_queue(name, "workflow")
-    if len(name.encode()) > api.MAX_WORKFLOW_BYTES or function_of(name) != name:
+    if len(name.encode()) > api.MAX_WORKFLOW_BYTES or work_queue_of(name) != name:
         raise Refusal("invalid", f"{name} cannot be a workflow function", field="workflow")
 
 
-def _payload(value: object, field: str) -> Raw:
+def _check_selection(selection: api.WorkflowSelection) -> None:
+    if bool(selection.id) == bool(selection.key) or (selection.key and not selection.workflow):
+        raise Refusal("invalid", "give either id, or workflow and key", field="id")
+    if selection.workflow:
+        _check_function(selection.workflow)
+
+
+def _json(value: object, field: str) -> Raw:
     try:
-        text = json.encode(value)
-        check_nesting(text, workflows.MAX_PAYLOAD_NESTING)
-    except MalformedError as error:
-        raise Refusal("invalid", str(error), field=field) from None
+        return Raw(json.encode(value))
     except (TypeError, RecursionError):  # MessagePack has more types
         raise Refusal("invalid", f"{field} cannot be stored as JSON", field=field) from None
-    if len(text) > workflows.MAX_PAYLOAD_BYTES:
-        what = f"{field} has {len(text)} bytes as JSON"
-        raise over_limit("too_large", what, "max_payload_bytes", workflows.MAX_PAYLOAD_BYTES, field)
-    return Raw(text)
 
 
-# --- start ----------------------------------------------------------------------------------------
+def _operation_of(service: ServiceApi, modify: wire.ModifyRequest) -> Operation:
+    """Build a modification with one part. An error names the field without that part."""
+    try:
+        return requests.modify_of(service, modify, "json")
+    except Refusal as refusal:
+        refusal.field = refusal.field.rpartition("].")[2]
+        raise
+
+
+# --- start, signal and cancel ---------------------------------------------------------------------
 
 
 def start_of(service: ServiceApi, document: api.StartWorkflowRequest, _: Format) -> Operation:
@@ -212,9 +177,12 @@ def start_of(service: ServiceApi, document: api.StartWorkflowRequest, _: Format)
     _check_function(document.workflow)
     if "#" in document.arguments:
         raise Refusal("invalid", "# is not the name of an argument", field="arguments")
+    value = _json(document.arguments, "arguments")
+    check_payload(bytes(value), "arguments")
     insert = wire.Insert(
         queue=document.workflow,
-        value=_payload({**document.arguments, "#": {workflows.IS_WORKFLOW: True}}, "arguments"),
+        value=value,
+        kind="workflow",
         key=document.key,
         if_key_exists="keep",
         delay_ms=document.delay_ms,
@@ -222,11 +190,7 @@ def start_of(service: ServiceApi, document: api.StartWorkflowRequest, _: Format)
         group=document.group,
     )
     modify = wire.ModifyRequest(inserts=[insert], idempotency_key=document.idempotency_key)
-    try:
-        return requests.modify_of(service, modify, "json")
-    except Refusal as refusal:
-        refusal.field = refusal.field.removeprefix("inserts[0].")
-        raise
+    return _operation_of(service, modify)
 
 
 def render_start(index: int, outcome: Outcome, fmt: Format) -> api.StartWorkflowReply:
@@ -235,92 +199,51 @@ def render_start(index: int, outcome: Outcome, fmt: Format) -> api.StartWorkflow
     return api.StartWorkflowReply(id=task.id, duplicate=task.duplicate is True)
 
 
-# --- signal and cancel ----------------------------------------------------------------------------
-
-
-async def signal(
-    call: Call, client: ServiceApi, document: api.SignalWorkflowRequest, _: Format
-) -> tuple[int, api.DeliveryReply]:
-    """Deliver a signal. A retry is a second signal with the same id, which the workflow ignores."""
-    event = workflows.Signal(
-        document.name,
-        _payload(document.value, "value"),
-        document.signal_id or document.idempotency_key,
-        _sender_of(client, document.claimant),
+def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest, _: Format) -> Operation:
+    """Build the post that delivers a signal. Raises as :func:`start_of`."""
+    _check_selection(document)
+    post = wire.Post(
+        id=document.id or UNSET,
+        queue=document.workflow or UNSET,
+        key=document.key,
+        name=document.name,
+        value=_json(document.value, "value"),
+        signal_id=document.signal_id or document.idempotency_key,
     )
-    store = _Store(call, client)
-    reply = await _deliver(store, document, permissions.SIGNAL, event)
-    return store.index, reply
+    modify = wire.ModifyRequest(
+        posts=[post], claimant=document.claimant, idempotency_key=document.idempotency_key
+    )
+    return _operation_of(service, modify)
+
+
+def render_signal(index: int, outcome: Outcome, _: Format) -> api.DeliveryReply:
+    """Return the reply to a signal. Raises as :func:`render_start`."""
+    (posted,) = responses.checked(outcome, index, Modified).posted
+    return api.DeliveryReply(id=posted.id, accepted=posted.accepted)
 
 
 async def cancel(
     call: Call, client: ServiceApi, document: api.CancelWorkflowRequest, _: Format
 ) -> tuple[int, api.DeliveryReply]:
-    """Deliver a request to cancel a workflow."""
-    event = workflows.Cancel(_sender_of(client, document.claimant), document.idempotency_key)
+    """Cancel a workflow. If it has started, the state machine turns that into mail."""
     store = _Store(call, client)
-    reply = await _deliver(store, document, permissions.CHANGE, event)
-    return store.index, reply
-
-
-def _sender_of(client: ServiceApi, claimant: str) -> str:
-    return client.tenant.removeprefix(UNLIMITED) or claimant
-
-
-async def _deliver(
-    store: _Store, selection: api.WorkflowSelection, permission: int, event: _Mail
-) -> api.DeliveryReply:
-    """Put an event into a workflow's mailbox, unless an earlier copy has gone to another use of its key."""
-    name = event.name if isinstance(event, workflows.Signal) else ""
-    receipt = _receipt_of(store.client, selection, event) if selection.key and event.id else None
-    for _ in range(MAX_TRIES):
-        task = await store.find(selection, permission, name)
-        if receipt is not None and (earlier := await store.receipts(receipt)):
-            return api.DeliveryReply(id=earlier[0].group or "", accepted=True)
-        if task is None:
-            raise _not_found(selection)
+    for _try in range(MAX_TRIES):
+        if (task := await store.find(document, permissions.CHANGE)) is None:
+            raise _not_found(document)
         if has_ended(task):
-            return api.DeliveryReply(id=task.id, accepted=await _has_received(store, task, event))
-        mailbox = (await store.waits(function_of(task.queue), [task])).get(task.id)
-        modification = mail_request(task, mailbox, event)
-        if receipt is not None:
-            modification.inserts = [*modification.inserts, replace(receipt, group=task.id)]
+            return store.index, api.DeliveryReply(id=task.id, accepted=False)
+        change = wire.Change(id=task.id, version=task.version, cancel="on request")
+        holder = task.claimant or document.claimant
+        # The holder's cancellation would skip the compensations.
+        by = "itself" if task.claimant == document.claimant else document.claimant
         try:
-            await store.ask("modify", modification)
+            await store.ask("modify", wire.ModifyRequest(changes=[change], claimant=holder, by=by))
         except Refusal as refusal:
             if refusal.code != "dependency":
                 raise
         else:
-            return api.DeliveryReply(id=task.id, accepted=True)
+            return store.index, api.DeliveryReply(id=task.id, accepted=True)
     raise Refusal("unavailable", f"the workflow has changed during each of {MAX_TRIES} tries")
-
-
-def _receipt_of(client: ServiceApi, selection: api.WorkflowSelection, event: _Mail) -> wire.Insert:
-    """Return the task that records, for as long as an idempotency key lasts, that mail for a key has been delivered.
-
-    Its group is to be the id of the recipient. The idempotency table cannot do this, because it would refuse a retry
-    that names another task.
-    """
-    identity = event.identity() if isinstance(event, workflows.Signal) else f"cancel {event.id}"
-    names = [selection.workflow, selection.key, client.tenant.removeprefix(UNLIMITED), identity]
-    return _receipt(
-        selection.workflow, blake2b(json.encode(names), digest_size=_ID_BYTES).hexdigest()
-    )
-
-
-def _receipt(function: str, key: str) -> wire.Insert:
-    queue = companion_queue(function, _RECEIPTS_SUFFIX)
-    return wire.Insert(queue=queue, key=key, if_key_exists="fail", delay_ms=WINDOW_MS)
-
-
-async def _has_received(store: _Store, task: wire.Task, event: _Mail) -> bool:
-    """Return whether an ended workflow has received an earlier copy of an event, which may have ended it."""
-    entries = (await store.journal(task))[0] if event.id else []
-    events = [other for entry in entries for other in entry.events]
-    if isinstance(event, workflows.Cancel):
-        cancels = {(it.sender, it.id) for it in events if isinstance(it, workflows.Cancel)}
-        return (event.sender, event.id) in cancels
-    return event.identity() in {it.identity() for it in events if isinstance(it, workflows.Signal)}
 
 
 # --- fork -----------------------------------------------------------------------------------------
@@ -331,21 +254,22 @@ async def fork(
 ) -> tuple[int, api.ForkWorkflowReply]:
     """Start a workflow with the beginning of another's journal.
 
-    The first modification makes the new task the original's only successor. The journal's name depends on that task, so
-    it is copied afterwards. If that is interrupted, a retry or the next fork of the original completes it.
+    One modification makes the new task the original's only successor, and gives it the journal. If that does not fit,
+    the rest is copied afterwards. If this is interrupted, a retry or the next fork of the original completes it.
+
+    The fork's id is a hash of the request and its idempotency key. That is how a retry finds it.
     """
     store = _Store(call, client)
-    names = [document.id, document.key, document.step, client.tenant]
-    names += ["fork", document.idempotency_key or client.new_id()]
-    receipt_key = blake2b(json.encode(names), digest_size=_ID_BYTES).hexdigest()
+    names = [document.id, document.workflow, document.key, document.step, client.tenant]
+    names.append(document.idempotency_key or client.new_id())
+    new_id = blake2b(json.encode(names), digest_size=_ID_BYTES).hexdigest()
     id_ = ""
     for _try in range(MAX_TRIES):
         try:
-            id_ = id_ or await _successor(store, document, receipt_key)
+            id_ = id_ or await _successor(store, document, new_id)
             if document.dry_run:
                 return store.index, api.ForkWorkflowReply(id="")
-            for task in await store.by_id(id_):  # it may have ended and be deleted before a retry
-                await _copy_and_start(store, task)
+            await _complete(store, id_)
         except Refusal as refusal:
             if refusal.code == "dependency":
                 continue
@@ -357,93 +281,76 @@ async def fork(
     raise Refusal(code, f"the workflow has changed during each of {MAX_TRIES} tries")
 
 
-async def _successor(store: _Store, request: api.ForkWorkflowRequest, receipt_key: str) -> str:
-    """Return the id of the fork for a request. Insert its task, unless an earlier request has."""
+async def _successor(store: _Store, request: api.ForkWorkflowRequest, id_: str) -> str:
+    """Return the id of the fork for a request. Insert it as ``id_``, unless an earlier request has."""
     old = await store.find(request, permissions.CHANGE)
-    function = request.workflow if old is None else function_of(old.queue)
-    if function:
+    if function := request.workflow if old is None else work_queue_of(old.queue):
         await store.require(permissions.INSERT, function)
-        # A retry by key finds the fork, and must not fork that.
-        if earlier := await store.receipts(_receipt(function, receipt_key)):
-            return earlier[0].group or ""
     if old is None:
         raise _not_found(request)
+    # A retry by key finds the fork or a later use of the key, and must not fork that.
+    earlier = await store.by_id(id_) if request.key and request.idempotency_key else None
+    if successor_of(old) == id_ or (earlier and work_queue_of(earlier.queue) == function):
+        return id_
     if successor_of(old):
         return await _interrupted_fork(store, old, request.step)
-    if (incomplete := fork_of(old)) is not None:
-        complete = command_line("raftq fork", incomplete.id)
-        raise Refusal("invalid", f"{old.id} is an incomplete fork. To complete it: {complete}")
-    if old.queue == function:
-        raise Refusal("invalid", f"the workflow {old.id} has not ended: cancel it first")
-    step = fork_step(old, await _whole_journal(store, old), request.step)
-    parent_id = header_of(old).get("parent")
-    for parent in await store.by_id(parent_id) if parent_id and isinstance(parent_id, str) else ():
-        refuse_fork_of_child(old, parent)
+    if refusal := fork_refusal(old):
+        raise Refusal("invalid", refusal)
+    entries = await _whole_journal(store, old.id)
+    step = fork_step(old, entries, request.step)
     latest = wire.TasksRequest(queue=function, key=old.key or "", omit_values=True)
     for newer in (await store.ask("tasks", latest)).tasks if old.key else ():
-        if newer.id != old.id and not successor_of((await store.by_id(old.id) or [old])[0]):
+        if newer.id != old.id and not successor_of(await store.by_id(old.id) or old):
             raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")
-    id_ = blake2b(f"{old.id} {receipt_key}".encode(), digest_size=_ID_BYTES).hexdigest()
-    modification = succession(old, id_, step)
-    receipt = replace(_receipt(function, receipt_key), group=id_)
-    modification.inserts, modification.dry_run = [*modification.inserts, receipt], request.dry_run
+    journal = forks.forked_journal(entries, old.id, step, id_)
+    modification = succession(old, ForkOf(old.id, step), id_, journal, store.client.limits)
+    modification.dry_run = request.dry_run
     await store.ask("modify", modification)
     return id_
 
 
 async def _interrupted_fork(store: _Store, old: wire.Task, step: int) -> str:
-    """Return the id of a workflow's successor if that still lacks its journal. Otherwise, refuse a second fork."""
+    """Return the id of a workflow's successor if its journal is incomplete. Otherwise, refuse a second fork."""
     id_ = successor_of(old)
-    for task in await store.by_id(id_):
-        if (origin := fork_of(task)) is not None and origin.id == old.id:
-            if step in (0, origin.step):
-                return id_
-            complete = command_line("raftq fork", old.id)
-            detail = f"a fork at step {origin.step} has begun. To complete it: {complete}"
-            raise Refusal("invalid", detail, field="step")
+    task = await store.by_id(id_)
+    if task is not None and (origin := fork_of(task)) is not None and origin.id == old.id:
+        if step in (0, origin.step):
+            return id_
+        complete = command_line("raftq fork", old.id)
+        detail = f"a fork at step {origin.step} has begun. To complete it: {complete}"
+        raise Refusal("invalid", detail, field="step")
     again = command_line("raftq fork", id_)
     raise Refusal("invalid", f"{old.id} was forked as {id_}. To try again, fork that: {again}")
 
 
-async def _whole_journal(store: _Store, task: wire.Task) -> list[workflows.Entry]:
-    entries, is_whole = await store.journal(task)
+async def _whole_journal(store: _Store, id_: str) -> list[workflows.Entry]:
+    entries, is_whole = await store.journal(id_)
     try:
         workflows.timeline(entries)
     except (MsgspecError, IndexError, TypeError, RecursionError):  # no worker has written this
         is_whole = False
     if not is_whole:  # its end may have compensations
-        raise Refusal("invalid", f"the journal of {task.id} cannot be read completely")
+        raise Refusal("invalid", f"the journal of {id_} cannot be read completely")
     return entries
 
 
-async def _copy_and_start(store: _Store, task: wire.Task) -> None:
-    """Complete the journal of a fork, unless it is complete."""
-    if (origin := fork_of(task)) is None:
+async def _complete(store: _Store, id_: str) -> None:
+    """Copy the rest of a fork's journal and start the fork, unless it is complete."""
+    task = await store.by_id(id_)  # it may have ended and be deleted before a retry
+    if task is None or (origin := fork_of(task)) is None:
         return
-    function = function_of(task.queue)
-    old = next(iter(await store.by_id(origin.id)), None)
-    if old is None or function_of(old.queue) != function or successor_of(old) != task.id:
-        raise Refusal("invalid", f"the original of the incomplete fork {task.id} is gone")
-    entries = await _whole_journal(store, old)
-    step = fork_step(old, entries, origin.step)
-    run = workflows.run_of(workflows.uid_of(task.id, task.created), {})
-    docs = [
-        wire.DocInsert(
-            namespace=workflows.journal_namespace(function),
-            key=workflows.journal_key(run, index),
-            id=workflows.entry_id(run, index),
-            value=Raw(json.encode(entry)),
-        )
-        for index, entry in enumerate(forks.forked_journal(entries, old.id, step, run))
-    ]
-    if not await store.waits(function, [task]):  # by it, a worker knows that there is a journal
-        mailbox = wire.ModifyRequest(doc_inserts=[new_mailbox(task)], inserts=[sweeper(task)])
-        await store.ask("modify", mailbox)
-    for begin in range(len((await store.journal(task))[0]), len(docs), _FORK_ENTRIES):
-        await store.ask(
-            "modify", wire.ModifyRequest(doc_inserts=docs[begin : begin + _FORK_ENTRIES])
-        )
-    await store.ask("modify", wire.ModifyRequest(changes=[fork_start(task)]))
+    old = await store.by_id(origin.id)
+    if (
+        old is None
+        or work_queue_of(old.queue) != work_queue_of(task.queue)
+        or successor_of(old) != id_
+    ):
+        raise Refusal("invalid", f"the original of the incomplete fork {id_} is gone")
+    entries = await _whole_journal(store, old.id)
+    journal = forks.forked_journal(entries, old.id, fork_step(old, entries, origin.step), id_)
+    copied = (await store.ask("logs", LogsRequest(id=id_))).journal.end
+    for modification in fork_parts(task, journal, copied, store.client.limits):
+        await store.ask("modify", modification)
 
 
 # --- read and list --------------------------------------------------------------------------------
@@ -465,17 +372,16 @@ async def _one(store: _Store, request: api.WorkflowsRequest) -> api.WorkflowsRep
     found = [] if task is None else await _documents(store, [task])
     if task is not None:
         now_ms = (await store.ask("time", wire.TimeRequest())).now
-        add_timeline(found[0], *await store.journal(task), now_ms)
+        add_timeline(found[0], *await store.journal(task.id), now_ms)
     return api.WorkflowsReply(workflows=found)
 
 
 async def _documents(store: _Store, tasks: Sequence[wire.Task]) -> list[api.WorkflowReport]:
-    """Return the documents of some tasks of one function, without timelines."""
+    """Return the documents of some tasks of one queue, without timelines."""
     if not tasks:
         return []
-    now_ms = (await store.ask("time", wire.TimeRequest())).now
-    docs = await store.waits(function_of(tasks[0].queue), tasks)
-    return [workflow_document(task, waits_of(docs.get(task.id)), now_ms) for task in tasks]
+    waits = await store.waits(tasks)
+    return [workflow_document(task, waits.get(task.id)) for task in tasks]
 
 
 async def _functions(store: _Store, name: str) -> list[str]:
@@ -483,23 +389,23 @@ async def _functions(store: _Store, name: str) -> list[str]:
         _check_function(name)
         await store.require(permissions.READ, name)
         return [name]
-    suffix = workflows.journal_namespace("")
-    request = NamespacesRequest(prefix=_readable_prefixes(store.client), limit=MAX_NAMESPACES)
-    listed = (await store.ask("namespaces", request)).namespaces
-    if len(listed) == MAX_NAMESPACES:
-        detail = f"there are {MAX_NAMESPACES:,} namespaces or more: name a workflow function"
+    request = QueuesRequest(prefix=_readable_prefixes(store.client), limit=MAX_QUEUES)
+    listed = (await store.ask("queues", request)).queues
+    if len(listed) == MAX_QUEUES:
+        detail = f"there are {MAX_QUEUES:,} queues or more: name a workflow function"
         raise Refusal("too_large", detail, field="workflow")
-    names = [item.name.removesuffix(suffix) for item in listed if item.name.endswith(suffix)]
-    return [
-        name
-        for name in names
-        if 0 < len(name.encode()) <= api.MAX_WORKFLOW_BYTES
-        and await store.allows(permissions.READ, name)
-    ]
+    names = {work_queue_of(queue.name) for queue in listed if queue.kind == "workflow"}
+    return [name for name in names if await store.client.allows(permissions.READ, name)]
+
+
+async def _has_workflows(store: _Store, queue: str) -> bool:
+    """Return whether workers have declared the function of a queue as a workflow."""
+    listed = (await store.ask("queues", QueuesRequest(exact=[queue]))).queues
+    return any(it.kind == "workflow" for it in listed)
 
 
 def _readable_prefixes(client: ServiceApi) -> list[str]:
-    """Return prefixes of all functions that a client may read, so that other teams' namespaces do not count; [] for all."""
+    """Return prefixes of all functions that a client may read, so that other teams' queues do not count; [] for all."""
     prefixes = [pattern.removesuffix("*") for pattern in client.readable_patterns()]
     return prefixes if all(prefixes) and len(prefixes) <= _MAX_PREFIXES else []
 
@@ -518,9 +424,8 @@ async def _list(store: _Store, request: api.WorkflowsRequest) -> api.WorkflowsRe
             break
         limit = request.limit - len(found)
         tasks, position = await _page_of(store, queues[0], position, request.signal, limit)
-        is_unmarked = not any(workflows.IS_WORKFLOW in header_of(task) for task in tasks)
-        if tasks and is_unmarked and not await store.has_run(function_of(queues[0])):
-            tasks, position = [], ""  # a queue of plain jobs, which may be long
+        if tasks and not (tasks := [task for task in tasks if task.kind == "workflow"]):
+            position = position if await _has_workflows(store, queues[0]) else ""  # it may be long
         found += [it for it in await _documents(store, tasks) if request.state in ("", it.state)]
         if not position:
             queues, position = queues[1:], "0"
@@ -539,11 +444,11 @@ async def _page_of(
     request.state, request.omit_values, request.limit = "delayed", True, _SCAN_TASKS
     while True:
         page = await store.ask("tasks", request)
-        docs = await store.waits(queue, page.tasks)
+        all_waits = await store.waits(page.tasks)
         matches = {
             task.id: count
             for count, task in enumerate(page.tasks, 1)
-            if (waits := waits_of(docs.get(task.id))) is not None
+            if (waits := all_waits.get(task.id)) is not None
             and any(signal_name in (api.ANY_SIGNAL, name) for name in waits.signals)
         }
         if len(matches) <= limit:

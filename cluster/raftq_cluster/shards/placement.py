@@ -6,6 +6,7 @@ without a request. Otherwise the router splits the operation if it can, as with 
 """
 
 from collections.abc import Iterable, Mapping
+from itertools import starmap
 from typing import Any, Final
 
 from raftq_cluster.core import operations as op
@@ -113,6 +114,13 @@ async def find_shard(locator: Locator, operation: Any) -> str:
         if (shard := task_shards.get(id_, target)) != target:
             why = f"a task can wait only for tasks of its own shard, and {id_} is in the shard {shard}"
             raise Refusal("invalid", f"{why}: let that job enqueue this one when it ends")
+    # Unlike other inserts, a child cannot be sent separately.
+    for insert in starmap(op.Insert, op.inserts_and_changes(operation)[0]):
+        if op.InsertOptions(*insert.options).parent and (shard := task_shards[insert.id]) != target:
+            why = f"a child must be in its workflow's shard, and {insert.queue} is in the shard {shard}"
+            raise Refusal(
+                "invalid", f"{why}: move that prefix, or enqueue the job without waiting for it"
+            )
     _refuse_parts_elsewhere(target, shard_of)
     return target
 

@@ -134,7 +134,7 @@ class ShardedService(Service):
         ids: Sequence[str] = ()
         if isinstance(query, queries.Tasks):
             shards, ids = [owners.of(query.queue)] if query.queue else owners.file.shards, query.ids
-        elif isinstance(query, queries.QueueSettings):
+        elif isinstance(query, queries.QueueSettings | queries.Statuses):
             shards = [owners.of(query.queue)]
         elif isinstance(query, queries.Docs):
             shards = [owners.of(query.namespace)]
@@ -163,6 +163,6 @@ class ShardedService(Service):
         lists = [response.value for response in responses.values()]
         rows = merge_rows(query, lists) if len(shards) > 1 else lists[0]
         # With a token, ``AuthorizedService`` applies the limit after it has removed the hidden tasks.
-        limit = None if ids and not sought else query.limit
+        limit = None if ids and not sought else getattr(query, "limit", None)
         # Each shard has its own log, so no log index fits merged rows. They get that of the first shard.
         return ReadResult(next(iter(responses.values())).index, rows[:limit])

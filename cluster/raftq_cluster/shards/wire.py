@@ -68,6 +68,7 @@ _OPERATIONS: Final[Mapping[int, Any]] = {
 # The queries that another shard may send, with the class of their rows.
 ROWS: Final[Mapping[type, Any]] = {
     queries.Tasks: out.TaskRow,
+    queries.Statuses: out.StatusRow,
     queries.Queues: out.QueueStats,
     queries.Docs: out.DocRow,
     queries.Namespaces: out.NamespaceStats,

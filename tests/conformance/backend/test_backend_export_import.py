@@ -16,12 +16,14 @@ from tests.support.state_machine.doc_table import doc, transact
 from tests.support.state_machine.model import Model
 from tests.support.state_machine.moves import Cut
 from tests.support.state_machine.operations import Maker
+from tests.support.state_machine.task_logs import LARGE, append
 from tests.support.state_machine.task_table import claim, configure, modify
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
+from raftq_cluster.core.log_records import JOURNAL, records_of
 from raftq_cluster.core.outcomes import Claimed, Modified, Renewed, Settled
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.snapshot import DOC, KEY, QUEUE, READY, WAITING
@@ -130,6 +132,22 @@ def test_import_round_trips_random_state(runner: asyncio.Runner, source: str, ta
         runner.run(move(source, target, random, steps))
 
     check()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("source", "target"), RING)
+async def test_import_keeps_logs_and_their_holder(source: str, target: str) -> None:
+    async with KINDS[source].open() as one, KINDS[target].open() as other:
+        await one.run(modify(inserts=[op.Insert("/a", "t")]), claim("/a"))
+        await one.do(append("t", [b"0", LARGE, b"2"]))
+        await one.do(modify(trims=[op.Trim("t", JOURNAL, 1)], posts=[op.Post("t", name="paid")]))
+        await other.backend.import_state(await exported(one))
+        if KINDS[target].is_durable:
+            await other.restart()
+        assert await other.do(append("t", [b"3"], 3)) == Modified()
+        logs = await other.ask(queries.Logs("t", 0, 0))
+    assert [record.value for record in records_of(logs.journal)] == [LARGE, b"2", b"3"]
+    assert [record.name for record in records_of(logs.inbox)] == ["paid"]
 
 
 @pytest.mark.asyncio

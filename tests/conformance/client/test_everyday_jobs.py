@@ -77,7 +77,7 @@ async def test_failing_job_is_retried_and_requeued(cluster: Cluster) -> None:
     job, refused = await hotel.charge.aenqueue("visa"), await hotel.charge.aenqueue("stolen")
     with pytest.raises(JobFailed, match="does not know this card"):
         await refused.aresult()
-    await is_in(job, "scheduled")
+    await is_in(job, "retrying")
     assert (await job.astatus()).error == "the bank is busy"
     await cluster.pass_time(300_000)
     assert await job.aresult() == "paid with visa"
@@ -135,7 +135,7 @@ async def test_external_job_is_finished_by_person() -> None:
 
 async def test_long_job_resumes_from_progress_note(cluster: Cluster) -> None:
     job = await hotel.paint.aenqueue(6)
-    await is_in(job, "scheduled")
+    await is_in(job, "retrying")
     assert await run(hotel.show, job) == "scheduled: 4"
     await cluster.pass_time(60_000)
     assert await job.aresult() == 6

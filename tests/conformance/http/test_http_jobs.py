@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from tests.support.in_process.http_node import Peer, serving
 
-from raftq.jobs.job_state import KEEP_MS, RESULT, done_queue
+from raftq.jobs.job_state import RESULT, done_queue
 from raftq.jobs.serialization.header import HEADER
 
 pytestmark = pytest.mark.asyncio
@@ -29,17 +29,16 @@ async def job(peer: Peer, query: str = "") -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("value", "stored", "keep_ms"),
+    ("value", "stored"),
     [
-        ({"n": LARGE}, {"n": LARGE, HEADER: {RESULT: [LARGE]}}, 60_000),
-        ({HEADER: {KEEP_MS: 90_000}}, {HEADER: {KEEP_MS: 90_000, RESULT: [LARGE]}}, 90_000),
-        ({HEADER: {KEEP_MS: "x"}}, {HEADER: {KEEP_MS: "x", RESULT: [LARGE]}}, 60_000),
-        ({HEADER: 7}, {HEADER: {RESULT: [LARGE]}}, 60_000),
-        (None, {HEADER: {RESULT: [LARGE]}}, 60_000),
+        ({"n": LARGE}, {"n": LARGE, HEADER: {RESULT: [LARGE]}}),
+        ({HEADER: {"mine": 1}}, {HEADER: {"mine": 1, RESULT: [LARGE]}}),
+        ({HEADER: 7}, {HEADER: {RESULT: [LARGE]}}),
+        (None, {HEADER: {RESULT: [LARGE]}}),
     ],
 )
 async def test_completion_stores_result_as_python_does_and_can_be_retried(
-    value: object, stored: object, keep_ms: int
+    value: object, stored: object
 ) -> None:
     async with serving() as node, node.peer() as peer:
         completion = await claimed(peer, value) | {"result": [LARGE], "keep_ms": 60_000}
@@ -48,7 +47,7 @@ async def test_completion_stores_result_as_python_does_and_can_be_retried(
         task = (await peer.ask("GET", "/v1/tasks/j")).document()
     assert (first.status, retry.body) == (200, first.body)
     assert (task["queue"], task["value"]) == (done_queue("/a"), stored)
-    assert task["at"] - task["modified"] == keep_ms
+    assert task["at"] - task["modified"] == 60_000
 
 
 async def test_completion_with_error_dead_letters_job() -> None:

@@ -214,7 +214,7 @@ def placed(request: Any, place: str) -> Any:
 async def fill(node: Any, place: str) -> None:
     """Put something of each kind into the queues of one place."""
     failed = {"id": f"f{place[1:]}", "version": 0}
-    workflow = {"queue": "Q", "id": "T", "kind": "workflow", "value": {"#": {"workflow": True}}}
+    workflow = {"queue": "Q", "id": "T", "kind": "workflow", "value": {}}
     documents = (
         ("configure", {"pattern": "Q", "history_ms": 10**9}),
         ("modify", {"inserts": [{"queue": "Q", "id": "H"}]}),

@@ -1,28 +1,23 @@
 """The verbs of workflows: on a Raft node, on PostgreSQL, and through another shard. Workers and clients have tokens."""
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from random import Random
 from typing import Any
 
 import pytest
 import pytest_asyncio
-from msgspec import convert
+from msgspec import Raw, convert
 from tests.support.client.workers import serving, until
 from tests.support.in_process.backend_subjects import NodeOverPostgres
-from tests.support.in_process.node import ManualClock
 from tests.support.in_process.shard_pair import client_of, joined_shards, moved
 from tests.support.postgres.server import fresh_schema, shared_server
-from tests.support.samples import bounded
 from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_node import RaftNode
 
 import raftq
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends.memory import MemoryBackend
-from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.diagnostics import workflow_problems
 from raftq_cluster.service.refusals import Refusal
@@ -139,7 +134,6 @@ async def test_workflow_verbs_start_signal_cancel_and_read(site):
         # A retry learns that its first copy has arrived. Any other request is too late.
         assert (await ask(approver, "signal_workflow", **signal, idempotency_key="s")).accepted
         assert not (await ask(approver, "signal_workflow", **signal, idempotency_key="t")).accepted
-        assert (await ask(canceller, "cancel_workflow", **cancel)).accepted
         assert not (await ask(canceller, "cancel_workflow", id=other.id)).accepted
 
         forker = token(node, "f", f"change,insert:{ORDER}")
@@ -169,8 +163,7 @@ async def test_retry_by_key_does_not_reach_the_next_use_of_the_key(site):
     which = {"workflow": ORDER, "key": "7"}
     requests = [
         ("signal_workflow", {**which, "name": "approved", "idempotency_key": "s"}),
-        ("signal_workflow", {**which, "name": "approved", "signal_id": "click"}),
-        ("cancel_workflow", {**which, "idempotency_key": "c"}),
+        ("signal_workflow", {**which, "name": "paid", "signal_id": "x", "idempotency_key": "t"}),
     ]
     async with site() as node, client_of(node) as client:
         ada = token(node, "ada", f"change:{ORDER}")
@@ -181,17 +174,20 @@ async def test_retry_by_key_does_not_reach_the_next_use_of_the_key(site):
 
         first = (await ask(node, "start_workflow", **which)).id
         assert await asyncio.gather(deliver_all(), deliver_all()) == [{(first, True)}] * 2
-        assert len(await client.docs(f"{ORDER}/mail")) == 1 + len(requests)
+        assert (await client.logs(first)).inbox.end == len(requests)
         await client.modify(deletes=[await client.task(first)])
         assert await deliver_all() == {(first, True)}
         second = (await ask(node, "start_workflow", **which)).id
         assert await deliver_all() == {(first, True)}
-        assert (await client.task(second)).version == 0  # mail would raise it
+        assert (await client.logs(second)).inbox.end == 0
         assert (await ask(ada, "cancel_workflow", **which, idempotency_key="new")).id == second
-        assert [queue.name for queue in await client.queues()] == [ORDER]
 
 
-async def test_completion_with_error_fails_a_child_in_its_workflow(service):
+@pytest.mark.parametrize(
+    ("ending", "result"),
+    [({"error": "bad image"}, b'"bad image"'), ({"result": Raw(b"7")}, b'"7"')],
+)
+async def test_completion_of_a_child_reaches_its_workflow(service, ending, result):
     app = raftq.App("/mail")
 
     @app.job(external=True)
@@ -208,50 +204,9 @@ async def test_completion_with_error_fails_a_child_in_its_workflow(service):
         started_order = await ask(service, "start_workflow", workflow=ORDER)
         (task,) = (await ask(service, "claim", queues=[resize.queue], wait_ms=60_000)).tasks
         fields = {name: getattr(task, name) for name in ("id", "version", "queue", "value")}
-        await ask(service, "modify", completions=[fields | {"error": "bad image\nat line 7"}])
+        await ask(service, "modify", completions=[fields | ending])
         job = await ask(service, "job", id=started_order.id, wait_ms=60_000)
-    assert (job.state, bytes(job.result)) == ("finished", b'"bad image"')
-
-
-@pytest.mark.parametrize("seed", range(bounded(3, 100)))
-async def test_mail_by_key_reaches_one_workflow_in_random_histories(seed):
-    random, clock = Random(seed), ManualClock()
-    live: dict[str, str] = {}  # key -> id
-    recipients: dict[tuple[str, ...], str] = {}  # of the mail that can still be retried
-    mail = Counter[str]()  # by the id of the recipient
-    async with started(MemoryBackend(clock, seed=1)) as node, client_of(node) as client:
-        for _ in range(120):
-            key, action = random.choice("12"), random.random()
-            which = {"workflow": ORDER, "key": key}
-            if action < 0.2:
-                live[key] = (await ask(node, "start_workflow", **which)).id
-            elif action < 0.3 and key in live:
-                await client.delete(await client.task(live.pop(key)))
-            elif action < 0.33:
-                clock.now_ms += WINDOW_MS
-                await node.collector.sweep()
-                recipients.clear()
-            else:
-                who, name, id_ = (
-                    random.choice(it) for it in (["ada", "bob"], ["", "a", "b"], "xy")
-                )
-                verb, fields = (
-                    ("signal_workflow", {"name": name}) if name else ("cancel_workflow", {})
-                )
-                sender, fields = (
-                    token(node, who, "all:*"),
-                    which | fields | {"idempotency_key": id_},
-                )
-                if (identity := (key, who, name, id_)) not in recipients:
-                    if key not in live:
-                        assert await code_of(sender, verb, **fields) == "task_not_found"
-                        continue
-                    recipients[identity] = live[key]
-                    mail[live[key]] += 1
-                assert (await ask(sender, verb, **fields)).id == recipients[identity]
-        docs = await client.docs(f"{ORDER}/mail", limit=1_000)
-    # A mailbox also has a doc that says what its workflow waits for.
-    assert sorted(Counter(doc.key for doc in docs).values()) == sorted(n + 1 for n in mail.values())
+    assert (job.state, bytes(job.result)) == ("finished", result)
 
 
 @pytest.mark.parametrize("site", [raft, postgres, other_shard])
@@ -277,7 +232,14 @@ async def test_problems_report_stuck_workflows(site, monkeypatch):
             release[0] = repr
             await client.signal_workflow("approved", id=changed.id)
             await until(lambda: worker.stats.released >= 3)
-        await client.dead_letter((await client.tasks(pack.queue))[0], err="it crashes its workers")
+        (child,) = await client.tasks(pack.queue)
+        stuck = child.change(
+            queue=f"{pack.queue}/err", delay=0, err="E", reason_code="incompatible"
+        )
+        await client.modify(changes=[stuck])
+        reason = await client.reason(child.parent)
+        assert (reason.code, reason.task) == ("suspended", child.id)
+        assert reason.do.endswith(f"raftq requeue {child.id}")
         found = (await ask(token(node, "r", "read:/mail/*"), "problems")).problems
         expected = {("workflows_blocked", order.queue), ("code_mismatch", review.queue)}
         assert expected <= {(it.kind, it.queue) for it in found}
@@ -389,7 +351,7 @@ async def test_workflow_gets_result_of_finished_child_that_has_moved_to_another_
             await until(lambda: worker.stats.done == 1)
         await moved(shards, "news", "mail")
         async with serving(worker := parents.worker(client=client)):
-            await until(lambda: worker.stats.done >= 2)  # the report, and the workflow
+            await until(lambda: worker.stats.done == 1)
         (report,) = await client.workflows(publish.queue, key="7")
         assert (report.state, report.result) == ("finished", "page")
         assert await client.queues(prefix="/news/render") == []
@@ -402,15 +364,11 @@ async def test_workflows_does_not_page_through_plain_jobs(service):
     assert not page.next
 
 
-async def test_workflows_survives_forged_docs(service):
+async def test_workflows_survives_forged_logs(service):
     id_ = (await ask(service, "start_workflow", workflow=ORDER)).id
     async with client_of(service) as client:
-        task = await client.task(id_)
-        run, uid = raftq.workflows.store.run_of(task), raftq.workflows.store.uid_of(task)
-        forged = [
-            raftq.DocInsert(f"{ORDER}/journal", f"{run}/0", {"t": 1, "in": [["done", 9]]}),
-            raftq.DocInsert(f"{ORDER}/mail", uid, b"\xff", id=uid),
-        ]
-        await client.modify(doc_inserts=forged)
+        (task,) = await client.claim(ORDER)
+        entry = raftq.Append(id_, 1, 0, {"t": 1, "in": [["done", 9]]})
+        await client.modify(appends=[entry], changes=[task.change(delay=0, status={"until": []})])
         (found,) = await client.workflows(id=id_)
     assert (found.truncated, found.steps, found.waits) == (True, [], None)

@@ -209,9 +209,7 @@ class Killing:
         return getattr(self._transport, name)
 
     async def call(self, verb: str, request: Any, *args: Any, **kwargs: Any) -> Any:
-        if verb != "modify" or not any(
-            doc.namespace.endswith("/journal") for doc in request.doc_inserts
-        ):
+        if verb != "modify" or not request.appends:
             return await self._transport.call(verb, request, *args, **kwargs)
         async with self._one_at_a_time:
             killed = asyncio.create_task(asyncio.to_thread(self._kill))

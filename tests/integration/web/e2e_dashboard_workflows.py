@@ -75,6 +75,12 @@ def worker(shop: Shop) -> Iterator[None]:
     loop.close()
 
 
+def error_page_of(shop: Shop) -> str:
+    (failure,) = shop.client.failures(order.queue)
+    query = urlencode({"queue": failure.queue, "error": failure.error})
+    return f"{shop.node.http_url}/ui/error.html?{query}"
+
+
 @pytest.mark.usefixtures("worker")
 def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: Shop) -> None:
     shop.client.put(order.queue, {"customer": HOSTILE})
@@ -97,7 +103,8 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     assert page.locator(".two > div").evaluate("it => it.scrollWidth <= it.clientWidth")
     assert Axe().run(page).response["violations"] == []
     page.get_by_role("button", name="Fork").click()
-    expect(dialog.locator("h2 + .note")).not_to_contain_text("charge")
+    dialog.get_by_role("button", name="Fork workflow").click()  # it has no default step
+    expect(dialog.get_by_label("From step")).to_be_focused()
     dialog.get_by_label("From step").select_option("1")
     expect(dialog.locator("h2 + .note")).to_contain_text("charge")
     dialog.get_by_role("button", name="Fork workflow").click()
@@ -110,12 +117,11 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     assert (charges.count(HOSTILE), refunds.count(f"receipt for {HOSTILE}")) == (2, 1)
 
     page.goto(f"{shop.node.http_url}/ui/task.html?id={failed.id}")
-    expect(page.locator(".head .actions button")).to_have_text(
-        ["Fork", "Cancel"]
-    )  # it was refunded
-    (failure,) = shop.client.failures(order.queue)
-    query = urlencode({"queue": failure.queue, "error": failure.error})
-    page.goto(f"{shop.node.http_url}/ui/error.html?{query}")
+    expect(page.locator(".head .actions button")).to_have_text(["Fork", "Cancel"])  # no requeue
+    page.get_by_role("button", name="Fork").click()
+    expect(dialog.locator("rq-command")).to_have_attribute("line", f"raftq fork {failed.id}")
+    dialog.get_by_role("button", name="Cancel").click()
+    page.goto(error_page_of(shop))
     page.get_by_role("button", name="Retry").click()
     expect(page.get_by_text("Fork instead: raftq fork")).to_be_visible()
     page.get_by_role("button", name="Delete").click()

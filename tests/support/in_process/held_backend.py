@@ -32,7 +32,7 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.operations import Operation
-from raftq_cluster.core.outcomes import NotDone, Outcome, TaskRow
+from raftq_cluster.core.outcomes import NotDone, Outcome, ValueRow
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.usage import Growth
@@ -122,7 +122,7 @@ class HeldBackend:
             raise self.read_failure
         return await self._memory.read(query, stale=stale)
 
-    async def load_values(self, rows: Sequence[TaskRow]) -> list[TaskRow | None]:
+    async def load_values(self, rows: Sequence[ValueRow]) -> list[ValueRow | None]:
         return await self._memory.load_values(rows)
 
     def prefixes(self) -> tuple[PrefixRow, ...]:

@@ -48,11 +48,16 @@ def test_get_shows_multiline_traceback():
 
 
 def test_get_shows_result_and_retention_of_finished_job():
-    done = task(queue="/news/count/done/gc=0", at=NOW_MS + 60_000, value={"#": {"result": 3}})
+    done = task(
+        queue="/news/count/done/gc=0",
+        at=NOW_MS + 60_000,
+        value={"#": {"result": 3}},
+        state="finished",
+    )
     shown = invoke(RecordingClient(tasks=[done]), "get", "t1", "-o", "table").out.splitlines()
     kept_until = f"state     finished, kept until {local_clock(NOW_MS + 60_000)}"
     assert shown[1:4] == ["queue     /news/count", kept_until, "result    3"]
-    cancelled = task(queue="/news/count/done/gc=0", cancelled="on request")
+    cancelled = task(queue="/news/count/done/gc=0", cancelled="on request", state="cancelled")
     shown = invoke(RecordingClient(tasks=[cancelled]), "get", "t1", "-o", "table").out.splitlines()
     assert shown[2].startswith("state     cancelled, kept until ")
     assert shown[3] == "reason    on request"

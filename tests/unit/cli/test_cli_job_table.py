@@ -5,7 +5,6 @@ from tests.support.client.job_model import DEAD, FINISHED, RETRY, TABLE
 from tests.support.client.raftq_command import Opened, invoke
 
 from raftq import Client, Insert, Task
-from raftq.jobs.job_state import state_of
 
 QUEUE = "/shop/mail"
 COMMANDS = {
@@ -45,6 +44,6 @@ def test_command_has_the_effect_in_the_table(queue, state, action):
         elif after == before:
             effect = "nothing"
         else:
-            effect = "followed" if latest != ["job"] else state_of(after, QUEUE, client.time())
+            effect = "followed" if latest != ["job"] else after.state
     expected = TABLE[state, action]
     assert effect == {"refused": "nothing", "ready": "waiting"}.get(expected, expected)

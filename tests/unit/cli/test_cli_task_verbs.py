@@ -8,7 +8,7 @@ from tests.support.client.recording_client import RecordingClient
 
 from raftq.client.bulk import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from raftq.errors import DependencyError, InvalidRequest, Overloaded
-from raftq.model.tasks import Insert, Modified, Renewed, Target
+from raftq.model.tasks import Delete, Insert, Modified, Renewed, Target
 from raftq.wire.documents import FailedPart, Lost
 from raftq.wire.formats import encode
 
@@ -302,7 +302,7 @@ def test_release_counts_no_attempt():
 def test_rm_deletes_named_tasks():
     client = RecordingClient()
     assert invoke(client, "rm", "a@1").err == "1 task deleted\n"
-    assert client.asked("modify")[0]["deletes"] == [Target("a", 1)]
+    assert client.asked("modify")[0]["deletes"] == [Delete("a", 1)]
 
 
 @pytest.mark.parametrize("arguments", [(), ("a", "--queue", "q")])
@@ -318,7 +318,7 @@ def emptied(*arguments, **answers):
 
 def test_rm_queue_skips_claimed_tasks():
     client, ran = emptied("--yes")
-    assert client.asked("modify") == [{"deletes": [Target("a", 1), Target("b", 1)]}]
+    assert client.asked("modify") == [{"deletes": [Delete("a", 1), Delete("b", 1)]}]
     assert ran.err == "2 tasks deleted from emails\n"
 
 
@@ -331,7 +331,7 @@ def test_rm_queue_skips_concurrently_claimed_task():
             raise answer
 
     client, ran = emptied("--yes", modify=modify)
-    assert client.asked("modify")[1:] == [{"deletes": [Target("b", 1)]}]
+    assert client.asked("modify")[1:] == [{"deletes": [Delete("b", 1)]}]
     assert ran.err == "1 task deleted from emails\n"
 
 
@@ -339,7 +339,7 @@ def test_rm_queue_deletes_unclaimed_task_attributed_to_inserter():
     listed = [task("late", 0, claimant="maker", at=2_000_000)]
     client = RecordingClient(queues=[queue(tasks=1, claimed=0)], tasks=listed)
     assert invoke(client, "rm", "--queue", "emails", "--yes").code == 0
-    assert client.asked("modify") == [{"deletes": [Target("late", 0)]}]
+    assert client.asked("modify") == [{"deletes": [Delete("late", 0)]}]
 
 
 def test_rm_queue_requires_confirmation_and_shows_count():
@@ -358,14 +358,14 @@ def test_rm_queue_dry_run_counts_without_deleting():
 def test_rm_queue_err_filters_by_substring():
     client = RecordingClient(queues=[queue(tasks=2)], tasks=[task("a", err="late"), task("b")])
     assert invoke(client, "rm", "--queue", "emails", "--err", "la", "--yes").code == 0
-    assert client.asked("modify") == [{"deletes": [Target("a", 1)]}]
+    assert client.asked("modify") == [{"deletes": [Delete("a", 1)]}]
 
 
 def test_rm_queue_error_filters_by_exact_match():
     found = [task("a", err="late", error="late"), task("b", err="late again", error="late again")]
     client = RecordingClient(queues=[queue(tasks=2)], tasks=found)
     assert invoke(client, "rm", "--queue", "emails", "--error", "late", "--yes").code == 0
-    assert client.asked("modify") == [{"deletes": [Target("a", 1)]}]
+    assert client.asked("modify") == [{"deletes": [Delete("a", 1)]}]
 
 
 def test_rm_queue_exits_4_when_empty():

@@ -92,7 +92,8 @@ def test_command_that_would_bypass_the_journal_is_refused(shop, line):
     jobs, handle, _ = shop
     with jobs.queue.client() as client:
         if line.startswith("requeue"):
-            client.dead_letter(client.task(handle.id), err="its code has changed")
+            stuck = client.task(handle.id).change(queue="/shop/order/err", err="E", force=True)
+            client.modify(changes=[stuck])
         task = client.task(handle.id)
         ran = invoke(Opened(jobs.queue), *line.replace("ID", handle.id).split())
         assert (ran.code, "raftq cancel" in ran.err, client.task(handle.id)) == (2, True, task)
@@ -107,20 +108,6 @@ def test_rm_deletes_workflow_with_force_or_after_its_end(shop, has_ended):
     assert invoke(Opened(jobs.queue), "rm", handle.id, *["--force"][has_ended:]).code == 0
     jobs.advance("2d")
     assert log == ["refund"] * has_ended
-    with jobs.queue.client() as client:  # no journal, mailbox or slot is left
-        assert client.namespaces(prefix="/shop/order") == []
-        assert client.queues(exact="/shop/order/raftq-slots") == []
-
-
-def test_queues_set_changes_the_limit_of_live_workflows(shop):
-    jobs, _, _ = shop
-    ran = invoke(
-        Opened(jobs.queue), *["queues", "set", "/shop/order", "--workflows", "--max-running", "1"]
-    )
-    assert (ran.code, "raftq-" in ran.out + ran.err) == (0, False)
-    with jobs.queue.client() as client:
-        (row,) = client.settings(internal=True)
-    assert (row.pattern, row.max_running, row.order) == ("/shop/order/raftq-slots", 1, "priority")
 
 
 def test_send_refuses_plain_job(shop):
@@ -129,13 +116,6 @@ def test_send_refuses_plain_job(shop):
         job = client.put("/shop/mail", {})
         ran = invoke(Opened(jobs.queue), "send", job.id, "approved")
         assert (ran.code, client.task(job.id)) == (4, job)
-
-
-def test_jobs_hides_internal_queues_of_workflows(shop):
-    jobs, _, _ = shop
-    shown = invoke(Opened(jobs.queue), "jobs").out
-    assert "order" in shown
-    assert "raftq-" not in shown
 
 
 @pytest.mark.parametrize("words", [[], ["--to", "/shop/order"]])
@@ -156,10 +136,9 @@ def test_get_shows_timeline_of_workflow(shop):
     jobs.advance()
     shown = invoke(Opened(jobs.queue), "get", handle.id, "-o", "table").out
     assert re.search(
-        r'2 +\S*str +done after \S+ +"refund"\n.* signal approved from \S+: "yes"', shown
+        r'1 +\S*str +done after \S+ +"refund"\n.* signal approved from \S+: "yes"', shown
     )
     assert "waiting for the signal approved" in shown
-    assert "blocks" not in shown  # only its chores wait for it
 
 
 def test_fork_names_steps_and_needs_confirmation(shop):
@@ -172,10 +151,10 @@ def test_fork_names_steps_and_needs_confirmation(shop):
     handle.cancel()
     jobs.advance()
     assert f"raftq fork {handle.id}" in run("get", handle.id, "-o", "table").out
-    refused = run("fork", handle.id, "--step", "2")
+    refused = run("fork", handle.id, "--step", "1")
     assert refused.code == 2
-    assert "step 2 was undone" in run("fork", handle.id, "--step", "3", "--yes").err
-    assert re.match(r"these steps run again: 2 \S*str\n", refused.err)
+    assert "step 1 was undone" in run("fork", handle.id, "--step", "2", "--yes").err
+    assert re.match(r"these steps run again: 1 \S*str\n", refused.err)
     forked = handle.function.job(id=run("fork", handle.id, "--yes").out.strip())
     jobs.advance()
     assert (forked.read().waits.signals, log) == (["approved"], ["refund"])

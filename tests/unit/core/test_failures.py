@@ -4,9 +4,8 @@ import pytest
 from tests.support.state_machine.doc_table import transact
 from tests.support.state_machine.task_table import TaskTable, change, modify
 
-from raftq.wire import forks
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers import cancellation, reads
+from raftq_cluster.core.handlers import reads
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Failure, Refused
 from raftq_cluster.core.permissions import READ
@@ -25,10 +24,6 @@ def counted(machine: Machine) -> dict[tuple[str, str, str], int]:
 def fail(table: TaskTable, id_: str, err: str) -> None:
     table.insert("/q", id_)
     table.change(table.claim_one("/q"), queue=ERRORS, arrival=op.DELAY, err=err)
-
-
-def test_cancellation_knows_the_texts_that_workflows_write() -> None:
-    assert (forks.FORKED_AS, forks.NO_REQUEUE) == (cancellation.FORKED_AS, cancellation.NO_REQUEUE)
 
 
 def test_failures_groups_errors_differing_only_in_ids() -> None:
@@ -146,17 +141,20 @@ def test_failures_counts_retrying_tasks_separately() -> None:
     assert [row.tasks for row in table.ask(Failures((), 10))] == [1]
 
 
-@pytest.mark.parametrize("named", ["a", "b"])
-def test_requeue_is_refused_if_the_error_says_so_of_this_task(named: str) -> None:
-    table, advice = TaskTable(), forks.fork_advice(named, "no step would run")
-    fail(table, "a", f"OSError\n{advice}")
+@pytest.mark.parametrize("code", ["needs_fork", "incompatible", ""])
+def test_requeue_is_refused_if_the_reason_code_asks_for_a_fork(code: str) -> None:
+    table = TaskTable()
+    table.insert("/q", "a")
+    table.change(table.claim_one("/q"), queue=ERRORS, arrival=op.DELAY, err="E", reason_code=code)
     (outcome,) = table.entry(modify(changes=[change(table.task("a"), queue="/q", err="")]))
-    assert (outcome == Refused("invalid", advice)) == (named == "a")
+    assert getattr(outcome, "detail", "").endswith("raftq fork a") == (code == "needs_fork")
 
 
 def test_requeue_is_refused_after_a_fork() -> None:
-    table, reason = TaskTable(), forks.FORKED_AS + "b"
+    table, reason = TaskTable(), "it was forked as b"
     fail(table, "a", "OSError")
-    table.do(transact(changes=[change(table.task("a"))], cancels=[("a", reason)]))
+    table.do(
+        transact(changes=[change(table.task("a"), reason_code="forked")], cancels=[("a", reason)])
+    )
     (outcome,) = table.entry(modify(changes=[change(table.task("a"), queue="/q")]))
     assert outcome == Refused("invalid", f"the task a cannot be requeued: {reason}")

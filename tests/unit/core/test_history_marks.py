@@ -9,7 +9,6 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.queries import Docs
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.snapshots.prefix_copy import prefix_records
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.settings import SettingsRow
 
@@ -66,18 +65,6 @@ def test_keys_of_lists_sets_in_range() -> None:
     assert machine.docs.keys_of(query._replace(namespace="other")) == []
 
 
-def test_marks_skip_task_that_expires_in_the_copy_of_a_moving_prefix() -> None:
-    source, target = Machine(), Machine()
-    move = op.MovePrefix(op.MOVE_PREFIX, "fence", "q", 1, "source", "target")
-    insert = MODIFY._replace(inserts=[op.Insert("q", "a", optional=(5,))])
-    marks_of(source, 10, SettingsRow("q", history_ms=9).operation("me"), insert, move)
-    records = [record for batch in prefix_records(source, "q") for record in batch]
-    marks_of(target, 10, move._replace(step="begin"), move._replace(step="part", records=records))
-    assert list(target.tasks) == ["a"]
-    assert [len(marks_of(machine, 20)) for machine in (source, target)] == [1, 0]
-    assert source.tasks == target.tasks == {}
-
-
 @pytest.mark.parametrize(
     ("value", "expected"),
     [
@@ -91,7 +78,13 @@ def test_marks_skip_task_that_expires_in_the_copy_of_a_moving_prefix() -> None:
 )
 def test_marks_have_the_retention_that_a_doc_declares(value, expected) -> None:
     machine = Machine()
-    declare = op.DocParts([op.DocInsert("/shop/raftq-history", "mail", "", "mail", value=value)])
+    declare = op.DocParts(
+        [
+            op.DocInsert(
+                "/shop/raftq-functions", "mail", "", "mail", value=b'{"history_ms":%b}' % value
+            )
+        ]
+    )
     marks_of(machine, 10, MODIFY._replace(more=op.More(declare)))
     machine = restore(machine.snapshot())
 
@@ -102,5 +95,5 @@ def test_marks_have_the_retention_that_a_doc_declares(value, expected) -> None:
         return [mark.retention_ms for mark in marks_of(machine, 20, *operations)]
 
     assert retentions("a") == expected
-    machine.docs.evict("/shop/raftq-history", 1)
+    machine.docs.evict("/shop/raftq-functions", 1)
     assert retentions("b") == []

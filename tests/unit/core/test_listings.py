@@ -330,33 +330,18 @@ def test_task_with_dependency_is_blocked_even_if_it_has_an_error() -> None:
     assert (table.stats("/a").claimed, table.stats("/a").retrying) == (1, 0)
 
 
-@pytest.mark.parametrize("internal", ["/shop/raftq-chores", "/shop/order/raftq-slots"])
-def test_queues_omit_internal_queue_unless_it_is_named(internal: str) -> None:
-    table = TaskTable()
-    table.insert("/shop/order")
-    table.insert(internal)
-    assert table.queues("/shop") == table.queues() == [table.stats("/shop/order")]
-    assert table.stats(internal).tasks == 1
-
-
-@pytest.mark.parametrize("other_failures", [0, 9])  # which decides what is scanned
-@pytest.mark.parametrize(("queue", "err"), [("/a/err", "boom"), ("/a/err", ""), ("/own", "boom")])
-def test_awaited_failures_are_the_dead_lettered_tasks_with_a_watcher(
-    other_failures, queue, err
-) -> None:
-    table = TaskTable()
-    for id_, watcher in {"dead": "dead.w", "alive": "alive.w", "unwatched": "other"}.items():
-        table.insert("/a", id_)
-        table.do(transact(inserts=[op.Insert("/w", watcher)], links=[(0, (id_,))]))
-    for id_ in ["dead", "unwatched", *(table.insert("/a").id for _ in range(other_failures))]:
-        table.change(table.task(id_), queue=queue, err=err)
-    assert table.ask(queries.AwaitedFailures(".w")) == {"/w": [table.task("dead")]}
+def test_statuses_are_those_of_the_named_tasks_in_one_queue() -> None:
+    table, options = TaskTable(), op.ChangeOptions(status=b"1")
+    for id_, queue in {"a": "/q", "elsewhere": "/r", "unnamed": "/q"}.items():
+        table.change(table.insert(queue, id_), options=options)
+    table.insert("/q", "none")
+    query = queries.Statuses("/q", ("a", "elsewhere", "none", "missing"))
+    assert table.ask(query) == [("a", b"1")]
 
 
 def test_largest_uses_count_values_on_disk_only_on_request():
     table = TaskTable()
     table.insert("/memory", value=bytes(1_000))
-    table.insert("/app/f/raftq-chores", value=bytes(9_000))
     task = table.machine.tasks[table.insert("/disk", value=bytes(5_000)).id]
     table.machine.swap_value(task, task.value, Stored.at(1, 0, 0, 5_000))
     for with_disk, names in ((False, ["/memory", "/disk"]), (True, ["/disk", "/memory"])):

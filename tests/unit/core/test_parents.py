@@ -187,14 +187,25 @@ def test_failed_child_cancels_the_tasks_that_need_its_success(table):
     assert fields_of(table.task("next")).cancelled == "its dependency child has failed"
 
 
-@pytest.mark.parametrize("code", ["incompatible", "undo_failed"])
+@pytest.mark.parametrize("code", ["incompatible", "undo_failed", "leases_expired", ""])
 def test_child_that_needs_an_operator_stays_dead_lettered_and_linked(table, code):
-    table.waiting_for(CHILD)
+    child = table.waiting_for(CHILD)
+    if code != "incompatible":  # only a workflow can owe undos
+        table.accepted(table.appending(child))
     row = dead_letter(table, reason_code=code)
     assert (row.queue, table.state()) == (FAILED, "suspended")
     table.change(row, queue=JOBS, err="")
     table.delete(claimed(table))
     assert [record.reason_code for record in table.inbox()] == [""]
+
+
+@pytest.mark.parametrize("gone", ["flow", "child"])
+def test_dead_children_are_listed_by_the_queue_of_their_parent_until_one_is_gone(table, gone):
+    table.waiting_for(CHILD)
+    row = dead_letter(table, reason_code="incompatible")
+    assert table.ask(queries.DeadChildren()) == {QUEUE: [row]}
+    table.accepted(deleting(table.task(gone), force=True))
+    assert table.ask(queries.DeadChildren()) == {}
 
 
 def test_child_of_ended_parent_is_dead_lettered_and_still_reports_its_end(table):

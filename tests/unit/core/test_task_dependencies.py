@@ -234,6 +234,24 @@ def test_apply_unblocks_bounded_number_of_dependents(
     assert ready == [3, 6, 8]
 
 
+def test_claim_gets_dependent_that_a_commit_in_the_same_entry_has_unblocked(table: Table) -> None:
+    parent = table.insert("/a")
+    table.insert_after("child", parent.id)
+    _, claimed = table.entry(modify(deletes=[target(parent)]), claim("/b"))
+    assert [row.id for row in claimed.tasks] == ["child"]
+
+
+def test_claims_of_an_entry_share_its_limit_of_unblocked_dependents(
+    table: Table, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Machine, "max_ended_links", 3)
+    parent = table.insert("/a")
+    for number in range(8):
+        table.insert_after(f"child{number}", parent.id)
+    table.entry(modify(deletes=[target(parent)]), claim("/other"), claim("/other"))
+    assert table.stats("/b").ready == 3
+
+
 def test_requeued_dependency_blocks_remaining_dependents_again(
     table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -124,7 +124,7 @@ def test_append_makes_a_workflow_and_keeps_the_version() -> None:
     before = table.task("t")
     table.pass_ms(5)
     assert table.do(append("t", [b"1"])) == Modified()
-    assert table.task("t") == before._replace(kind=WORKFLOW)
+    assert table.task("t") == before._replace(kind=WORKFLOW, optional=OptionalFields(admitted=True))
     page = table.ask(Logs("t", journal=0)).journal
     assert records_of(page) == [LogRecord(ENTRY, table.now_ms, b"1")]
 

@@ -180,7 +180,7 @@ def test_history_keeps_steps_and_signals_after_journal_is_deleted() -> None:
         jobs.advance("1h")
         handle.send("approved", True)
         jobs.advance("3d")
-        assert app.client.docs(f"{order.queue}/journal") == []
+        assert app.client.tasks(id=handle.id) == []
         (found,) = records_of(app, queue=order.queue, text="bank is down")
         (record,) = records_of(app, id=found.id)
         (child,) = records_of(app, id=record.steps[1].child)

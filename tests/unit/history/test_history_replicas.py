@@ -8,8 +8,10 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from msgspec import json
+from msgspec import Raw, json
+from tests.support.state_machine.task_logs import appends
 
+from raftq.wire import workflows
 from raftq.wire.codes import CODES
 from raftq.wire.durations import DAY_MS
 from raftq.wire.history import DeleteRequest, SearchReply, SearchRequest, StatsRequest
@@ -18,7 +20,6 @@ from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.stored_value import Stored
-from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.history import coverage, recorder, store
@@ -39,7 +40,7 @@ class Log(MemoryBackend):
         self.cluster_id = cluster_id
         self.time_ms = 1_700_000_000_000
         super().__init__(lambda: self.time_ms)
-        self.entries: list[tuple[int, int, Sequence[Mark], DocStore]] = []
+        self.entries: list[tuple[int, int, Sequence[Mark]]] = []
         self.followers: list[History] = []
         self.on_events(self)
         self.submit([SettingsRow("*", history_ms=10**9).operation("me")], lambda *_: None)
@@ -51,10 +52,10 @@ class Log(MemoryBackend):
 
     def applied(self, index: int, now_ms: int, events: Any) -> None: ...
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark], docs: DocStore) -> None:
-        self.entries.append((index, now_ms, marks, docs))
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
+        self.entries.append((index, now_ms, marks))
         for history in self.followers:
-            history.marked(index, now_ms, marks, docs)
+            history.marked(index, now_ms, marks)
 
     async def retain(self, ms: int) -> None:
         await submitted(self.submit, [SettingsRow("*", history_ms=ms).operation("me")])
@@ -133,7 +134,9 @@ async def test_repair_fills_gap_after_snapshot_from_peer() -> None:
 
 async def test_expire_keeps_gap_for_retention_that_only_a_function_declares() -> None:
     log = Log()
-    declaration = op.DocInsert("/app/raftq-history", "f", "", "f", value=b"%d" % (30 * DAY_MS))
+    declaration = op.DocInsert(
+        "/app/raftq-functions", "f", "", "f", value=b'{"history_ms":%d}' % (30 * DAY_MS)
+    )
     transact = op.Modify(op.MODIFY, (), "me", more=op.More(op.DocParts([declaration])))
     await submitted(log.submit, [SettingsRow("*").operation("me"), transact])
     replica = Replica(log)
@@ -192,7 +195,7 @@ async def test_marked_loads_no_more_values_from_disk_than_buffer_holds(
 ) -> None:
     log = Log()
     await log.end("x")
-    ((index, now_ms, (mark,), docs),) = log.entries
+    ((index, now_ms, (mark,)),) = log.entries
     large = mark._replace(before=mark.before._replace(value=Stored.at(1, 0, 0, 2**20)))
     loaded: list[Any] = []
 
@@ -202,7 +205,7 @@ async def test_marked_loads_no_more_values_from_disk_than_buffer_holds(
 
     monkeypatch.setattr(log, "load_values", load_values)
     node = Replica(log)
-    node.history.marked(index, now_ms, [large] * 100, docs)
+    node.history.marked(index, now_ms, [large] * 100)
     assert len((await node.page()).records) == 100
     assert 0 < len(loaded) * 2**20 <= recorder.MAX_BUFFER_BYTES
 
@@ -268,7 +271,7 @@ async def test_marked_loads_values_from_disk_and_flags_damaged_ones(
 ) -> None:
     log = Log()
     await log.end("on disk", "in memory", "damaged")
-    ((index, now_ms, marks, docs),) = log.entries
+    ((index, now_ms, marks),) = log.entries
     spilled = [it._replace(before=it.before._replace(value=Stored(9))) for it in marks]
 
     async def load_values(rows: Sequence[Any]) -> list[Any]:
@@ -277,9 +280,36 @@ async def test_marked_loads_values_from_disk_and_flags_damaged_ones(
 
     monkeypatch.setattr(log, "load_values", load_values)
     node = Replica(log)
-    node.history.marked(index, now_ms, [spilled[0], marks[1], spilled[2]], docs)
+    node.history.marked(index, now_ms, [spilled[0], marks[1], spilled[2]])
     found = [(bytes(it.value or b""), it.truncated) for it in (await node.page()).records]
     assert found == [(b"", ["value"]), (b'"in memory"', []), (b'"on disk"', [])]
+
+
+@pytest.mark.parametrize("intact", [3, 1])
+async def test_marked_loads_a_journal_from_disk_up_to_a_damaged_chunk(
+    monkeypatch: pytest.MonkeyPatch, intact: int
+) -> None:
+    log = Log()
+    signals = [workflows.Signal(name=name, value=Raw(json.encode("x" * 5_000))) for name in "abc"]
+    entries = [json.encode(workflows.Entry(1, [signal])) for signal in signals]
+    more = op.More(appends=appends("t", *entries, claims=0))
+    insert = op.Modify(op.MODIFY, (), "me", [op.Insert("q", "t")], more=more)
+    await submitted(log.submit, [insert])
+    machine, files = log._machine, {}
+    for chunk in machine.logs["t"].chunks():
+        files[chunk.id] = chunk.value
+        machine.swap_value(chunk, chunk.value, Stored(len(chunk.value)))
+
+    async def load_values(rows: Sequence[Any]) -> list[Any]:
+        return [row._replace(value=files[row.id]) if row.start != intact else None for row in rows]
+
+    monkeypatch.setattr(log, "load_values", load_values)
+    node = Replica(log)
+    delete = op.Delete("t", 0, op.DeleteOptions(force=True))
+    await submitted(log.submit, [op.Modify(op.MODIFY, (), "me", deletes=[delete])])
+    (record,) = (await node.view.search(SearchRequest(id="t"), "json")).records
+    assert [signal.name for signal in record.signals] == ["a", "b", "c"][:intact]
+    assert record.truncated == ([] if intact == 3 else ["steps"])
 
 
 async def test_damaged_file_is_replaced_and_filled_from_peer(tmp_path: Path) -> None:

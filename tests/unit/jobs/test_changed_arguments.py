@@ -50,7 +50,7 @@ async def test_incompatible_job_waits_for_new_worker(old, new, client, clock):
     async with serving(old.worker(client=client)):
         await clock.advance(HOUR_MS - 60_000)
         status = await job.astatus()
-    assert (status.state, status.attempt) == ("scheduled", 0)
+    assert (status.state, status.attempt) == ("retrying", 0)
     assert status.error.startswith("unknown argument subject; expected one of: to")
     assert status.reason.startswith(
         "it is waiting for a worker with compatible code; the next attempt is in "
@@ -82,7 +82,7 @@ async def test_incompatible_job_fails_permanently_after_an_hour(old, new, client
         assert (status.state, status.attempt) == ("failed", 1)
         await job.arequeue()
         await clock.advance(HOUR_MS - 60_000)
-        assert (await job.astatus()).state == "scheduled"
+        assert (await job.astatus()).state == "retrying"
 
 
 @pytest.mark.slow
@@ -100,7 +100,7 @@ async def test_incompatible_job_deadline_resets_after_function_starts(old, new, 
     assert (status.error, status.reason[:12]) == ("", "it is due in")
     async with serving(old.worker(client=client)):
         await clock.advance(2 * HOUR_MS + 60_000)
-        assert (await job.astatus()).state == "scheduled"
+        assert (await job.astatus()).state == "retrying"
 
 
 @pytest.mark.parametrize("is_handed_back_first", [False, True])
@@ -115,7 +115,7 @@ async def test_incompatible_job_still_expires_unless_started(
     async with serving(old.worker(client=client)):
         await clock.advance(700_000)
         state = (await job.astatus()).state
-    assert state == ("scheduled" if is_handed_back_first else "cancelled")
+    assert state == ("retrying" if is_handed_back_first else "cancelled")
 
 
 @pytest.mark.asyncio

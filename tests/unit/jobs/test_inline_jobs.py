@@ -288,7 +288,7 @@ def test_inline_raises_and_keeps_the_backoff_of_a_job_with_unlimited_attempts() 
     with other.inline():
         with pytest.raises(ZeroDivisionError):
             call.options(key="a").enqueue()
-        assert call.job("a").status().state == "scheduled"
+        assert call.job("a").status().state == "retrying"
 
 
 @pytest.mark.parametrize("error", [raftq.StopWorker, raftq.FatalWorkerError, KeyboardInterrupt])

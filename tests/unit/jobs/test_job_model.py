@@ -49,7 +49,7 @@ from raftq.wire.documents import Document, Reply
 EPISODES = int(os.environ.get("RAFTQ_MODEL_EPISODES", "35"))
 STEPS = 50
 QUEUE = "/shop/step"
-STATES = {"ready": "waiting", RETRY: "scheduled", DEAD: "failed", FINISHED: "finished"}
+STATES = {"ready": "waiting", RETRY: "retrying", DEAD: "failed", FINISHED: "finished"}
 
 
 class LossyQueue(MemoryQueue[ManualClock]):
@@ -233,14 +233,13 @@ class Episode:
         self.model.stop(job, outcome)
 
     async def compare(self) -> None:
-        now_ms = await self.client.time()
         ids = [handle.id for handle in self.handles.values()]
         tasks = {task.id: task for task in await self.client.tasks(id=ids)} if ids else {}
         for job, handle in self.handles.items():
             task = tasks.get(handle.id)
             assert (task is None) == (job.state == GONE), job
             if task is not None:
-                state = job_state.state_of(task, QUEUE, now_ms)
+                state = task.state
                 expected = STATES.get(job.state, job.state)
                 assert (state, task.value["number"]) == (expected, job.number), job
                 assert job.has_ended() or task.attempt == job.attempt, job

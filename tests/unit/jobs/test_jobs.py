@@ -291,7 +291,7 @@ async def test_retry_on_retries_only_listed_exceptions() -> None:
     async with working(other):
         job = await call.aenqueue(7)
         await clock.advance(60_000)
-        assert ((await job.astatus()).state, asked) == ("scheduled", [7])
+        assert ((await job.astatus()).state, asked) == ("retrying", [7])
         await clock.advance(600_000)
         status = await job.astatus()
     assert (status.state, status.attempt, asked) == ("failed", 2, [7, 7])

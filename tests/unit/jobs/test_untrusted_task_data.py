@@ -25,16 +25,13 @@ BERLIN = ZoneInfo("Europe/Berlin")
 CUTOFF = time(17, 0)
 INVALID_HEADERS = [
     7,
-    {"keep_ms": "x"},
-    {"keep_ms": -1},
-    {"keep_ms": 10**18},
+    {"incompatible_since": -1},
+    {"incompatible_since": 10**18},
     {"start_deadline": []},
     {"jobs": "a"},
     {"jobs": [{}]},
     {"zones": {"UTC": [[{}]]}},
-    {"restarts": "x"},
     {"incompatible_since": "x"},
-    {"parent": 7},
     {"runs": [1]},
 ]
 
@@ -168,7 +165,7 @@ def test_invalid_header_is_dead_lettered_before_function_runs(kind: str, header:
     ids=["last attempt that fits", "cannot be encoded again", "too large when encoded again"],
 )
 def test_job_whose_failure_cannot_be_stored_is_dead_lettered(
-    kind: str, argument: bytes, attempt: int
+    kind: Any, argument: bytes, attempt: int
 ) -> None:
     """Otherwise its leases would expire, and workers would stop claiming to run it alone."""
     app = raftq.App("/shop")
@@ -180,10 +177,10 @@ def test_job_whose_failure_cannot_be_stored_is_dead_lettered(
         raise ValueError
 
     function = app.job(job) if kind == "job" else app.workflow(workflow)
-    header = msgspec.json.encode({"start_deadline": 9 * 10**12, "workflow": kind == "workflow"})
+    header = msgspec.json.encode({"start_deadline": 9 * 10**12})
     value = msgspec.Raw(b'{"x":%b,"#":%b}' % (argument, header))
     with InMemoryApp(app) as jobs:
-        app.client.modify(inserts=[raftq.Insert(function.queue, value, attempt=attempt)])
+        app.client.modify(inserts=[raftq.Insert(function.queue, value, attempt=attempt, kind=kind)])
         jobs.advance()
         (failed,) = app.client.tasks(f"{function.queue}/err")
     assert failed.claims == 1
@@ -192,12 +189,12 @@ def test_job_whose_failure_cannot_be_stored_is_dead_lettered(
 def test_header_accepts_whole_floats_of_other_programs() -> None:
     app = raftq.App("/shop")
 
-    @app.job
+    @app.job(keep="1m")
     def count() -> int:
         return 7
 
     with InMemoryApp(app) as jobs:
-        task = app.client.put(count.queue, {"#": {"keep_ms": 60_000.0, "of_an_adapter": 1}})
+        task = app.client.put(count.queue, {"#": {"incompatible_since": 1.0, "of_an_adapter": 1}})
         jobs.advance()
         assert count.job(id=task.id).result() == 7
 
@@ -301,10 +298,7 @@ def test_workflow_fails_with_any_exception_of_its_child(kind: type) -> None:
         handle = parent.enqueue()
         jobs.advance()
         (task,) = app.client.tasks(child.queue)
-        header = task.value["#"] | {"error": msgspec.to_builtins(stored(kind))}
-        end = task.change(
-            queue=f"{child.queue}/done/gc=0", delay="1h", value={"#": header}, cancel="x"
-        )
+        end = task.change(queue=child.dead_letter_queue, err="x", result={"error": stored(kind)})
         app.client.modify(changes=[end])
         jobs.advance()
         assert handle.status().state == "failed"

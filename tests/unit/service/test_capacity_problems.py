@@ -8,7 +8,6 @@ from tests.support.in_process.held_backend import START_MS, HeldBackend
 from tests.support.state_machine.task_table import header, modify
 
 from raftq.wire.diagnosis import Problem
-from raftq.wire.workflows import journal_namespace
 from raftq_cluster.backends.api import NO_LIMIT, Load, MemberStatus, NodeLimit, Status
 from raftq_cluster.core import operations as op
 from raftq_cluster.service.diagnostics.problems import find_problems
@@ -81,18 +80,14 @@ async def test_problems_are_critical_while_the_memory_of_any_replica_refuses_tas
     assert await problems_of(service) == []
 
 
-@pytest.mark.parametrize(
-    ("namespace", "advice"),
-    [("/state", "raftq doc rm /state ID"), (journal_namespace("/app/f"), "has passed")],
-)
-async def test_problems_name_docs_but_never_advise_deleting_journals(namespace, advice) -> None:
+async def test_problems_name_docs() -> None:
     service = await holding(Cluster(), mail=1)
-    doc = op.DocInsert(namespace, "k", "", "d", value=bytes(90 << 10))
+    doc = op.DocInsert("/state", "k", "", "d", value=bytes(90 << 10))
     docs = op.DocParts(inserts=(doc,))
     await service.run([op.Modify(op.MODIFY, (), "w", more=op.More(docs))])
     (problem,) = await problems_of(service)
-    assert f"The largest: {namespace} (90.78 KiB in 1 doc), mail" in problem.why
-    assert problem.do.endswith(advice)
+    assert "The largest: /state (90.78 KiB in 1 doc), mail" in problem.why
+    assert problem.do.endswith("raftq doc rm /state ID")
 
 
 async def test_problems_warn_of_each_disk_that_fills_up() -> None:

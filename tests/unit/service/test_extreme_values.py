@@ -50,9 +50,8 @@ ERROR: Final = f"TypeError: no such argument{OTHER_CODE_SUFFIX}"
 class Header(Struct, omit_defaults=True):
     """The fields of a job's header that a node reads."""
 
-    workflow: Any = None
-    parent: Any = None
-    restarts: Any = None
+    successor: Any = None
+    fork_of: Any = None
     incompatible_since: int = 0
     keep_ms: int = 0
     progress: Any = None
@@ -73,7 +72,7 @@ MUST_MATCH: Final = {
     ("Post", "key"),
     ("ConfigureRequest", "retention_ms"),
 }
-STORED_FORMS: Final = {"header": Header, "mailbox": workflows.Waits, "journal": workflows.Entry}
+STORED_FORMS: Final = {"header": Header, "status": workflows.Waits, "journal": workflows.Entry}
 
 
 def names_of(team: str, number: str) -> dict[str, Any]:
@@ -135,33 +134,23 @@ async def ask(service: Any, verb: str, request: Any, fmt: Format = "json") -> An
 
 
 async def prepare(service: Any, known: Mapping[str, Any], stored: Mapping[str, Raw]) -> None:
-    """Store a doc, and claim a task and a workflow, whose header, mailbox or journal ``stored`` can replace."""
+    """Store a doc, and claim a task and a workflow, whose header, status or journal ``stored`` can replace."""
     queue, id_ = known["queue"], known["id"]
-    task = {"queue": queue, "id": id_, "value": {"#": stored.get("header", {"workflow": True})}}
-    task["kind"] = "workflow"
-    inserted, _ = (
-        await ask(service, "modify", {"inserts": [task, {"queue": queue, "id": f"{id_}b"}]})
-    ).inserted
-    uid = workflows.uid_of(id_, inserted.created)
-    run = workflows.run_of(uid, {})
-    failure = workflows.Redo([], "")  # without it, a fork needs a step
-    entry = workflows.Entry(START_MS, [failure], known["Entry.commands"])
-    docs = [
-        (known["namespace"], "a", id_, 1),
-        (
-            workflows.journal_namespace(queue),
-            workflows.journal_key(run, 0),
-            workflows.entry_id(run, 0),
-            stored.get("journal", entry),
-        ),
-    ]
-    if "header" not in stored:  # then the task counts as a job
-        docs.append((workflows.mail_namespace(queue), uid, uid, stored.get("mailbox", {"id": id_})))
-    fields = ("namespace", "key", "id", "value")
-    await ask(
-        service, "modify", {"doc_inserts": [dict(zip(fields, it, strict=True)) for it in docs]}
-    )
+    task = {"queue": queue, "id": id_, "value": {"#": stored.get("header", {})}, "kind": "workflow"}
+    doc = {"namespace": known["namespace"], "key": "a", "id": id_, "value": 1}
+    inserts = [task, {"queue": queue, "id": f"{id_}b"}]
+    await ask(service, "modify", {"inserts": inserts, "doc_inserts": [doc]})
     await ask(service, "claim", {"queues": [queue], "claimant": "worker", "limit": 2})
+    failure = workflows.Redo([], "")  # without it, a fork needs a step
+    entry = stored.get("journal", workflows.Entry(START_MS, [failure], known["Entry.commands"]))
+    request = {
+        "claimant": "worker",
+        "appends": [{"id": id_, "claims": 1, "position": 0, "value": entry}],
+        "changes": [{"id": id_, "version": 1, "status": stored["status"]}]
+        if "status" in stored
+        else [],
+    }
+    await ask(service, "modify", request)
 
 
 async def write(service: Any, name: str, number: str, text: bytes) -> bool:
@@ -191,7 +180,7 @@ async def change_all(service: Any, **fields: Any) -> None:
     """Change each task on behalf of its holder; without fields, delete it."""
     for queue in (await ask(service, "queues", {"prefix": ["/blog/"]})).queues:
         for task in (await ask(service, "tasks", {"queue": queue.name, "omit_values": True})).tasks:
-            part = {"id": task.id, "version": task.version, **fields}
+            part = {"id": task.id, "version": task.version, "force": True, **fields}
             with suppress(Refusal):
                 await ask(
                     service,

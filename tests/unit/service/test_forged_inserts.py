@@ -14,11 +14,11 @@ from tests.support.in_process.node import ManualClock, running
 
 import raftq_cluster
 from raftq.jobs import job_state
+from raftq.jobs.scheduling.deploy_sync import FUNCTIONS_SUFFIX
 from raftq.jobs.scheduling.scheduler import schedules_queue
 from raftq.jobs.serialization.header import ZONES, Header
 from raftq.wire import workflows
 from raftq.wire.formats import MalformedError, decode
-from raftq.wire.history import FUNCTIONS_SUFFIX
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.backends.api import InboxTask
@@ -38,30 +38,27 @@ from raftq_cluster.service.verbs import VERBS, call
 QUEUE: Final = "/shop/order"
 # The header fields that the enqueuer chooses, as it chooses the arguments.
 OF_ENQUEUER: Final = {
-    job_state.KEEP_MS,
     job_state.JOBS,
     job_state.START_DEADLINE,
     ZONES,
-    workflows.IS_WORKFLOW,
 }
 
 WORKER_QUEUES: Final = {
     "a job has finished with this result": job_state.done_queue(QUEUE),
-    "a child has ended, or a task is to be deleted": QUEUE + workflows.CHORES_SUFFIX,
-    "a workflow has a slot": QUEUE + workflows.SLOTS_SUFFIX,
     "a job is due in any queue": schedules_queue("/shop"),
 }
 WORKER_NAMESPACES: Final = {
-    "a step is done": workflows.journal_namespace(QUEUE),
-    "a signal or a cancellation was sent": workflows.mail_namespace(QUEUE),
-    "a function's jobs may be recorded": "/shop" + FUNCTIONS_SUFFIX,
-    "newer code is deployed": schedules_queue("/shop"),
+    "this code of a function is deployed": "/shop" + FUNCTIONS_SUFFIX,
 }
 FORGED_TASKS: Final[dict[str, dict[str, Any]]] = {
     **{belief: {"queue": queue} for belief, queue in WORKER_QUEUES.items()},
     **{name: {"queue": QUEUE, "value": {"a": 1, "#": {name: 1}}} for name in sorted(WORKER_FIELDS)},
 }
 FORGERIES: Final[dict[str, dict[str, Any]]] = {
+    "a step is done": {
+        "inserts": [{"queue": QUEUE, "id": "t"}],
+        "appends": [{"id": "t", "claims": 0, "position": 0, "value": {}}],
+    },
     **{belief: {"inserts": [task]} for belief, task in FORGED_TASKS.items()},
     **{
         belief: {"doc_inserts": [{"namespace": namespace, "key": "k"}]}

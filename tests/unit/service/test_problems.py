@@ -494,6 +494,22 @@ async def test_problems_suggest_higher_limit_for_throttled_late_queue() -> None:
     await service.stop()
 
 
+async def test_problems_report_late_workflows_only_if_workers_hold_them_up() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    limit = configure("a", order="fifo")._replace(max_running=1)
+    await service.run([limit, modify(inserts=[op.Insert("a", "started"), op.Insert("a", "new")])])
+    sleep = op.Change("started", 1, arrival=op.DELAY, ms=2 * LATE_MS)
+    start = modify(changes=[sleep], appends=[op.Append("started", 1, 0, b"1")])
+    await service.run([claim("a"), start])
+    backend.clock_ms += LATE_MS + 2_000
+    assert (await find_problems(service))[1] == []
+    backend.clock_ms += LATE_MS
+    assert [problem.queue for problem in (await find_problems(service))[1]] == ["a"]
+    await service.stop()
+
+
 async def test_problems_exclude_lost_learner_from_fault_tolerance() -> None:
     voters = [MemberStatus(f"n{n}", "follower", "", "", "", 1, 0, 0, "") for n in (1, 2, 3)]
     learner = MemberStatus("n4", "lost", "", "", "", 1, 0, 9_000, "", is_voter=False)

@@ -9,6 +9,7 @@ from tests.support.state_machine.task_table import change, claim, configure, mod
 
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import WORKFLOW
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
 from raftq_cluster.service.service import Service
@@ -61,6 +62,18 @@ async def test_reason_names_limiting_setting_with_values() -> None:
             assert (reason.code, reason.text) == (code, text)
 
 
+async def test_reason_names_limit_for_new_workflow_but_not_for_one_that_has_woken() -> None:
+    async with Shop("started", "new", kind=WORKFLOW) as shop:
+        limit = configure("a", order="fifo")._replace(max_running=1)
+        start = modify(appends=[op.Append("started", 1, 0, b"1")])
+        await shop.service.run([limit, claim("a"), start])
+        await shop.change("started", arrival=op.DELAY)
+        assert (await shop.reason("new")).text.endswith("limit (workflows that wait count too)")
+        assert (await shop.reason("started")).code == "no_worker"
+        await shop.service.run([limit._replace(paused=True)])
+        assert (await shop.reason("started")).code == "paused"
+
+
 @pytest.mark.parametrize("setting", ["rate", "rate_per_group"])
 async def test_reason_gives_time_of_next_rate_token(setting: str) -> None:
     async with Shop("t", "u", group="ada") as shop:
@@ -91,7 +104,8 @@ async def test_reason_distinguishes_delayed_from_failed_task() -> None:
                 f"it {OTHER_CODE_SUFFIX}; the next attempt is in 1m30s",
             ),
         ):
-            await shop.change("t", arrival=op.DELAY, ms=90_000, err=err)
+            reason_code = "incompatible" if code == "other_code" else ""
+            await shop.change("t", arrival=op.DELAY, ms=90_000, err=err, reason_code=reason_code)
             reason = await shop.reason("t")
             assert (reason.code, reason.text) == (code, text)
             assert reason.until == shop.backend.clock_ms + 90_000

@@ -18,9 +18,6 @@ from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_node import SPILL_ALL, RaftNode
 
 import raftq
-from raftq.wire.workflows import Signal
-from raftq.workflows import store
-from raftq.workflows.values import to_raw
 from raftq_cluster import dialects
 from raftq_cluster.service.access.authentication import Authenticator
 
@@ -110,7 +107,7 @@ async def test_relocation_keeps_keys_and_dependencies(site: Site) -> None:
     assert cancelled.cancelled == f"its dependency {charges['unpaid'].id} was deleted"
 
 
-async def test_relocation_keeps_running_workflows_with_their_mail_children_and_slots(
+async def test_relocation_keeps_running_workflows_with_their_mail_children_and_limits(
     site: Site,
 ) -> None:
     app, log = raftq.App("/shop"), list[str]()
@@ -138,7 +135,7 @@ async def test_relocation_keeps_running_workflows_with_their_mail_children_and_s
             await until(lambda: log)
     second = await client.put(order.queue, {"name": "b"})
     for task in (first, second):
-        assert await store.post(client, order.queue, task.id, Signal("approved", to_raw("ok")))
+        assert (await client.signal_workflow("approved", "ok", id=task.id)).accepted
     await site.relocate("shop")
 
     client = site.client
@@ -147,7 +144,7 @@ async def test_relocation_keeps_running_workflows_with_their_mail_children_and_s
         await until(lambda: "ok b" in log)
     assert log == ["start a", "pack a", "ok a", "start b", "pack b", "ok b"]
     (record,) = (await client.search_history(id=first.id)).records
-    assert (record.state, len(record.steps), len(record.signals)) == ("finished", 4, 1)
+    assert (record.state, len(record.steps), len(record.signals)) == ("finished", 3, 1)
 
 
 async def test_relocation_keeps_order_receipts_and_deduplication_of_sqs_fifo_queue(

@@ -5,6 +5,7 @@ from tests.support.in_process.shard_pair import client_of, joined_shards, put
 
 import raftq
 from raftq_cluster.auth.tokens import Principal, parse_grants
+from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.access.authorization import AuthorizedService
 
@@ -55,13 +56,13 @@ async def test_errors_do_not_reveal_hidden_task_in_another_shard(dry_run):
 
 
 @pytest.mark.parametrize("grant", ["read:/mail/*", "read:/mail/letter"])
-async def test_workflow_list_ignores_namespaces_of_other_teams(monkeypatch, grant):
-    monkeypatch.setattr("raftq_cluster.service.workflows.MAX_NAMESPACES", 2)
+async def test_workflow_list_ignores_queues_of_other_teams(monkeypatch, grant):
+    monkeypatch.setattr("raftq_cluster.service.workflows.MAX_QUEUES", 2)
     async with joined_shards(mail="mail") as shards:
-        names = ["/blog/a", "/blog/b", "/mail/letter/journal"]
         operator = client_of(shards["main"])
-        for name in names:
-            await operator.modify(doc_inserts=[raftq.DocInsert(name, "k")])
-        task = await operator.put("/mail/letter", {"#": {"workflow": True}})
+        record = raftq.DocInsert("/mail" + FUNCTIONS_SUFFIX, "letter", {"kind": "workflow"})
+        await operator.modify(doc_inserts=[record])
+        await operator.put_many([raftq.Insert("/blog/a"), raftq.Insert("/blog/b")])
+        task = await operator.put("/mail/letter", {})
         listed = await client_of(with_token(shards["main"], grant)).workflows()
         assert [workflow.id for workflow in listed] == [task.id]

@@ -3,7 +3,7 @@
 import pytest
 from tests.support.in_process.shard_pair import client_of, joined_shards, moved
 
-from raftq import Append, DependencyError, Insert, InvalidRequest, NotFound, Post
+from raftq import Append, Insert, InvalidRequest, NotFound, Post
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.service.access.authorization import AuthorizedService
 
@@ -42,7 +42,6 @@ async def test_modify_refuses_log_parts_in_two_shards():
         append = Append("letter", 1, 0, "entry")
         with pytest.raises(InvalidRequest, match="send two requests"):
             await client.modify(appends=[append], posts=[Post("paid", id="order")])
-        with pytest.raises(DependencyError) as caught:
+        with pytest.raises(InvalidRequest, match="a child must be in its workflow's shard"):
             await client.modify(appends=[append], inserts=[Insert("/shop/pack", parent="letter")])
-        assert [(part.part, part.reason) for part in caught.value.failed] == [("insert", "shard")]
         assert (await client.logs("letter")).journal.end == 0

@@ -129,10 +129,8 @@ def test_forked_journal_is_empty_if_the_workflow_never_started():
     assert forks.forked_journal(journal([Cancel()]), "a", 1, "new") == []
 
 
-def test_advice_in_finds_only_the_advice_for_its_own_task():
-    advice = forks.fork_advice("a", "no")
-    assert advice == "a cannot be requeued: no. Instead, run: raftq fork a"
-    assert [forks.advice_in(id_, f"error\n{advice}\nmore") for id_ in "ab"] == [advice, ""]
+def test_fork_advice_names_the_workflow_to_fork():
+    assert forks.fork_advice("a", "no") == "a cannot be requeued: no. Instead, run: raftq fork a"
 
 
 def test_failed_child_refusal_names_the_parent():

@@ -3,12 +3,9 @@
 from importlib.resources import files
 
 import msgspec
-import pytest
 
-from raftq import Task
 from raftq.wire import workflows as wire
 from raftq.wire.queues import SQS_PREFIX
-from raftq_cluster.core import patterns
 
 JOURNAL = [
     '{"t":1,"in":[["start",{},"seed"]],"out":[["step","shop.pay",{"0":7},"ab"],["timer","",50],["timer","",90]],"worker":"w1"}',
@@ -52,55 +49,14 @@ def test_timeline_shows_cancelled_timers():
     assert [(step.state, step.ended) for step in timers] == [("cancelled", 5), ("open", 0)]
 
 
-@pytest.mark.parametrize(
-    ("fields", "for_signal", "for_cancel"),
-    [
-        ({"version": 0, "claims": 0, "claimant": "inserter"}, "touch", "wake"),
-        ({"claims": 0}, "touch", "wake"),
-        ({"claimant": "worker"}, "depend", "depend"),
-        ({}, "wake", "wake"),
-        ({"at": 5}, "depend", "wake"),
-        ({"queue": "/q/err"}, "depend", "wake"),
-    ],
-)
-def test_wake_action_by_state(fields, for_signal, for_cancel):
-    task = Task(
-        **{"id": "t", "version": 2, "queue": "/q", "at": 9, "modified": 5, "claims": 1, **fields}
-    )
-    events = [wire.Signal("ok", msgspec.Raw(b"1")), wire.Cancel()]
-    actions = [wire.wake_action(task, "/q", event, has_mailbox=False) for event in events]
-    assert actions == [for_signal, for_cancel]
-    later = wire.wake_action(task, "/q", events[0], has_mailbox=True)
-    assert later == for_signal.replace("touch", "depend")
+def test_run_of_is_stable():
+    assert wire.run_of("order", 1, 2) == "c0ba6e8f41a9e56845ab.2"
 
 
-@pytest.mark.parametrize("restarts", [None, "1/../x", -1, True, 1.5, 2**53])
-def test_run_of_ignores_forged_header(restarts):
-    assert wire.run_of("uid", {wire.RESTARTS: restarts}) == "uid.0"
-
-
-def test_names_of_docs_are_stable():
-    run = wire.run_of(wire.uid_of("order", 1), {wire.RESTARTS: 2})
-    assert (wire.journal_namespace("/q"), wire.mail_namespace("/q")) == ("/q/journal", "/q/mail")
-    assert [wire.journal_key(run, 1_000), wire.entry_id(run, 7)] == [
-        "c0ba6e8f41a9e56845ab.2/1",
-        "c0ba6e8f41a9e56845ab.2/00007",
-    ]
-    assert wire.mail_position(None) < wire.mail_position(0) < wire.mail_position(10)
-
-
-def test_copies_of_wire_constants_agree():
-    """Neither the state machine nor the dashboard can import the originals."""
-    assert patterns.INTERNAL_SUFFIXES == wire.INTERNAL_SUFFIXES
+def test_dashboard_has_the_prefix_of_sqs_queues():
+    """It cannot import the original."""
     model = files("raftq_cluster").joinpath("servers/http/web/lib/model.js").read_text("utf-8")
-    assert f"startsWith('{wire.CHILD_FAILED}')" in model
     assert f"startsWith('{SQS_PREFIX}')" in model
-
-
-def test_reason_of_failed_child_is_one_short_line():
-    reason = wire.child_failure_reason("KeyError:\t'card'\nTraceback (most recent call last):")
-    assert reason == wire.CHILD_FAILED + "KeyError: 'card'"
-    assert len(wire.child_failure_reason("x" * 1000)) == 200
 
 
 def test_only_named_timer_is_timeout_of_the_workflow():

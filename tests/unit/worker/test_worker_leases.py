@@ -340,6 +340,27 @@ async def test_replacement_rule_error_before_commit_stops_worker(client):
 
 
 @pytest.mark.asyncio
+async def test_shutdown_gives_up_releasing_task_that_was_deleted(client, monkeypatch):
+    handler, read, reads = Held(), client.tasks, []
+
+    async def read_once(**selection):
+        reads.append(selection)
+        assert len(reads) == 1
+        return await read(**selection)
+
+    await client.put("q")
+    worker = Worker(client, "q")
+    worker.handle("q", handler, replacement=lambda _task: None)
+    async with serving(worker) as running:
+        await until(lambda: handler.started)
+        await client.delete(*await client.tasks("q"))
+        monkeypatch.setattr(client, "tasks", read_once)
+        worker.stop_now()
+        await running
+    assert (len(reads), worker.stats.lost) == (1, 1)
+
+
+@pytest.mark.asyncio
 async def test_renewal_is_not_blocked_by_other_shard_being_down(client, clock):
     renew = client.renew
 

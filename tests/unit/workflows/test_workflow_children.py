@@ -2,12 +2,13 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 
 import pytest
 
 import raftq
 from raftq.testing import InMemoryApp
-from raftq.workflows import chores
+from raftq.workflows import runner
 
 
 def pack(item: int) -> str:
@@ -31,7 +32,7 @@ def test_map_failure_reaches_the_body_and_no_dead_letter_queue(app, jobs, log):
     jobs.advance()
     assert (log, handle.result()) == ([(-1,)], ["LookupError(-2)", "'parcel 3'"])
     assert len(handle.read().steps) == 5
-    assert app.client.queues("/shop/pack") == []
+    assert [queue.name for queue in app.client.queues("/shop/pack")] == ["/shop/pack/done/gc=0"]
 
 
 def test_map_feeds_queue_with_task_limit(app, jobs):
@@ -120,10 +121,39 @@ def test_child_workflow_can_be_found_by_key_and_is_cancelled_with_parent(app, jo
     handle.cancel()
     jobs.advance()
     assert log == ["at the door", "recall 2", "close"]
-    assert [shipment.job(key).status().state for key in "12"] == ["finished", "cancelled"]
+    children = [shipment.job(id=step.child) for step in handle.read().steps if step.child]
+    assert [child.status().state for child in children] == ["finished", "cancelled"]
 
 
-def test_child_workflow_failure_reaches_parent_and_is_not_requeued(app, jobs, log):
+def test_child_workflow_that_runs_on_the_worker_of_its_parent_is_cancelled_with_its_undos(
+    app, jobs, log, monkeypatch
+):
+    monkeypatch.setattr(runner, "POLL_S", 0.001)
+
+    async def wait_for_cancel() -> None:
+        await handle.acancel()
+        async with jobs.queue.async_client() as client:
+            (child,) = await client.tasks(shipment.queue)
+            while not (logs := await client.logs(child.id)).inbox.end:
+                await asyncio.sleep(0)
+            log.append(logs.inbox.end)
+
+    @app.workflow
+    async def shipment(flow) -> None:
+        await flow.options(undo=log.append).step(str, "recall")
+        await flow.step(wait_for_cancel)
+        await flow.receive("delivered")
+
+    @app.workflow
+    async def order(flow) -> None:
+        await flow.child(shipment)
+
+    handle = order.enqueue()
+    jobs.advance()
+    assert (log, handle.status().state) == ([1, "recall"], "cancelled")
+
+
+def test_child_workflow_failure_reaches_parent_and_a_requeue_repeats_no_step(app, jobs, log):
     @app.workflow(attempts=1)
     def shipment(flow) -> None:
         flow.step(log.append, "label")
@@ -136,8 +166,8 @@ def test_child_workflow_failure_reaches_parent_and_is_not_requeued(app, jobs, lo
     handle = order.enqueue()
     jobs.advance()
     assert handle.status().error.startswith("shipment: LookupError")
-    with pytest.raises(raftq.InvalidRequest, match="raftq fork"):
-        handle.requeue()
+    handle.requeue()
+    jobs.advance()
     child = shipment.job(id=handle.read().steps[0].child).read()
     assert (log, child.state) == (["label"], "failed")
 
@@ -234,53 +264,93 @@ def test_max_running_counts_waiting_workflows(app, jobs, log):
     assert log == ["a1", "b1", "a3"]
 
 
-@pytest.mark.parametrize("end", ["finishes", "is deleted", "never starts"])
-def test_docs_are_deleted_after_workflow_is_gone(app, jobs, end, monkeypatch):
-    monkeypatch.setattr(chores, "MAX_SWEPT", 2)
-
-    @app.workflow(keep="1h")
-    def order(flow) -> None:
-        for number in range(4):
-            flow.step(abs, number)
-        flow.sleep("1m")
-
-    handle = order.options(delay="1d" if end == "never starts" else None).enqueue()
-    handle.send("unread")
-    jobs.advance()
-    if end == "finishes":
-        jobs.advance("1h")
-        assert len(handle.read().steps) == 5
-    else:
-        app.client.delete(app.client.task(handle.id))
-    for _ in range(3):
-        jobs.advance("1h")
-    assert [it.name for it in app.client.namespaces()] == [f"{app.path}/raftq-history"]
-    internal = ["/shop/order/raftq-chores", "/shop/order/raftq-slots"]
-    assert app.client.queues("/shop/order", exact=internal) == []
-
-
-def test_sweep_that_another_overtakes_logs_no_failure(app, jobs, caplog, monkeypatch):
-    """A workflow that gets a signal before it starts has two sweeps, which become ready together."""
-    read = raftq.AsyncClient.docs
-
-    async def overtaken(client, namespace, **selection):
-        docs = await read(client, namespace, **selection)
-        if docs and namespace.endswith("/journal"):
-            await client.modify(doc_deletes=docs)
-        return docs
+def test_child_that_is_not_kept_leaves_no_task(app, jobs):
+    job = app.job(pack)
 
     @app.workflow
-    async def order(flow) -> None:
-        await flow.receive("never sent")
+    async def order(flow) -> str:
+        return await flow.child(job, 1)
 
     handle = order.enqueue()
     jobs.advance()
-    monkeypatch.setattr(raftq.AsyncClient, "docs", overtaken)
-    app.client.delete(app.client.task(handle.id))
-    jobs.advance("2d")
-    assert [it.name for it in app.client.namespaces()] == [f"{app.path}/raftq-history"]
-    assert app.client.tasks("/shop/order/raftq-chores") == []
-    assert [it.message for it in caplog.records if it.levelno >= logging.WARNING] == []
+    assert handle.result() == pack(1)
+    assert [queue.name for queue in app.client.queues()] == ["/shop/order/done/gc=0"]
+
+
+@pytest.mark.parametrize("keep", [None, "1h"])
+def test_result_that_is_too_large_for_the_journal_raises_in_the_parent(app, jobs, keep):
+    @app.job(keep=keep)
+    async def render() -> str:
+        return "x" * 400_000
+
+    @app.workflow
+    async def publish(flow) -> bool:
+        try:
+            await flow.child(render)
+        except raftq.TooLarge:
+            return False
+        return True
+
+    handle = publish.enqueue()
+    jobs.advance()
+    assert handle.result() is False
+
+
+@pytest.mark.parametrize(
+    ("result", "raised"),
+    [
+        ({"value": 7}, "7"),
+        ({"error": 7}, "InvalidRequest"),
+        ({"omitted": "too long"}, "TooLarge"),
+        ({"value": "x" * 280_000}, "TooLarge"),
+        ({"value": 7, "zones": ["x" * 280_000]}, "TooLarge"),
+        (None, "RuntimeError"),
+    ],
+)
+def test_parent_gets_whatever_another_program_ends_its_child_with(app, jobs, result, raised):
+    @app.job(external=True)
+    def count() -> int: ...
+
+    @app.workflow
+    async def order(flow) -> str:
+        try:
+            return str(await flow.child(count))
+        except (raftq.RaftqError, RuntimeError) as error:
+            return type(error).__name__
+
+    handle = order.enqueue()
+    jobs.advance()
+    (child,) = app.client.claim(count.queue)
+    if result is None:
+        app.client.dead_letter(child, err="it is out of stock")
+    else:
+        app.client.delete(child.delete(result=result))
+    jobs.advance()
+    assert handle.result() == raised
+
+
+def test_child_whose_undo_has_failed_keeps_its_parent_waiting_for_a_requeue(app, jobs, log):
+    def refund(_receipt: str) -> int:
+        log.append("refund")
+        return 1 // (len(log) - 1)
+
+    @app.workflow(attempts=1)
+    async def payment(flow) -> None:
+        await flow.options(undo=refund).step(str, "receipt")
+        raise LookupError
+
+    @app.workflow
+    async def order(flow) -> None:
+        with suppress(LookupError):
+            await flow.child(payment)
+
+    handle = order.enqueue()
+    jobs.advance("1h")
+    (child,) = app.client.tasks(payment.dead_letter_queue)
+    assert (child.reason_code, handle.status().state) == ("undo_failed", "scheduled")
+    payment.job(id=child.id).requeue()
+    jobs.advance()
+    assert (log, handle.status().state) == (["refund"] * 2, "finished")
 
 
 def test_workflow_runs_from_batch_schedule_and_follow_up(app, log):
@@ -296,10 +366,9 @@ def test_workflow_runs_from_batch_schedule_and_follow_up(app, log):
         with app.batch():
             handles = [report.options(key="7").enqueue("batch") for _ in range(2)]
             before.enqueue()
-            with pytest.raises(raftq.MisuseError, match="rerun"):
-                report.options(key="7", rerun=True).enqueue()
+            report.options(key="8", rerun=True).enqueue("rerun")
         jobs.advance("1h")
-        assert sorted(log) == ["batch", "schedule", "then"]
+        assert sorted(log) == ["batch", "rerun", "schedule", "then"]
         assert handles[1].read().state == "finished"
         assert {type(job) for job in app.jobs()} == {raftq.WorkflowHandle}
 
@@ -363,7 +432,7 @@ def test_workflow_is_refused_inline_and_without_flow(app):
         order.enqueue()
 
 
-def test_failed_child_is_reported_as_failed(app, jobs):
+def test_failed_child_is_reported_as_failed(app, jobs, caplog):
     job = app.job(attempts=1, keep="1d")(pack)
 
     @app.workflow(keep="1d")
@@ -378,9 +447,11 @@ def test_failed_child_is_reported_as_failed(app, jobs):
     jobs.advance()
     middle = shipment.job(id=handle.read().steps[0].child)
     assert middle.read().state == "failed"
+    assert f"a child of {handle.id}, failed permanently" in caplog.text
     for child in (middle, job.job(id=middle.read().steps[0].child)):
         status = child.status()
-        assert (status.state, status.error.partition("\n")[0]) == ("failed", "LookupError: -1")
+        assert status.state == "failed"
+        assert status.error.partition("\n")[0].endswith("LookupError: -1")
         with pytest.raises(raftq.JobFailed, match="LookupError"):
             child.result()
         advice = f"raftq fork {handle.id}" if child is middle else "requeue its workflow"
@@ -389,14 +460,15 @@ def test_failed_child_is_reported_as_failed(app, jobs):
     assert list(app.jobs(state="cancelled")) == []
 
 
-@pytest.mark.parametrize(("step", "repeated"), [(1, "ab"), (2, "ab"), (3, "b")])
-def test_fork_waits_for_slot_and_then_holds_it(app, jobs, log, step, repeated):
+@pytest.mark.parametrize(("step", "repeated"), [(1, "ab"), (2, "b")])
+def test_fork_waits_for_max_running_and_then_counts(app, jobs, log, step, repeated):
     @app.workflow(max_running=1)
     def deploy(flow, name: str) -> None:
         flow.step(log.append, f"{name} a")
         flow.step(log.append, f"{name} b")
         flow.sleep("1h")
 
+    app.client.configure(deploy.queue, order="fifo")
     first = deploy.enqueue("first")
     jobs.advance("61m")
     deploy.enqueue("second")

@@ -13,7 +13,6 @@ from raftq.wire.workflow_api import ForkWorkflowRequest
 from raftq.wire.workflows import MAX_PAYLOAD_NESTING
 from raftq.workflows import runner
 from raftq_cluster.auth.tokens import Cap
-from raftq_cluster.service import workflows as workflow_verbs
 
 DEPTHS = [MAX_PAYLOAD_NESTING, MAX_PAYLOAD_NESTING + 1, MAX_NESTING - 1]
 
@@ -145,19 +144,40 @@ def test_cancel_ends_dead_lettered_workflow_whose_arguments_no_worker_can_decode
     def order(_flow, number: int) -> int:
         return number
 
-    handle = order.job(
-        id=app.client.put(order.queue, {"number": "seven", "#": {"workflow": True}}).id
-    )
+    insert = raftq.Insert(order.queue, {"number": "seven"}, kind="workflow")
+    handle = order.job(id=app.client.modify(inserts=[insert]).inserted[0].id)
     jobs.advance("2h")
     assert handle.read().state == "failed"
-    for _ in range(60):  # more than one read of the mailbox returns
-        handle.send("noise")
+    handle.send("noise")
     assert handle.cancel()
     jobs.advance()
     assert handle.read().state == "cancelled"
 
 
-def test_mail_that_was_taken_before_the_start_stays_and_does_not_replace_a_slot(app, jobs, log):
+def test_cancel_ends_restarted_workflow_that_no_code_can_start_behind_pages_of_mail(app, jobs, log):
+    @dataclass
+    class Checked:
+        def __post_init__(self) -> None:
+            if log:
+                raise ValueError("this release has other arguments")
+
+    @app.workflow
+    async def order(flow, _checked: Checked) -> None:
+        try:
+            flow.restart(_checked)
+        finally:
+            log.append("deployed")
+
+    handle = order.enqueue(Checked())
+    jobs.advance()
+    for _ in range(6):
+        handle.send("noise", "x" * 250_000)
+    assert handle.cancel()
+    jobs.advance()
+    assert handle.read().state == "cancelled"
+
+
+def test_workflow_that_could_not_start_keeps_its_mail_and_obeys_max_running(app, jobs, log):
     releases = ["old"]
 
     @dataclass
@@ -172,8 +192,8 @@ def test_mail_that_was_taken_before_the_start_stays_and_does_not_replace_a_slot(
         flow.sleep("1d")
 
     for _ in range(2):
-        id_ = app.client.put(order.queue, {"_checked": {}, "#": {"workflow": True}}).id
-        order.job(id=id_).send("early", "kept")
+        insert = raftq.Insert(order.queue, {"_checked": {}}, kind="workflow")
+        order.job(id=app.client.modify(inserts=[insert]).inserted[0].id).send("early", "kept")
     jobs.advance("1m")
     releases.append("new")
     jobs.advance("10m")
@@ -468,22 +488,6 @@ def test_fork_keeps_the_winner_of_a_race_before_its_step(app, jobs):
     assert (handle.result(), fork.result()) == (True, True)
 
 
-def test_fork_of_child_is_kept_as_its_function_says(app, jobs):
-    @app.workflow(keep="1h")
-    def pack(flow) -> None:
-        flow.step(abs, 1)
-
-    @app.workflow
-    def order(flow) -> None:
-        flow.child(pack)
-
-    handle = order.enqueue()
-    jobs.advance()
-    fork = pack.job(id=handle.read().steps[0].child).fork(step=1)
-    jobs.advance("2h")
-    assert app.client.workflows(id=fork.id) == []
-
-
 def test_max_tasks_of_a_pattern_does_not_count_finished_workflows(app, jobs):
     @app.workflow
     def order(flow) -> int:
@@ -557,7 +561,7 @@ def test_cancel_during_a_claim_that_is_withdrawn_runs_no_step(app, jobs, log):
     handle = order.enqueue()
     (task,) = app.client.claim(order.queue)
     handle.cancel()
-    app.client.modify(changes=[task.unclaim()])
+    app.client.modify(changes=[app.client.task(task.id).unclaim()])
     jobs.advance()
     assert (handle.read().state, log) == ("cancelled", [])
 
@@ -588,10 +592,3 @@ def test_retry_of_fork_starts_nothing_even_if_the_fork_is_gone(app, jobs, log):
         asyncio.run(jobs.queue.call("fork_workflow", request))
     jobs.advance("5s")
     assert log == ["charge"] * 2
-
-
-def test_list_of_all_workflows_is_refused_if_it_could_be_incomplete(app, jobs, monkeypatch):
-    monkeypatch.setattr(workflow_verbs, "MAX_NAMESPACES", 2)
-    app.client.modify(doc_inserts=[raftq.DocInsert(f"/customers/{n}", "k") for n in range(2)])
-    with pytest.raises(raftq.TooLarge, match="name a workflow function"):
-        app.client.workflows()

@@ -1,4 +1,4 @@
-"""How many requests and bytes a workflow needs."""
+"""How many requests, log entries and bytes a workflow needs."""
 
 from collections import Counter
 
@@ -14,8 +14,7 @@ def requests(jobs, monkeypatch):
     seen, call = [], jobs.queue.call
 
     async def record(verb, document):
-        is_own = getattr(document, "namespace", "").startswith("/shop/order/")
-        seen.append(("read" if is_own else verb, len(encode(document, "json"))))
+        seen.append((verb, len(encode(document, "json"))))
         return await call(verb, document)
 
     monkeypatch.setattr(jobs.queue, "call", record)
@@ -50,6 +49,49 @@ def test_short_workflows_make_one_read_and_share_their_writes(app, jobs, request
         handles = [order.enqueue() for _ in range(50)]
     jobs.advance()
     verbs = Counter(verb for verb, _ in requests)
-    assert verbs["read"] == 50
+    assert verbs["logs"] == 50
     assert verbs["modify"] < 50
     assert {handle.status().state for handle in handles} == {"finished"}
+
+
+def entries_of(jobs, action) -> int:
+    """Return the number of log entries of an action, beyond those of a worker that starts and stops."""
+    machine, counts = jobs.queue._node._backend._machine, []
+    for each in (jobs.advance, jobs.advance, action):
+        index = machine.index
+        each()
+        counts.append(machine.index - index)
+    return counts[2] - counts[1]
+
+
+@pytest.mark.parametrize("max_running", [None, 1])
+@pytest.mark.parametrize(("kind", "entries"), [("step", 1), ("child", 4)])
+def test_log_entries_of_each_step_and_child(app, jobs, kind, entries, max_running):
+    job = app.job(kilobyte)
+
+    @app.workflow(max_running=max_running)
+    async def order(flow, count: int) -> None:
+        for _ in range(count):
+            await getattr(flow, kind)(job)
+
+    def run(count):
+        order.enqueue(count)
+        jobs.advance()
+
+    assert entries_of(jobs, lambda: run(0)) <= 3  # the insert, the claim and the end
+    assert entries_of(jobs, lambda: run(10)) <= 3 + 10 * entries
+
+
+def test_log_entries_of_a_signal_with_its_wake_up(app, jobs):
+    @app.workflow
+    async def order(flow) -> None:
+        while True:
+            await flow.receive("item")
+
+    def send():
+        handle.send("item")
+        jobs.advance()
+
+    handle = order.enqueue()
+    assert entries_of(jobs, send) <= 3
+    assert len(handle.read().signals) == 1

@@ -1,6 +1,7 @@
 """A run has at most one successor, and every failed or cancelled workflow has a way forward."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -99,7 +100,9 @@ def test_worker_does_not_run_a_forked_workflow_that_was_moved_back(app, jobs, sh
         flow.step(shop.call, "ship")
 
     handle = run(jobs, order.enqueue())
-    app.client.modify(changes=[app.client.task(handle.id).change(delay=0, cancel="by hand")])
+    app.client.modify(
+        changes=[app.client.task(handle.id).change(delay=0, cancel="by hand", force=True)]
+    )
     handle.fork()
     app.client.move(app.client.task(handle.id), order.queue)
     jobs.advance("2h")
@@ -138,14 +141,33 @@ def test_retry_of_fork_by_key_does_not_fork_the_fork(jobs, shop, order):
     assert shop.names == ["charge", "ship", "ship"]
 
 
+def test_retry_of_fork_by_key_does_not_fork_a_later_use_of_the_key(jobs, shop, order):
+    run(jobs, order.options(key="7").enqueue())
+    request = ForkWorkflowRequest(workflow=order.queue, key="7", step=2, idempotency_key="k")
+    _, first = asyncio.run(jobs.queue.call("fork_workflow", request))
+    run(jobs, order.job("7")).fork(2)
+    jobs.advance("1s")
+    assert asyncio.run(jobs.queue.call("fork_workflow", request))[1] == first
+    assert run(jobs, shop).names == ["charge", "ship", "ship", "ship"]
+
+
+def test_fork_of_a_short_journal_is_one_log_entry(app, jobs, order):
+    handle = run(jobs, order.enqueue())
+    before = app.client.modify(inserts=[raftq.Insert("/other")]).index
+    handle.fork(2)
+    assert app.client.modify(inserts=[raftq.Insert("/other")]).index == before + 2
+
+
 @pytest.mark.parametrize("pause", ["1s", "1h"])
 def test_interrupted_fork_runs_nothing_until_it_is_completed(jobs, shop, order, monkeypatch, pause):
     async def die(*_args):
         raise Refusal("invalid", "the node has died")
 
     handle = run(jobs, order.options(key="7").enqueue())
+    service = jobs.queue._node._service
     with monkeypatch.context() as patch:
-        patch.setattr(verbs, "_copy_and_start", die)
+        patch.setattr(service, "limits", replace(service.limits, max_operations=4))
+        patch.setattr(verbs, "_complete", die)
         with pytest.raises(ValueError, match=r"has died.* may be incomplete"):
             handle.fork(2)
     jobs.advance(pause)
@@ -292,6 +314,17 @@ def test_fork_starts_a_workflow_that_never_started(app, jobs, shop, order, how):
     app.client.configure(order.queue, paused=False)
     assert (run(jobs, handle).status().state, shop.names) == ("cancelled", [])
     assert run(jobs, handle.fork()).status().state == "finished"
+
+
+@pytest.mark.parametrize("how", ["it is cancelled", "its dependency is cancelled"])
+def test_fork_is_refused_if_the_workflow_never_got_its_dependencies(app, jobs, shop, order, how):
+    payment = app.job(name="pay")(lambda: None).options(delay="1h").enqueue()
+    handle = order.options(after=[payment]).enqueue()
+    (handle if how == "it is cancelled" else payment).cancel()
+    jobs.advance("1s")
+    with pytest.raises(raftq.InvalidRequest, match="before its dependencies succeeded"):
+        handle.fork()
+    assert run(jobs, shop).names == []
 
 
 @pytest.mark.parametrize("failure", ["undone", "cleaned up", "child", "timeout", "declined"])

@@ -1,4 +1,4 @@
-"""What an operator sees of workflows: those that are stuck, their timers, and no internal queues."""
+"""What an operator sees of workflows: those that are stuck, and their timers."""
 
 import pytest
 
@@ -10,6 +10,12 @@ from raftq_cluster.service.service import Service
 
 def problems(app):
     return [it for it in app.client.problems() if it.kind in ("code_mismatch", "workflows_blocked")]
+
+
+def dead_letter(app, tasks, function):
+    """Dead-letter tasks in the one way that also applies to children."""
+    move = {"queue": function.dead_letter_queue, "err": "no code", "reason_code": "incompatible"}
+    app.client.modify(changes=[task.change(**move, force=True) for task in tasks])
 
 
 def test_problems_report_code_mismatch_until_rollback(app, jobs):
@@ -78,7 +84,7 @@ def test_problems_report_dead_lettered_child_if_its_parent_waits(app, jobs, is_a
     handle = order.enqueue()
     jobs.advance()
     (child,) = app.client.tasks(pack.queue)
-    app.client.dead_letter(child, err="it crashes its workers")
+    dead_letter(app, [child], pack)
     found = problems(app)
     assert len(found) == is_awaited
     for problem in found:
@@ -98,8 +104,7 @@ def test_problems_report_dead_lettered_child_among_many_other_failures(app, jobs
         flow.child(pack.options(delay="1h"))
 
     def fail(tasks):
-        changes = [it.change(queue=pack.dead_letter_queue, err="it crashes") for it in tasks]
-        app.client.modify(changes=changes)
+        dead_letter(app, tasks, pack)
         jobs.advance("1s")
 
     def fail_others():
@@ -125,7 +130,7 @@ def test_problems_blame_only_the_parent_of_a_dead_lettered_workflow(app, jobs):
 
     order.enqueue()
     jobs.advance()
-    app.client.dead_letter(app.client.tasks(review.queue)[0], err="its code has changed")
+    dead_letter(app, app.client.tasks(review.queue), review)
     assert [it.queue for it in problems(app)] == [order.queue]
 
 
@@ -145,50 +150,6 @@ def test_problems_report_refused_children(app, jobs):
     assert problem.what == "Workflows of /shop/order cannot enqueue their children"
 
 
-def test_listings_omit_internal_queues(app, jobs):
-    @app.workflow(max_running=1)
-    def order(flow: raftq.Flow) -> None:
-        flow.receive("approved")
-
-    client = app.client
-    client.configure("/shop/*", history="1d")
-    handle, _waits_for_slot = order.enqueue(), order.enqueue()
-    jobs.advance("10m")
-    assert client.queues(exact=f"{order.queue}/raftq-slots")[0].tasks == 2
-    listings = (
-        client.queues(),
-        client.queues(sort="tasks"),
-        client.page(after=handle.id),
-        client.durations(),
-        client.problems(),
-        client.workers(),
-        client.settings(),
-        client.search_history(),
-        client.events(after="0"),
-    )
-    for listing in listings:
-        assert "raftq-" not in repr(listing)
-
-
-def test_advice_about_chores_names_their_function(app, jobs):
-    @app.workflow
-    def order(flow: raftq.Flow) -> None: ...
-
-    client, chores = app.client, f"{order.queue}/raftq-chores"
-    jobs.advance()
-    client.configure("/shop/*", paused=True)
-    dead, retried = (client.put(chores, {"type": "free", "slot": "s"}) for _ in range(2))
-    client.dead_letter(dead, err="lost")
-    client.modify(changes=[retried.change(err="refused")])
-    jobs.advance("10m")
-    assert (client.failures(), client.failures(retried=True)) == ([], [])
-    assert "raftq-" not in repr(client.problems())
-    assert [it.do for it in client.problems()] == [
-        "fix the cause; then: raftq requeue /shop/order --error lost",
-        "raftq queues resume '/shop/order/*'",
-    ]
-
-
 def test_timeline_shows_timeout_of_receive_as_cancelled_once_its_signal_has_come(app, jobs):
     @app.workflow
     def order(flow: raftq.Flow) -> None:
@@ -204,24 +165,3 @@ def test_timeline_shows_timeout_of_receive_as_cancelled_once_its_signal_has_come
     jobs.advance("25h")
     (record,) = app.client.search_history(id=handle.id).records
     assert [step.state for step in record.steps] == ["cancelled", "done"]
-
-
-def test_receipt_of_a_signal_by_key_is_deleted_after_five_minutes(app, jobs):
-    @app.workflow
-    def order(flow: raftq.Flow) -> None:
-        flow.receive("approved")
-
-    order.options(key="7").enqueue()
-    order.job("7").send("approved")
-    for duration, count in (("4m", 1), ("2m", 0)):
-        jobs.advance(duration)
-        assert len(app.client.tasks(f"{order.queue}/gc=0/raftq-chores")) == count
-
-
-def test_worker_logs_no_internal_queues_at_its_start(app, jobs, caplog):
-    @app.workflow(max_running=1)
-    def order(flow: raftq.Flow) -> None: ...
-
-    with caplog.at_level("INFO", "raftq.worker"):
-        jobs.advance()
-    assert "working on /shop/order, /shop/schedules," in caplog.text

@@ -7,6 +7,7 @@ from tests.unit.workflows.test_workflow_compatibility import deploy, pass_an_hou
 from tests.unit.workflows.test_workflow_forks import Shop, run
 
 import raftq
+from raftq.workflows import endings
 
 
 @pytest.fixture
@@ -49,6 +50,7 @@ def test_fork_needs_a_step_if_the_workflow_only_lacks_compatible_code(app, jobs,
     pass_an_hour(jobs)
     with pytest.raises(raftq.InvalidRequest, match=f"raftq requeue {handle.id}"):
         handle.fork()
+    assert handle.read().fork_step == 0  # or the dashboard would preselect it
     app.client.fork_workflow(handle.id, 1, dry_run=True)
     deploy(app, saga(shop, has_typo=False))
     handle.requeue()
@@ -114,10 +116,8 @@ def test_requeue_is_refused_after_the_timeout_unless_it_retries_an_undo(app, job
     assert shop.names == [broken]
 
 
-@pytest.mark.parametrize("is_handled", [False, True])
-def test_failed_child_is_forked_only_if_its_parent_has_handled_the_failure(
-    app, jobs, shop, is_handled
-):
+@pytest.mark.parametrize("parent", ["failed", "scheduled", "finished"])
+def test_failed_child_is_neither_requeued_nor_forked_without_its_parent(app, jobs, shop, parent):
     @app.workflow(attempts=1)
     def shipment(flow) -> None:
         flow.step(shop.call, "ship")
@@ -128,8 +128,11 @@ def test_failed_child_is_forked_only_if_its_parent_has_handled_the_failure(
         try:
             flow.child(shipment)
         except OSError:
-            if not is_handled:
+            if parent == "failed":
                 raise
+            flow.compensate()
+        if parent == "scheduled":
+            flow.sleep("1d")
 
     shop.broken = {"ship"}
     handle = run(jobs, order.enqueue())
@@ -137,11 +140,9 @@ def test_failed_child_is_forked_only_if_its_parent_has_handled_the_failure(
     child = shipment.job(id=handle.read().steps[1].child)
     with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id}"):
         child.requeue()
-    if is_handled:
-        assert run(jobs, child.fork()).status().state == "finished"
-    else:
-        with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id}"):
-            child.fork()
+    with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id}"):
+        child.fork()
+    assert (handle.status().state, child.read().fork_step) == (parent, 0)
 
 
 @pytest.mark.parametrize("repair", [None, "requeue", "fork"])
@@ -197,3 +198,90 @@ def test_fork_continues_if_a_patch_ends_a_race_with_the_steps_that_it_reuses(app
     deploy(app, release(has_patch=True))
     shop.calls.clear()
     assert (run(jobs, handle.fork(step)).read().state, shop.names) == ("finished", ["ship"])
+
+
+@pytest.fixture
+def nested(app, log):
+    """An order with a child and a grandchild, whose second step fails until the log has "repaired"."""
+
+    async def call(name: str) -> str:
+        log.append((name, raftq.current_step().key))
+        if name == "ship" and "repaired" not in log:
+            raise OSError
+        return name
+
+    @app.workflow(attempts=1, keep="1h")
+    async def parcel(flow) -> list[str]:
+        return [await flow.step(call, name) for name in ("pack", "ship")]
+
+    @app.workflow
+    async def delivery(flow) -> list[str]:
+        return [await flow.step(call, "plan"), *await flow.child(parcel.options(key="7"))]
+
+    @app.workflow
+    async def order(flow) -> list[str]:
+        return await flow.child(delivery)
+
+    return order
+
+
+def calls_in(log) -> list[str]:
+    return [it[0] for it in log if it != "repaired"]
+
+
+def test_requeue_resumes_failed_child_workflows_at_their_failed_step(jobs, log, nested):
+    handle = nested.enqueue()
+    jobs.advance()
+    handle.requeue()
+    jobs.advance()
+    log.append("repaired")
+    handle.requeue()
+    jobs.advance()
+    assert handle.result() == ["plan", "pack", "ship"]
+    assert calls_in(log) == ["plan", "pack", "ship", "ship", "ship"]
+    assert len({it for it in log if it != "repaired"}) == 3  # the step has kept its key
+
+
+def test_requeue_starts_no_child_anew_whose_journal_is_no_longer_kept(jobs, log, nested):
+    handle = nested.enqueue()
+    jobs.advance("2h")
+    log.append("repaired")
+    handle.requeue()
+    jobs.advance()
+    assert calls_in(log) == ["plan", "pack", "ship"]
+    with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id}"):
+        handle.requeue()
+    fork = handle.fork()
+    jobs.advance()
+    assert fork.result() == ["plan", "pack", "ship"]
+
+
+def test_fork_starts_a_child_anew_that_a_requeue_has_resumed(jobs, log, nested):
+    handle = nested.enqueue()
+    jobs.advance()
+    handle.requeue()
+    jobs.advance()
+    log[:] = ["repaired"]
+    handle.fork()
+    jobs.advance()
+    assert calls_in(log) == ["plan", "pack", "ship"]
+
+
+@pytest.mark.parametrize("why", ["has compensated", "is too long"])
+def test_requeue_is_refused_if_the_failed_child_cannot_be_resumed(app, jobs, monkeypatch, why):
+    if why == "is too long":
+        monkeypatch.setattr(endings, "MAX_RESUMED_ENTRIES", 1)
+
+    @app.workflow(attempts=1)
+    async def payment(flow) -> None:
+        await flow.options(undo=abs if why == "has compensated" else None).step(abs, 1)
+        await flow.step(abs, "one")
+
+    @app.workflow
+    async def order(flow) -> None:
+        await flow.child(payment)
+
+    handle = order.enqueue()
+    jobs.advance()
+    with pytest.raises(raftq.InvalidRequest, match=f"raftq fork {handle.id}"):
+        handle.requeue()

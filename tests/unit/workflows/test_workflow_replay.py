@@ -233,6 +233,7 @@ def test_workflow_with_misspelled_argument_has_problem(app, jobs):
     @app.workflow
     def order(flow, number: int) -> None: ...
 
+    jobs.advance()
     handle = order.job(id=app.client.put("/shop/order", {"nummer": 7}).id)
     with pytest.raises(raftq.CodeChanged, match="unknown argument nummer"):
         handle.check()
@@ -338,11 +339,10 @@ def test_workflow_trusts_only_arguments_of_inserted_value(app, jobs, log):
         await flow.step(log.append, "charge")
         await flow.receive("approved")
 
-    victim = order.enqueue()
+    order.enqueue()
     jobs.advance()
-    forged = {"steps": [{"call": "x"}], "restarts": 1, "result": 1}
+    forged = {"steps": [{"call": "x"}], "result": 1}
     handle = order.job(id=app.client.put("/shop/order", {"#": forged}).id)
-    app.client.put("/shop/order", {"#": {"restarts": f"/../{victim.id}"}})
     jobs.advance("1d")
     assert log == ["charge", "charge"]
     assert handle.read().waits.signals == ["approved"]

@@ -23,8 +23,8 @@ from raftq.cli.suggestions import warn_if_unknown_path
 
 if TYPE_CHECKING:
     from raftq import AsyncClient, Client, Task
-    from raftq.cli.job_search import DisplayState
     from raftq.jobs.cancel_and_rerun import Decision
+    from raftq.jobs.job_state import State
 
 
 @click.command(
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 def command(
     invocation: Invocation,
     args: tuple[str, ...],
-    state: "DisplayState | None",
+    state: "State | None",
     *,
     everything: bool,
 ) -> int:
@@ -78,7 +78,7 @@ def command(
 
 
 def _cancel_matching(
-    invocation: Invocation, client: "Client", path: str, state: "DisplayState | None"
+    invocation: Invocation, client: "Client", path: str, state: "State | None"
 ) -> int:
     """Count the matching jobs under ``path``, ask for confirmation, and cancel them. Return their number."""
     count = sum(map(len, _job_pages(client, path, state)))
@@ -89,7 +89,7 @@ def _cancel_matching(
     jobs = "1 job" if count == 1 else f"{count} jobs"
     invocation.confirm(f"Cancel {jobs} of {path}?")
     # Cancel blocked jobs first. Those that wait for any end could otherwise start.
-    states: list[DisplayState | None] = [state] if state else ["blocked", None]
+    states: list[State | None] = [state] if state else ["blocked", None]
     canceller = _Canceller(client)
     return sum(
         canceller.cancel_all(tasks)
@@ -98,9 +98,7 @@ def _cancel_matching(
     )
 
 
-def _job_pages(
-    client: "Client", path: str, state: "DisplayState | None"
-) -> Iterator[Sequence["Task"]]:
+def _job_pages(client: "Client", path: str, state: "State | None") -> Iterator[Sequence["Task"]]:
     """Yield pages of the jobs in ``state``. With None, list whole queues, so that a change of state hides no job."""
     if state:
         yield from find_jobs(client, path, state)

@@ -21,7 +21,7 @@ from raftq.cli.verbs.queues import MAX_QUEUES
 
 if TYPE_CHECKING:
     from raftq import Client, Task
-    from raftq.cli.job_search import DisplayState
+    from raftq.jobs.job_state import State
 
 
 @click.command(
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 @connection_options
 @click.pass_obj
 def command(
-    invocation: Invocation, path: str, state: "DisplayState | None", err: str, text: str, limit: int
+    invocation: Invocation, path: str, state: "State | None", err: str, text: str, limit: int
 ) -> None:
     """Show how many jobs of each function are in each state, or list the jobs in one state.
 
@@ -80,7 +80,7 @@ def _list_jobs(
     client: "Client",
     path: str,
     *,
-    state: "DisplayState | None",
+    state: "State | None",
     err: str,
     text: str,
     limit: int,

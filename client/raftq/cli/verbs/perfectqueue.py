@@ -126,8 +126,7 @@ def list_(invocation: Invocation, config: dict[str, Any]) -> None:
     prefix = f"/{config['table']}/" if "table" in config else ""
     with invocation.client() as client:
         jobs = sorted(_all_jobs(client, prefix), key=lambda job: job.at)
-        now_ms = client.time()
-    for row in (HEADERS, *(_row(job, prefix, now_ms) for job in jobs)):
+    for row in (HEADERS, *(_row(job, prefix) for job in jobs)):
         click.echo(ROW_FORMAT.format(*row))
     click.echo(f"{len(jobs)} entries.")
 
@@ -162,16 +161,17 @@ def submit(
     object with its arguments.
     """
     from raftq.cli.verbs.put import parse_value
-    from raftq.jobs.job_state import KEEP_MS
-    from raftq.jobs.serialization.header import HEADER
+    from raftq.model.tasks import Insert
 
     arguments = parse_value(data.encode())
     if not isinstance(arguments, dict):
         raise click.UsageError("DATA is a JSON object.")
-    value = {**arguments, HEADER: {KEEP_MS: config.get("retention_time", RETENTION_S) * 1_000}}
+    keep_s = config.get("retention_time", RETENTION_S)
     at = None if time is None else time * 1_000
+    queue = _function_queue(config, type_)
+    insert = Insert(queue, arguments, id=id_, at=at, group=user, keep=keep_s, kind="job")
     with invocation.client() as client:
-        client.put(_function_queue(config, type_), value, id=id_, at=at, group=user)
+        client.modify(inserts=[insert])
 
 
 @click.command("cancel-request", cls=Verb, examples=("raftq perfectqueue cancel-request k1",))
@@ -265,14 +265,13 @@ def _all_jobs(client: "Client", prefix: str) -> "Iterator[Task]":
             cursor = page.next
 
 
-def _row(job: "Task", prefix: str, now_ms: int) -> tuple[str, ...]:
+def _row(job: "Task", prefix: str) -> tuple[str, ...]:
     """Return the cells of a job, in the order of ``HEADERS``."""
-    from raftq.jobs.job_state import state_of
     from raftq.jobs.listing import queue_of_function
     from raftq.jobs.serialization.header import HEADER
 
     queue = queue_of_function(job.queue)
-    state = state_of(job, queue, now_ms)
+    state = job.state
     created = "" if state == "finished" else _format_time(job.created)  # as in PerfectQueue
     data = job.value
     if isinstance(data, dict):

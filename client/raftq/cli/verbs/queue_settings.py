@@ -101,37 +101,22 @@ def show(invocation: Invocation) -> None:
 @click.argument("pattern")
 @_setting_options
 @click.option("--clear", is_flag=True, help="Remove all settings of the pattern.")
-@click.option(
-    "--workflows",
-    is_flag=True,
-    help="Set the concurrency limits of the workflow function PATTERN, which also count waiting workflows.",
-)
 @mutation_options
 @table_options
 @connection_options
 @click.pass_obj
-def change(
-    invocation: Invocation, /, pattern: str, *, clear: bool, workflows: bool, **options: Any
-) -> None:
+def change(invocation: Invocation, /, pattern: str, *, clear: bool, **options: Any) -> None:
     """Change the settings of all queues whose names match PATTERN. The value 0 removes a setting.
 
     For --history and --retention, 0 or off turns it off, and inherit removes the setting.
     """
-    from raftq.wire.workflows import SLOTS_SUFFIX
-
     named = {name: value for name, value in options.items() if value is not None}
     # In ``changes``, None removes a setting.
     changes: Any = {name: None if _removes(name, value) else value for name, value in named.items()}
     if clear == bool(changes):
         raise click.UsageError("Give either settings or --clear.")
-    if workflows:
-        if "*" in pattern or changes.keys() - {"max_running", "max_running_per_group"}:
-            raise click.UsageError(
-                "--workflows takes one function, and --max-running or --max-running-per-group."
-            )
-        pattern, changes = pattern + SLOTS_SUFFIX, changes and {**changes, "order": "priority"}
     with invocation.client() as client:
-        rows = [] if clear else client.settings(internal=workflows)
+        rows = [] if clear else client.settings()
         kept = _settings_of(rows, pattern)
         _configure(invocation, client, kept, changes)  # with --clear, ``changes`` is empty
 
@@ -238,10 +223,8 @@ def _configure(
     invocation: Invocation, client: "Client", kept: Settings, changes: Changes
 ) -> Settings:
     """Change the given settings of a pattern, or remove all if ``changes`` is empty. Print and return the result."""
-    from raftq.wire.workflows import SLOTS_SUFFIX
-
     fields = {name: UNSET if value is None else value for name, value in fields_of(changes).items()}
-    after = replace(kept, **fields, pattern=kept.pattern.removesuffix(SLOTS_SUFFIX))
+    after = replace(kept, **fields)
     _store(invocation, client, kept.pattern, changes, invocation.idempotency_key)
     invocation.printer.rows(_ROWS, [after], footer=False)
     prefix = "dry run, nothing was changed: would be " if invocation.dry_run else ""

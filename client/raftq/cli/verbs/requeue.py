@@ -150,13 +150,12 @@ def _requeue_failed(
     from raftq.client.async_client import skipped_workflows
     from raftq.client.bulk import unclaimed
     from raftq.jobs.listing import queue_of_function
-    from raftq.wire.forks import advice_in
 
     if to not in ("", queue_of_function(queue)):
         refuse_workflows(client, [queue], MOVE_LOSES_JOURNAL)
     if invocation.dry_run or has_workflows(client, queue_of_function(queue)):
         pages = unclaimed(client, queue, errors)
-        needs_fork = [bool(advice_in(task.id, task.err)) for tasks in pages for task in tasks]
+        needs_fork = [task.reason_code == "needs_fork" for tasks in pages for task in tasks]
         if any(needs_fork):
             invocation.say(skipped_workflows(sum(needs_fork), queue, errors))
         if invocation.dry_run or all(needs_fork):
@@ -172,7 +171,7 @@ def _retry_now(
     from raftq.client.sync_client import run_on
 
     if invocation.dry_run:
-        pages = pages_of(client, queue, "scheduled")
+        pages = pages_of(client, queue, "retrying")
         return sum(awaits_retry(task, errors) for tasks in pages for task in tasks)
     return run_on(client, lambda async_client: retry_now(async_client, queue, errors, to))
 

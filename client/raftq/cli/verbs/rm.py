@@ -55,6 +55,7 @@ def command(
     """
     from raftq.cli.reports import report_count
     from raftq.cli.targets import parse_targets, resolve_versions
+    from raftq.model.tasks import Delete
 
     if bool(args) == bool(queue):
         raise click.UsageError("Name tasks, or a queue with --queue.")
@@ -67,10 +68,10 @@ def command(
         if not force:
             _refuse_workflows(client, queue, [target.id for target in named])
         if queue:
-            return _purge_queue(invocation, client, queue, errors)
+            return _purge_queue(invocation, client, queue, errors, force=force)
         targets = resolve_versions(client, named)
         client.modify(
-            deletes=targets,
+            deletes=[Delete(target.id, target.version, force=force) for target in targets],
             dry_run=invocation.dry_run,
             idempotency_key=invocation.idempotency_key,
         )
@@ -89,7 +90,7 @@ def _refuse_workflows(client: "Client", queue: str | None, ids: list[str]) -> No
 
 
 def _purge_queue(
-    invocation: Invocation, client: "Client", queue: str, errors: "ErrorFilter"
+    invocation: Invocation, client: "Client", queue: str, errors: "ErrorFilter", *, force: bool
 ) -> int:
     """Delete the unclaimed tasks of a queue after confirmation. Each batch is atomic, but the whole is not."""
     from raftq.cli.reports import report_count
@@ -117,6 +118,6 @@ def _purge_queue(
             f"nothing was deleted, because there are {new_count} such tasks now: run it again"
         )
         return CONFLICT
-    deleted = delete_unclaimed(client, queue, count, errors)
+    deleted = delete_unclaimed(client, queue, count, errors, force=force)
     report_count(invocation, deleted, f"deleted from {queue}")
     return OK

@@ -1,13 +1,13 @@
-"""Store the schedules and queue limits that a worker's code defines, unless another worker runs newer code.
+"""Store the function records, schedules and queue limits that a worker's code defines, unless another worker runs newer code.
 
 During a deploy, workers with old and new code run concurrently, and any of them can start last. The newest code that
 some worker still runs decides. So old code overwrites nothing during a deploy, but takes over some minutes after a
 rollback.
 
-A version is identified by a digest of the function's schedule and limits. For each function, a doc lists the digests in
-the order in which they first appeared, and names the current one. Each worker checks that doc once a minute. A worker
-with older code probes for the current code by incrementing a counter, and a worker with the current code resets it.
-After ``MAX_MISSED_PROBES`` missed probes, the older code becomes current.
+A version is identified by a digest of what the code declares about the function. The function's record, a doc in
+``APP/raftq-functions``, lists the digests in the order in which they first appeared, and names the current one. Each
+worker checks the record once a minute. A worker with older code probes for the current code by incrementing a counter,
+and a worker with the current code resets it. After ``MAX_MISSED_PROBES`` missed probes, the older code becomes current.
 """
 
 import asyncio
@@ -22,24 +22,25 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import DependencyError, Overloaded, PermissionDenied, RaftqError
+from raftq.errors import DependencyError, InvalidRequest, Overloaded, PermissionDenied, RaftqError
 from raftq.jobs.cancel_and_rerun import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.definition import JobDefinition
-from raftq.jobs.history import write_retention
-from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedule_in_code, schedules_queue
+from raftq.jobs.history import warn_about_retention, write_retention
+from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedule_in_code
 from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Modification
 from raftq.transport.api import WAITS_FOR_CAPACITY
 from raftq.transport.clock import Clock
+from raftq.wire.history import DEFAULT_HISTORY_MS
 from raftq.wire.queue_settings import Settings
-from raftq.wire.workflows import SLOTS_SUFFIX
 
+FUNCTIONS_SUFFIX: Final = "/raftq-functions"
 CHECK_INTERVAL_S: Final = 60.0  # the interval at which a worker checks the docs
 PROBE_INTERVAL_MS: Final = 50_000  # the minimum time between probes, across all workers
 MAX_MISSED_PROBES: Final = 4  # after that, the current code counts as gone
 MAX_SEEN: Final = 20  # how many digests a doc lists
 _DIGEST_BYTES: Final = 8
-_EMPTY_DIGEST: Final = ""  # the digest of a function without a schedule and without limits
+_EMPTY_DIGEST: Final = ""  # the digest of a job function that declares nothing
 
 _LIMITS: Final[tuple[str, ...]] = ("max_running", "max_running_per_group", "rate", "rate_per_group")
 
@@ -78,7 +79,7 @@ class DeploySync:
                 _log.debug("cannot update schedules and limits: %s", error)
 
     async def _write(self, client: AsyncClient) -> None:
-        current = await update_current_versions(client, self._functions.values())
+        current = await self._update_records(client)
         newly_current = [
             function for function in current if function.queue not in self._current_queues
         ]
@@ -97,9 +98,26 @@ class DeploySync:
         await write_retention(client, newly_current)
         self._current_queues = {function.queue for function in current}
 
+    async def _update_records(self, client: AsyncClient) -> list[JobDefinition]:
+        """Return the functions for which this code is current. Each path is a request, because of shards."""
+        by_path: dict[str, list[JobDefinition]] = {}
+        for queue, function in self._functions.items():
+            by_path.setdefault(queue.rpartition("/")[0], []).append(function)
+        current = []
+        for path, functions in by_path.items():
+            try:
+                current += await update_records(client, path + FUNCTIONS_SUFFIX, functions)
+            except (PermissionDenied, InvalidRequest) as error:
+                if functions[0].queue not in self._current_queues:
+                    warn_about_retention(error, f"{path}/*", DEFAULT_HISTORY_MS)
+                # The worker cannot find out which code is the newest. It acts as current, because otherwise its
+                # limits might never be stored.
+                current += functions
+        return current
+
 
 class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The value of a function's doc: the digests of the code versions that workers have run."""
+    """The digests of the code versions that workers have run."""
 
     seen: tuple[str, ...]
     """The last ``MAX_SEEN`` digests, in the order in which they first appeared."""
@@ -123,86 +141,84 @@ class CodeVersions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         return replace(self, missed_probes=self.missed_probes + 1, probed_at=now_ms)
 
 
+class FunctionRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The value of a function's doc, whose key is the function's name. Nodes read all fields but ``versions``."""
+
+    kind: str = "job"
+    keep_ms: int | None = None
+    history_ms: int | None = None
+    """The retention of the job history: None for the default, 0 for off. The queue's setting overrides it."""
+    versions: CodeVersions | None = None
+
+
+_NO_VERSIONS: Final = CodeVersions(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
+
+
+def record_of(function: JobDefinition) -> FunctionRecord:
+    """Return what the code declares about a function, without ``versions``."""
+    config, kind = function.config, "workflow" if function.is_workflow else "job"
+    return FunctionRecord(kind=kind, keep_ms=config.keep_ms, history_ms=config.history_ms)
+
+
 def digest_of(function: JobDefinition) -> str:
-    """Return a digest of the schedule and the limits that the code sets for a function."""
-    limits, schedule = limits_of(function), schedule_in_code(function)
-    limits |= {queue: each for queue, each in function.related_queues.items() if each}
-    if function.config.history_ms is not None:
-        limits["history_ms"] = function.config.history_ms
-    if not limits and schedule is None:
+    """Return a digest of the record, the schedule and the limits that the code sets for a function."""
+    limits, schedule, record = limits_of(function), schedule_in_code(function), record_of(function)
+    if not limits and schedule is None and record == FunctionRecord():
         return _EMPTY_DIGEST
-    text = msgspec.json.encode((limits, schedule), order="sorted")
+    text = msgspec.json.encode((limits, schedule, record), order="sorted")
     return blake2b(text, digest_size=_DIGEST_BYTES).hexdigest()
 
 
-async def update_current_versions(
-    client: AsyncClient, functions: Iterable[JobDefinition]
+async def update_records(
+    client: AsyncClient, namespace: str, functions: list[JobDefinition]
 ) -> list[JobDefinition]:
-    """Return the functions for which this worker's code is the current one, and update their docs."""
-    functions = list(functions)
+    """Update the records of the functions of one namespace, and return those for which this code is current."""
     for _ in range(MAX_TRIES):
+        current_functions, change = await _plan_updates(client, namespace, functions)
         try:
-            current_functions, change = await _plan_updates(client, functions)
             if change.doc_inserts or change.doc_changes:
                 await client.modify(doc_inserts=change.doc_inserts, doc_changes=change.doc_changes)
         except DependencyError:  # another worker was faster
             await asyncio.sleep(RETRY_PAUSE_S)
-        except PermissionDenied:
-            # Without permissions on the schedules, the worker cannot find out which code is the newest. It acts as
-            # current, because otherwise its limits might never be stored.
-            return functions
         else:
             return current_functions
     return []  # the next periodic check tries again
 
 
 async def _plan_updates(
-    client: AsyncClient, functions: list[JobDefinition]
+    client: AsyncClient, namespace: str, functions: list[JobDefinition]
 ) -> tuple[list[JobDefinition], Modification]:
-    """Read the docs. Return the functions for which this code is current, and the updates for the docs."""
+    """Read the records. Return the functions for which this code is current, and the updates for the records."""
     now_ms = await client.time()
-    docs = await _read_docs(client, functions)
+    by_id = {_record_id(function.name): function for function in functions}
+    docs = {doc.id: doc for doc in await client.docs(namespace, id=by_id, limit=len(by_id))}
     current_functions, inserts, changes = [], [], []
-    for function in functions:
-        digest, id_ = digest_of(function), function.schedule_id()
-        doc = docs.get(id_)
-        # A function that has never had a schedule or limits needs no doc.
-        if doc is None and digest == _EMPTY_DIGEST:
+    for id_, function in by_id.items():
+        digest, doc = digest_of(function), docs.get(id_)
+        record = _decode_doc(doc)
+        versions = (record.versions or _NO_VERSIONS).after_check(digest, now_ms)
+        if versions.current == digest:
             current_functions.append(function)
-            continue
-        before = _decode_doc(doc)
-        after = before.after_check(digest, now_ms)
-        if after.current == digest:
-            current_functions.append(function)
-        if after == before:
-            continue
-        value = msgspec.to_builtins(after)
+            record = record_of(function)
+        value = msgspec.to_builtins(replace(record, versions=versions))
         if doc is None:
-            namespace = schedules_queue(function.app.path)
-            inserts.append(DocInsert(namespace, key=id_, value=value, id=id_))
-        else:
+            inserts.append(DocInsert(namespace, key=function.name, value=value, id=id_))
+        elif replace(record, versions=versions) != _decode_doc(doc):
             changes.append(doc.change(value=value))
     return current_functions, Modification(doc_inserts=inserts, doc_changes=changes)
 
 
-def _decode_doc(doc: Doc | None) -> CodeVersions:
-    """Decode a doc. A missing or invalid doc means that the earlier code had no schedule and no limits."""
+def _record_id(name: str) -> str:
+    """Return the id of a function's record. It is a hash, because a name can be longer than an id."""
+    return blake2b(name.encode(), digest_size=_DIGEST_BYTES).hexdigest()
+
+
+def _decode_doc(doc: Doc | None) -> FunctionRecord:
+    """Decode a record. A missing or invalid one means that the earlier code has declared nothing."""
     with suppress(msgspec.ValidationError):  # other programs can write there
         if doc is not None:
-            return msgspec.convert(doc.value, CodeVersions)
-    return CodeVersions(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
-
-
-async def _read_docs(client: AsyncClient, functions: list[JobDefinition]) -> dict[str, Doc]:
-    ids_by_namespace: dict[str, list[str]] = {}
-    for function in functions:
-        namespace = schedules_queue(function.app.path)
-        ids_by_namespace.setdefault(namespace, []).append(function.schedule_id())
-    return {
-        doc.id: doc
-        for namespace, ids in ids_by_namespace.items()
-        for doc in await client.docs(namespace, id=ids, limit=len(ids))
-    }
+            return msgspec.convert(doc.value, FunctionRecord)
+    return FunctionRecord()
 
 
 async def write_limits(client: AsyncClient, functions: Iterable[JobDefinition]) -> None:
@@ -213,11 +229,9 @@ async def write_limits(client: AsyncClient, functions: Iterable[JobDefinition]) 
     Raises:
         PermissionDenied: there is something to store, and the token may not read or change the settings.
     """
-    wanted: dict[str, dict[str, Any]] = {}
-    for function in functions:
-        wanted |= {function.queue: limits_of(function), **function.related_queues}
+    wanted = {function.queue: limits_of(function) for function in functions}
     try:
-        rows = {row.pattern: row for row in await client.settings(internal=True)}
+        rows = {row.pattern: row for row in await client.settings()}
     except PermissionDenied:
         if any(wanted.values()):
             raise
@@ -239,7 +253,7 @@ def _warn_about_extra_limits(queue: str, current: dict[str, Any], in_code: dict[
     if extra:
         _log.warning(
             "%s has a limit that its code does not have: %s. If older code has set it, remove it: %s",
-            queue.removesuffix(SLOTS_SUFFIX),
+            queue,
             _format_options(extra),
             _set_command(queue, dict.fromkeys(extra, 0)),  # 0 removes a limit
         )
@@ -247,15 +261,12 @@ def _warn_about_extra_limits(queue: str, current: dict[str, Any], in_code: dict[
 
 def _permission_hint(queue: str, limits: dict[str, Any]) -> str:
     return (
-        f"the token of this worker may not set the limits of {queue.removesuffix(SLOTS_SUFFIX)}. Ask an administrator"
+        f"the token of this worker may not set the limits of {queue}. Ask an administrator"
         f" to set them once: {_set_command(queue, limits)}. To see them, the worker needs the read permission"
     )
 
 
 def _set_command(queue: str, limits: dict[str, Any]) -> str:
-    if queue.endswith(SLOTS_SUFFIX):
-        queue = f"{queue.removesuffix(SLOTS_SUFFIX)} --workflows"
-        limits = {name: value for name, value in limits.items() if name != "order"}
     return f"raftq queues set {queue} {_format_options(limits)}"
 
 

@@ -33,7 +33,6 @@ from raftq.jobs.scheduling.schedule import Schedule
 from raftq.jobs.serialization.header import HEADER
 from raftq.model.tasks import Insert, Modification, Task
 from raftq.wire.durations import DAY_MS
-from raftq.wire.workflows import IS_WORKFLOW
 from raftq.worker.exceptions import Reject
 
 SCHEDULES: Final = "/schedules"
@@ -93,7 +92,7 @@ class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     def job(self, id_: str, now_ms: int) -> Insert:
         """Return the insert for the job of the run that is due, which stands for all missed runs."""
-        header: dict[str, object] = {IS_WORKFLOW: True} if self.is_workflow else {}
+        header: dict[str, object] = {}
         if self.expires_ms is not None and self.due is not None:
             header[START_DEADLINE] = self._last_run_ms(self.due, now_ms) + self.expires_ms
         value = self.arguments | ({HEADER: header} if header else {})

@@ -5,13 +5,12 @@ new header copies the object as it is (:mod:`raftq.jobs.job_state`), which keeps
 releases.
 """
 
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
 import msgspec
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import Struct
 
-from raftq.wire.documents import DurationMs, Id, TimeMs
-from raftq.wire.workflows import StoredError
+from raftq.wire.documents import Id, TimeMs
 
 HEADER: Final = "#"
 ZONES: Final = "zones"
@@ -24,12 +23,9 @@ class Header(Struct, frozen=True, kw_only=True, gc=False):
     """The fields of a header. :mod:`raftq.jobs.job_state` says what each means. Unknown fields are ignored."""
 
     # Set when the job is enqueued.
-    keep_ms: DurationMs | UnsetType | None = UNSET
     jobs: tuple[Id, ...] = ()
     start_deadline: TimeMs | None = None
     zones: Zones | None = None
-    parent: Id | None = None
-    workflow: bool = False
     # W3C Trace Context wants an invalid context ignored, so it must not fail the job.
     traceparent: object = None
     tracestate: object = None
@@ -38,18 +34,12 @@ class Header(Struct, frozen=True, kw_only=True, gc=False):
     progress: Any = None
     result: Any = None
     result_zones: Zones | None = None
-    error: StoredError | None = None
     incompatible_since: TimeMs | None = None
-    restarts: Annotated[int, Meta(ge=0)] = 0
     runs: tuple[tuple[TimeMs, str], ...] = ()
 
     # Set by the node when it forks a workflow.
     successor: Id | None = None
     fork_of: tuple[Id, int] | None = None
-
-    def keep_ms_or(self, default: int | None) -> int | None:
-        """Return how long the job is kept after its end. ``default`` is the ``keep`` of its function."""
-        return default if self.keep_ms is UNSET else self.keep_ms
 
 
 class InvalidHeader(Header, frozen=True, kw_only=True, gc=False):

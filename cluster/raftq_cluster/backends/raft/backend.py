@@ -44,7 +44,7 @@ from raftq_cluster.backends.state_import import abandon, import_state, refuse_wh
 from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import CLAIM, RENEW, Claim, Operation, Tick, Verify
-from raftq_cluster.core.outcomes import Done, NotDone, Outcome, TaskRow
+from raftq_cluster.core.outcomes import Done, NotDone, Outcome, ValueRow
 from raftq_cluster.core.queries import Digest, Time
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.prefixes import PrefixRow
@@ -251,7 +251,7 @@ class RaftBackend:
         if not isinstance(outcome, Done):
             raise StoppedError(f"no entry could be logged: {outcome}")
 
-    def load_values(self, rows: Sequence[TaskRow]) -> Awaitable[list[TaskRow | None]]:
+    def load_values(self, rows: Sequence[ValueRow]) -> Awaitable[list[ValueRow | None]]:
         if self._loader is None:
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
         return self._loader.rows(rows)

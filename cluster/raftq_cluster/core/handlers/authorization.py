@@ -21,7 +21,6 @@ from typing import NamedTuple
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import task_keys
-from raftq_cluster.core.handlers.cancellation import working_queue
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.patterns import prefix_of
@@ -38,6 +37,7 @@ from raftq_cluster.core.permissions import (
     may_have_header,
 )
 from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.task_state import work_queue_of
 
 
 class RequiredPermission(NamedTuple):
@@ -80,7 +80,7 @@ def _refuse_replacement(state: State, grants: Grants, modify: op.Modify) -> Refu
     Otherwise a client that may only insert could remove a failed charge, and release the jobs that wait for it.
     """
     for old in task_keys.plan(state, modify).replaced.values():
-        queue = working_queue(old.queue.name, old.traits.origin)
+        queue = work_queue_of(old.queue.name, old.traits.origin)
         if not (old.is_cancelled() or allows(grants, MAY_CHANGE, queue)):
             return forbidden(MAY_CHANGE, queue)
     return None
@@ -179,7 +179,8 @@ def required_permissions(
     # Deletes, depends, appends, trims and links each need one permission on the queue in which their task is.
     others = [(deleted, MAY_DELETE) for deleted, _, _ in deletes]
     others += [(depended_on, READ) for depended_on, _, _ in depends]
-    others += [(written[0], MAY_CHANGE) for written in (*more.appends, *more.trims)]
+    others += [(id_, MAY_CHANGE) for id_, _, _, _ in more.appends]
+    others += [(id_, MAY_CHANGE) for id_, _, _ in more.trims]
     others += [(awaited, READ) for awaited in _awaited_ids(modify)]
     for id_, permission in others:
         if queue := queue_of(id_):

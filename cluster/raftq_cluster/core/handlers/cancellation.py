@@ -1,20 +1,23 @@
 """End cancelled tasks, and refuse to revive tasks that must not run again.
 
 A task is cancelled by setting its field ``cancelled`` to the reason. A client can do that (``ChangeOptions.cancel``), and
-so does the machine if a dependency does not succeed (``State.cancel_dependents``). A held task stays in its queue, so
+so does the machine if a dependency does not succeed (``State.announce_end``). A held task stays in its queue, so
 that it counts toward the limits and keeps its key until its worker has stopped. Any change that leaves it without a
 holder moves it to ``QUEUE/done/gc=0`` instead, and so does the end of its lease. A task that was replaced while it was
 running ends the same way, unless it succeeds. So neither is ever claimed again, whichever client works on it.
+
+The exception is a replaced workflow that has started: it *continues*, over as many claims as it needs. If it fails, it
+ends like any replaced task, unless it may still have to undo steps. Then it stays in the dead-letter queue, where
+operators see it, and the next use of its key stays blocked.
 """
 
 from collections.abc import Sequence
 from typing import Final
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import OptionalFields, with_fields
+from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, reason_code_of, with_fields
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.patterns import (
-    DEAD_LETTER_SUFFIX,
     FINISHED_SUFFIX,
     companion_queue,
     prefix_of,
@@ -22,39 +25,56 @@ from raftq_cluster.core.patterns import (
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_state import is_dead_lettered, role_of, work_queue_of
 
 # How long a cancelled task without ``keep_ms`` is kept, so that its reason can be read and later dependents see it.
 DEFAULT_KEEP_MS: Final = 3_600_000
 REPLACED: Final = "a later task with its key has replaced it"
-# Workflows write these texts (``raftq.wire.forks``).
-FORKED_AS: Final = "it was forked as "  # begins the reason of a cancellation
-NO_REQUEUE: Final = " cannot be requeued: "  # follows the task's id, in a line of its error
+# The reason codes with which a worker dead-letters a workflow whose undos have all run.
+_COMPENSATED: Final = ("failed", "needs_fork")
 
 
-def must_end(task: Task) -> bool:
-    """Return whether a task is cancelled or replaced, and has not ended yet."""
+def may_owe_undos(state: State, row: TaskRow) -> bool:
+    """Return whether a dead-lettered task is a workflow that was interrupted before the end of its compensation."""
+    return (
+        state.logs_of(row.id).journal.end > 0 and reason_code_of(row.optional) not in _COMPENSATED
+    )
+
+
+def continues(state: State, row: TaskRow) -> bool:
+    """Return whether a task that has not ended is a workflow that a later use of its key does not stop.
+
+    Mail counts as a start, because its sender was told that the workflow gets it.
+    """
+    if row.kind != WORKFLOW or OptionalFields(*row.optional).cancelled:
+        return False
+    logs = state.logs_of(row.id)
+    if is_dead_lettered(role_of(row.queue), row.origin):
+        return may_owe_undos(state, row)
+    return logs.journal.end > 0 or logs.inbox.end > 0
+
+
+def must_end(state: State, task: Task) -> bool:
+    """Return whether a task is cancelled or replaced, must not be claimed again, and has not ended yet."""
     fields = OptionalFields(*task.traits.optional)
-    return bool(fields.cancelled or fields.replaced) and not task.has_ended()
+    if not (fields.cancelled or fields.replaced) or task.has_ended():
+        return False
+    return not continues(state, task.row())
 
 
-def working_queue(queue: str, origin: str) -> str:
-    """Return the queue from which a task was claimed, given its current queue and its ``origin``."""
-    return origin or queue.removesuffix(FINISHED_SUFFIX).removesuffix(DEAD_LETTER_SUFFIX)
-
-
-def adjusted(old: TaskRow, new: TaskRow, now_ms: int) -> TaskRow:
+def adjusted(state: State, old: TaskRow, new: TaskRow) -> TaskRow:
     """Return the result of a change, ``new``, corrected for a task that is cancelled or replaced."""
     fields = OptionalFields(*old.optional)
     if not (fields.cancelled or fields.replaced) or gc_after_ms(new.queue) == 0:
         return new
     if gc_after_ms(old.queue) == 0:  # it is requeued
         return new._replace(optional=with_fields(old.optional, cancelled="", reason_code=""))
-    if new.claimant and new.at > now_ms:
+    if (new.claimant and new.at > state.now_ms) or continues(state, new):
         return new
     optional = old.optional
     if not fields.cancelled:
         optional = with_fields(optional, cancelled=REPLACED, reason_code="replaced")
-    return in_done_queue(old, new, now_ms)._replace(err="", optional=optional)
+    return in_done_queue(old, new, state.now_ms)._replace(err="", optional=optional)
 
 
 def in_done_queue(old: TaskRow, new: TaskRow, now_ms: int) -> TaskRow:
@@ -62,7 +82,7 @@ def in_done_queue(old: TaskRow, new: TaskRow, now_ms: int) -> TaskRow:
     # The request does not name the origin, so the fence has not checked it, and another shard may own its prefix.
     origin = old.origin if prefix_of(old.origin) == prefix_of(old.queue) else ""
     return new._replace(
-        queue=companion_queue(working_queue(old.queue, origin), FINISHED_SUFFIX),
+        queue=companion_queue(work_queue_of(old.queue, origin), FINISHED_SUFFIX),
         at=now_ms + (OptionalFields(*old.optional).keep_ms or DEFAULT_KEEP_MS),
         claimant="",
         serial=0,
@@ -74,17 +94,17 @@ def in_done_queue(old: TaskRow, new: TaskRow, now_ms: int) -> TaskRow:
 def revival_refusal(state: State, changes: Sequence[op.Change]) -> Refused | None:
     """Refuse a change that would run an ended task beside another use of its key, or without its dependencies.
 
-    Also refuse to requeue a workflow that has a successor, or whose error says that a requeue would run nothing.
+    Also refuse to requeue a workflow that has a successor, or whose reason code says that a requeue would run nothing.
     """
     for change in changes:
         task, queue = state.tasks[change[0]], change[2]  # Change.id and Change.queue
         if queue is None:
             continue
         # A requeue clears the error and keeps the value: Change.err and Change.value.
-        if queue == task.traits.origin and change[9] == "" and change[5] is None:
-            _, begin, rest = task.traits.err.rpartition(f"\n{task.id}{NO_REQUEUE}")
-            if begin:
-                return Refused("invalid", begin[1:] + rest.partition("\n")[0])
+        is_requeue = queue == task.traits.origin and change[9] == "" and change[5] is None
+        if is_requeue and reason_code_of(task.traits.optional) == "needs_fork":
+            advice = f"no step would run again. Instead, run: raftq fork {task.id}"
+            return Refused("invalid", f"{task.id} cannot be requeued: {advice}")
         if not task.has_ended() or gc_after_ms(queue) == 0:
             continue
         if problem := _why_no_revival(state, OptionalFields(*task.traits.optional)):
@@ -93,7 +113,7 @@ def revival_refusal(state: State, changes: Sequence[op.Change]) -> Refused | Non
 
 
 def _why_no_revival(state: State, fields: OptionalFields) -> str:
-    if fields.cancelled.startswith(FORKED_AS):
+    if fields.reason_code == "forked":
         return fields.cancelled
     if fields.parent and fields.cancelled:
         return f"its workflow {fields.parent} was told that it did not succeed, and may have compensated"

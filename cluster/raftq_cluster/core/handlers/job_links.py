@@ -94,7 +94,7 @@ def _link_inserted(
     """Make an inserted task wait for ``ids``, but not for itself or for the later inserts of its modification."""
     after = " ".join(_live_ids(state, ids, {row.id for row in this_and_later}))
     _cancel_if_dependency_failed(state, task, ids)
-    if after and not must_end(task):
+    if after and not must_end(state, task):
         _set_after(state, task, after)
     else:
         unblock(state, task)

@@ -6,7 +6,7 @@ from typing import Final
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import RENEWED
 from raftq_cluster.core.field_types import headers_of
-from raftq_cluster.core.handlers import authorization, group_rates, modification
+from raftq_cluster.core.handlers import authorization, group_rates, modification, unblocking
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import (
     CLAIMED,
@@ -21,6 +21,7 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
 )
 from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.groups import Group
 from raftq_cluster.core.tables.idempotency import record_key_of
 from raftq_cluster.core.tables.queue import Queue, Task
 
@@ -39,6 +40,8 @@ def claim(state: State, operation: op.Claim) -> Outcome:
     """Take ready tasks of some queues and hold them for the claimant."""
     _, _, claimant, names, lease_ms, limit, serial, batches_groups = operation
     claimant = claimant or ANONYMOUS
+    if state.links.ended:  # a worker sends its next claim with its commit
+        unblocking.remove_ended_links(state)
     if len(names) == 1 and limit == 1:  # fast path for the most common claim
         queue = state.queues.get(names[0])
         if queue is None or not queue.claimable_count(state.now_ms):
@@ -50,24 +53,39 @@ def claim(state: State, operation: op.Claim) -> Outcome:
     taken: list[TaskRow] = []
     bytes_left = MAX_CLAIM_BYTES
     position = batched = 0  # the current queue; how many tasks of its current group are taken
-    group = ""  # the group to continue with, if any
+    batch: Group[Task] | None = None  # the group to continue with
     while queues and len(taken) < limit and bytes_left > 0:
-        if not group:
+        if batch is None:
             # Choose uniformly among the queues, not among their tasks, so that a long queue does not starve a short one.
             position, batched = 0 if len(queues) == 1 else state.prng.below(len(queues)), 0
         queue = queues[position]
-        row = state.lease(queue, claimant, lease_ms, serial, group).row()
-        taken.append(row)
         if queue.is_limited:
-            queue.consume_token(state.now_ms)
-            group_rates.consume(state, queue, row.group)
+            row, is_start = _lease_within_limits(state, queue, operation, batch)
+            batched += 1
+            may_extend = batches_groups and is_start
+            batch = queue.next_in_batch(row.group, batched, state.now_ms) if may_extend else None
+        else:
+            row = state.lease(queue, claimant, lease_ms, serial).row()
+        taken.append(row)
         bytes_left -= len(row.value) + len(row.err) + len(headers_of(row.optional))
-        batched += 1
-        continues = batches_groups and queue.can_extend_batch(row.group, batched, state.now_ms)
-        group = row.group if continues else ""
-        if not (group or queue.claimable_count(state.now_ms)):
+        if batch is None and not queue.claimable_count(state.now_ms):
             queues.remove(queue)
     return Claimed(tuple(taken)) if taken else NOTHING
+
+
+def _lease_within_limits(
+    state: State, queue: Queue, operation: op.Claim, batch: Group[Task] | None
+) -> tuple[TaskRow, bool]:
+    """Claim one task of a queue with limits. Return it, and whether they apply: it was no admitted workflow."""
+    _, _, claimant, _, lease_ms, _, serial, _ = operation
+    running = queue.running()
+    group = queue.next_at_limit(state.now_ms) if batch is None else batch
+    row = state.lease(queue, claimant or ANONYMOUS, lease_ms, serial, group).row()
+    is_start = queue.running() > running
+    if is_start:
+        queue.consume_token(state.now_ms)
+        group_rates.consume(state, queue, row.group)
+    return row, is_start
 
 
 def withdraw(state: State, operation: op.Withdraw) -> Outcome:
@@ -144,7 +162,7 @@ def _reason_lost(state: State, id_: str, version: int, claimant: str) -> str:
     # At version 0 there is no lease, because the claimant only shows who inserted the task.
     if task.work.claimant != claimant or not version:
         return CLAIMED
-    if task.is_held():
+    if task.is_held() or task.traits.admitted:
         return ""
     # The lease has expired, so a renewal needs a free slot within ``max_running`` and ``max_running_per_group``.
     free_slots = min(task.queue.free_slots(), task.queue.group_free_slots(task.traits.group))

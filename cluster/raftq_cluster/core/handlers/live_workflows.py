@@ -12,11 +12,11 @@ from collections.abc import Sequence
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import mail, modification
-from raftq_cluster.core.handlers.cancellation import working_queue
 from raftq_cluster.core.log_records import CANCEL, LogRecord
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_state import work_queue_of
 
 
 def is_live(state: State, task: Task) -> bool:
@@ -80,7 +80,7 @@ def refusal(state: State, operation: op.Modify, cancellations: dict[int, str]) -
 def _stays_or_is_requeued(task: Task, change: op.Change) -> bool:
     if change.queue in (None, task.queue.name):
         return True
-    home = working_queue(task.queue.name, task.traits.origin)
+    home = work_queue_of(task.queue.name, task.traits.origin)
     return task.is_dead_lettered() and change.queue == home and not change.err
 
 

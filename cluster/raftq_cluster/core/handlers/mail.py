@@ -14,7 +14,6 @@ from typing import Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, is_suspended, with_fields
-from raftq_cluster.core.handlers.cancellation import working_queue
 from raftq_cluster.core.log_records import SIGNAL, LogRecord
 from raftq_cluster.core.outcomes import (
     CHANGE,
@@ -31,6 +30,7 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 from raftq_cluster.core.tables.task_logs import MAX_STATUS_BYTES
+from raftq_cluster.core.tables.task_state import work_queue_of
 
 _RELEASES: Final = (op.AT, op.DELAY)  # arrival modes
 _NO_RELEASE: Final = Refused(
@@ -77,14 +77,15 @@ def recipients(
 
 def recipient(state: State, post: op.Post) -> Task | None:
     """Return the workflow that a post names, if there is one."""
-    task = state.tasks.get(post.id) if post.id else state.task_keys.latest(post.queue, post.key)
+    keys = state.task_keys
+    task = state.tasks.get(post.id) if post.id else keys.running_use(post.queue, post.key)
     if task is None or task.traits.kind != WORKFLOW:
         return None
     return task if post.queue in ("", _function_of(task)) else None
 
 
 def _function_of(task: Task) -> str:
-    return working_queue(task.queue.name, task.traits.origin)
+    return work_queue_of(task.queue.name, task.traits.origin)
 
 
 def receipt(task: Task) -> Posted:

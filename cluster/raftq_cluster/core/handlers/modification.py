@@ -39,6 +39,7 @@ from raftq_cluster.core.field_types import (
     OptionalFields,
     OptionalTuple,
     as_inserted,
+    is_admitted,
     key_of,
     reason_code_of,
     with_fields,
@@ -162,7 +163,7 @@ def end_cancelled_after_lease(state: State) -> None:
     """End the cancelled and replaced tasks whose leases have expired at the start of this entry."""
     # Positions 0 and 2 are Event.kind and Event.id.
     for task in [state.tasks[event[2]] for event in state.events if event[0] == EXPIRED]:
-        if task.traits.optional and cancellation.must_end(task):
+        if task.traits.optional and cancellation.must_end(state, task):
             end_cancelled(state, task)
 
 
@@ -178,7 +179,9 @@ def preview(state: State, operation: op.Modify) -> Modified:
 def _new_row(state: State, insert: op.Insert) -> TaskRow:
     """Return the row that a task would have if it were inserted now."""
     new = op.Insert(*insert)
-    now_ms = state.now_ms
+    now_ms, kind, optional = state.now_ms, new.kind, new.optional
+    if not kind and new.queue in state.docs.functions:
+        kind, optional = state.declared_fields(new.queue, optional)
     return TaskRow(
         id=new.id,
         version=0 if new.is_new_id else state.first_versions.of(new.id),
@@ -195,8 +198,8 @@ def _new_row(state: State, insert: op.Insert) -> TaskRow:
         modified=now_ms,
         serial=0,
         group=new.group,
-        kind=new.kind,
-        optional=as_inserted(new.optional, new.queue),
+        kind=kind,
+        optional=as_inserted(optional, new.queue),
     )
 
 
@@ -312,9 +315,8 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
     had_lease = bool(task.work.claimant and task.version)  # it may have expired
     if row.queue != task.queue.name:
         to = row.queue
-        if row.origin or (
-            reason and row.err and not task.is_cancelled()
-        ):  # the latter is a failed child
+        is_failed_child = reason and row.err and not task.is_cancelled()
+        if row.origin or is_failed_child:
             kind = FAILED
         elif had_lease and is_by_holder and not reason:
             kind = DONE
@@ -332,7 +334,7 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
 def _result_of(state: State, task: Task, change: op.Change, caller: str) -> TaskRow:
     """Return the row that results from a change, with the rules for children and suspensions."""
     old = task.row()
-    new = _changed_row(old, change, caller, state.now_ms)
+    new = _changed_row(state, old, change, caller)
     if not (old.optional or change[-1]):
         return new
     if new.queue != old.queue:
@@ -340,12 +342,10 @@ def _result_of(state: State, task: Task, change: op.Change, caller: str) -> Task
     return mail.with_suspension(state, old, new, op.ChangeOptions(*change[-1]))
 
 
-def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> TaskRow:
+def _changed_row(state: State, row: TaskRow, change: op.Change, caller: str) -> TaskRow:
     """Return the row that results from a change, without changing the task.
 
-    The arrival mode decides who holds the task: ``KEEP`` changes nothing, ``AT`` and ``DELAY`` release it, and
-    ``LEASE`` gives it to ``caller``, as does ``HOLD_UNTIL`` with a future time. Every mode but ``KEEP`` drops the
-    task's links.
+    Every arrival mode but ``KEEP`` drops the task's links.
 
     A move clears ``serial``, TaskQ's integer id within the old queue. If the move sets ``err``, ``origin`` becomes the
     old queue; any other move clears it. For ``expired_leases``, see ``dead_lettering``.
@@ -354,19 +354,11 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
     if expired_leases is None:
         is_kept = row.claimant != caller and (queue is None or queue == row.queue)
         expired_leases = row.expired_leases if is_kept else 0
-    at = row.at
-    holder = row.claimant if row.version else ""
     if row.after and arrival in _ABSOLUTE_ARRIVALS and ms >= BLOCKED_FROM_MS:
         # A client that sends a time in the year 9900 has read it from the blocked task, so the task stays blocked.
         arrival = op.KEEP
-    if arrival == op.AT:
-        at, holder = max(ms, now_ms), ""
-    elif arrival == op.DELAY:
-        at, holder = now_ms + ms, ""
-    elif arrival == op.LEASE:
-        at, holder = now_ms + ms, caller
-    elif arrival == dialect.HOLD_UNTIL:
-        at, holder = (ms, caller) if ms > now_ms else (now_ms, "")
+    now_ms = state.now_ms
+    at, holder = _time_and_holder(row, arrival, ms, caller, now_ms)
     serial, origin = row.serial, row.origin
     if queue is not None and queue != row.queue:
         serial, origin = 0, row.queue if err else ""
@@ -392,8 +384,27 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
         kind=row.kind,
         optional=row.optional if err is None else _with_reason_code(row.optional, code),
     )
-    changed = cancellation.adjusted(row, changed, now_ms) if row.optional else changed
-    return changed if changed.queue == row.queue else _with_time_of_move(changed, now_ms)
+    changed = cancellation.adjusted(state, row, changed) if row.optional else changed
+    return changed if changed.queue == row.queue else _as_moved(changed, now_ms)
+
+
+def _time_and_holder(
+    row: TaskRow, arrival: int, ms: int, caller: str, now_ms: int
+) -> tuple[int, str]:
+    """Return a task's arrival time and claimant after a change.
+
+    ``KEEP`` changes nothing, ``AT`` and ``DELAY`` release the task, and ``LEASE`` gives it to ``caller``, as does
+    ``HOLD_UNTIL`` with a future time.
+    """
+    if arrival == op.AT:
+        return max(ms, now_ms), ""
+    if arrival == op.DELAY:
+        return now_ms + ms, ""
+    if arrival == op.LEASE:
+        return now_ms + ms, caller
+    if arrival == dialect.HOLD_UNTIL:
+        return (ms, caller) if ms > now_ms else (now_ms, "")
+    return row.at, row.claimant if row.version else ""
 
 
 def _with_reason_code(optional: OptionalTuple, code: str) -> OptionalTuple:
@@ -403,8 +414,10 @@ def _with_reason_code(optional: OptionalTuple, code: str) -> OptionalTuple:
     return with_fields(optional, reason_code=code)
 
 
-def _with_time_of_move(row: TaskRow, now_ms: int) -> TaskRow:
-    """Return the row of a moved task, with ``moved_at`` if it needs that for the retention of its new queue."""
+def _as_moved(row: TaskRow, now_ms: int) -> TaskRow:
+    """Return the row of a moved task: it is not admitted, and has ``moved_at`` if its new queue needs that."""
+    if is_admitted(row.optional):
+        row = row._replace(optional=with_fields(row.optional, admitted=False))
     if not is_sqs_queue(row.queue):
         return row
     return row._replace(optional=with_fields(row.optional, moved_at=now_ms))

@@ -54,6 +54,6 @@ def _release(state: State, task: Task, delay_ms: int) -> TaskRow:
     work.expired_leases = 0  # the worker has responded, so the task has not crashed it
     state.set_modified(task)
     state.place(task)
-    if cancellation.must_end(task):
+    if cancellation.must_end(state, task):
         modification.end_cancelled(state, task)
     return task.row()

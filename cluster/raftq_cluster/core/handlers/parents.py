@@ -5,7 +5,7 @@ that id gets no outcome. ``State.announce_end`` posts the outcome and removes th
 
 A failed child does not stay in the dead-letter queue. There it would block its parent, and someone could requeue it
 after the parent has compensated for it. There are two exceptions, which wait for an operator. With the reason code
-``incompatible``, a deploy would otherwise make the parent compensate. With ``undo_failed``, nothing could retry the undo.
+``incompatible``, a deploy would otherwise make the parent compensate. And nothing could run the undos that a workflow owes.
 """
 
 from collections.abc import Sequence
@@ -16,12 +16,11 @@ from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import OptionalFields, reason_code_of, with_fields
 from raftq_cluster.core.handlers import cancellation
 from raftq_cluster.core.outcomes import Refused, TaskRow
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_state import role_of
 
-_NEEDS_OPERATOR: Final = ("incompatible", "undo_failed")  # reason codes
 _NO_ERROR: Final = "it was moved to the dead-letter queue"
 
 
@@ -37,7 +36,7 @@ def refusal(operation: op.Modify) -> Refused | None:
             problem = "the modification must also append to the journal of that existing task"
         elif options.key_rule not in (op.FAIL, op.REPLACE):
             problem = "its if_key_exists must be fail or replace, or there may be no new task"
-        elif gc_after_ms(queue) == 0 or queue.endswith(DEAD_LETTER_SUFFIX):
+        elif role_of(queue) in ("done", "dead_letter"):
             problem = f"it would not run in {queue}"
         else:
             continue
@@ -80,8 +79,9 @@ def with_failure(state: State, task: Task, new: TaskRow) -> TaskRow:
     if parent is None or parent.has_ended():
         return new
     code = reason_code_of(new.optional)
-    has_failed = new.origin or new.queue.endswith(DEAD_LETTER_SUFFIX)
-    if not has_failed or (code in _NEEDS_OPERATOR and gc_after_ms(new.queue) != 0):
+    has_failed = new.origin or role_of(new.queue) == "dead_letter"
+    needs_operator = code == "incompatible" or cancellation.may_owe_undos(state, new)
+    if not has_failed or (needs_operator and gc_after_ms(new.queue) != 0):
         return new
     optional = with_fields(
         new.optional,

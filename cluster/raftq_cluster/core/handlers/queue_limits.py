@@ -3,7 +3,8 @@
 ``max_running`` limits how many tasks of a queue are held at once. ``rate`` limits how often they are handed out: each
 time uses one rate token, and the queue gets new ones at even intervals. Both limits also exist per group. A claim
 checks them itself. But a change can make a task *newly held* in a queue too, by setting a lease or by moving a held
-task there. Such changes must fit into the same limits, or a client could bypass them.
+task there. Such changes must fit into the same limits, or a client could bypass them. An admitted workflow has
+passed them already (``State.admit``).
 
 ``max_tasks`` limits inserts only. So a full queue never keeps a task from being finished, retried or moved.
 
@@ -17,7 +18,6 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import group_rates
 from raftq_cluster.core.outcomes import CHANGE, CLAIMED, FailedPart, Refused, TaskRow, store_full
-from raftq_cluster.core.patterns import INTERNAL_SUFFIXES
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue, Task
 
@@ -73,8 +73,7 @@ def max_tasks_refusal(state: State, operation: op.Modify) -> Refused | None:
             added[name] -= 1
     for name, count in added.items():
         queue = _existing_or_new_queue(state, name)
-        # Each retained workflow has a chore, so a limit for the pattern of an app would stop its workflows.
-        if count > 0 and not (queue.allows_more_tasks(count) or name.endswith(INTERNAL_SUFFIXES)):
+        if count > 0 and not queue.allows_more_tasks(count):
             return store_full("max_tasks", queue.effective.max_tasks or 0, f" for the queue {name}")
     return None
 
@@ -120,7 +119,7 @@ def _newly_held(
         task = state.tasks[id_]
         name = task.queue.name if new_queue is None else new_queue
         is_held, is_same_queue = task.is_held(), name == task.queue.name
-        is_counted_already = is_held and is_same_queue
+        is_counted_already = (is_held or task.traits.admitted) and is_same_queue
         if is_counted_already or not _will_be_held(state, is_held, arrival, ms):
             continue
         # A client that resumes its own expired lease needs no token, because the task was handed out to it before.

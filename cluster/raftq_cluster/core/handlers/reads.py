@@ -29,9 +29,9 @@ from raftq_cluster.core.outcomes import (
     QueueStats,
     QueueTotals,
     SpaceUse,
+    StatusRow,
     TaskRow,
 )
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, INTERNAL_SUFFIXES
 from raftq_cluster.core.permissions import READ, allows
 from raftq_cluster.core.snapshots.digest import digest
 from raftq_cluster.core.state import State
@@ -40,6 +40,7 @@ from raftq_cluster.core.tables.failures import ErrorKey
 from raftq_cluster.core.tables.queue import Queue, Task
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_lists import DELETED
+from raftq_cluster.core.tables.task_state import work_queue_of
 
 MAX_SCANNED: Final = 5_000  # queues or errors that are scanned per batch (1 to 2 ms of work)
 MAX_ROWS: Final = 1_000  # rows that are built, or sets of docs counted, per batch (up to 5 ms)
@@ -68,9 +69,7 @@ def _queues(state: State, query: queries.Queues, _: int) -> Generator[None, None
 def _listed_queues(
     state: State, prefixes: tuple[str, ...], names: tuple[str, ...]
 ) -> Iterator[str]:
-    for name in state.prefixes.readable(state.queues.matching(prefixes, names)):
-        if not name.endswith(INTERNAL_SUFFIXES) or name in names:
-            yield name
+    return iter(state.prefixes.readable(state.queues.matching(prefixes, names)))
 
 
 def _largest_queues(
@@ -103,7 +102,7 @@ def _stuck_queues(
             if (at := queue.oldest_ready_at()) is not None
             and (queue.paused or at < query.since_ms)
             and not state.prefixes.is_away(queue.name)
-            and not queue.name.endswith(DEAD_LETTER_SUFFIX)
+            and queue.role != "dead_letter"
             and (query.grants is None or allows(query.grants, READ, queue.name))
         ]
         oldest = nsmallest(query.limit, oldest + stuck)
@@ -120,7 +119,6 @@ def _largest_uses(
             use
             for use in batch
             if use.items
-            and not use.name.endswith(INTERNAL_SUFFIXES)
             and not state.prefixes.is_away(use.name)
             and (query.grants is None or allows(query.grants, READ, use.name))
         ]
@@ -158,8 +156,14 @@ def _queue_rows(state: State, names: list[str]) -> Generator[None, None, list[Qu
         if begin:
             yield
         queues = [state.queues.get(name) for name in names[begin : begin + MAX_ROWS]]
-        rows += [current_stats(state, queue) for queue in queues if queue is not None]
+        rows += [_queue_row(state, queue) for queue in queues if queue is not None]
     return rows
+
+
+def _queue_row(state: State, queue: Queue) -> QueueStats:
+    stats = current_stats(state, queue)
+    function = state.docs.functions.get(work_queue_of(queue.name))
+    return stats if function is None else stats._replace(kind=function.kind)
 
 
 def _group_use(state: State, query: queries.GroupUse, _: int) -> tuple[int, int]:
@@ -245,6 +249,12 @@ def _logs(state: State, query: queries.Logs, _: int) -> LogsRead | None:
     journal = logs.page(logs.journal, query.journal, query.max_bytes)
     inbox = logs.page(logs.inbox, query.inbox, query.max_bytes)
     return LogsRead(task.queue.name, logs.status, journal, inbox)
+
+
+def _statuses(state: State, query: queries.Statuses, _: int) -> list[StatusRow]:
+    tasks = [state.tasks.get(id_) for id_ in query.ids]
+    ids = [task.id for task in tasks if task is not None and task.queue.name == query.queue]
+    return [StatusRow(id_, status) for id_ in ids if (status := state.logs_of(id_).status)]
 
 
 # --- docs ----------------------------------------------------------------------------------------
@@ -342,27 +352,16 @@ def _top_failures(
     return [table.row(key, examples) for _, _, key in top if key in table.tasks]
 
 
-def _awaited_failures(
-    state: State, query: queries.AwaitedFailures, _: int
+def _dead_children(
+    state: State, _query: queries.DeadChildren, _: int
 ) -> Generator[None, None, dict[str, list[TaskRow]]]:
-    """Scan the tasks of the dead-letter queues or the awaited tasks, whichever are fewer."""
-    names, queues = {key.queue for key in state.failures.tasks}, list[Queue]()
-    for some in _queue_batches(state):
-        queues += [it for it in some if it.name in names or it.name.endswith(DEAD_LETTER_SUFFIX)]
-        yield
-    dependents = state.links.dependents
-    candidates: Iterator[Task | None] = (
-        iter([task for queue in queues for task in chain(queue.ready, queue.waiting)])
-        if sum(queue.size for queue in queues) < len(dependents)
-        else map(state.tasks.get, list(dependents))
-    )
     found: dict[str, list[TaskRow]] = {}
-    while batch := list(islice(candidates, MAX_ROWS)):
-        for task in batch:
-            if task is not None and task.is_dead_lettered():
-                watcher = dependents.get(task.id, {}).get(task.id + query.suffix)
-                if watcher is not None and not state.prefixes.is_away(task.queue.name):
-                    found.setdefault(watcher.queue.name, []).append(task.row()._replace(value=b""))
+    ids = iter(list(state.failures.children))
+    while batch := list(islice(ids, MAX_ROWS)):
+        for task in filter(None, map(state.failures.children.get, batch)):
+            parent = state.parent_of(task)
+            if parent is not None and not state.prefixes.is_away(task.queue.name):
+                found.setdefault(parent.queue.name, []).append(task.row()._replace(value=b""))
         yield
     return found
 
@@ -412,6 +411,7 @@ _HANDLERS: Final[dict[type, Callable[[State, Any, int], Any]]] = {
     queries.Collectable: collectable,
     queries.Failures: _failures,
     queries.OneFailure: _one_failure,
-    queries.AwaitedFailures: _awaited_failures,
+    queries.Statuses: _statuses,
+    queries.DeadChildren: _dead_children,
     queries.Digest: _digest,
 }

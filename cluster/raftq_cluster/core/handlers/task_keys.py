@@ -13,7 +13,8 @@ free under every rule. What becomes of a replaced task depends on its state:
 
 - One that has ended stays where it is.
 - One that is held may finish, and the new task is blocked until then. It is not retried (``cancellation``).
-- Any other is deleted.
+- A workflow that has started continues, and the new task is blocked until it has ended (``cancellation.continues``).
+- Any other is deleted. If it has logs, it moves to its queue of finished tasks instead, where they can still be read.
 
 The dependents of a replaced task that has not ended wait for the new task instead. The exception are those that need
 its result (``after_needs``), and those of a cancelled task: they are cancelled unless the old task succeeds.
@@ -27,7 +28,8 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import Event
 from raftq_cluster.core.field_types import NEEDS_RESULT, OptionalFields, key_of
 from raftq_cluster.core.handlers import renumbering
-from raftq_cluster.core.handlers.cancellation import REPLACED
+from raftq_cluster.core.handlers.cancellation import REPLACED, continues
+from raftq_cluster.core.handlers.modification import end_cancelled
 from raftq_cluster.core.handlers.unblocking import remove_ended_links_of
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.state import State
@@ -49,11 +51,12 @@ class Plan(NamedTuple):
 
     duplicates: dict[int, Task]  # the task that is kept instead
     replaced: dict[int, Task]
+    followed: dict[int, Task]  # the replaced tasks that go on, and that the new task waits for
     freed: dict[int, Task]  # the task with the key, which the transaction itself ends
     decided: set[int]  # the inserts for which a key in use is no conflict
 
 
-NO_KEYS: Final = Plan({}, {}, {}, set())
+NO_KEYS: Final = Plan({}, {}, {}, {}, set())
 """The plan if no insert has a key. Callers test for it by identity."""
 
 
@@ -62,32 +65,52 @@ def plan(state: State, operation: op.Modify) -> Plan:
     result = NO_KEYS
     ended: set[str] | None = None
     for position, insert in enumerate(operation[3]):  # Modify.inserts
-        queue, key = insert[0], key_of(insert[12])  # Insert.queue and Insert.optional
-        if not key:
+        if not key_of(insert[12]):  # Insert.optional
             continue
         if ended is None:
-            result, ended = Plan({}, {}, {}, set()), _ended_by(op.Modify(*operation))
-        old, rule = state.task_keys.latest(queue, key), op.InsertOptions(*insert[-1]).key_rule
-        if rule != op.FAIL:
-            result.decided.add(position)
-        if old is None:
-            running = state.task_keys.still_running(queue, key)
-            if running and rule == op.KEEP_OLD:
-                result.duplicates[position] = state.tasks[running[0]]
-        elif old.id in ended:
-            result.freed[position] = old
-            result.decided.add(position)
-        elif rule == op.REPLACE or (rule == op.REPLACE_FAILED and _has_failed(old)):
-            result.replaced[position] = old
-        elif rule != op.FAIL:
-            result.duplicates[position] = old
+            result, ended = Plan({}, {}, {}, {}, set()), _ended_by(op.Modify(*operation))
+        _plan_insert(state, result, position, op.Insert(*insert), ended)
     return result
+
+
+def _plan_insert(
+    state: State, result: Plan, position: int, insert: op.Insert, ended: set[str]
+) -> None:
+    queue, key = insert.queue, key_of(insert.optional)
+    rule = op.InsertOptions(*insert.options).key_rule
+    old, running = state.task_keys.latest(queue, key), state.task_keys.still_running(queue, key)
+    if old is None:
+        if running and ended.issuperset(running):
+            result.freed[position] = state.tasks[running[0]]
+        elif running and rule == op.KEEP_OLD:
+            result.duplicates[position] = state.tasks[running[0]]
+    elif old.id in ended:
+        result.freed[position] = old
+    elif rule == op.REPLACE or (rule == op.REPLACE_FAILED and _has_failed(old)):
+        result.replaced[position] = old
+        if _goes_on(state, old, has_predecessor=bool(running)):
+            result.followed[position] = old
+    elif rule != op.FAIL:
+        result.duplicates[position] = old
+    if rule != op.FAIL or position in result.freed:
+        result.decided.add(position)
 
 
 def _ended_by(operation: op.Modify) -> set[str]:
     """Return the ids of the tasks that a transaction deletes, or moves to a queue with ``gc=0``."""
     moved = [change[0] for change in operation.changes if gc_after_ms(change[2] or "") == 0]
     return {*moved, *[id_ for id_, _version, _ in operation.deletes]}
+
+
+def _goes_on(state: State, old: Task, *, has_predecessor: bool) -> bool:
+    """Return whether a task goes on after it is replaced.
+
+    Mail alone does not save a rerun that still waits for an earlier use, or a key could have any number of them.
+    """
+    if old.has_ended():
+        return False
+    is_only_queued = has_predecessor and not state.has_journal(old)
+    return old.is_held() or (continues(state, old.row()) and not is_only_queued)
 
 
 def _has_failed(task: Task) -> bool:
@@ -108,9 +131,11 @@ def refusal(state: State, operation: op.Modify, keys: Plan) -> Refused | None:
     return None
 
 
-def deleted_by(keys: Plan) -> list[Task]:
-    """Return the replaced tasks that the transaction deletes."""
-    return [old for old in keys.replaced.values() if not (old.has_ended() or old.is_held())]
+def stopped_by(keys: Plan) -> list[Task]:
+    """Return the replaced tasks that the transaction deletes, or moves to their queues of finished tasks."""
+    return [
+        old for at, old in keys.replaced.items() if not (old.has_ended() or at in keys.followed)
+    ]
 
 
 def without_duplicates(state: State, operation: op.Modify, keys: Plan) -> op.Modify:
@@ -125,7 +150,7 @@ def without_duplicates(state: State, operation: op.Modify, keys: Plan) -> op.Mod
     inserts = []
     for position, insert in enumerate(starmap(op.Insert, operation.inserts)):
         if position not in keys.duplicates:
-            running = _running_before(state, insert, keys.replaced.get(position))
+            running = _running_before(state, insert, keys.followed.get(position))
             inserts.append(_relinked(insert, op.InsertOptions(*insert.options), kept_ids, running))
     changes = [
         _relinked(change, op.ChangeOptions(*change.options), kept_ids, ())
@@ -140,11 +165,9 @@ def _relinked(part: Any, options: Any, kept_ids: dict[str, str], more: Sequence[
     return part._replace(options=options._replace(after=after)) if after else part
 
 
-def _running_before(state: State, insert: op.Insert, replaced: Task | None) -> list[str]:
+def _running_before(state: State, insert: op.Insert, followed: Task | None) -> list[str]:
     ids = list(state.task_keys.still_running(insert[0], key_of(insert[12])))
-    if replaced is not None and replaced.is_held() and not replaced.has_ended():
-        ids.append(replaced.id)
-    return ids
+    return ids if followed is None else [*ids, followed.id]
 
 
 def release_keys(state: State, keys: Plan) -> None:
@@ -154,15 +177,18 @@ def release_keys(state: State, keys: Plan) -> None:
 
 
 def retire(state: State, operation: op.Modify, keys: Plan) -> None:
-    """Pass the dependents of the replaced tasks on, and delete those tasks. Call this when the new ones have links."""
+    """Pass the dependents of the replaced tasks on, and stop those tasks. Call this when the new ones have links."""
     budget = renumbering.MAX_COST
     for position, old in keys.replaced.items():
         new = state.tasks[operation.inserts[position][1]]
         if budget > 0 and _passes_on_dependents(state, old) and not new.has_ended():
             budget -= _pass_on_dependents(state, old, new)
-    for old in deleted_by(keys):
+    for old in stopped_by(keys):
         # The reason is for its remaining dependents.
         state.set_fields(old, cancelled=REPLACED, reason_code="replaced")
+        if old.id in state.logs:
+            end_cancelled(state, old)
+            continue
         event = len(state.events)  # its parent's may follow
         state.delete(old, op.header_of(operation).by or operation.claimant)
         state.events[event] = Event(*state.events[event])._replace(error=REPLACED)

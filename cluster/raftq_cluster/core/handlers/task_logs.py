@@ -116,6 +116,7 @@ def append_all(state: State, appends: Sequence[op.Append]) -> None:
             task.traits = traits_of(task.row()._replace(kind=WORKFLOW))
             state.count_contents(task)
         state.append_record(task, LogRecord(ENTRY, state.now_ms, value))
+        state.admit(task)
 
 
 def growth_by_task(

@@ -331,7 +331,7 @@ def _refusal_of_effects(state: State, checked: _Checked) -> Refused | None:
         return refused
     # Duplicates need no capacity, and replaced tasks free theirs.
     applied = task_keys.without_duplicates(state, operation, keys)
-    deletes = [*applied.deletes, *[op.Delete(old.id, 0) for old in task_keys.deleted_by(keys)]]
+    deletes = [*applied.deletes, *[op.Delete(old.id, 0) for old in task_keys.stopped_by(keys)]]
     return queue_limits.max_tasks_refusal(state, applied._replace(deletes=deletes))
 
 

@@ -15,7 +15,7 @@ has a higher number than the task that it waits for. If the live task "a" has th
 it, but dependent 5 waits for an earlier "a", which has ended. The dependents of an id are sorted by number, so those of
 an ended task come first.
 
-At the end of each entry, ``Machine`` calls ``remove_ended_links``.
+``remove_ended_links`` runs before each claim, and at the end of each entry.
 """
 
 from itertools import islice
@@ -45,12 +45,12 @@ def _ended_below(state: State, id_: str) -> int:
     return max(task.seq, failures[-1].last_seq + 1) if failures else task.seq
 
 
-def remove_ended_links(state: State, limit: int) -> None:
-    """Remove up to ``limit`` links to tasks that have ended, and unblock the dependents that have no link left."""
+def remove_ended_links(state: State) -> None:
+    """Remove links to tasks that have ended, within the entry's budget, and unblock the dependents that have none left."""
     links = state.links
-    while (id_ := links.first_ended()) is not None:
-        limit -= _remove_ended_links_to(state, id_, limit)
-        if limit <= 0:
+    while links.budget > 0 and (id_ := links.first_ended()) is not None:
+        links.budget -= _remove_ended_links_to(state, id_, links.budget)
+        if links.budget <= 0:
             return
         links.forget_end(id_)  # any remaining dependents wait for a newer task with this id
 

@@ -14,8 +14,15 @@ from itertools import chain, islice
 from types import GenericAlias
 from typing import Annotated, Any, Final, TypeAlias, get_type_hints
 
-from raftq_cluster.core.field_types import Bounds, Count, Encoding, Moment, Number, Positive
-from raftq_cluster.core.log_records import LogName
+from raftq_cluster.core.field_types import (
+    Bounds,
+    Count,
+    Encoding,
+    LogName,
+    Moment,
+    Number,
+    Positive,
+)
 from raftq_cluster.core.operations import Configure
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.patterns import matches

@@ -12,10 +12,11 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.outcomes import DocRow, Refused, SetRow, store_full
-from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX, prefix_of
+from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import Docs, Namespaces
 from raftq_cluster.core.tables.by_name import ByName
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
+from raftq_cluster.core.tables.functions import Function, declared_queue, function_of
 from raftq_cluster.core.tables.gc_index import GcIndex
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 
@@ -35,9 +36,6 @@ SET_BYTES: Final = 400
 ROW_BYTES: Final = 350  # estimated size of a doc in a response, without its value
 
 _secondary_key_and_id = itemgetter(2, 0)  # sort key for docs; faster than attrgetter
-# The same as ``DEFAULT_HISTORY_MS`` and ``MAX_HISTORY_MS`` in ``raftq.wire``.
-_DEFAULT_RETENTION_MS: Final = 7 * 86_400_000
-_MAX_RETENTION_MS: Final = 400 * 86_400_000
 
 
 class Doc(NamedTuple):
@@ -97,13 +95,6 @@ class DocSet:
     def count(self) -> int:
         return len(self.docs)
 
-    def declared_queue(self) -> str:
-        """Return ``APP/NAME`` for the set ``NAME`` in ``APP/raftq-history``, and "" for any other set."""
-        name = self.namespace.name
-        if not name.endswith(FUNCTIONS_SUFFIX) or "/" in self.key:
-            return ""
-        return f"{name.removesuffix(FUNCTIONS_SUFFIX)}/{self.key}"
-
     def response_bytes(self) -> int:
         """Return the estimated size of a response that contains all docs of the set."""
         return sum([ROW_BYTES + len(doc.value) for doc in self.docs.values()])
@@ -126,12 +117,6 @@ class DocSet:
     def delete_at(self) -> int:
         """Return the time at which the set can be deleted if it stays empty."""
         return max(self.lock.at, self.lock.modified) + EMPTY_WINDOW_MS
-
-
-def declared_retention_ms(value: bytes) -> int:
-    """Return the retention in the value of a doc of ``APP/raftq-history``. What is not a count means the default."""
-    is_count = len(value) < 20 and value.isdigit()
-    return min(int(value), _MAX_RETENTION_MS) if is_count else _DEFAULT_RETENTION_MS
 
 
 def doc_row(namespace: str, doc: Doc, lock: Lock) -> DocRow:
@@ -165,7 +150,7 @@ class DocStore:
         "copies",
         "deletion_heap",
         "first_version",
-        "function_queues",
+        "functions",
         "gc_index",
         "namespaces",
         "set_count",
@@ -180,7 +165,7 @@ class DocStore:
         # A heap of (deletion time, namespace, key) for empty sets. Items of sets that have changed since are skipped.
         self.deletion_heap: list[tuple[int, str, str]] = []
         self.gc_index = GcIndex()  # namespaces with ``gc=`` in their names
-        self.function_queues: dict[str, int] = {}  # the retention in ms that docs declare for them
+        self.functions: dict[str, Function] = {}  # by queue; derived from the function records
         self.size_bytes = self.set_count = 0
         self.bytes_by_prefix: dict[str, int] = {}  # the parts of ``size_bytes``
         # The version at which new sets start. It is above the versions of all deleted sets, because a new set may have
@@ -255,12 +240,9 @@ class DocStore:
             self._count_bytes(doc_set, -old.size_bytes())
         elif not doc_set.count():
             self._count_empty(doc_set, -1)
-        if doc.id == doc.key and (queue := doc_set.declared_queue()):
-            self.function_queues.pop(queue, None)
-            if retention_ms := declared_retention_ms(doc.value):
-                self.function_queues[queue] = retention_ms
         doc_set.docs[doc.id] = doc_set.namespace.docs[doc.id] = doc
         self._count_bytes(doc_set, doc.size_bytes())
+        self._index_function(doc_set)
 
     def delete_doc(self, doc_set: DocSet, id_: str) -> None:
         """Remove a doc from its set. Call ``put_lock`` afterwards; otherwise an emptied set is never deleted."""
@@ -269,8 +251,15 @@ class DocStore:
         self._count_bytes(doc_set, -doc_set.docs.pop(id_).size_bytes())
         if not doc_set.count():
             self._count_empty(doc_set, 1)
-        if id_ == doc_set.key:
-            self.function_queues.pop(doc_set.declared_queue(), None)
+        self._index_function(doc_set)
+
+    def _index_function(self, doc_set: DocSet) -> None:
+        """Update ``functions`` after a set's docs have changed."""
+        if queue := declared_queue(doc_set.namespace.name, doc_set.key):
+            self.functions.pop(queue, None)
+            if doc_set.count() == 1:
+                (doc,) = doc_set.docs.values()
+                self.functions[queue] = function_of(doc.value)
 
     def evict(self, namespace: str, limit: int) -> int:
         """Delete up to ``limit`` docs of a namespace's first set, or the set if it is empty. Return how many items."""

@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from raftq_cluster.core.events import first_line
+from raftq_cluster.core.field_types import owes_outcome
 from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.queue import Task
@@ -25,12 +26,13 @@ class ErrorKey(NamedTuple):
 
 
 class FailureTable:
-    """The tasks of each error, sorted by the time of their last change."""
+    """The tasks of each error, sorted by the time of their last change. ``children`` has those with a parent, by id."""
 
-    __slots__ = ("tasks",)
+    __slots__ = ("children", "tasks")
 
     def __init__(self) -> None:
         self.tasks: dict[ErrorKey, SortedList[Task]] = {}
+        self.children: dict[str, Task] = {}
 
     def add(self, task: Task) -> None:
         key = _key_of(task)
@@ -38,12 +40,15 @@ class FailureTable:
         if tasks is None:
             tasks = self.tasks[key] = SortedList(_time_and_id)
         tasks.add(task)
+        if owes_outcome(task.traits.optional):
+            self.children[task.id] = task
 
     def remove(self, task: Task) -> None:
         """Remove a task. Call this before its queue, error or ``modified`` changes."""
         key = _key_of(task)
         tasks = self.tasks[key]
         tasks.remove(task)
+        self.children.pop(task.id, None)
         if not tasks.size:
             del self.tasks[key]
 

@@ -19,6 +19,10 @@ A group that has used up its ``rate_per_group`` is throttled: it is in no run qu
 In the order ``strict``, the limit is 1, and a group is also skipped while one of its tasks waits for a retry: it was
 claimed before, and is delayed now. Such groups have run queues of their own in every order, so a change of the order
 moves no group either.
+
+An admitted workflow (``State.admit``) counts as held by its group until it leaves the queue. No limit may keep it from
+waking up, so when it is ready, it is in the group's *twin*: a second group of the same name, which has no limit and is
+never throttled. Twins take turns with the other groups, and have a run queue of their own.
 """
 
 from collections.abc import Iterable, Iterator
@@ -35,36 +39,47 @@ from raftq_cluster.core.tables.task_lists import Item, Owner, ReadyTasks
 T = TypeVar("T", bound=Item)
 
 # What decides how many tasks of a group can be claimed: (ready tasks, held tasks, whether the group has a limit, whether
-# a task waits for a retry).
-_Load: TypeAlias = tuple[int, int, bool, bool]
+# a task waits for a retry, whether it is a twin).
+_Load: TypeAlias = tuple[int, int, bool, bool, bool]
+_TWINS: Final = (-1, False)  # the key of their run queue, which is below every limit
 
 
 def _run_queue_of(load: _Load) -> tuple[int, bool]:
-    _ready, held, _has_limit, is_retrying = load
-    return held, is_retrying
+    _ready, held, _has_limit, is_retrying, is_twin = load
+    return _TWINS if is_twin else (held, is_retrying)
 
 
 class Group(Generic[T]):
     """The tasks of one group. The unnamed group has the name ""."""
 
-    __slots__ = ("held", "is_scheduled", "name", "ready", "recorded_load", "retrying", "seq")
+    __slots__ = (
+        "held",
+        "is_scheduled",
+        "is_twin",
+        "name",
+        "ready",
+        "recorded_load",
+        "retrying",
+        "seq",
+    )
 
-    def __init__(self, name: str, ready: ReadyTasks[T]) -> None:
+    def __init__(self, name: str, ready: ReadyTasks[T], is_twin: bool = False) -> None:
         self.name = name
+        self.is_twin = is_twin
         self.ready = ready
-        self.held = 0  # stays 0 in the unnamed group; see ``GroupedReady.add_held``
+        self.held = 0  # stays 0 in twins and the unnamed group; see ``GroupedReady.add_held``
         self.retrying = 0  # the tasks that wait for a retry; likewise
         self.is_scheduled = False
         # These two have a meaning only while the group is in a run queue.
         self.seq = 0
         # The load with which the group is in its run queue and in the totals. It lags behind ``load()`` until
         # ``_reposition``, which needs the old load to take the group out again.
-        self.recorded_load: _Load = (0, 0, False, False)
+        self.recorded_load: _Load = (0, 0, False, False, False)
 
     def load(self) -> _Load:
         """Return the group's current load."""
-        has_limit = self.name != ""
-        return len(self.ready), self.held, has_limit, self.retrying > 0
+        has_limit = self.name != "" and not self.is_twin
+        return len(self.ready), self.held, has_limit, self.retrying > 0, self.is_twin
 
 
 _by_seq: Final = attrgetter("seq")
@@ -92,7 +107,9 @@ class GroupedReady(Generic[T]):
         "_retrying",
         "_run_queues",
         "_throttled",
+        "_twins",
         "claimable_total",
+        "woken_total",
     )
 
     def __init__(self, owner: Owner, max_held: int, is_strict: bool, overhead: Overhead) -> None:
@@ -103,6 +120,7 @@ class GroupedReady(Generic[T]):
         self._is_strict = is_strict
         self._retrying: set[str] = set()  # the ids of the tasks that ``Group.retrying`` counts
         self._groups: dict[str, Group[T]] = {}  # the groups with ready, held or retrying tasks
+        self._twins: dict[str, Group[T]] = {}  # those with ready tasks
         self._ready_total = 0  # the ready tasks of all groups
 
         # The round-robin order. A group is in a run queue if it has ready tasks and is not throttled.
@@ -113,6 +131,7 @@ class GroupedReady(Generic[T]):
 
         # Totals over the groups in the run queues; see ``_update_totals``.
         self.claimable_total = 0  # the ready tasks that can be claimed now
+        self.woken_total = 0  # those of them that are in twins
         # With this, ``set_limits`` can compute ``claimable_total`` without visiting each group.
         self._group_count_by_load: dict[_Load, int] = {}
 
@@ -133,7 +152,7 @@ class GroupedReady(Generic[T]):
 
     def overhead_bytes(self) -> int:
         """Return what this object has added to the overhead."""
-        return GROUPED_QUEUE_BYTES + GROUP_BYTES * len(self._groups)
+        return GROUPED_QUEUE_BYTES + GROUP_BYTES * (len(self._groups) + len(self._twins))
 
     def marked_view(self) -> Iterable[T | None]:
         """Return the tasks for a snapshot: the ``ReadyTasks.marked_view`` of each group in sequence."""
@@ -147,39 +166,40 @@ class GroupedReady(Generic[T]):
         self._reposition(group)
 
     def add(self, task: T) -> None:
-        group = self.group_for(task.traits.group)
+        group = self._group_of(task)
         group.ready.add(task)
         self._ready_total += 1
         self._reposition(group)
 
     def add_unsorted(self, task: T) -> None:
         """Add a task without sorting it into the queue's order."""
-        group = self.group_for(task.traits.group)
+        group = self._group_of(task)
         group.ready.add_unsorted(task)
         self._ready_total += 1
         self._reposition(group)
 
     def remove(self, task: T) -> None:
         """Remove a task. The caller sets its new position, ``Item.pos``."""
-        group = self._groups[task.traits.group]
+        group = self._group_of(task)
         group.ready.remove(task)
         self._ready_total -= 1
         self._reposition(group)
 
     def take(self, prng: Prng) -> T:
         """Remove and return the next task of the next group. A task must be claimable. The caller sets its ``pos``."""
-        return self._take(self._next_group(), prng)
+        return self.take_of(self._next_group(), prng)
 
     def has_next(self, name: str) -> bool:
         """Return whether an existing group has ready tasks, all of them sorted, and is not throttled."""
         group = self._groups[name]
         return group.is_scheduled and group.ready.sorted_count() == len(group.ready)
 
-    def take_of(self, name: str, prng: Prng) -> T:
-        """Like ``take``, for a group that ``has_next``, whatever its limit."""
-        return self._take(self._groups[name], prng)
+    def next_twin(self) -> Group[T]:
+        """Return the next twin in round-robin order. There must be one."""
+        return self._run_queues[_TWINS].first()
 
-    def _take(self, group: Group[T], prng: Prng) -> T:
+    def take_of(self, group: Group[T], prng: Prng) -> T:
+        """Like ``take``, for a group that has a ready task, whatever its limit."""
         task = group.ready.take(prng)
         self._ready_total -= 1
         self._reposition(group, is_taken=True)
@@ -190,7 +210,7 @@ class GroupedReady(Generic[T]):
         return self._next_group().ready.sort_some(limit)
 
     def add_held(self, name: str, delta: int) -> None:
-        """Add ``delta``, which may be negative, to a group's number of held tasks.
+        """Add ``delta``, which may be negative, to a group's number of held or admitted tasks.
 
         The queue does not call this for the unnamed group, so its only run queue is "0 held".
         """
@@ -240,7 +260,7 @@ class GroupedReady(Generic[T]):
 
     def _claimable_count(self, load: _Load) -> int:
         """Return how many tasks can be claimed from a group that has this load and is not throttled."""
-        ready, held, has_limit, is_retrying = load
+        ready, held, has_limit, is_retrying, _is_twin = load
         if is_retrying and self._is_strict:
             return 0
         return max(0, min(ready, self._max_held - held)) if has_limit else ready
@@ -252,6 +272,17 @@ class GroupedReady(Generic[T]):
             group = self._groups[name] = Group(name, ReadyTasks(self._owner))
             self._overhead.size_bytes += GROUP_BYTES
         return group
+
+    def _group_of(self, task: T) -> Group[T]:
+        """Return the group or the twin in which a task is ready, creating it if needed."""
+        name = task.traits.group
+        if not task.traits.admitted:
+            return self.group_for(name)
+        twin = self._twins.get(name)
+        if twin is None:
+            twin = self._twins[name] = Group(name, ReadyTasks(self._owner), is_twin=True)
+            self._overhead.size_bytes += GROUP_BYTES
+        return twin
 
     def _next_group(self) -> Group[T]:
         """Return the next group in round-robin order that is below its limit."""
@@ -269,7 +300,7 @@ class GroupedReady(Generic[T]):
         ``is_taken`` says that the change was a claim of one of its tasks.
         """
         before, after = group.recorded_load, group.load()
-        if len(group.ready) == 0 or group.name in self._throttled:
+        if len(group.ready) == 0 or (group.name in self._throttled and not group.is_twin):
             self._unschedule(group)
         elif self._moves_to_back(group, before, after, is_taken):
             self._last_seq += 1
@@ -299,7 +330,7 @@ class GroupedReady(Generic[T]):
         """Take a group out of its run queue, and forget the group if it counts no task."""
         self._dequeue(group)
         if len(group.ready) == 0 and group.held == 0 and group.retrying == 0:
-            del self._groups[group.name]
+            del (self._twins if group.is_twin else self._groups)[group.name]
             self._overhead.size_bytes -= GROUP_BYTES
 
     def _enqueue(self, group: Group[T], seq: int) -> None:
@@ -332,6 +363,8 @@ class GroupedReady(Generic[T]):
     def _update_totals(self, load: _Load, sign: int) -> None:
         """Add a group with this load to the totals (``sign`` is 1), or subtract it (-1)."""
         self.claimable_total += sign * self._claimable_count(load)
+        if load[4]:  # a twin
+            self.woken_total += sign * load[0]
         group_count = self._group_count_by_load.get(load, 0) + sign
         if group_count:
             self._group_count_by_load[load] = group_count

@@ -1,19 +1,22 @@
 """Collect what the job history needs from a log entry: a *mark* for each attempt and each task that the entry ends.
 
 Only tasks in queues with a retention get marks. That is the setting ``history_ms``. A queue without it has the retention
-that a worker has declared with a doc (``DocSet.declared_queue``), which needs no ``admin`` permission.
+in its function record (``functions``), which needs no ``admin`` permission.
 
 Like events, marks are effects and not state: no rule reads them, and neither snapshots nor the applied hash contain
 them. ``raftq_cluster.history`` stores them.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from raftq_cluster.core.events import CHANGED, EXPIRED
-from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX
+from raftq_cluster.core.events import CHANGED, EXPIRED, RELEASED, RETRIED
+from raftq_cluster.core.outcomes import LogPage, TaskRow
 from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_logs import TaskLogs
+
+MAX_JOURNAL_BYTES: Final = 4 * 2**20  # in a mark
+_ENDS_ATTEMPT_ONLY: Final = frozenset({EXPIRED, RELEASED, RETRIED})
 
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
@@ -24,8 +27,8 @@ class Mark(NamedTuple):
     ``kind`` is that of the event (``core.events``), and ``by`` the client that caused it. ``before`` is the task before
     the event, and ``after`` the task after it, or None if it was deleted or did not change. ``started`` is the log time
     of the last claim. It is 0 if the task has no lease, or if the claim precedes the snapshot from which this node
-    started. ``result`` is what the modification reported about the task (``ChangeOptions.result``). The history adds the
-    ``journal`` of a workflow.
+    started. ``result`` is what the modification reported about the task (``ChangeOptions.result``). A mark that ends a
+    workflow has the beginning of its ``journal``, because the same entry may delete that.
     """
 
     kind: int
@@ -35,7 +38,7 @@ class Mark(NamedTuple):
     before: TaskRow
     after: TaskRow | None
     result: bytes = b""
-    journal: Sequence[bytes] = ()
+    journal: LogPage | None = None
 
 
 class HistoryMarks:
@@ -61,7 +64,7 @@ class HistoryMarks:
         if started and kind != EXPIRED:
             del self.claimed_at[task.id]
         # A task in a dead-letter queue or among the finished ones got its record when it was moved there.
-        if retention_ms and not (task.has_ended() or queue.name.endswith(DEAD_LETTER_SUFFIX)):
+        if retention_ms and queue.role not in ("done", "dead_letter"):
             fields: tuple[Any, ...] = (
                 kind,
                 by,
@@ -70,9 +73,15 @@ class HistoryMarks:
                 task.row(),
                 after,
                 b"",
-                (),
+                None,
             )
             self.marks.append(_new(Mark, fields))
+
+    def attach_journal(self, logs: TaskLogs) -> None:
+        """Add the journal of its task to the last mark, unless that ends only an attempt."""
+        mark = self.marks[-1]
+        if logs.journal.end and mark.kind not in _ENDS_ATTEMPT_ONLY:
+            self.marks[-1] = mark._replace(journal=logs.page(logs.journal, 0, MAX_JOURNAL_BYTES))
 
     def attach_results(self, first: int, by_id: Mapping[str, bytes]) -> None:
         """Add results, as JSON by task id, to the marks from the position ``first`` on."""

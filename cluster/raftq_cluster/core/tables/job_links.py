@@ -34,7 +34,7 @@ class Failure(NamedTuple):
 class JobLinks:
     """The dependents of each task id, sorted by their insertion numbers (``seq``)."""
 
-    __slots__ = ("_ended_heap", "dependents", "ended", "failures")
+    __slots__ = ("_ended_heap", "budget", "dependents", "ended", "failures")
 
     def __init__(self) -> None:
         self.dependents: dict[
@@ -43,6 +43,7 @@ class JobLinks:
         # Ids of ended tasks that still have dependents. Each log entry unblocks a limited number of dependents.
         self.ended: set[str] = set()
         self._ended_heap: list[str] = []  # a heap of the ids in ``ended``; may contain stale ids
+        self.budget = 0  # how many links the current entry may still remove
         # For some ids in ``ended``, oldest first. Unlike ``dependents``, these two are stored in snapshots.
         self.failures: dict[str, list[Failure]] = {}
 

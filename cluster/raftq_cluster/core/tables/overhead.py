@@ -7,7 +7,7 @@ node's admission uses the estimate, so it is in no snapshot or hash. ``scripts/b
 from typing import Final
 
 from raftq_cluster.core.field_types import expires_ms_of, key_of
-from raftq_cluster.core.tables.task_fields import Traits
+from raftq_cluster.core.tables.task_fields import Traits, has_only_common_keep
 
 # Of a task.
 WORK_BYTES: Final = 200  # it was claimed or changed
@@ -47,7 +47,8 @@ def traits_bytes(traits: Traits) -> int:
     """Return the overhead of a task's traits, without its links."""
     optional, err = traits.optional, traits.err
     has_failed = bool(err or traits.origin)
-    if not (optional or has_failed or traits.attempt or traits.priority or traits.group):
+    is_plain = not (has_failed or traits.attempt or traits.priority or traits.group)
+    if is_plain and (not optional or has_only_common_keep(optional)):
         return 0
     size_bytes = _TRAITS_BYTES
     if optional:

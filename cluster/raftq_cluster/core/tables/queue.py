@@ -17,11 +17,11 @@ from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.compiler_hints import mypyc_attr
 from raftq_cluster.core.field_types import OptionalFields, moved_at_of
-from raftq_cluster.core.outcomes import QueueStats, TaskRow
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, is_sqs_queue
+from raftq_cluster.core.outcomes import QueueStats, Role, TaskRow
+from raftq_cluster.core.patterns import is_sqs_queue
 from raftq_cluster.core.stored_value import Value
 from raftq_cluster.core.tables.gc_names import gc_after_ms
-from raftq_cluster.core.tables.groups import GroupedReady
+from raftq_cluster.core.tables.groups import Group, GroupedReady
 from raftq_cluster.core.tables.overhead import Overhead
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.rates import Rate, parse_rate
@@ -38,6 +38,7 @@ from raftq_cluster.core.tables.task_lists import (
     ReadyTasks,
     WaitingTasks,
 )
+from raftq_cluster.core.tables.task_state import is_dead_lettered, role_of
 from raftq_cluster.core.tables.usage import Usage
 
 BUCKET_SHIFT: Final = 10  # ages of ready tasks are counted in buckets of 2**10 ms
@@ -113,7 +114,7 @@ class Task(Item):
 
     def has_ended(self) -> bool:
         """Return whether the task is finished because its queue, with ``gc=0`` in the name, only keeps results."""
-        return self.queue.deletable_from_ms == 0
+        return self.queue.role == "done"
 
     def is_cancelled(self) -> bool:
         """Return whether the task is cancelled. It may still be held."""
@@ -121,8 +122,7 @@ class Task(Item):
 
     def is_dead_lettered(self) -> bool:
         """Return whether the task is in a dead-letter queue, which can have any name."""
-        is_failed = self.traits.origin != "" or self.queue.name.endswith(DEAD_LETTER_SUFFIX)
-        return is_failed and not self.has_ended()
+        return is_dead_lettered(self.queue.role, self.traits.origin)
 
     def state(self) -> str:
         """Return ``ready``, ``claimed`` or ``delayed``. The task must not be deleted."""
@@ -188,6 +188,7 @@ class Queue(Owner):
     __slots__ = (
         "_claim_counts",
         "_expiring",
+        "admitted_unheld",
         "ages",
         "blocked",
         "by_age",
@@ -218,6 +219,7 @@ class Queue(Owner):
         "rate_per_group",
         "ready",
         "retrying",
+        "role",
         "serials",
         "size",
         "size_bytes",
@@ -248,13 +250,11 @@ class Queue(Owner):
         expiring: Deadlines | None = None,
     ) -> None:
         self.name = name
-        # The time from which the tasks can be deleted; None if the name has no ``gc=`` parameter.
-        self.deletable_from_ms = gc_after_ms(name)
+        self.role: Role = role_of(name)
+        self.deletable_from_ms = gc_after_ms(name)  # None if the name has no ``gc=`` parameter
         self.epoch = epoch  # see ``copy_on_write``
         self.is_closed = False  # whether its prefix is moving to or from another shard
-
-        # The order of claims.
-        self.order = effective.order or (FIFO if made_by_taskq else RANDOM)
+        self.order = effective.order or (FIFO if made_by_taskq else RANDOM)  # of claims
         self.order_changes = 0  # tells the ready lists that their sorting is out of date
         self.is_sorted = True  # False while some ready tasks may be unsorted; see ``sort_some``
 
@@ -275,6 +275,7 @@ class Queue(Owner):
         self.size_bytes = self.stored_bytes = 0  # as ``value_bytes`` and ``stored_bytes``
         self.usage, self.overhead = Usage(), Overhead()  # ``State.queue_for`` sets shared ones
         self.held = 0  # under a live lease
+        self.admitted_unheld = 0  # the admitted workflows that ``held`` does not count
         # The ids of the delayed tasks with this ``cause_of_delay``. ``Timers`` keeps them.
         self.blocked: set[str] = set()
         self.retrying: set[str] = set()
@@ -306,9 +307,21 @@ class Queue(Owner):
     def count_held(self, task: Task, delta: int) -> None:
         """Update the counts of held tasks: ``delta`` is 1 if the task is now held, and -1 if it no longer is."""
         self.held += delta
-        group = task.traits.group
-        if group:
-            self.use_groups().add_held(group, delta)
+        if task.traits.admitted:  # the limits count it either way
+            self.admitted_unheld -= delta
+        elif task.traits.group:
+            self.use_groups().add_held(task.traits.group, delta)
+
+    def count_admitted(self, task: Task, delta: int) -> None:
+        """Count an admitted workflow that is neither ready nor waiting; with a ``delta`` of -1, undo that."""
+        self.admitted_unheld += delta
+        groups = self.use_groups()
+        if task.traits.group:
+            groups.add_held(task.traits.group, delta)
+
+    def running(self) -> int:
+        """Return how many tasks count toward ``max_running``: those that are held or admitted."""
+        return self.held + self.admitted_unheld
 
     def index_delayed(self, task: Task) -> None:
         """Put a waiting task that has dependencies or an error into ``blocked`` or ``retrying``, unless it is held."""
@@ -323,7 +336,8 @@ class Queue(Owner):
 
     def set_retrying(self, task: Task, is_retrying: bool) -> None:
         """Note whether a task that has a group waits for a retry: it is delayed, and was claimed before."""
-        self.use_groups().set_retrying(task.traits.group, task.id, is_retrying)
+        if not task.traits.admitted:  # otherwise it holds back its group anyway
+            self.use_groups().set_retrying(task.traits.group, task.id, is_retrying)
 
     def add_ready(self, task: Task, sort_now: bool = True) -> None:
         """Add a ready task. With ``sort_now=False``, the task is left for ``sort_some`` to sort."""
@@ -337,9 +351,9 @@ class Queue(Owner):
         ages, age = self.ages, task.at >> BUCKET_SHIFT
         ages[age] = ages.get(age, 0) + 1
 
-    def sort_some(self, limit: int) -> int:
-        """Sort up to ``limit`` ready tasks into the queue's order, and return how many were sorted."""
-        count = self.ready.sort_some(limit)
+    def sort_some(self, limit: int, group: Group[Task] | None = None) -> int:
+        """Sort up to ``limit`` ready tasks, of ``group`` if given, into the queue's order. Return how many."""
+        count = self.ready.sort_some(limit) if group is None else group.ready.sort_some(limit)
         # A call that finds nothing to sort proves that all is sorted. With groups it does not, because it looks only at
         # the next group. So such a queue keeps calling this for each claim, which is cheap.
         self.is_sorted = not count and self.groups is None
@@ -356,24 +370,32 @@ class Queue(Owner):
         self._uncount_ready(task)
         return task
 
-    def take_of_group(self, group: str, prng: Prng) -> Task:
-        """Like ``take_ready``, for a group that ``can_extend_batch`` has accepted."""
+    def take_of(self, group: Group[Task], prng: Prng) -> Task:
+        """Like ``take_ready``, for a group of ``next_in_batch`` or ``next_at_limit``."""
         task = self.use_groups().take_of(group, prng)
         self._uncount_ready(task)
         return task
 
-    def can_extend_batch(self, group: str, count: int, now_ms: int) -> bool:
-        """Return whether a claim that has just taken ``count`` tasks of a group in strict order may take its next one.
+    def next_at_limit(self, now_ms: int) -> Group[Task] | None:
+        """Return the twin to claim from, if ``max_running`` or the rate allows only the claims of admitted workflows."""
+        groups = self.groups
+        if groups is None or not groups.woken_total or self.allowed_starts(now_ms):
+            return None
+        return groups.next_twin()
+
+    def next_in_batch(self, group: str, count: int, now_ms: int) -> Group[Task] | None:
+        """Return a group in strict order of which a claim has just taken ``count`` tasks, if it may take the next one.
 
         The limit of 1 that the order implies does not apply, but all limits that are set do.
         """
-        return (
+        can_extend = (
             self.order == STRICT
             and group != ""
             and self.use_groups().has_next(group)
             and count < (self.effective.max_running_per_group or maxsize)
-            and min(self.free_slots(), self.tokens(now_ms)) > 0
+            and self.allowed_starts(now_ms) > 0
         )
+        return self.use_groups().group_for(group) if can_extend else None
 
     def _schedule_expiry(self, task: Task) -> None:
         """Set the deadline of a ready task with ``expires_ms``, unless it was claimed, finished or dead-lettered."""
@@ -495,8 +517,12 @@ class Queue(Owner):
         return self.max_tasks is None or self.size + count <= self.max_tasks
 
     def free_slots(self) -> int:
-        """Return how many more tasks ``max_running`` allows to be held; can be negative after it was lowered."""
-        return maxsize if self.max_running is None else self.max_running - self.held
+        """Return how many more tasks ``max_running`` allows to run; can be negative after it was lowered."""
+        return maxsize if self.max_running is None else self.max_running - self.running()
+
+    def allowed_starts(self, now_ms: int) -> int:
+        """Return how many tasks ``max_running`` and the rate allow to be claimed now, apart from admitted workflows."""
+        return max(0, min(self.free_slots(), self.tokens(now_ms)))
 
     def group_free_slots(self, group: str) -> int:
         """Return how many more tasks of a group ``max_running_per_group`` allows to be held."""
@@ -526,9 +552,11 @@ class Queue(Owner):
         if self.paused or (self.can_expire and self.has_overdue_task(now_ms)):
             return 0
         free = len(self.ready) if self.groups is None else self.groups.claimable_total
-        return (
-            max(0, min(free, self.free_slots(), self.tokens(now_ms))) if self.is_limited else free
-        )
+        return min(free, self.woken() + self.allowed_starts(now_ms)) if self.is_limited else free
+
+    def woken(self) -> int:
+        """Return how many admitted workflows are ready. Only a pause keeps them from being claimed."""
+        return 0 if self.groups is None else self.groups.woken_total
 
     def clear(self) -> None:
         """Drop all references to tasks, without changing the tasks. The queue is unusable afterwards."""
@@ -557,10 +585,10 @@ class Queue(Owner):
         """Return the arrival time of the oldest ready task, to about a second, or None if no task is ready."""
         return min(self.ages) << BUCKET_SHIFT if self.ages else None
 
-    def counts(self) -> tuple[str, int, int, int, int | None, bool]:
+    def counts(self) -> tuple[Role, int, int, int, int | None, bool]:
         """Return the subset of the statistics that ``QueueTotals.plus`` adds up."""
         oldest_at = self.oldest_ready_at()
-        return self.name, self.size, len(self.ready), self.held, oldest_at, self.paused
+        return self.role, self.size, len(self.ready), self.held, oldest_at, self.paused
 
     def stats(self) -> QueueStats:
         ready = len(self.ready)
@@ -585,4 +613,6 @@ class Queue(Owner):
             rate_per_group=self.effective.rate_per_group,
             blocked=len(self.blocked),
             retrying=len(self.retrying),
+            running=self.running() if self.admitted_unheld else None,
+            woken=self.woken() or None,
         )

@@ -4,15 +4,25 @@ Most tasks in a backlog have no error and have never been claimed, so these fiel
 the objects saves a fifth of the memory (``scripts/bench``, core).
 """
 
-from functools import lru_cache
-from typing import Final
+from collections.abc import Sequence
+from functools import cache, lru_cache
+from typing import Any, Final
 
 from raftq_cluster.core.compiler_hints import mypyc_attr
-from raftq_cluster.core.field_types import JOB, PLAIN_TASK, WORKFLOW, OptionalTuple
+from raftq_cluster.core.field_types import (
+    JOB,
+    PLAIN_TASK,
+    WORKFLOW,
+    OptionalFields,
+    OptionalTuple,
+    is_admitted,
+)
 from raftq_cluster.core.operations import BYTES, JSON
 from raftq_cluster.core.outcomes import TaskRow
 
 MAX_SHARED: Final = 4_096  # size of the cache of shared ``Traits`` objects
+_DAY_MS: Final = 86_400_000
+_MAX_KEEP_MS: Final = 366 * _DAY_MS
 
 
 @mypyc_attr(acyclic=True)
@@ -24,6 +34,7 @@ class Traits:
     """
 
     __slots__ = (
+        "admitted",
         "after",
         "attempt",
         "encoding",
@@ -44,6 +55,7 @@ class Traits:
     after: dict[str, None] | None  # ids of the tasks that it waits for, in their order
     group: str
     optional: OptionalTuple
+    admitted: bool  # a copy of that optional field, because each claim reads it
 
 
 @mypyc_attr(acyclic=True)
@@ -82,6 +94,8 @@ def traits_with(
     err: str,
 ) -> Traits:
     """Return the traits, shared if possible, for a task without ``origin`` and ``after``."""
+    if optional and not (err or attempt or priority or group) and has_only_common_keep(optional):
+        return _kept_traits(kind, encoding, OptionalFields(*optional).keep_ms)
     if err or optional:
         traits = _new_traits(kind, encoding, attempt, priority, group, optional)
         traits.err = err
@@ -89,6 +103,22 @@ def traits_with(
     if attempt or priority or group:
         return _shared_traits(kind, encoding, attempt, priority, group)
     return PLAIN[kind][encoding]
+
+
+def has_only_common_keep(optional: Sequence[Any]) -> bool:
+    """Return whether ``keep_ms`` is the only optional field, and is whole minutes up to a day, or else whole days.
+
+    Most jobs with a ``keep`` are like that. Such values are few, so their traits can be shared without being counted.
+    """
+    if len(optional) < 2 or optional[0] or any(optional[2:]):  # position 1 is ``keep_ms``
+        return False
+    keep_ms: int = optional[1]
+    return keep_ms <= _MAX_KEEP_MS and keep_ms % (_DAY_MS if keep_ms > _DAY_MS else 60_000) == 0
+
+
+@cache
+def _kept_traits(kind: int, encoding: int, keep_ms: int) -> Traits:
+    return _new_traits(kind, encoding, 0, 0, "", OptionalFields(keep_ms=keep_ms))
 
 
 @lru_cache(maxsize=MAX_SHARED)
@@ -106,6 +136,7 @@ def _new_traits(
     traits.priority = priority
     traits.group = group
     traits.optional = optional
+    traits.admitted = kind == WORKFLOW and is_admitted(optional)
     traits.err = traits.origin = ""
     traits.after = None
     return traits

@@ -4,6 +4,7 @@ A key belongs to the queue into which its task was inserted, wherever the task m
 one is the *latest* use; the others have the field ``replaced``. ``handlers/task_keys`` has the rules.
 """
 
+from operator import attrgetter
 from typing import Any
 
 from raftq_cluster.core.field_types import OptionalFields
@@ -17,7 +18,7 @@ class TaskKeys:
 
     def __init__(self) -> None:
         self.latest_by_key: dict[tuple[str, str], Task] = {}
-        self.running_by_key: dict[tuple[str, str], set[str]] = {}  # the ids of the replaced ones
+        self.running_by_key: dict[tuple[str, str], dict[str, Task]] = {}  # the replaced ones, by id
 
     def latest(self, queue: str, key: str) -> Task | None:
         """Return the latest use of a key, or None if that task is deleted."""
@@ -26,6 +27,12 @@ class TaskKeys:
     def still_running(self, queue: str, key: str) -> tuple[str, ...]:
         """Return the sorted ids of the replaced uses of a key that have not ended."""
         return tuple(sorted(self.running_by_key.get((queue, key), ())))
+
+    def running_use(self, queue: str, key: str) -> Task | None:
+        """Return the use of a key that gets its mail: the oldest replaced one that still runs, or else the latest."""
+        replaced = self.running_by_key.get((queue, key), {}).values()
+        running = [task for task in replaced if not task.is_cancelled()]
+        return min(running, key=attrgetter("seq"), default=self.latest(queue, key))
 
     def is_in_use(self, queue: str, key: str) -> bool:
         """Return whether a key has a latest use, or a replaced one that has not ended."""
@@ -45,7 +52,7 @@ class TaskKeys:
         if not fields.replaced:
             self.latest_by_key[scoped] = task
         elif not task.has_ended():
-            self.running_by_key.setdefault(scoped, set()).add(task.id)
+            self.running_by_key.setdefault(scoped, {})[task.id] = task
 
     def remove(self, task: Task) -> None:
         """Undo ``add``."""
@@ -54,6 +61,6 @@ class TaskKeys:
         if self.latest_by_key.get(scoped) is task:
             del self.latest_by_key[scoped]
         elif scoped in self.running_by_key:
-            self.running_by_key[scoped].discard(task.id)
+            self.running_by_key[scoped].pop(task.id, None)
             if not self.running_by_key[scoped]:
                 del self.running_by_key[scoped]

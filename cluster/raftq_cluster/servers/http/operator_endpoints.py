@@ -6,7 +6,7 @@ Kubernetes and rqlite.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Final, TypeAlias
 
 from aiohttp import web
@@ -14,7 +14,6 @@ from msgspec import json
 
 from raftq.wire.diagnosis import Problem
 from raftq_cluster.backends.api import ReadResult
-from raftq_cluster.core.patterns import INTERNAL_SUFFIXES
 from raftq_cluster.core.queries import LargestQueues, Query, Time
 from raftq_cluster.observability.metrics import Reading, Sweeps
 from raftq_cluster.servers.http.backup import abandon_import, backup, import_state
@@ -81,7 +80,7 @@ async def metrics(
     largest = await _read_or_default(context, query, default=(None, []))
     _totals, queues = largest.value
     await asyncio.sleep(0)  # let other requests run, because reading queues and durations is slow
-    durations = context.metrics.render_durations(*map(_without_internal, node.durations()))
+    durations = context.metrics.render_durations(*node.durations())
     await asyncio.sleep(0)
     gc = node.collector
     reading = Reading(
@@ -93,7 +92,7 @@ async def metrics(
         now_ms=(await _read_or_default(context, Time(), 0)).value,
         unauthenticated=context.authenticator.refused,
         sweeps=Sweeps(gc.tasks, gc.docs, gc.malformed, gc.sweeps, gc.seconds),
-        work=_without_internal(node.event_counts()),
+        work=node.event_counts(),
         durations=durations,
         is_full=node.is_full(),
         max_memory_bytes=service.limits.max_stored_bytes,
@@ -101,10 +100,6 @@ async def metrics(
     )
     body, content_type = context.metrics.render(reading, request.headers.get("Accept", ""))
     return context.responses.raw(body, content_type, index=largest.index)
-
-
-def _without_internal(rows: Mapping[str, Sequence[int]]) -> dict[str, Sequence[int]]:
-    return {queue: row for queue, row in rows.items() if not queue.endswith(INTERNAL_SUFFIXES)}
 
 
 async def _read_problems(context: Context) -> list[Problem]:

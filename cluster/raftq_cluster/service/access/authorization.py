@@ -335,9 +335,9 @@ class AuthorizedService:
         match query:
             case queries.Docs():
                 self._require(permissions.READ, query.namespace)
-            case queries.GroupUse() | queries.QueueSettings():
+            case queries.GroupUse() | queries.QueueSettings() | queries.Statuses():
                 self._require(permissions.READ, query.queue)
-            case queries.AwaitedFailures():
+            case queries.DeadChildren():
                 self._require(permissions.READ, EVERYWHERE)
             case queries.Time():
                 pass  # needs no permission

@@ -32,7 +32,6 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers.authorization import required_permissions
-from raftq_cluster.core.handlers.cancellation import working_queue
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, Refused
@@ -48,6 +47,7 @@ from raftq_cluster.core.permissions import (
     allows_signal,
     covers,
 )
+from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.permissions import PERMISSION_TO_SETTLE, permissions_for_docs
 from raftq_cluster.service.access.worker_data import is_worker_insert
@@ -231,7 +231,7 @@ class PolicyService(AuthorizedService):
         """
         names = defaultdict[str, set[str]](set)
         for post in op.more_of(request).posts if isinstance(request, op.Modify) else ():
-            queue = post.queue or working_queue(queues.get(post.id, ""), "")
+            queue = post.queue or work_queue_of(queues.get(post.id, ""), "")
             if queue and not allows_signal(self._grants, queue, post.name):
                 names[queue].add(post.name)
         requirements = set[Requirement]()
@@ -386,7 +386,7 @@ def _read_requirements(query: Any, queues: Mapping[str, str]) -> Iterator[Requir
         case queries.Tasks(key=key) if key:  # the latest use may have failed or finished
             for suffix in ("", DEAD_LETTER_SUFFIX, FINISHED_SUFFIX):
                 yield Requirement(READ, query.queue + suffix)
-        case queries.Tasks() | queries.GroupUse() | queries.QueueSettings():
+        case queries.Tasks() | queries.GroupUse() | queries.QueueSettings() | queries.Statuses():
             yield Requirement(READ, query.queue)
         case queries.Docs():
             yield Requirement(READ, query.namespace, is_namespace=True)

@@ -2,10 +2,9 @@
 
 Workers and clients believe these things, so a client that may only enqueue must not be able to produce them:
 
-- The tasks in some queues: finished jobs with their results, schedules, and the chores of workflows. The state machine
+- The tasks in some queues: finished jobs with their results, and schedules. The state machine
   knows these queues (``core.permissions``), because a move can fill them too.
-- The docs in some namespaces: the journals and mailboxes of workflows, which code has defined a schedule, and which
-  functions have a history.
+- The docs with the records of functions.
 - Some fields in the header of a job, the object under the key "#" of its value: its progress, result, and so on.
 
 ``tests/unit/service/test_forged_inserts.py`` takes these names from the client, and fails if it gets a new one.
@@ -22,19 +21,15 @@ from raftq_cluster.core.permissions import is_worker_queue, may_have_header
 
 WORKER_FIELDS: Final = frozenset(
     (
-        "error",
         "fork_of",
         "incompatible_since",
-        "parent",
         "progress",
-        "restarts",
         "result",
         "result_zones",
         "runs",
         "successor",
     )
 )
-_NAMESPACE_SUFFIXES: Final = ("/journal", "/mail", "/schedules", FUNCTIONS_SUFFIX)
 _decode_object: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
@@ -47,7 +42,7 @@ def is_worker_insert(insert: op.Insert) -> bool:
 
 def is_worker_namespace(namespace: str) -> bool:
     """Return whether only workers may insert docs into a namespace."""
-    return namespace.lstrip("/").endswith(_NAMESPACE_SUFFIXES)
+    return namespace.lstrip("/").endswith(FUNCTIONS_SUFFIX)
 
 
 def _has_fields(value: bytes) -> bool:

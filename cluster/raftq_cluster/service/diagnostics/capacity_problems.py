@@ -9,7 +9,6 @@ from typing import Final
 
 from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import Problem
-from raftq.wire.workflows import journal_namespace, mail_namespace
 from raftq_cluster.backends.api import MemberStatus, Status
 from raftq_cluster.core.outcomes import SpaceUse
 from raftq_cluster.core.queries import LargestUses
@@ -142,8 +141,6 @@ def _advice(more_space: str, uses: Sequence[SpaceUse]) -> str:
     if not uses[0].has_docs:
         command = f"raftq rm --queue={quoted(name)}"
         return f"{more_space}, finish the tasks of {name}, or delete them: {command}"
-    if name.endswith((journal_namespace(""), mail_namespace(""))):  # running workflows need them
-        return f"{more_space}; journals are deleted when the keep of their workflows has passed"
     return f"{more_space}, or delete docs: {command_line('raftq doc rm', name, 'ID')}"
 
 

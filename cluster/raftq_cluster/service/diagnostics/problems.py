@@ -14,7 +14,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from raftq.wire.diagnosis import Problem
-from raftq.wire.workflows import CHORES_SUFFIX, SLOTS_SUFFIX
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import StuckQueues, Tasks, Time
@@ -24,7 +23,7 @@ from raftq_cluster.service.diagnostics.node_problems import commit_problems, nod
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND, task_problems
 from raftq_cluster.service.diagnostics.waiting_reasons import (
     UNSERVED_MS,
-    blocking_limit,
+    is_waiting_for_workers,
     reason_of,
     restart_advice,
     seen_at,
@@ -68,19 +67,16 @@ async def find_problems(
     write_problems = await commit_problems(service, status)
     status = service.cluster()  # the leader may have stepped down during the test write
     answer = await service.read(StuckQueues(now_ms - UNSERVED_MS, MAX_QUEUES), stale=True)
-    queues: list[QueueStats] = [
-        queue
-        for queue in answer.value
-        if (not only or queue.name.removesuffix(CHORES_SUFFIX) in only)
-        and not queue.name.endswith(SLOTS_SUFFIX)  # to wait for ``max_running`` is intended
-    ]
+    queues: list[QueueStats] = [queue for queue in answer.value if not only or queue.name in only]
     workers = [worker for _, worker in service.workers()]
-    claimable = [queue for queue in queues if not blocking_limit(queue, now_ms)]
+    claimable = [queue for queue in queues if is_waiting_for_workers(queue, now_ms)]
     unserved = await unserved_queues(service, claimable, workers, now_ms)
     maybe_late = [
         queue
         for queue in queues
-        if queue not in unserved and queue.oldest_ready_at is not None and not queue.paused
+        if queue not in unserved
+        and queue.oldest_ready_at is not None
+        and not (queue.paused or _waits_for_workflows(queue))
     ]
     problems = [
         *node_problems(status, now_ms),
@@ -92,10 +88,13 @@ async def find_problems(
         *await _late_queue_problems(service, maybe_late, now_ms),
         *_paused_queue_problems(queues, now_ms),
     ]
-    for problem in problems:  # the bookkeeping of a workflow function counts as that function
-        for name in ("what", "why", "queue"):
-            setattr(problem, name, getattr(problem, name).replace(CHORES_SUFFIX, ""))
     return answer.index, sorted(problems, key=lambda problem: SEVERITIES.index(problem.severity))
+
+
+def _waits_for_workflows(queue: QueueStats) -> bool:
+    """Return whether workflows that are waiting count toward a queue's limit. Then a long wait for it is intended."""
+    has_limit = bool(queue.max_running or queue.max_running_per_group)
+    return has_limit and (queue.running or 0) > queue.claimed + (queue.woken or 0)
 
 
 def _unserved_queue_problems(unserved: Mapping[QueueStats, WorkerStatus]) -> Iterator[Problem]:
@@ -105,8 +104,7 @@ def _unserved_queue_problems(unserved: Mapping[QueueStats, WorkerStatus]) -> Ite
         left_by[worker].append(queue)
     for worker, queues in sorted(left_by.items(), key=lambda item: -seen_at(item[0])):
         largest = max(queues, key=lambda queue: queue.ready)
-        count = len({queue.name.removesuffix(CHORES_SUFFIX) for queue in queues})
-        others = f" and {count - 1} more" if count > 1 else ""
+        others = f" and {len(queues) - 1} more" if len(queues) > 1 else ""
         yield Problem(
             kind="no_worker",
             severity="critical",

@@ -17,9 +17,8 @@ from typing import Final, NamedTuple
 
 from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import Problem
-from raftq.wire.forks import advice_in
-from raftq.wire.workflows import CHORES_SUFFIX
 from raftq_cluster.backends.api import Status, WorkerStatus
+from raftq_cluster.core.field_types import reason_code_of
 from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.queries import Failures, Tasks
 from raftq_cluster.service.api import ServiceApi
@@ -167,7 +166,6 @@ def _remedy(cause: _Cause, queue: str, error: str, command: str = "raftq requeue
         f", or roll back to release {cause.previous_release}" if cause.previous_release else ""
     )
     options = f"--error {quoted(error)}" if error else "--all"
-    queue = queue.partition(CHORES_SUFFIX)[0]  # the path of a function includes its chores
     return f"fix the cause{rollback}; then: {command_line(command, queue, options=options)}"
 
 
@@ -194,7 +192,9 @@ async def _failed_problem(
     query = Tasks(failure.queue, "", failure.examples, len(failure.examples), omit_values=True)
     examples = (await service.read(query, stale=True)).value if failure.examples else ()
     # If only some need a fork, the requeue runs the others, and then says so.
-    needs_fork = examples and all(advice_in(task.id, task.err) for task in examples)
+    needs_fork = examples and all(
+        reason_code_of(task.optional) == "needs_fork" for task in examples
+    )
     cause = deployments.cause_of(failure.origin, failure.first)
     return Problem(
         kind="tasks_failed",

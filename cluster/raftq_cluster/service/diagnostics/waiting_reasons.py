@@ -18,14 +18,14 @@ from typing import Final
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq.wire.durations import format_duration
-from raftq.wire.forks import advice_in
-from raftq.wire.workflows import CHORES_SUFFIX
 from raftq_cluster.backends.api import WorkerStatus
+from raftq_cluster.core.field_types import WORKFLOW, is_admitted, is_suspended, reason_code_of
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
-from raftq_cluster.core.queries import GroupUse, Queues, Tasks
-from raftq_cluster.core.tables.gc_names import gc_after_ms
+from raftq_cluster.core.queries import GroupUse, Queues, Statuses, Tasks
+from raftq_cluster.core.tables.task_state import is_dead_lettered, role_of, state_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.workflow_problems import CODE_MISMATCH_ADVICE
+from raftq_cluster.service.protocol.workflows import waits_of
 from raftq_cluster.service.workers import host_of
 
 LONG_RUN_MS: Final = 10_000  # the reason mentions a task that has been running at least this long
@@ -38,12 +38,14 @@ MAX_CLAIMED_TASKS: Final = 1_000  # how many claimed tasks of a queue are examin
 
 async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     """Return why a task is not running. ``now_ms`` is the log time. Errors of ``service.read`` propagate."""
-    if task.after:
+    if task.after and not _is_dead_lettered(task):
         return await _dependency_reason(service, task)
     if _has_ended(task, now_ms):
         return Reason(code="ended", text="it has ended, and its result is retained", until=task.at)
-    if task.at > now_ms:
-        return _not_due_reason(task, format_duration(task.at - now_ms))
+    if task.at > now_ms and state_of(task, now_ms) != "failed":
+        return await _suspension_reason(service, task) or _not_due_reason(
+            task, format_duration(task.at - now_ms)
+        )
     if _is_dead_lettered(task):
         do = f"fix the cause; then: {_retry_command(task)}"
         return Reason(code="failed", text="it has failed permanently", do=do)
@@ -52,11 +54,11 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     if not queues:  # the task has left the queue since it was read
         return Reason(code="busy", text="it is ready")
     (queue,) = queues
-    return (
-        blocking_limit(queue, now_ms)
-        or await _blocking_group_limit(service, queue, task.group, now_ms)
-        or await _worker_reason(service, queue, now_ms)
-    )
+    limit = None
+    if queue.paused or not is_admitted(task.optional):  # only a pause holds back a wake-up
+        limit = blocking_limit(queue, now_ms)
+        limit = limit or await _blocking_group_limit(service, queue, task.group, now_ms)
+    return limit or await _worker_reason(service, queue, now_ms)
 
 
 async def _dependency_reason(service: ServiceApi, task: TaskRow) -> Reason:
@@ -78,10 +80,34 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow) -> Reason:
     return Reason(code="after", text=text, do=do, task=shown_id)
 
 
+async def _suspension_reason(service: ServiceApi, task: TaskRow) -> Reason | None:
+    """Return the reason for a workflow that waits for mail. It names a child that needs a person's action."""
+    if task.err or not is_suspended(task.optional):
+        return None
+    rows = (await service.read(Statuses(task.queue, (task.id,)), stale=True)).value
+    waits = waits_of(rows[0].status) if rows else None
+    if waits is None or not (waits.signals or waits.children):
+        return None
+    awaited = [f"the signal {' or '.join(waits.signals)}"] if waits.signals else []
+    reason = Reason(code="suspended", text="", until=max(0, min(waits.until, task.at)))
+    if ids := tuple(waits.children[:MAX_AWAITED]):
+        query = Tasks(queue="", claimant="", ids=ids, limit=len(ids), omit_values=True)
+        failed = next(
+            filter(_is_dead_lettered, (await service.read(query, stale=True)).value), None
+        )
+        reason.task = ids[0] if failed is None else failed.id
+        reason.do = "" if failed is None else f"fix the cause; then: {_retry_command(failed)}"
+        state = "" if failed is None else " (dead-lettered)"
+        others = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
+        awaited.append(f"its child {reason.task}{state}{others}")
+    reason.text = f"it is waiting for {', and for '.join(awaited)}"
+    return reason
+
+
 def _retry_command(task: TaskRow) -> str:
     """Return the command that runs a dead-lettered task again."""
-    advice = advice_in(task.id, task.err)
-    return advice.rpartition(": ")[2] if advice else command_line("raftq requeue", task.id)
+    needs_fork = reason_code_of(task.optional) == "needs_fork"
+    return command_line("raftq fork" if needs_fork else "raftq requeue", task.id)
 
 
 def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
@@ -95,7 +121,7 @@ def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
         )
     if _needs_other_code(task):
         text = f"it {OTHER_CODE_SUFFIX}; the next attempt is in {due_in}"
-        is_workflow = task.err.endswith(f"the workflow {OTHER_CODE_SUFFIX}")
+        is_workflow = task.kind == WORKFLOW
         do = CODE_MISMATCH_ADVICE if is_workflow else "deploy code that accepts its arguments"
         return Reason(code="other_code", text=text, do=do, until=task.at)
     return Reason(code="delayed", text=f"it is due in {due_in}", until=task.at)
@@ -108,17 +134,16 @@ def _has_holder(task: TaskRow) -> bool:
 
 def _has_ended(task: TaskRow, now_ms: int) -> bool:
     """Return whether a task is in a queue with ``gc=0``, such as "QUEUE/done/gc=0", and no worker holds it."""
-    return gc_after_ms(task.queue) == 0 and not (_has_holder(task) and task.at > now_ms)
+    return role_of(task.queue) == "done" and not (_has_holder(task) and task.at > now_ms)
 
 
 def _is_dead_lettered(task: TaskRow) -> bool:
-    """Return whether a task has an ``origin``, which it gets when it moves to another queue with an error."""
-    return task.origin != ""
+    return is_dead_lettered(role_of(task.queue), task.origin)
 
 
 def _needs_other_code(task: TaskRow) -> bool:
     """Return whether ``err`` is no failure, but the note that the job "is waiting for a worker with compatible code"."""
-    return task.err.endswith(OTHER_CODE_SUFFIX)
+    return reason_code_of(task.optional) == "incompatible"
 
 
 def _has_error(task: TaskRow) -> bool:
@@ -131,9 +156,11 @@ def blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
     if queue.paused:
         do = settings_command("resume", name)
         return Reason(code="paused", text=f"the queue {name} is paused", do=do)
-    if queue.max_running is not None and queue.claimed >= queue.max_running:
+    running = queue.running or queue.claimed
+    if queue.max_running is not None and running >= queue.max_running:
         do = f"to raise the limit: {settings_command('set', name, '--max-running NUMBER')}"
-        text = f"{_running_text(queue.claimed, name)}, which is its concurrency limit"
+        text = f"{_running_text(running, name)}, which is its concurrency limit"
+        text += " (workflows that wait count too)" if queue.running else ""
         return Reason(code="max_running", text=text, do=do)
     if queue.next_claim_at is not None and queue.next_claim_at > now_ms:
         do = f"to raise the limit: {settings_command('set', name, '--rate NUMBER/s')}"
@@ -143,9 +170,14 @@ def blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
     return None
 
 
+def is_waiting_for_workers(queue: QueueStats, now_ms: int) -> bool:
+    """Return whether its settings allow workers to claim some of a queue's ready tasks."""
+    return blocking_limit(queue, now_ms) is None or bool(queue.woken and not queue.paused)
+
+
 def settings_command(verb: str, queue: str, options: str = "") -> str:
-    """Return the command that changes a queue's settings. It names the chores of a workflow function by a pattern."""
-    return command_line(f"raftq queues {verb}", queue.replace(CHORES_SUFFIX, "/*"), options=options)
+    """Return the command that changes a queue's settings."""
+    return command_line(f"raftq queues {verb}", queue, options=options)
 
 
 async def _blocking_group_limit(

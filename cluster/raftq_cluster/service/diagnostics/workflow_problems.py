@@ -15,13 +15,16 @@ from msgspec import MsgspecError, Struct, field, json
 
 from raftq.wire import workflows
 from raftq.wire.command_line import command_line
-from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Problem
+from raftq.wire.diagnosis import Problem
 from raftq_cluster.core.events import first_line
+from raftq_cluster.core.field_types import OptionalFields, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, READ
-from raftq_cluster.core.queries import AwaitedFailures, Docs, Failures, Tasks
+from raftq_cluster.core.queries import DeadChildren, Failures, Statuses, Tasks
+from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
+from raftq_cluster.service.protocol.workflows import waits_of
 from raftq_cluster.service.refusals import Refusal
 
 STUCK_MS: Final = 20_000  # during a rolling deploy, a worker with matching code turns up sooner
@@ -53,16 +56,16 @@ async def workflow_problems(
     service: ServiceApi, now_ms: int, only: Collection[str]
 ) -> list[Problem]:
     """Return the problems of the functions that the client may read; if ``only`` names some, of those."""
-    # The client's permissions select the errors. It need not be able to read mailboxes and chores.
+    # The client's permissions select the errors. It need not be able to read a workflow's children.
     node = service.with_permissions(READ, EVERYWHERE)
     query = Failures(prefixes=(), limit=MAX_ERRORS, retried=True)
     problems = []
     for queue, rows in _by_queue(await _read(service, query)).items():
         if not only or queue in only:
             problems += _stuck_problems(queue, await _stuck_in(node, queue, rows), now_ms)
-    for chores, children in (await _read(node, AwaitedFailures(workflows.REPORT_SUFFIX))).items():
-        queue = chores.removesuffix(workflows.CHORES_SUFFIX)
-        if queue != chores and (not only or queue in only) and await service.allows(READ, queue):
+    for queue, children in (await _read(node, DeadChildren())).items():
+        is_waiting = queue == work_queue_of(queue) and (not only or queue in only)
+        if is_waiting and await service.allows(READ, queue):
             problems.append(await _dead_child_problem(service, queue, children))
     return sorted(problems, key=lambda problem: -problem.tasks)[: 2 * MAX_PROBLEMS_PER_KIND]
 
@@ -83,27 +86,19 @@ async def _stuck_in(node: ServiceApi, queue: str, rows: Sequence[Failure]) -> li
     """Tell from the newest task of each error whether its tasks are stuck."""
     by_id = {row.examples[0]: row for row in rows}
     tasks = await _read(node, Tasks(queue, "", tuple(by_id), len(by_id), omit_values=True))
-    by_uid = {workflows.uid_of(task.id, task.created): task for task in tasks}
-    mail = Docs(workflows.mail_namespace(queue), tuple(by_uid), None, "", "", len(by_id), False)
-    docs = await _read(node, mail) if tasks else []
-    reasons = {by_uid[doc.id].id: _reason_in(doc.value) for doc in docs}
+    statuses = await _read(node, Statuses(queue, tuple(by_id)))
+    reasons = {row.id: waits.problem for row in statuses if (waits := waits_of(row.status))}
     found: list[_Stuck] = []
     for task in tasks:
         row, reason = by_id[task.id], reasons.get(task.id)
-        if task.err.endswith(f"the job {OTHER_CODE_SUFFIX}"):  # or a workflow whose code is a job
+        # A job has no status, and neither has a workflow whose code is a job.
+        if reason is None and reason_code_of(task.optional) == "incompatible":
             since = row.first if found else await _incompatible_since(node, task)
             reason = workflows.StuckReason("code_changed", task.err.rpartition("; ")[0], since)
         if reason is not None:
             reason.since = max(0, min(reason.since, row.first))  # a client has written it
             found.append(_Stuck(reason, row.tasks, task.id in reasons))
     return found
-
-
-def _reason_in(waits: bytes) -> workflows.StuckReason | None:
-    try:
-        return workflows.decode_waits(waits).problem
-    except (MsgspecError, UnicodeDecodeError):
-        return None
 
 
 async def _incompatible_since(node: ServiceApi, task: TaskRow) -> int:
@@ -161,6 +156,6 @@ async def _dead_child_problem(
         why=why if await service.allows(READ, oldest.queue) else f"{oldest.id} has failed.",
         do=f"fix the cause; then: {requeue}; or let its parent handle the failure: {cancel}",
         since=oldest.modified,
-        tasks=len({child.id.partition(".")[0] for child in children}),
+        tasks=len({OptionalFields(*child.optional).parent for child in children}),
         queue=queue,
     )

@@ -8,7 +8,6 @@ from operator import itemgetter
 from typing import Final
 
 from raftq_cluster.core.events import CHANGED, Raw
-from raftq_cluster.core.tables.docs import DocStore
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.history.keeper import History
 from raftq_cluster.service.events.rates import WorkRates
@@ -121,9 +120,9 @@ class EventFeed:
         if len(self.watches):
             self.watches.wake(events)
 
-    def marked(self, index: int, now_ms: int, marks: Sequence[Mark], docs: DocStore) -> None:
+    def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
         """Take the marks of the log entry ``index``."""
-        self._history.marked(index, now_ms, marks, docs)
+        self._history.marked(index, now_ms, marks)
 
     def close(self) -> None:
         """Wake all readers and watches, and mark the feed as closed, because the node is stopping."""

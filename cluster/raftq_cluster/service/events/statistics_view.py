@@ -4,7 +4,6 @@ from collections.abc import Callable
 
 from raftq.wire.events import DurationsReply, DurationsRequest, SeriesReply
 from raftq_cluster.core.handlers.authorization import forbidden
-from raftq_cluster.core.patterns import INTERNAL_SUFFIXES
 from raftq_cluster.core.permissions import READ, Grants, allows
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.rates import STEP_MS, WorkRates
@@ -78,7 +77,7 @@ class StatisticsView:
 
         def is_wanted(queue: str) -> bool:
             is_named = not (prefixes or names) or queue in names or queue.startswith(prefixes)
-            return is_named and self._may_read(queue) and not queue.endswith(INTERNAL_SUFFIXES)
+            return is_named and self._may_read(queue)
 
         # Unlike the other statistics, these include the current second.
         durations = self._feed.rates.durations(self._feed.window.end)

@@ -19,7 +19,6 @@ from msgspec import msgpack
 
 from raftq.wire.events import OTHERS, Event, EventsReply, EventsRequest, Kind, TaskEventsReply
 from raftq_cluster.core import events as ev
-from raftq_cluster.core.patterns import INTERNAL_SUFFIXES
 from raftq_cluster.core.permissions import EVERYWHERE, READ, Grants, allows, covers, overlaps
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.statistics_view import StatisticsView
@@ -285,8 +284,6 @@ class EventView:
             # This is ``has_kind`` without a call for each event.
             if position <= begin or not event_filter.kinds & (1 << event.kind):
                 continue
-            if event.queue.endswith(INTERNAL_SUFFIXES) and not event_filter.ids:
-                continue
             visible = event if self._grants is None else _visible_part(event, self._grants)
             if visible is not None and event_filter.matches(visible):
                 yield position, _document(position, entry.at, visible)
@@ -299,7 +296,7 @@ class EventView:
         for position, at, queues in self._feed.rates.seconds:
             if position <= begin or (end is not None and position > end):
                 continue
-            counts = {name: queues[name] for name in queues if not name.endswith(INTERNAL_SUFFIXES)}
+            counts = queues
             if self._grants is not None or prefixes:
                 counts = {
                     name: counts[name] for name in counts if self._shows_counts_of(name, prefixes)

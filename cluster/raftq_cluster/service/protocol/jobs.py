@@ -12,15 +12,13 @@ from msgspec.structs import replace
 
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, MalformedError, value_from_json, value_to_json
-from raftq.wire.workflow_api import WorkflowState
-from raftq.wire.workflows import CHILD_FAILED, MAX_ERROR_BYTES, StoredError, child_failure_reason
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX, companion_queue
+from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.refusals import Refusal
 
 ENDED_STATES: Final = ("failed", "finished", "cancelled")
 _HEADER: Final = "#"
 _decode_object: Final = json.Decoder(dict[str, Raw]).decode
-_decode_duration: Final = json.Decoder(wire.DurationMs).decode
 
 
 def completions_as_changes(document: wire.ModifyRequest, fmt: Format) -> wire.ModifyRequest:
@@ -48,59 +46,33 @@ def _change_of(completion: wire.JobCompletion, path: str, fmt: Format) -> wire.C
     except MalformedError as error:
         raise Refusal("invalid", str(error), field=path) from None
     if completion.error:
-        if "parent" not in header:
-            queue = companion_queue(completion.queue, DEAD_LETTER_SUFFIX)
-            return replace(change, queue=queue, delay_ms=0, err=completion.error)
-        # As in ``raftq.jobs.children``, the child ends, and its workflow gets the error.
-        change.cancel = child_failure_reason(completion.error)
-        header["error"] = Raw(json.encode(_stored_error(completion.error)))
-    try:
-        keep_ms = _decode_duration(header["keep_ms"])
-    except (KeyError, MsgspecError):
-        keep_ms = completion.keep_ms
+        queue = companion_queue(completion.queue, DEAD_LETTER_SUFFIX)
+        return replace(change, queue=queue, delay_ms=0, err=completion.error)
+    if "result" in header:  # only the state machine knows whether a parent needs it
+        change.result = value_from_json(json.encode({"value": header["result"]}), fmt)
     value = value_from_json(json.encode({**arguments, _HEADER: header}), fmt)
     queue = companion_queue(completion.queue, FINISHED_SUFFIX)
-    return replace(change, queue=queue, delay_ms=keep_ms, value=value, err="")
+    return replace(change, queue=queue, delay_ms=completion.keep_ms, value=value, err="")
 
 
-def _stored_error(text: str) -> StoredError:
-    text = text[:MAX_ERROR_BYTES]
-    return StoredError(["builtins.RuntimeError"], text, [text.partition("\n")[0]])
-
-
-def job_document(task: wire.Task, now_ms: int, fmt: Format) -> wire.Job:
-    """Return the job that a task stores. The task's value must be in JSON; ``fmt`` is the format of the response."""
+def job_document(task: wire.Task, fmt: Format) -> wire.Job:
+    """Return the job that a task stores. The task must have been read, in JSON; ``fmt`` is the format of the response."""
     arguments, header = _split(b"" if isinstance(task.value, UnsetType) else bytes(task.value))
-    state = state_of(task, now_ms)
+    assert task.state is not UNSET
 
     def embedded(value: Raw | None) -> Raw | UnsetType:
         return UNSET if value is None else value_from_json(bytes(value), fmt)
 
     return wire.Job(
         id=task.id,
-        queue=task.queue.removesuffix(FINISHED_SUFFIX).removesuffix(DEAD_LETTER_SUFFIX),
-        state=state,
+        queue=work_queue_of(task.queue, task.origin),
+        state=task.state,
         attempt=task.attempt,
         arguments={name: value_from_json(bytes(value), fmt) for name, value in arguments.items()},
         progress=embedded(header.get("progress")),
-        result=embedded(header.get("result")) if state == "finished" else UNSET,
+        result=embedded(header.get("result")) if task.state == "finished" else UNSET,
         error=task.cancelled or task.err or UNSET,
     )
-
-
-def state_of(task: wire.Task, now_ms: int) -> WorkflowState:
-    """Return the state of a job or a workflow."""
-    if task.cancelled:
-        return "failed" if task.cancelled.startswith(CHILD_FAILED) else "cancelled"
-    if task.queue.endswith(FINISHED_SUFFIX):
-        return "finished"
-    if task.queue.endswith(DEAD_LETTER_SUFFIX):
-        return "failed"
-    if task.after:
-        return "blocked"
-    if task.at <= now_ms:
-        return "waiting"
-    return "running" if task.claimant and task.version else "scheduled"
 
 
 def _split(value: bytes) -> tuple[dict[str, Raw], dict[str, Raw]]:

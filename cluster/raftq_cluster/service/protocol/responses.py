@@ -36,6 +36,7 @@ from raftq_cluster.core.outcomes import (
 )
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.core.tables.task_state import role_of, state_of, work_queue_of
 from raftq_cluster.service.protocol.long_replies import convert_rows
 from raftq_cluster.service.refusals import refusal_of
 
@@ -45,8 +46,14 @@ _NULL = b"null"
 decode_headers = json.Decoder(wire.Headers).decode
 
 
-def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: int = 0) -> wire.Task:
-    """Return the document for a task. Its value is encoded in ``fmt``, the format of the response."""
+def task_document(
+    row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: int = 0, now_ms: int = 0
+) -> wire.Task:
+    """Return the document for a task. Its value is encoded in ``fmt``, the format of the response.
+
+    A read passes the log time as ``now_ms``, which adds ``state`` and ``function``. Claims and modifications do not,
+    because they are frequent, and their callers know both.
+    """
     task = wire.Task(
         id=row.id,
         version=row.version,
@@ -78,6 +85,9 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
         task.parent, task.suspended = optional.parent or UNSET, optional.suspended or UNSET
         if with_value and optional.headers:
             task.headers = decode_headers(optional.headers)
+    if now_ms:
+        task.state = state_of(row, now_ms)
+        task.function = work_queue_of(row.queue, row.origin) if row.kind else UNSET
     if with_value:
         _embed_value(task, row.data, row.encoding, fmt)
     return task
@@ -246,7 +256,8 @@ def queue_document(stats: QueueStats) -> Queue:
     """Return the document for a queue's statistics."""
     # Unlike the other fields that can be None, ``oldest_ready_at`` is always sent.
     document: dict[str, Any] = {"oldest_ready_at": None, **_present_fields(stats)}
-    return Queue(**document)
+    document["kind"] = wire.KINDS[stats.kind] if stats.kind else UNSET
+    return Queue(**document, role=role_of(stats.name), function=work_queue_of(stats.name))
 
 
 def settings_document(row: SettingsRow) -> Settings:

@@ -1,9 +1,9 @@
 """Convert between the stored form of workflows and the documents of their verbs. Pure.
 
-Tasks and docs must have their values in JSON. Clients can store anything, so what cannot be decoded counts as missing.
+Tasks must have their values in JSON. Clients can store anything, so what cannot be decoded counts as missing.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET, MsgspecError, Raw, Struct, convert, json
@@ -16,21 +16,18 @@ from raftq.wire.durations import DAY_MS
 from raftq.wire.formats import value_from_json
 from raftq.wire.workflow_api import WorkflowReport
 from raftq_cluster.core.field_types import MAX_NUMBER
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
-from raftq_cluster.service.protocol.jobs import state_of
+from raftq_cluster.core.patterns import FINISHED_SUFFIX
+from raftq_cluster.core.tables.task_state import work_queue_of
+from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 
 _HEADER: Final = "#"
 _JSON_FIELDS: Final = ("arguments", "result", "value")  # of a workflow, a step and a signal
 _FORK_MS: Final = 60_000  # for the copy of a journal; then a worker reports the fork as interrupted
-_FORKED_FIELDS: Final = ("keep_ms", "zones", "jobs")  # of the header
+_FORK_BYTES: Final = 2 * 2**20  # of the entries in one modification
+_FORKED_FIELDS: Final = ("zones", "jobs")  # of the header
 _decode_raw_object: Final = json.Decoder(dict[str, Raw]).decode
 _decode_object: Final = json.Decoder(dict[str, Any]).decode
-
-
-def function_of(queue: str) -> str:
-    """Return a function's queue, given that queue, its dead-letter queue or its done queue."""
-    return queue.removesuffix(FINISHED_SUFFIX).removesuffix(DEAD_LETTER_SUFFIX)
 
 
 def has_ended(task: wire.Task) -> bool:
@@ -53,53 +50,12 @@ def header_of(task: wire.Task) -> dict[str, Any]:
     return _split(task)[1]
 
 
-def waits_of(doc: wire.Doc | None) -> workflows.Waits | None:
-    """Decode the first doc of a mailbox."""
+def waits_of(status: bytes) -> workflows.Waits | None:
+    """Decode the status of a workflow."""
     try:
-        return None if doc is None else workflows.decode_waits(doc.value or b"")
-    except MsgspecError:
+        return workflows.decode_waits(status)
+    except (MsgspecError, UnicodeDecodeError):
         return None
-
-
-def mail_request(
-    task: wire.Task, mailbox: wire.Doc | None, event: workflows.Event
-) -> wire.ModifyRequest:
-    """Return the modification that delivers an event, and wakes the workflow. ``mailbox`` is its first doc, if any."""
-    queue, uid = function_of(task.queue), workflows.uid_of(task.id, task.created)
-    mail = wire.DocInsert(
-        namespace=workflows.mail_namespace(queue),
-        key=uid,
-        secondary_key=workflows.mail_position(None if mailbox is None else mailbox.version),
-        value=Raw(json.encode(event)),
-    )
-    request = wire.ModifyRequest(doc_inserts=[mail])
-    match workflows.wake_action(task, queue, event, has_mailbox=mailbox is not None):
-        case "wake":
-            change = wire.Change(id=task.id, version=task.version, queue=queue, delay_ms=0)
-            request.changes = [change]
-        case "touch":
-            at = UNSET if task.after else task.at
-            request.changes = [wire.Change(id=task.id, version=task.version, at=at)]
-        case _:
-            request.depends = [wire.Target(id=task.id, version=task.version)]
-    if mailbox is None:
-        request.doc_inserts = [new_mailbox(task), mail]
-        request.inserts = [sweeper(task)]  # the workflow may never start
-    return request
-
-
-def new_mailbox(task: wire.Task) -> wire.DocInsert:
-    """Return the insert of the first doc of a workflow's mailbox."""
-    uid, waits = workflows.uid_of(task.id, task.created), Raw(json.encode(workflows.Waits(task.id)))
-    namespace = workflows.mail_namespace(function_of(task.queue))
-    return wire.DocInsert(namespace=namespace, key=uid, id=uid, value=waits)
-
-
-def sweeper(task: wire.Task) -> wire.Insert:
-    """Return the chore that deletes a workflow's docs once its task is gone. Having several is harmless."""
-    chore = workflows.Sweep(task.id, workflows.uid_of(task.id, task.created))
-    queue = function_of(task.queue) + workflows.CHORES_SUFFIX
-    return wire.Insert(queue=queue, value=Raw(json.encode(chore)), after=[task.id])
 
 
 class ForkOf(NamedTuple):
@@ -122,11 +78,24 @@ def successor_of(task: wire.Task) -> str:
     return str(header_of(task).get(workflows.SUCCESSOR, ""))
 
 
+def fork_refusal(task: wire.Task) -> str:
+    """Return why a workflow without a successor cannot be forked at any step, or ""."""
+    if (incomplete := fork_of(task)) is not None:
+        complete = command_line("raftq fork", incomplete.id)
+        return f"{task.id} is an incomplete fork. To complete it: {complete}"
+    if task.parent:  # which waits for it, has used its result, or may have compensated for it
+        instead = command_line("raftq fork", task.parent)
+        return f"{task.id} is a child. Fork its workflow instead, once that has ended: {instead}"
+    if task.queue == work_queue_of(task.queue):
+        return f"the workflow {task.id} has not ended: cancel it first"
+    if task.after_needs:  # the links are gone, so its fork would not wait for them
+        return f"{task.id} has ended before its dependencies succeeded: enqueue it again"
+    return ""
+
+
 def fork_step(old: wire.Task, entries: Sequence[workflows.Entry], step: int) -> int:
     """Return the step at which a fork begins: ``step``, or the default if that is 0. Raises ``invalid``."""
     is_finished = has_ended(old) and not old.cancelled
-    if not has_ended(old) and "parent" in header_of(old):
-        raise Refusal("invalid", f"a workflow waits for {old.id}: requeue it, or cancel it first")
     if not requeue_refusal(old):
         _refuse_to_bypass_requeue(old, entries, step)
     if not (step or is_finished):
@@ -148,64 +117,99 @@ def _refuse_to_bypass_requeue(
     if undone := forks.unfinished_undo(entries):  # nothing else would retry it
         detail = f"the undo of step {undone} has not succeeded. Retry it first: {requeue}"
         raise Refusal("invalid", detail)
-    # A fork would lose its unread signals, results of children and cancellation. Broken code would compensate it.
-    if not step and forks.rows_of(entries) and not forks.has_failed(entries):
+    if not step and _is_interrupted(entries):
         detail = f"{old.id} was interrupted, and has not failed. Name a step, or fix the cause and run: {requeue}"
         raise Refusal("invalid", detail, field="step")
 
 
-def refuse_fork_of_child(child: wire.Task, parent: wire.Task) -> None:
-    """Raise ``invalid`` if the parent may have compensated for the child, or its fork may run the child again."""
-    if parent.cancelled or parent.queue.endswith(DEAD_LETTER_SUFFIX) or successor_of(parent):
-        instead = command_line("raftq fork", successor_of(parent) or parent.id)
-        raise Refusal("invalid", f"{child.id} is a child. Fork its workflow instead: {instead}")
+def _is_interrupted(entries: Sequence[workflows.Entry]) -> bool:
+    """Return whether a dead letter has no default step, because it has not failed.
 
-
-def succession(old: wire.Task, id_: str, step: int) -> wire.ModifyRequest:
-    """Return the modification that ends a workflow permanently, and gives its key to the fork ``id_``.
-
-    It requires the version of ``old``, so of all forks, requeues and cancellations of that version only one happens.
+    A fork would lose its unread signals, results of children and cancellation. Broken code would compensate it.
     """
-    header, function = header_of(old), function_of(old.queue)
+    return bool(forks.rows_of(entries)) and not forks.has_failed(entries)
+
+
+def succession(
+    old: wire.Task, origin: ForkOf, id_: str, journal: Sequence[workflows.Entry], limits: Limits
+) -> wire.ModifyRequest:
+    """Return the modification that ends a workflow permanently, and inserts its fork ``id_`` with its key.
+
+    It requires the version of ``old``, so of all forks and requeues of that version only one happens. If it cannot take
+    the whole ``journal``, the fork is incomplete: see :func:`fork_parts`.
+    """
+    header, function = header_of(old), work_queue_of(old.queue)
     retire = wire.Change(
         id=old.id,
         version=old.version,
         queue=function + FINISHED_SUFFIX,
         value=_with_header(old, header | {workflows.SUCCESSOR: id_}),
+        force=True,
     )
     if not has_ended(old):
-        keep_ms = header.get("keep_ms")
-        retire.delay_ms = max(keep_ms, DAY_MS) if type(keep_ms) is int else DAY_MS
-        retire.cancel, retire.err = forks.FORKED_AS + id_, ""
+        retire.delay_ms = max(old.keep_ms or 0, DAY_MS)
+        retire.cancel, retire.reason_code, retire.err = _forked_as(id_), "forked", ""
+    appends = _appends(id_, journal, 0, limits)
+    is_complete = len(appends) == len(journal)
     kept: dict[str, Any] = {name: header[name] for name in _FORKED_FIELDS if name in header}
-    if "parent" in header:  # a child's retention only outlasts its report
-        kept.pop("keep_ms", None)
-    kept |= {workflows.IS_WORKFLOW: True, workflows.FORK_OF: [old.id, step]}
     insert = wire.Insert(
         queue=function,
         id=id_,
-        value=_with_header(old, kept),
-        delay_ms=_FORK_MS,
+        value=_with_header(old, kept if is_complete else kept | {workflows.FORK_OF: origin}),
+        kind="workflow",
+        delay_ms=0 if is_complete else _FORK_MS,
+        keep_ms=old.keep_ms,
         key=old.key or "",
         if_key_exists="fail",
         group=old.group or "",
         priority=old.priority,
     )
-    return wire.ModifyRequest(changes=[retire], inserts=[insert])
+    return wire.ModifyRequest(changes=[retire], inserts=[insert], appends=appends)
 
 
-def fork_start(task: wire.Task) -> wire.Change:
-    """Return the change that lets workers run a fork, whose journal is complete."""
-    header = {name: it for name, it in header_of(task).items() if name != workflows.FORK_OF}
-    return wire.Change(
+def _forked_as(id_: str) -> str:
+    return f"it was forked as {id_}"
+
+
+def fork_parts(
+    task: wire.Task, journal: Sequence[workflows.Entry], copied: int, limits: Limits
+) -> Iterator[wire.ModifyRequest]:
+    """Yield the modifications that append the entries from ``copied`` on to an incomplete fork, and then start it."""
+    change = wire.Change(
         id=task.id,
         version=task.version,
-        queue=function_of(task.queue),
-        delay_ms=0,
-        value=_with_header(task, header),
+        queue=work_queue_of(task.queue),
+        value=task.value,  # without it, this would be a requeue, which is refused
         attempt=0,
         err="",
+        force=True,
     )
+    if task.claims:  # a worker has refused it, and only a task without claims takes these appends
+        yield wire.ModifyRequest(changes=[replace(change, delay_ms=_FORK_MS, reset_claims=True)])
+        change.version += 1
+    while appends := _appends(task.id, journal, copied, limits):
+        yield wire.ModifyRequest(appends=appends)
+        copied += len(appends)
+    header = {name: it for name, it in header_of(task).items() if name != workflows.FORK_OF}
+    yield wire.ModifyRequest(
+        changes=[replace(change, delay_ms=0, value=_with_header(task, header))]
+    )
+
+
+def _appends(
+    id_: str, journal: Sequence[workflows.Entry], start: int, limits: Limits
+) -> list[wire.Append]:
+    """Return appends for as many entries from ``start`` on as fit beside the other two parts of a fork; at least one."""
+    appends, size_bytes = list[wire.Append](), 0
+    for entry in journal[start : start + max(1, limits.max_operations - 2)]:
+        value = json.encode(entry)
+        size_bytes += len(value)
+        if appends and size_bytes > min(_FORK_BYTES, limits.max_body_bytes):
+            break
+        appends.append(
+            wire.Append(id=id_, claims=0, position=start + len(appends), value=Raw(value))
+        )
+    return appends
 
 
 def _with_header(task: wire.Task, header: dict[str, Any]) -> Raw:
@@ -220,36 +224,37 @@ def _with_header(task: wire.Task, header: dict[str, Any]) -> Raw:
 def requeue_refusal(task: wire.Task) -> str:
     """Return why a workflow that has ended or failed cannot be requeued, and what to run instead; or ""."""
     if successor := successor_of(task):
-        return forks.fork_advice(task.id, forks.FORKED_AS + successor, successor)
+        return forks.fork_advice(task.id, _forked_as(successor), successor)
     if not has_ended(task):
-        return forks.advice_in(task.id, task.err)
+        origin = fork_of(task)
+        why = "no step would run again" if origin is None else "its journal is incomplete"
+        needs_fork = task.reason_code == "needs_fork"
+        return forks.fork_advice(task.id, why, origin.id if origin else "") if needs_fork else ""
+    if task.parent:
+        return forks.fork_advice(task.id, "it is a child that has ended", task.parent)
+    if task.after_needs:
+        return fork_refusal(task)
     if not task.cancelled:
         return forks.fork_advice(task.id, "it has finished") + " --step NUMBER"
-    if task.cancelled.startswith(workflows.CHILD_FAILED):
-        parent = str(header_of(task).get("parent", ""))
-        return forks.fork_advice(task.id, "it is a child that has failed", parent)
     return forks.fork_advice(task.id, "it was cancelled")
 
 
-def workflow_document(
-    task: wire.Task, waits: workflows.Waits | None, now_ms: int
-) -> WorkflowReport:
+def workflow_document(task: wire.Task, waits: workflows.Waits | None) -> WorkflowReport:
     """Return the document of a workflow, without its timeline."""
     arguments, header = _split(task)
-    state, error = state_of(task, now_ms), task.cancelled or task.err
-    if task.cancelled and isinstance(stored := header.get("error"), dict):  # a failed child
-        error = str(stored.get("text"))
+    state = task.state
+    assert state is not UNSET  # the task was read
     return WorkflowReport(
         id=task.id,
-        workflow=function_of(task.queue),
+        workflow=work_queue_of(task.queue),
         key=task.key or "",
         state=state,
         created=task.created,
         modified=task.modified,
         arguments=arguments,
-        parent=str(header.get("parent", "")),
+        parent=task.parent or "",
         result=header.get("result") if state == "finished" else None,
-        error=error,
+        error=(task.err if state == "failed" else "") or task.cancelled or task.err,
         successor=successor_of(task),
         requeue_refusal=requeue_refusal(task),
         waits=waits if task.claims and state != "running" else None,  # otherwise it is outdated
@@ -287,10 +292,12 @@ def add_timeline(
     """Add what the journal says to a workflow's document."""
     try:
         timeline = workflows.timeline(entries)
-        if workflow.state in ("failed", "cancelled") and is_whole and not workflow.successor:
-            workflow.fork_step = forks.default_step(entries)
+        can_fork = is_whole and not (workflow.successor or workflow.parent)
+        if workflow.state in ("failed", "cancelled") and can_fork:
             if not workflow.requeue_refusal and _would_time_out(entries, now_ms):
                 workflow.requeue_refusal = forks.fork_advice(workflow.id, "its timeout has passed")
+            if workflow.requeue_refusal or not _is_interrupted(entries):
+                workflow.fork_step = forks.default_step(entries)
     except (MsgspecError, IndexError, TypeError, RecursionError):  # no worker has written this
         workflow.truncated = True
         return

@@ -514,10 +514,10 @@ BEGIN
     -- What workers trust needs "change". The node checks that again, but by then the caller has committed. A value that
     -- jsonb cannot hold is left to the node.
     IF NOT v_may_change AND (
-        queue LIKE ANY (ARRAY['%/done/gc=0', '%/schedules', '%/raftq-chores', '%/raftq-slots'])
+        queue LIKE ANY (ARRAY['%/done/gc=0', '%/schedules'])
         OR CASE WHEN strpos(json_text, '"#"') > 0 THEN raftq.has_header_field(json_text, ARRAY[
-            'crashes', 'error', 'fork_of', 'incompatible_since', 'parent', 'progress', 'restarts', 'result',
-            'result_zones', 'runs', 'successor'])
+            'crashes', 'fork_of', 'incompatible_since', 'progress', 'result', 'result_zones',
+            'runs', 'successor'])
         END
     ) THEN
         RAISE EXCEPTION 'raftq: role % needs may_change to insert this task into queue %', caller, queue

@@ -259,7 +259,7 @@ def _notify_events(
     try:
         listener.applied(index, machine.now_ms, applied.events)
         if applied.marks:
-            listener.marked(index, machine.now_ms, applied.marks, machine.docs)
+            listener.marked(index, machine.now_ms, applied.marks)
     except Exception:  # noqa: BLE001 - a faulty listener must not affect the callers
         _log.exception("the event listener raised an exception")
 

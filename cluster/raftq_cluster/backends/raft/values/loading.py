@@ -23,7 +23,7 @@ from raftq_cluster.backends.raft.values.reader import Loaded, ValueReader
 from raftq_cluster.backends.raft.values.references import Reference
 from raftq_cluster.backends.sinks import call_sink
 from raftq_cluster.core import outcomes as out
-from raftq_cluster.core.outcomes import Outcome, TaskRow
+from raftq_cluster.core.outcomes import Outcome, ValueRow
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.core.snapshots.digest import IncrementalDigest
 from raftq_cluster.core.snapshots.snapshot import Record
@@ -113,11 +113,11 @@ class ValueLoader:
             loaded = await self._read_all(wanted)
         return references.replace_in_result(result, lambda stored: loaded.get(stored, stored))
 
-    def rows(self, rows: Sequence[TaskRow]) -> Awaitable[list[TaskRow | None]]:
+    def rows(self, rows: Sequence[ValueRow]) -> Awaitable[list[ValueRow | None]]:
         """See ``Backend.load_values``."""
         return self._reader.spawn(self._load_rows(list(rows)))
 
-    async def _load_rows(self, rows: list[TaskRow]) -> list[TaskRow | None]:
+    async def _load_rows(self, rows: list[ValueRow]) -> list[ValueRow | None]:
         loaded = await self._reader.read(references.in_result(rows))
         return [
             references.replace_in_result(row, loaded.__getitem__)
@@ -190,7 +190,7 @@ class ValueLoader:
         return loaded
 
 
-def _is_readable(row: TaskRow, loaded: Loaded) -> bool:
+def _is_readable(row: ValueRow, loaded: Loaded) -> bool:
     return not isinstance(row.value, Stored) or row.value in loaded
 
 

@@ -35,8 +35,8 @@ async function collect(selections) {
     for (const each of selections) {
       for await (const page of pagesOf(each)) {
         const found = each.error ? page.tasks.filter(belongsTo(each)) : page.tasks
-        list.push(...found.map(({ id, version, queue, origin, err }) => // errors are long
-          ({ id, version, queue, origin, needsFork: !!err?.includes(`\n${id} cannot be requeued: `) })))
+        list.push(...found.map(({ id, version, queue, origin, reason_code: code }) => // errors are long
+          ({ id, version, queue, origin, needsFork: code === 'needs_fork' })))
         scanned += page.tasks.length
         if (scanned >= PROGRESS_AFTER) toast ??= progress({ total: 1 })
         toast?.add(0, `Counting: ${exact(scanned)} tasks scanned`)

@@ -80,9 +80,6 @@ export async function queueOf(name) {
 export const workers = cached(async () => (await get('/v1/workers')).workers, CACHE_MS)
 const polls = (name) => ({ queues: names, ended_at: end }) => !end && names.includes(name)
 export const isServed = (known, name) => known.some(polls(name))
-// A job worker also polls its app's schedules.
-export const runsJobs = (known, name) =>
-  known.filter(polls(name)).some(polls(name.replace(/\/[^/]*$/, '/schedules')))
 
 // Ages use the cluster's clock, which may differ from the browser's.
 let clockOffset = 0

@@ -2,7 +2,6 @@
 import { html } from './html.js'
 import { exact } from './format.js'
 import { icon, labelOf } from './icons.js'
-import { stateOf } from './model.js'
 import { taskPage } from './routes.js'
 
 const MAX_SHOWN = 5 // on each side
@@ -10,7 +9,7 @@ const ROW = 40 // must match app.css
 const WIDTH = 28
 const STATE_ORDER = ['failed', 'inaccessible', 'running', 'waiting', 'retrying', 'scheduled', 'blocked'] // blockers first
 
-const withState = (now) => (task) => ({ ...task, state: task.queue ? stateOf(task, now) : 'inaccessible' })
+const withState = (task) => ({ state: 'inaccessible', ...task })
 const byState = (a, b) => STATE_ORDER.indexOf(a.state) - STATE_ORDER.indexOf(b.state)
 
 const item = ({ id, queue, state }) => html`
@@ -34,12 +33,12 @@ function lines({ list, more }, mirrored) {
 }
 
 // dependencies: the fetched tasks of task.after; dependents: one page of the tasks that wait for it.
-export function dependencyGraph({ task, state, dependencies, dependents }, now) {
-  const first = dependencies.map(withState(now)).sort(byState).slice(0, MAX_SHOWN)
+export function dependencyGraph({ task, state, dependencies, dependents }) {
+  const first = dependencies.map(withState).sort(byState).slice(0, MAX_SHOWN)
   const rest = (task.after?.length ?? 0) - first.length
   const before = { list: first, more: rest > 0 && `and ${exact(rest)} more` }
   const after = {
-    list: dependents.tasks.slice(0, MAX_SHOWN).map(withState(now)),
+    list: dependents.tasks.slice(0, MAX_SHOWN).map(withState),
     more: dependents.next && 'and more',
   }
   return html`

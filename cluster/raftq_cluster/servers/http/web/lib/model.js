@@ -1,4 +1,4 @@
-// A task's state follows from its queue: the base queue, its dead-letter queue (QUEUE/err), or its result queue.
+// Groups each base queue with its dead-letter queue (QUEUE/err) and its result queue.
 
 const DEAD_LETTER = '/err'
 const RESULTS = '/done/gc=0'
@@ -76,20 +76,6 @@ export function settingOf(name, rule, settings) {
 
 export const matches = (pattern, name) =>
   (pattern.endsWith('*') ? name.startsWith(pattern.slice(0, -1)) : pattern === name)
-
-export function stateOf(task, now) {
-  const suffix = suffixOf(task.queue)
-  if (suffix === RESULTS) return task.cancelled ? 'cancelled' : 'finished'
-  if (suffix === DEAD_LETTER) return 'failed'
-  if (task.after?.length) return 'blocked'
-  if (task.at <= now) return 'waiting'
-  if (task.claimant && task.version) return 'running'
-  return task.err ? 'retrying' : 'scheduled'
-}
-
-// The state to display. A workflow's failed child is stored as cancelled, because it cannot be requeued.
-export const shownStateOf = (task, now) =>
-  (task.cancelled?.startsWith('it has failed, which its workflow handles: ') ? 'failed' : stateOf(task, now))
 
 // The fields of a change that requeues a task. A redrive policy of SQS counts its claims.
 export const requeuedIn = (queue) =>

@@ -38,7 +38,7 @@ function stepRow(step, number, { record, slowest, childPage }) {
   const retried = step.retries?.at(-1)?.error
   const error = step.error || (step.state === 'open' && retried)
   const outcome = error ? headlineOf(error) : step.result
-  const isLinked = step.child && step.kind !== 'slot'
+  const isLinked = step.child
   return html`
     <tr>
       <td class="name fill">${number}. ${isLinked ? html`<a href="${childPage(step.child)}">${step.name}</a>` : html`<b>${nameOf(step)}</b>`}

@@ -1,6 +1,6 @@
 // Workflows that are still stored: their timeline, and the actions that go through their journal.
 import { html } from './html.js'
-import { exact, line, shellQuote } from './format.js'
+import { exact, line } from './format.js'
 import { button, notice } from './components.js'
 import { checkValue, openDialog, valueField, valueOf } from './dialog.js'
 import { runAction } from './progress.js'
@@ -57,7 +57,7 @@ export function workflowActions(workflow, task) {
   const isDeadEnd = workflow.state === 'failed' && !task.cancelled && !!workflow.requeue_refusal
   const again = workflow.successor
     ? html`<a class="button" href="${taskPage(workflow.successor)}">Open its fork</a>`
-    : (workflow.fork_step || workflow.steps?.length > 0) && button('fork', 'Fork', { kind: isDeadEnd ? 'primary' : '', requires })
+    : !workflow.parent && (workflow.fork_step || workflow.steps?.length > 0) && button('fork', 'Fork', { kind: isDeadEnd ? 'primary' : '', requires })
   if (task.queue === workflow.workflow) return [signalButtons(workflow, 'primary'), cancel]
   if (workflow.state !== 'failed' || task.cancelled) {
     return [again, button('delete', 'Delete', { kind: 'danger', requires: `delete:${task.queue}` })]
@@ -107,16 +107,20 @@ export const confirmRetry = ({ id, steps, repeats = [] }) => openDialog({
   submit: 'Retry workflow',
 })
 
-export async function fork({ id, steps = [], fork_step: suggested = steps.length }) {
+// Without a default step, the user must choose one: the node trusts a step that a request names.
+export async function fork({ id, steps = [], fork_step: suggested = 0 }) {
   const stepOf = (values) => Number(values.get('step'))
-  const command = (values) => line('raftq fork', [id], `--step ${shellQuote(values.get('step'))}`)
+  const namedStep = (values) => (stepOf(values) === suggested ? 0 : stepOf(values))
+  const command = (values) => line('raftq fork', [id], namedStep(values) ? `--step ${namedStep(values)}` : '')
   const name = (number) => (number > steps.length ? 'After the last step' : namedSteps(steps, [number]))
   const numbers = Array.from({ length: Math.max(suggested, steps.length) }, (_, n) => n + 1)
     .filter((number) => number === suggested || !steps[number - 1].undoes)
   const form = await openDialog({
     title: `Fork ${id}?`,
-    message: (values) => `A new workflow takes over its key and its pending compensations. ${runAgainMessage(steps, stepOf(values))}`,
-    fields: html`<label class="field">From step<select name="step">${numbers.map((number) => html`
+    message: (values) => `A new workflow takes over its key and its pending compensations. ${
+      stepOf(values) ? runAgainMessage(steps, stepOf(values)) : 'Unread signals are lost.'}`,
+    fields: html`<label class="field">From step<select name="step" required>
+      ${!suggested && html`<option value="">Choose a step</option>`}${numbers.map((number) => html`
       <option value="${number}" ${number === suggested && html`selected`}>${name(number)}</option>`)}
       </select></label>`,
     commands: (values) => [command(values)],
@@ -124,7 +128,7 @@ export async function fork({ id, steps = [], fork_step: suggested = steps.length
     danger: true,
   })
   if (!form) return
-  const response = await runAction(() => change('POST', '/v1/workflows/fork', { id, step: stepOf(form) }),
+  const response = await runAction(() => change('POST', '/v1/workflows/fork', { id, step: namedStep(form) }),
     (started) => `Started as ${started.id}`, command(form))
   if (response) location.href = taskPage(response.id)
 }

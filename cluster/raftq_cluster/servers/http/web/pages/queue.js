@@ -16,7 +16,7 @@ import { series as seriesOf } from '../lib/series.js'
 import { now, queueOf } from '../lib/cluster.js'
 import { retryPermissions } from '../lib/failures.js'
 import { changesOf } from '../lib/events.js'
-import { baseQueue, deadLetterQueue, resultQueue, settingOf, shownStateOf } from '../lib/model.js'
+import { baseQueue, deadLetterQueue, resultQueue, settingOf } from '../lib/model.js'
 import { eventsPage, queuePage, taskPage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
 
@@ -32,7 +32,7 @@ const due = ({ at }) => [formatDuration(at - now())]
 
 const lastModified = (task) => [ago(task.modified, now())]
 
-const outcome = (task) => [`${shownStateOf(task, now())} ${ago(task.modified, now())}`]
+const outcome = (task) => [`${task.state} ${ago(task.modified, now())}`]
 
 // For each state: its query, and its columns besides id and value. A rare state has a tab only while it has tasks.
 const STATES = {
@@ -83,7 +83,7 @@ function describeWaits({ signals = [], children = [], until } = {}) {
 
 // What the workflows among the scheduled tasks are waiting for, by id.
 async function waitsOf(name, list) {
-  if (!list.some(({ value }) => value?.['#']?.workflow)) return new Map()
+  if (!list.some(({ suspended }) => suspended)) return new Map()
   const { workflows } = await get('/v1/workflows', { workflow: name, state: 'scheduled', limit: 2 * ROWS })
     .catch(() => ({ workflows: [] })) // the list is useful without them, and this request needs a leader
   return new Map(workflows.map(({ id, waits }) => [id, describeWaits(waits ?? undefined)]))

@@ -8,7 +8,7 @@ import { modify, read, SHORT_VALUES } from '../lib/api.js'
 import { now, queues } from '../lib/cluster.js'
 import { durationOf, recordsOrNone, stateMark } from '../lib/history.js'
 import { runs, RUNS } from '../lib/sparklines.js'
-import { isSchedules, parseSchedule, stateOf } from '../lib/model.js'
+import { isSchedules, parseSchedule } from '../lib/model.js'
 import { historyPage, queuePage, recordPage, taskPage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
 
@@ -27,7 +27,7 @@ const expressionOf = (schedule) => (isInterval(schedule) ? `every ${schedule.rul
 // The last run: its record, or else its job. Without either, nothing says how it ended.
 function lastOf({ lastJob: id }, jobs, records) {
   const job = jobs.find((each) => each.id === id)
-  const state = job && stateOf(job, now())
+  const state = job?.state
   const record = records.find((each) => each.id === id && (!job || each.state === state))
   if (record) return { record, state: record.state }
   return id && { job, state: state ?? 'ended' }

@@ -11,11 +11,11 @@ import { runAction } from '../lib/progress.js'
 import '../lib/traceback.js'
 import '../lib/timeline.js'
 import { claimant as me, get, modify, parse, read } from '../lib/api.js'
-import { canReadAll, now, runsJobs, workers } from '../lib/cluster.js'
+import { canReadAll, now } from '../lib/cluster.js'
 import { belongsTo, failures } from '../lib/failures.js'
 import { describeEvent } from '../lib/events.js'
 import { dependencyGraph } from '../lib/dependencies.js'
-import { baseQueue, requeuedIn, shownStateOf, stateOf } from '../lib/model.js'
+import { baseQueue, requeuedIn, resultQueue } from '../lib/model.js'
 import { errorPage, queuePage, recordPage, taskPage } from '../lib/routes.js'
 import { recordsOrNone } from '../lib/history.js'
 import {
@@ -69,7 +69,7 @@ function dependencySection(data) {
   const hasDependents = data.dependents.tasks.length > 0
   const title = data.dependencies.length ? `Dependencies${hasDependents ? ' and dependents' : ''}` : 'Dependents'
   return section(title, '', html`
-    ${dependencyGraph(data, now())}
+    ${dependencyGraph(data)}
     ${data.dependents.next && html`<rq-command line="raftq tasks --after ${shellQuote(data.task.id)}"></rq-command>`}`)
 }
 
@@ -120,6 +120,8 @@ function gone({ history }) {
     ${historySection(history, first.kind === 'inserted' ? first.at : 0)}`
 }
 
+const hasEnded = ({ queue }) => queue === resultQueue(baseQueue(queue))
+
 const SUMMARIES = {
   failed: (task) => {
     const n = attemptsOf(task)
@@ -129,10 +131,9 @@ const SUMMARIES = {
   scheduled: (task) => `for ${formatTime(task.at, now())}:`,
   retrying: (task) => `at ${formatTime(task.at, now())}:`,
   blocked: () => 'because',
-  running: (task) => `${task.claimed_at ? `for ${formatDuration(now() - task.claimed_at)}, ` : ''}by ${task.claimant}`
-    + (task.cancelled ? '; it was cancelled, and has not stopped yet' : ''),
+  running: (task) => `${task.claimed_at ? `for ${formatDuration(now() - task.claimed_at)}, ` : ''}by ${task.claimant}`,
   finished: (task) => ago(task.modified, now()),
-  cancelled: (task) => `${ago(task.modified, now())}: ${task.cancelled}`,
+  cancelled: (task) => (hasEnded(task) ? `${ago(task.modified, now())}: ${task.cancelled}` : `while ${task.claimant} was running it; it has not stopped yet`),
 }
 
 class Task extends Page {
@@ -185,14 +186,14 @@ class Task extends Page {
     const task = await read(this.address, {}, { isExact: true })
     const history = await this.historyOf(task)
     const base = baseQueue(task.queue)
-    const state = stateOf(task, now())
+    const { state } = task
     this.isPolled = ['waiting', 'scheduled', 'retrying', 'blocked'].includes(state) // the reason contains times
     const reason = this.isPolled && await read(`${this.address}/reason`)
     const dependencies = state === 'blocked' ? await this.dependenciesOf(task) : []
     const dependents = await read('/v1/tasks', { after: task.id, limit: MAX_DEPENDENTS, omit_values: true })
-    const similar = state === 'failed' && (await failures(task.queue)).find((group) => belongsTo(group)(task))
-    const isJob = !!(task.key || task.after_needs) || runsJobs(await workers(), base)
-    const workflow = argumentsOf(task.value ?? null) && await this.workflowOf(task, state)
+    const similar = state === 'failed' && !task.cancelled && (await failures(task.queue)).find((group) => belongsTo(group)(task))
+    const isJob = !!(task.kind || task.key || task.after_needs)
+    const workflow = task.kind === 'workflow' && await this.workflowOf(task, state)
     return { task, history, state, reason, similar, dependencies, dependents, base, isJob, workflow }
   }
 
@@ -201,7 +202,6 @@ class Task extends Page {
     if (!task) return gone(data)
     const name = celeryCall(task.value)?.name ?? base.split('/').at(-1)
     const awaited = workflow && state === 'scheduled' && waitsText(workflow)
-    const isFailedChild = state === 'cancelled' && shownStateOf(task, now()) === 'failed'
     const isStuck = !!workflow?.waits?.problem
     return html`
       ${pageHeader({
@@ -209,7 +209,7 @@ class Task extends Page {
         title: titleOf(name, task.id),
         message: awaited
           ? html`${mark(state, 'waiting')} for ${awaited}.`
-          : html`${isFailedChild ? mark('failed', 'failed') : mark(state)} ${SUMMARIES[state](task)} ${reason && waitReason(isStuck ? { text: reason.text } : reason)}`,
+          : html`${mark(state)} ${SUMMARIES[state](task)} ${reason && waitReason(isStuck ? { text: reason.text } : reason)}`,
         actions: this.actionsFor(state, task, base),
       })}
       ${isStuck && stuckNotice(workflow, reason)}
@@ -243,7 +243,7 @@ class Task extends Page {
 
   actionsFor(state, { queue, value, key, cancelled }, base) {
     if (this.data.workflow) return workflowActions(this.data.workflow, this.data.task)
-    if (value?.['#']?.workflow) return [] // its journal cannot be read now, or not with this token
+    if (this.data.task.kind === 'workflow') return [] // its journal cannot be read now, or not with this token
     const back = `delete:${queue} insert:${base}`
     const editing = state === 'failed' ? back : `change:${queue}`
     const edit = value !== undefined && button('edit', 'Edit', { key: 'e', requires: editing })
@@ -251,12 +251,13 @@ class Task extends Page {
     const gone = button('delete', 'Delete', { kind: 'danger', requires: `delete:${queue}` })
     const cancel = this.data.isJob && button('cancel', 'Cancel', { kind: 'danger', requires: `change:${queue}` })
     const rerun = button('rerun', 'Rerun', { key: 'r', requires: key ? `insert:${base} change:${base}` : `insert:${base}` })
+    if (cancelled) return hasEnded({ queue }) && [rerun, gone] // also a failed child, which cannot be requeued
     return {
       failed: [button('retry', 'Retry', { key: 'r', kind: 'primary', requires: back }), edit, away, cancel, gone],
       waiting: [edit, away, cancel, gone],
       blocked: [edit, cancel, gone],
       scheduled: [button('runNow', 'Run now', { key: 'r', kind: 'primary', requires: `change:${queue}` }), edit, cancel, gone],
-      running: !cancelled && (cancel || button('cancel', 'Cancel', { kind: 'danger', requires: `delete:${queue}` })),
+      running: cancel || button('cancel', 'Cancel', { kind: 'danger', requires: `delete:${queue}` }),
     }[state === 'retrying' ? 'scheduled' : state] ?? [rerun, gone]
   }
 

@@ -1,0 +1,32 @@
+"""The ``result`` of the commit that ends a child, which the cluster delivers to its workflow. Pure."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec import UNSET
+
+from raftq.errors import RaftqError
+from raftq.jobs.job_state import RESULT, RESULT_ZONES
+from raftq.jobs.serialization.stored_errors import store_error
+from raftq.model.tasks import Task
+from raftq.model.values import encode_json
+from raftq.wire.workflows import MAX_PAYLOAD_BYTES, ChildResult
+
+
+def of_success(task: Task, fields: Mapping[str, Any]) -> object:
+    """Return the result for these header fields, or UNSET if the task has no parent.
+
+    If the parent's journal cannot take the value, the child still succeeds, and the parent gets that error.
+    """
+    if not task.parent:
+        return UNSET
+    try:
+        encode_json(fields, MAX_PAYLOAD_BYTES)
+    except RaftqError as error:
+        return of_failure(task, error)
+    return ChildResult(encode_json(fields[RESULT]), fields.get(RESULT_ZONES))
+
+
+def of_failure(task: Task, error: BaseException, *, can_resume: bool = False) -> object:
+    """Return the result for an exception, or UNSET if the task has no parent."""
+    return ChildResult(error=store_error(error), can_resume=can_resume) if task.parent else UNSET
