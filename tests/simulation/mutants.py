@@ -51,6 +51,7 @@ from raftq_cluster.core.tables.timers import Timers
 from raftq_cluster.service import service
 from raftq_cluster.service.access.authorization import AuthorizedWaits
 from raftq_cluster.service.quotas import Quota
+from raftq_cluster.service.storage_quotas import StorageQuotas
 from raftq_cluster.service.waiters import Waiters
 from tests.simulation import scripts, situations
 from tests.simulation.clients import RECORDED_CLIENTS
@@ -336,7 +337,7 @@ def admit_without_counting_proposals(patch: Any) -> None:
 
 
 def let_errors_fill_the_disk(patch: Any) -> None:
-    patch(service.Service, "_adds_bytes", lambda self, operation: False)
+    patch(StorageQuotas, "near_limits", lambda self, load, limits: [])
 
 
 def follow_until_the_disk_is_full(patch: Any) -> None:

@@ -152,6 +152,7 @@ _NOT_SHARED: Final = """
     service.protocol.long_replies MAX_ESTIMATE_BYTES
     service.protocol.task_logs MAX_RESULT_NESTING
     service.service MAX_QUICK_READ_IDS MAX_LISTED_IDS
+    service.storage_quotas MAX_CAPS_SENT
     service.verbs MAX_LOG_PAGE_BYTES
     service.workers MAX_CLAIMS
     service.workflows MAX_TRIES MAX_PAGES MAX_PREFIXES

@@ -29,6 +29,7 @@ from raftq_cluster.core.tables.idempotency import record_key
 from raftq_cluster.core.tables.settings import SettingsRow
 from tests.swarm import steps
 from tests.swarm.binding import HOLDER, START_MS
+from tests.swarm.ceilings import CeilingDrawer
 from tests.swarm.episode import LIMITS
 from tests.swarm.guarantees import SQS_QUEUE
 from tests.swarm.steps import Entry, Retry, Step
@@ -105,6 +106,7 @@ class Generator:
     def __init__(self, seed: int, machine: Machine) -> None:
         self._machine = machine
         self._random = random = Random(seed)
+        self._ceilings = CeilingDrawer(seed, machine)
         self._has_history = seed % 2 == 0
         self._declares_history = seed % 4 == 1  # the doc "a" in this namespace declares it for /a
         # As that doc's value, the first turns it off, and gives plain inserts a ``keep_ms``.
@@ -364,7 +366,7 @@ class Generator:
         if kind in (op.Modify, op.Renew, op.ClaimDocs) and self._uses("grants", 0.6):
             operation = op.with_header(operation, grants=self._pick(_GRANTS))
         if kind is op.Modify and self._uses("ceilings", 0.6):
-            operation = op.with_header(operation, ceilings=(("max_stored_bytes", 1),))
+            operation = op.with_header(operation, ceilings=self._ceilings.draw())
         return operation
 
     def _modification(self) -> Any:

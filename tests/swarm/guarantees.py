@@ -34,6 +34,7 @@ from raftq_cluster.core.tables.task_lists import DELETED
 from tests.swarm import moves
 from tests.swarm.admission import AdmissionChecker, goes_on, is_admitted
 from tests.swarm.binding import NEW_ID
+from tests.swarm.ceilings import run_checking_ceilings
 from tests.swarm.mail import MailChecker
 from tests.swarm.steps import require
 from tests.swarm.task_logs import LogChecker
@@ -418,7 +419,7 @@ class GuaranteeChecker:
         is_fenced = machine.prefixes.moving and operation[0] not in _PASS_THE_FENCE
         is_fenced = is_fenced and not moves.awaits_outside_child(machine)
         fenced = is_fenced and moves.contents(machine)
-        outcome: Outcome = handler(machine, operation)
+        outcome = run_checking_ceilings(handler, machine, operation)
         if is_fenced:
             require(
                 fenced == moves.contents(machine),

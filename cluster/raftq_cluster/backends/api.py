@@ -16,14 +16,13 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raftq_cluster.core.events import Raw
-from raftq_cluster.core.handlers.growth import TASK_BYTES
+from raftq_cluster.core.handlers.growth import TASK_BYTES, Growth
 from raftq_cluster.core.operations import Claim, Insert, Operation
 from raftq_cluster.core.outcomes import Outcome, TaskRow, ValueRow
 from raftq_cluster.core.queries import Query, Tasks
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.prefixes import PrefixRow
-from raftq_cluster.core.tables.usage import Growth
 
 # --- callbacks --------------------------------------------------------------------------------
 
@@ -107,6 +106,11 @@ class Load(NamedTuple):
     disk_room: NodeLimit = NO_LIMIT
     max_memory: NodeLimit = NO_LIMIT  # the lowest ``max_stored_bytes`` of the other replicas
     overhead_bytes: int = 0  # see ``core.tables.overhead``
+
+    @property
+    def logical_bytes(self) -> int:
+        """The size that the state machine compares with ceilings; see ``core.handlers.growth``."""
+        return self.value_bytes + self.tasks * TASK_BYTES
 
     @property
     def memory_bytes(self) -> int:
@@ -481,8 +485,8 @@ class Backend(Protocol):
         """
         ...
 
-    def growth(self, operation: Operation) -> list[Growth]:
-        """Return how an operation would make prefixes grow, in this node's possibly stale state."""
+    def growth(self, operation: Operation) -> Growth:
+        """Return what a ``Modify`` or ``ClaimDocs`` would add to the store, in this node's possibly stale state."""
         ...
 
     def load(self) -> Load:

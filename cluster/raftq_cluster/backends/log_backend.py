@@ -33,13 +33,13 @@ from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.backends.state_import import abandon, import_state, refuse_while_importing
 from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.backends.waiting_claims import WaitingClaims
+from raftq_cluster.core.handlers.growth import Growth
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Claim, Operation, Tick
 from raftq_cluster.core.outcomes import NotDone, Outcome, ValueRow
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.prefixes import PrefixRow
-from raftq_cluster.core.tables.usage import Growth
 
 # ``WaitingClaims`` identifies a claim by its process and its number. Here all claims wait in one process.
 _THIS_PROCESS: Final = 0
@@ -177,7 +177,7 @@ class LogBackend(ABC):
     def on_events(self, listener: EventListener) -> None:
         self._event_listener = listener
 
-    def growth(self, operation: Operation) -> list[Growth]:
+    def growth(self, operation: Operation) -> Growth:
         return self._machine.growth(operation)
 
     def load(self) -> Load:

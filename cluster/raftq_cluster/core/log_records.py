@@ -29,6 +29,8 @@ _HEAD: Final = Struct("<BqI")
 _LENGTHS: Final = Struct("<5I")
 ENTRY_BYTES: Final = _HEAD.size
 """The size of an entry without its value."""
+MAIL_BYTES: Final = _HEAD.size + _LENGTHS.size
+"""The size of mail without its value and its strings."""
 
 
 class LogRecord(NamedTuple):

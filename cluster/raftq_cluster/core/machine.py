@@ -40,7 +40,7 @@ from raftq_cluster.core.handlers import (
     transaction,
     unblocking,
 )
-from raftq_cluster.core.handlers.growth import growth_by_prefix
+from raftq_cluster.core.handlers.growth import Growth, growth_of
 from raftq_cluster.core.hash_chain import extend_hash, extend_hash_without_effects
 from raftq_cluster.core.operations import TICK, Operation
 from raftq_cluster.core.outcomes import Done, Outcome, Refused
@@ -51,7 +51,6 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables import overhead
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.idempotency import record_key, record_key_of
-from raftq_cluster.core.tables.usage import Growth
 
 # The only operations that are allowed during an import.
 _WHILE_IMPORTING: Final = frozenset({TICK, op.VERIFY, op.IMPORT})
@@ -417,9 +416,9 @@ class Machine(State):
             return None
         return task.queue.name, task.work.claimant
 
-    def growth(self, operation: op.Operation) -> list[Growth]:
-        """Return how an operation would make prefixes grow."""
-        return growth_by_prefix(self, operation)
+    def growth(self, operation: op.Operation) -> Growth:
+        """Return what a ``Modify`` or ``ClaimDocs`` would add to the store."""
+        return growth_of(self, operation)
 
     def usage(self) -> tuple[int, int, int, int]:
         """Return the number of tasks, the bytes of values, errors and docs, the number of keys, and the keys' bytes."""

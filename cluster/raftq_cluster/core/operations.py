@@ -562,14 +562,20 @@ def is_new_work(operation: Any) -> bool:
     return bool(modify.inserts or docs.inserts) and not has_others
 
 
+def starts_work(operation: Any) -> bool:
+    """Return whether an operation only inserts, has tasks among its inserts, and depends on no task.
+
+    Other inserts may belong to work in progress: a Celery worker inserts a doc before it deletes its task.
+    """
+    return is_new_work(operation) and bool(operation[3]) and not operation[6]  # inserts, depends
+
+
 def can_grow(operation: Any) -> bool:
-    """Return whether an operation is a modification that inserts, appends or writes a value."""
+    """Return whether an operation may add to the stored tasks or docs. A plain delete does not."""
     if operation[0] != MODIFY:
-        return False
-    modify, docs = _new(Modify, operation), docs_of(operation)
-    changes: Sequence[Any] = (*modify.changes, *docs.changes)  # position 5 of both is ``value``
-    adds = modify.inserts or docs.inserts or more_of(modify).appends
-    return bool(adds) or any(one[5] is not None for one in changes)
+        return bool(operation[0] == CLAIM_DOCS)
+    _, _, _, inserts, changes, deletes, _, more = operation
+    return bool(inserts or changes or more) or any([delete[-1] for delete in deletes])  # noqa: C419 - faster
 
 
 def arrival_ms(arrival: int, ms: int, now_ms: int) -> int:

@@ -3,9 +3,59 @@
 from collections.abc import Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from raftq_cluster.core.field_types import Number
+from raftq_cluster.core.field_types import Count, Number
 
 UNLIMITED: Final = "*"
+# Operators have a reserve: 1/16 of the memory for tasks, of that for idempotency keys, and of the settings.
+RESERVE_DIVISOR: Final = 16
+
+
+class StoreLimit(NamedTuple):
+    """A limit on memory or disk space, translated into the *logical size* of the store; see ``handlers/ceilings``.
+
+    Attributes:
+        name: the setting that a refusal names.
+        value: its value.
+        node: the member whose limit this is, if a refusal should name it.
+        full_at: the logical size from which new work is refused.
+        headroom: how much further work in progress can take the store.
+        limits_errors: whether error texts, too, are refused at the end of the headroom.
+        reserve: the space below ``full_at`` that only operators may use. None if prefixes have no shares.
+        elsewhere: the part of the logical size that does not use this resource.
+    """
+
+    name: str
+    value: Number
+    node: str
+    full_at: Number
+    headroom: Count
+    limits_errors: bool = False
+    reserve: Count | None = None
+    elsewhere: Count = 0
+
+
+class PrefixCap(NamedTuple):
+    """The fixed limits of a prefix. None means no limit."""
+
+    prefix: str
+    max_tasks: Count | None
+    max_bytes: Count | None
+
+
+class Ceilings(NamedTuple):
+    """The storage limits that an operation could reach. The node that submits it chooses them.
+
+    Attributes:
+        max_key_bytes: the memory for idempotency keys, of which the token has a share; None if it has none.
+        limits: those of the whole store.
+        caps: those of prefixes.
+        prefixes: None if ``caps`` has all caps. Otherwise the prefixes that it covers, and no other one may grow.
+    """
+
+    max_key_bytes: Count | None = None
+    limits: Sequence[StoreLimit] = ()
+    caps: Sequence[PrefixCap] = ()
+    prefixes: Sequence[str] | None = None
 
 
 class Header(NamedTuple):
@@ -20,8 +70,7 @@ class Header(NamedTuple):
             checks against the queues of existing tasks. None if the token may do this in every queue.
         by: in a modification, the client that acts on behalf of the claimant, for example to cancel the claimant's
             task. Events show this name, and the task does not count as done by its holder.
-        ceilings: the storage limits that have been reached, as names and values. If there is one, a modification is
-            applied only if the stored data does not grow.
+        ceilings: the storage limits within which the operation must stay.
     """
 
     key: str = ""
@@ -29,7 +78,7 @@ class Header(NamedTuple):
     token: str = ""
     grants: Sequence[tuple[str, Number]] | None = None
     by: str = ""
-    ceilings: Sequence[tuple[str, Number]] = ()
+    ceilings: Ceilings | tuple[()] = ()
 
     @property
     def is_operator(self) -> bool:

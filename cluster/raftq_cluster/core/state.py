@@ -32,7 +32,7 @@ from raftq_cluster.core.field_types import (
 )
 from raftq_cluster.core.log_records import CANCEL, ENTRY, OUTCOME, LogRecord, encode
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
-from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.stored_value import Stored, Value
@@ -135,6 +135,7 @@ class State:
         "prng",
         "queues",
         "rate_limits",
+        "refused_groups",
         "retried_failures",
         "rules",
         "seq",
@@ -163,6 +164,8 @@ class State:
         ] = {}  # by task id; only of tasks that have had a record or a status
         # The insertion number of the last inserted task; the size of all tasks' values, headers, errors, links and logs.
         self.seq = self.value_bytes = 0
+        # By queue and group, the refusals of new tasks in the current entry; see ``handlers/ceilings``.
+        self.refused_groups: dict[tuple[str, str], Refused] = {}
         self.usage_by_prefix: dict[str, Usage] = {}  # only prefixes that have tasks
         self.first_versions = FirstVersions()  # where versions start if a task id is reused
         self.timers = Timers()  # all waiting tasks
@@ -273,6 +276,7 @@ class State:
     def _delete_expired(self) -> None:
         """Delete some of what is no longer needed: idempotency keys, locks without docs, serials of empty queues."""
         self.keys.expire(self.now_ms)
+        self.refused_groups.clear()
         if self.docs.deletion_heap:
             self.docs.expire(self.now_ms)
         if self.numbered_queues.kept:

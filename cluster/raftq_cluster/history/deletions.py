@@ -12,7 +12,7 @@ search waits only for the deletions in queues that it reads.
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import DecodeError, Struct, json
 
@@ -21,7 +21,7 @@ from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import DocRow, NotDone, Refused
-from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, matches
+from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, companion_queue, matches, prefix_of
 from raftq_cluster.core.queries import Docs
 from raftq_cluster.core.tables.docs import DOC_BYTES, SET_BYTES
 from raftq_cluster.history import store
@@ -35,6 +35,13 @@ STORE_DIVISOR: Final = 32  # they also take at most 1/32 of ``max_stored_bytes``
 EVERY_QUEUE: Final = ("*",)
 _DOC_OVERHEAD_BYTES: Final = DOC_BYTES + SET_BYTES
 _ALL: Final = Docs(NAMESPACE, (), None, "", "", MAX_DELETION_BYTES // DOC_BYTES, omit_values=False)
+
+
+class Space(NamedTuple):
+    """The storage limits of a new deletion. ``with_caps`` puts the caps of prefixes into an operation's header."""
+
+    max_stored_bytes: int
+    with_caps: Callable[[op.Modify], op.Operation]
 
 
 class _Order(Struct):
@@ -59,20 +66,23 @@ class Deletions:
         return docs
 
     async def add(
-        self, id_: str, selection: Selection, expires: int, tenant: str, max_stored_bytes: int
+        self, id_: str, selection: Selection, expires: int, tenant: str, space: Space
     ) -> None:
         """Replicate a deletion. It bypasses the service, so that a full node accepts it too.
 
         So deletions have a small part of the store to themselves. A token can use half of what the others leave of it.
+        A deletion is also charged to the prefix of its pattern, and refused beyond the headroom of that prefix's cap.
         """
         docs = await self.current()
         own = [doc for doc in docs if doc.secondary_key == tenant]
-        free_bytes = min(MAX_DELETION_BYTES, max_stored_bytes // STORE_DIVISOR) - _size_of(docs)
-        if _size_of(own) >= free_bytes:
+        max_bytes = min(MAX_DELETION_BYTES, space.max_stored_bytes // STORE_DIVISOR)
+        if _size_of(own) >= max_bytes - _size_of(docs):
             detail = f"{len(docs)} deletions are in force, {len(own)} of them yours; retry when the oldest have expired"
             raise BackendError("too_busy", detail)
         value = json.encode(_Order(selection, expires))
-        await self._transact(op.DocParts([op.DocInsert(NAMESPACE, id_, tenant, id_, value=value)]))
+        key = companion_queue(prefix_of(selection.queue), f"/{id_}")  # see ``docs.charged_name``
+        insert = op.DocInsert(NAMESPACE, key, tenant, id_, value=value)
+        await self._submit(space.with_caps(_modify(op.DocParts([insert]))))
 
     async def apply(
         self,
@@ -140,16 +150,19 @@ class Deletions:
         ]
         if expired:
             try:
-                await self._transact(op.DocParts(deletes=expired[:100]))
+                await self._submit(_modify(op.DocParts(deletes=expired[:100])))
             except BackendError as error:
                 if error.code != "dependency":
                     raise
 
-    async def _transact(self, docs: op.DocParts) -> None:
-        modify = op.Modify(op.MODIFY, (), "", more=op.More(docs))
+    async def _submit(self, modify: op.Operation) -> None:
         _, (outcome,) = await submitted(self._backend.submit, [modify])
         if isinstance(outcome, Refused | NotDone):
             raise BackendError(outcome.code, outcome.detail)
+
+
+def _modify(docs: op.DocParts) -> op.Modify:
+    return op.Modify(op.MODIFY, (), "", more=op.More(docs))
 
 
 def overlap(one: str, other: str) -> bool:

@@ -15,7 +15,7 @@ from raftq_cluster.core.queries import AllSettings, Time
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.history import eviction, store
 from raftq_cluster.history.database import Database, Program, T
-from raftq_cluster.history.deletions import EVERY_QUEUE, Deletions, overlap
+from raftq_cluster.history.deletions import EVERY_QUEUE, Deletions, Space, overlap
 from raftq_cluster.history.marks import rows_on_disk, with_values
 from raftq_cluster.history.ownership import OwnedDatabase
 from raftq_cluster.history.peers import (
@@ -107,14 +107,12 @@ class History:
         await self._deletions.apply(deletions, patterns)
         return await self._database.read(program)
 
-    async def delete(
-        self, id_: str, selection: Selection, tenant: str, max_stored_bytes: int
-    ) -> int:
+    async def delete(self, id_: str, selection: Selection, tenant: str, space: Space) -> int:
         """Delete records on all nodes, under a new unique id. Return how many this node had."""
         pattern = selection.queue or "*"
         last_expiry = await self.read(store.last_expiry(pattern), patterns=())
         expires = await self._end_of_retention(last_expiry, pattern) + DAY_MS
-        await self._deletions.add(id_, selection, expires, tenant, max_stored_bytes)
+        await self._deletions.add(id_, selection, expires, tenant, space)
         try:
             return await self.read(store.deleted_records(id_), [pattern])
         except BackendError as error:  # ``unavailable`` would say that nothing is deleted

@@ -18,9 +18,9 @@ from raftq_cluster.core.permissions import EVERYWHERE, Grants, covers
 from raftq_cluster.history import search, store
 from raftq_cluster.history.coverage import Coverage
 from raftq_cluster.history.database import Program
+from raftq_cluster.history.deletions import Space
 from raftq_cluster.history.keeper import History
 from raftq_cluster.history.rows import OUTCOMES, RELEASED, Details, Row
-from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.workers import release_of
@@ -39,20 +39,20 @@ class HistoryView:
         history: History,
         backend: Backend,
         quotas: Quotas,
-        limits: Limits,
+        space: Space,
         grants: Grants = _EVERYTHING,
         tenant: str = NO_TOKEN,
     ) -> None:
         self._history = history
         self._backend = backend
         self._quotas = quotas
-        self._limits = limits
+        self._space = space
         self._grants = grants
         self._tenant = tenant
 
     def restricted(self, grants: Grants, tenant: str) -> "HistoryView":
         """Return the view for a client with these permissions."""
-        return HistoryView(self._history, self._backend, self._quotas, self._limits, grants, tenant)
+        return HistoryView(self._history, self._backend, self._quotas, self._space, grants, tenant)
 
     async def search(self, request: wire.SearchRequest, fmt: Format) -> wire.SearchReply:
         """Return a page of records, with their values encoded in ``fmt``."""
@@ -95,9 +95,7 @@ class HistoryView:
                 raise refusal_of(forbidden(permission, pattern))
         if not (request.queue or request.id or request.key or request.text):
             raise Refusal("invalid", "queue, id, key or text must be given", field="queue")
-        delete = partial(
-            self._history.delete, id_, request, self._tenant, self._limits.max_stored_bytes
-        )
+        delete = partial(self._history.delete, id_, request, self._tenant, self._space)
         return wire.DeleteReply(deleted=await self._run(delete))
 
     def _readable(self, pattern: str) -> list[str] | None:

@@ -15,8 +15,6 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden, required_permissions
 from raftq_cluster.core.handlers.modification import id_refusal
-from raftq_cluster.core.outcomes import Refused
-from raftq_cluster.core.tables.usage import Growth
 from raftq_cluster.service.access.worker_data import is_worker_insert
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
@@ -40,13 +38,7 @@ class InboxAdmission:
 
     def fit_quotas(self, inserts: Sequence[op.Insert]) -> list[bool]:
         storage = self.storage
-        if storage is None or not storage.applies_to(()):
-            return [True] * len(inserts)
-        charged: list[Growth] = []
-        modifies = [op.Modify(op.MODIFY, (), "", (insert,)) for insert in inserts]
-        fits = [not isinstance(storage.charge(modify, charged), Refused) for modify in modifies]
-        storage.release(charged)  # the backend applies a portion before it reads the next one
-        return fits
+        return [True] * len(inserts) if storage is None else storage.fitting(inserts, self.limits)
 
     def free_bytes(self, load: Load) -> int:
         return min(self.limits.max_stored_bytes, load.max_memory.size_bytes) - load.memory_bytes

@@ -37,12 +37,12 @@ from raftq_cluster.backends.api import (
 )
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.operations import Claim, Forget, Operation
+from raftq_cluster.core.operations import Claim, Forget, Operation, can_grow, starts_work
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused, store_full
 from raftq_cluster.core.queries import AllSettings, Logs, Namespaces, QueueSettings, Tasks, Time
+from raftq_cluster.core.request_header import StoreLimit
 from raftq_cluster.core.rules import CHANGES
 from raftq_cluster.core.snapshots.snapshot import Record
-from raftq_cluster.core.tables.usage import Growth
 from raftq_cluster.history import deletions
 from raftq_cluster.history.keeper import History
 from raftq_cluster.service.api import Shards
@@ -54,11 +54,9 @@ from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.queue_gc import Collector
 from raftq_cluster.service.quotas import NO_TOKEN, Quotas
 from raftq_cluster.service.refusals import Refusal, refusal_of
-from raftq_cluster.service.storage_quotas import StorageQuotas, forbid_growth, starts_work
+from raftq_cluster.service.storage_quotas import StorageQuotas
 from raftq_cluster.service.waiters import Waiters
 
-# In a full node, work in progress can grow by 1/8 of ``max_stored_bytes``. Otherwise no workflow could end.
-HEADROOM_DIVISOR: Final = 8
 FULL_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines that new tasks are refused
 MAX_QUICK_READ_IDS: Final = 16  # a query for more tasks counts as slow
 STOPPING: Final = NotDone("unavailable", "the node is stopping")
@@ -98,7 +96,7 @@ class Service:
         self.find_task: Final = backend.find_task
         self.prefixes: Final = backend.prefixes
         self.quotas: Final = Quotas(self.limits)
-        self.storage: Final = StorageQuotas(backend, self.limits)
+        self.storage: Final = StorageQuotas(backend, self.limits.max_stored_bytes)
         self._waiters = Waiters(backend, self.submit, self.quotas.waiters)
         self._history = history or History(backend)
         self._feed = EventFeed(self.quotas.readers, self._history)
@@ -169,11 +167,13 @@ class Service:
         if self._stopping:
             sink(self._backend.status().index, [STOPPING] * len(operations))
             return
-        full = self._refusal_if_full()
-        if full is None and not self.storage.applies_to(operations):
+        load = self._backend.load()
+        full, limits = self._refusal_if_full(load), self.storage.near_limits(load, self.limits)
+        if full is None and not (limits or self.storage.is_enabled):
             self._backend.submit(operations, sink)
         else:
-            self._submit_within_limits(operations, sink, full)
+            checked = [self._admit(item, load, full, limits) for item in operations]
+            self._submit_admitted(checked, sink)
 
     def run(self, operations: Sequence[Operation]) -> asyncio.Future[tuple[int, Sequence[Outcome]]]:
         """Submit operations in order, and return a future of the log index and their outcomes."""
@@ -324,7 +324,8 @@ class Service:
         """
         if self._stopping:
             raise refusal_of(STOPPING, self._backend.status().index)
-        return HistoryView(self._history, self._backend, self.quotas, self.limits)
+        space = deletions.Space(self.limits.max_stored_bytes, self.storage.with_ceilings)
+        return HistoryView(self._history, self._backend, self.quotas, space)
 
     async def _latest_index(self) -> int:
         """Return the current log index. Without a leader, return a huge one, so that no cursor is too new."""
@@ -540,7 +541,7 @@ class Service:
 
     def _check_capacity(self) -> None:
         """Raise a ``Refusal`` if an import must not continue, because the node is full or stopping."""
-        full = self._refusal_if_full()
+        full = self._refusal_if_full(self._backend.load())
         if full is not None:
             raise refusal_of(full, self._backend.status().index)
         if self._stopping:
@@ -557,23 +558,22 @@ class Service:
 
     def is_full(self) -> bool:
         """Return whether this node refuses new tasks."""
-        return self._refusal_if_full() is not None
+        return self._refusal_if_full(self._backend.load()) is not None
 
-    def _lacks(self, load: Load, *, with_headroom: bool = False) -> str:
+    def _lacks(self, load: Load) -> str:
         """Return the resource that the replicas lack for new tasks, as in ``Capacity.lacks``."""
         # Each replica holds the same tasks in memory, and cannot refuse a committed one.
         max_bytes = min(self.limits.max_stored_bytes, load.max_memory.size_bytes)
-        if load.memory_bytes >= max_bytes + (max_bytes // HEADROOM_DIVISOR if with_headroom else 0):
+        if load.memory_bytes >= max_bytes:
             return "memory"
         # The state machine's limit for keys is the same on all nodes, and too high for one with little memory.
         if load.key_bytes >= self.storage.max_key_bytes:
             return "keys"
         return "disk" if load.disk_room.size_bytes < 0 else ""
 
-    def _refusal_if_full(self) -> Refused | None:
+    def _refusal_if_full(self, load: Load) -> Refused | None:
         """Return the refusal for new tasks if a storage limit of the replicas is reached; None if there is capacity."""
-        load, limits = self._backend.load(), self.limits
-        lacks = self._lacks(load)
+        limits, lacks = self.limits, self._lacks(load)
         if not lacks:
             return None
         if lacks == "disk":
@@ -596,43 +596,39 @@ class Service:
             disk_node=load.disk_room.node,
         )
 
-    def _submit_within_limits(
-        self, operations: Sequence[Operation], sink: Sink, full: Refused | None
-    ) -> None:
-        """Refuse new work that the store or its prefix has no capacity for. Submit the rest, so that both can drain."""
-        # The state machine never sees a refused insert, so the retry of a successful one gets no replay either.
-        checked = [item if full is None else self._when_full(item, full) for item in operations]
-        charged: list[Growth] = []
-        if self.storage.applies_to(operations):
-            checked = self.storage.charge_in_order(checked, charged)
+    def _admit(
+        self, operation: Operation, load: Load, full: Refused | None, limits: Sequence[StoreLimit]
+    ) -> Operation | Refused:
+        """Give an operation its ceilings. What is certain to be refused stays out of the log, which takes space too."""
+        # The state machine never sees such an insert, so the retry of a successful one gets no replay either.
+        if full is not None and starts_work(operation):
+            return full
+        operation = self.storage.with_ceilings(operation, limits)
+        # The other half of the disk's reserve is for draining.
+        if load.disk_room.size_bytes < -self.limits.min_disk_free_bytes // 2 and can_grow(
+            operation
+        ):
+            return self.storage.refusal_now(operation) or operation
+        return operation
+
+    def _submit_admitted(self, checked: Sequence[Operation | Refused], sink: Sink) -> None:
+        """Submit the results of :meth:`_admit`. Refusals among them are passed to ``sink`` at their positions."""
         admitted = [item for item in checked if not isinstance(item, Refused)]
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
-            self.storage.release(charged)
-            answers = iter(outcomes)
-            sink(index, [item if isinstance(item, Refused) else next(answers) for item in checked])
+            if (over_quota := self.storage.first_over_quota(outcomes)) is not None:
+                self._log_refusal(over_quota)
+            if len(admitted) < len(checked):
+                answers = iter(outcomes)
+                outcomes = [it if isinstance(it, Refused) else next(answers) for it in checked]
+            sink(index, outcomes)
 
-        if len(admitted) < len(operations):
+        if len(admitted) < len(checked):
             self._log_refusal(next(item for item in checked if isinstance(item, Refused)))
         if admitted:
             self._backend.submit(admitted, on_outcomes)
         else:
             on_outcomes(self._backend.status().index, ())
-
-    def _when_full(self, operation: Operation, full: Refused) -> Operation | Refused:
-        if starts_work(operation):
-            return full
-        load = self._backend.load()
-        if not self._lacks(load, with_headroom=True):
-            return operation
-        # Error texts may grow in a full store, but not into the half of the reserve that draining needs.
-        room_bytes = load.disk_room.size_bytes
-        if room_bytes < -self.limits.min_disk_free_bytes // 2 and self._adds_bytes(operation):
-            return full
-        return forbid_growth(operation, (full.limit_name, full.limit))
-
-    def _adds_bytes(self, operation: Operation) -> bool:
-        return any(growth.added.size_bytes for growth in self._backend.growth(operation))
 
     def _log_refusal(self, refused: Refused) -> None:
         now_s = asyncio.get_running_loop().time()

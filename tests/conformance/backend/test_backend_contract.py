@@ -10,6 +10,7 @@ from tests.support.samples import bounded
 from tests.support.state_machine.model import Model
 from tests.support.state_machine.operations import STEPS_MS, Maker
 from tests.support.state_machine.task_table import (
+    NO_ROOM,
     change_settings,
     claim,
     configure,
@@ -215,9 +216,8 @@ async def test_full_store_accepts_operations_without_growth(subject: Subject) ->
     for size, code in ((51, "store_full"), (50, "")):
         inserts = [op.Insert("/sums", "sum", value=b"x" * size)]
         inner = modify(inserts=inserts, deletes=[op.Target("page", 0)])
-        limit = ("max_stored_bytes", 1)
         outcome = await subject.do(
-            op.with_header(inner, key="k", fingerprint=b"m", ceilings=[limit])
+            op.with_header(inner, key="k", fingerprint=b"m", ceilings=NO_ROOM)
         )
         assert getattr(outcome, "code", "") == code
     assert (await ids_in(subject), await ids_in(subject, "/sums")) == ([], ["sum"])

@@ -9,7 +9,7 @@ from raftq_cluster.service.limits import Limits
 @pytest.mark.asyncio
 async def test_full_store_rejects_inserts_and_can_be_drained() -> None:
     insert = {"inserts": [{"queue": "/a", "id": "t", "value": "x" * 100}]}
-    async with serving(limits=Limits(max_stored_bytes=100)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_stored_bytes=500)) as node, node.peer() as peer:
         await peer.ask("POST", "/v1/modify", document=insert)
         refused = await peer.ask("POST", "/v1/modify", document={"inserts": [{"queue": "/a"}]})
         claimed = await peer.ask("POST", "/v1/claim", document={"queues": ["/a"]})
@@ -20,7 +20,7 @@ async def test_full_store_rejects_inserts_and_can_be_drained() -> None:
     assert refused.headers["retry-after"] == "1"
     assert (refused.document()["limit_name"], refused.document()["limit"]) == (
         "max_stored_bytes",
-        100,
+        500,
     )
     assert (claimed.status, deleted.status, after.status) == (200, 200, 200)
 

@@ -325,7 +325,7 @@ async def test_inbox_keeps_tasks_over_the_cap_of_their_prefix(database, person):
     await insert(person, "/b", 1, id="other", schema=database.schema)
     admission = InboxAdmission(Limits())
     backend = PostgresBackend(database, admission)
-    admission.storage = StorageQuotas(backend, Limits())
+    admission.storage = StorageQuotas(backend, Limits().max_stored_bytes)
     admission.storage.enable({"a": Cap(max_tasks=2)})
     await backend.start()
     try:

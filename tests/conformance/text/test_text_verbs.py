@@ -352,10 +352,10 @@ async def test_call_with_idempotency_key_replays_response() -> None:
 
 @pytest.mark.asyncio
 async def test_full_store_rejects_enq_and_can_be_drained() -> None:
-    async with serving(limits=Limits(max_stored_bytes=3)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_stored_bytes=403)) as node, node.peer() as peer:
         assert await say(peer, b"1 enq q 3 abc\n") == b"1 enqed q 1\n"
         await peer.send(b"2 enq q 3 abc\n3 deq q\n4 ack q 1\n")
         assert (await peer.line()).startswith(
-            b"2 error store_full: the limit max_stored_bytes is 3"
+            b"2 error store_full: the limit max_stored_bytes is 403"
         )
         assert await peer.lines(2) == [b"3 deqed q 1 3 abc\n", b"4 acked q 1\n"]

@@ -31,11 +31,11 @@ from raftq_cluster.backends.api import (
 )
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers.growth import Growth
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import NotDone, Outcome, ValueRow
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.prefixes import PrefixRow
-from raftq_cluster.core.tables.usage import Growth
 
 START_MS = 1_700_000_000_000
 
@@ -143,7 +143,7 @@ class HeldBackend:
     def on_events(self, listener: EventListener) -> None:
         self._memory.on_events(listener)
 
-    def growth(self, operation: Operation) -> list[Growth]:
+    def growth(self, operation: Operation) -> Growth:
         return self._memory.growth(operation)
 
     def load(self) -> Load:

@@ -20,6 +20,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import state_import
 from raftq_cluster.core.log_records import CANCEL, LogRecord
 from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.request_header import Ceilings, PrefixCap, StoreLimit
 from tests.support.state_machine.doc_table import DocTable, claim_docs, doc, held, transact
 from tests.support.state_machine.machine_pair import START_MS, Pair
 from tests.support.state_machine.moves import Cut
@@ -39,6 +40,9 @@ CHECKPOINT_ENTRIES: Final = 250  # between two digests
 LOG_IDS: Final = tuple(f"task-{number}" for number in range(120))
 NAMED_IDS: Final = ("/a:1", "/a/b:1", "/a/b:2", "/b:1")  # each belongs to a queue
 LENGTH_BYTES: Final = 4
+CEILINGS: Final = Ceilings(
+    2**28, [StoreLimit("max_stored_bytes", 2**32, "n2", -1, 2**30, False, 2**28, 7)], [PrefixCap("a", None, 9)], ["a", "é"]
+)  # fmt: skip
 KEY: Final = ("key é", b"\x01\x02\x03\x04\x05\x06\x07\x08")
 
 
@@ -86,7 +90,7 @@ def entry_vectors() -> list[EntryVector]:
         "claim docs": claim_docs(held("k"), held("", omit_docs=True), key=KEY[0], fingerprint=KEY[1]),
         "claim docs for a task": claim_docs(held("k"), lease_ms=0, task=("id1", 3, "/é")),
         "whole header": modify()._replace(
-            header=op.Header(*KEY, "shop", (("/a*", 9),), "alice", (("max_stored_bytes", 2**32),))
+            header=op.Header(*KEY, "shop", (("/a*", 9),), "alice", CEILINGS)
         ),
         "tick": op.Tick(),
         "forget": op.Forget(op.FORGET, (), ("k1", "k2")),

@@ -21,9 +21,11 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
 )
 from raftq_cluster.core.permissions import Grants
-from raftq_cluster.core.request_header import HeaderTuple
+from raftq_cluster.core.request_header import Ceilings, HeaderTuple, StoreLimit
 
 START_MS: Final = 1_700_000_000_000
+NO_ROOM: Final = Ceilings(limits=[StoreLimit("max_stored_bytes", 7, "", 0, 0, limits_errors=False)])
+"""The ceilings of a store that has used up its headroom."""
 LEASE_MS: Final = 30_000
 
 

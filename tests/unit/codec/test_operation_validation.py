@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.samples import bounded
 from tests.support.state_machine.doc_table import claim_docs, doc, held, transact
-from tests.support.state_machine.task_table import restricted
+from tests.support.state_machine.task_table import NO_ROOM, restricted
 
 from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment, split_entry
@@ -88,7 +88,7 @@ GOOD = [
     claim_docs(held("k"), task=("a", 1, "/q")),
     restricted((("/a", 1),), transact()),
     restricted((("/a", 1),), claim_docs(held("k"))),
-    op.with_header(transact(doc_inserts=[doc("d")]), ceilings=[("max_stored_bytes", 7)]),
+    op.with_header(transact(doc_inserts=[doc("d")]), ceilings=NO_ROOM),
     op.Verify(),
     op.MovePrefix(op.MOVE_PREFIX, "fence", "a", 1, "main", "mail"),
 ]  # fmt: skip

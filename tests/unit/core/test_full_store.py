@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 from tests.support.state_machine.doc_table import DocTable, doc, transact
 from tests.support.state_machine.task_table import (
+    NO_ROOM,
     TaskTable,
     change,
     header,
@@ -22,7 +23,7 @@ LIMIT = ("max_stored_bytes", 7)
 
 
 def when_full(operation: Any, key: str = "") -> Any:
-    return op.with_header(operation, key=key, ceilings=[LIMIT])
+    return op.with_header(operation, key=key, ceilings=NO_ROOM)
 
 
 def is_store_full(outcome: Any) -> bool:
@@ -159,11 +160,11 @@ def test_when_full_passes_through_operation_that_cannot_grow() -> None:
         (modify(inserts=[op.Insert("/a", "x")]), True, True),
         (modify(inserts=[op.Insert("/a", "x")], deletes=[op.Target("y", 0)]), False, True),
         (modify(deletes=[op.Target("y", 0)]), False, False),
-        (modify(changes=[op.Change("y", 0, err="x")]), False, False),
+        (modify(changes=[op.Change("y", 0, err="x")]), False, True),
         (transact(doc_inserts=[doc("d")]), True, True),
         (transact(doc_inserts=[doc("d")], doc_deletes=[op.DocTarget("/ns", "e", 0)]), False, True),
         (transact(doc_changes=[op.DocChange("/ns", "d", 0, value=b"1")]), False, True),
-        (transact(doc_changes=[op.DocChange("/ns", "d", 0)]), False, False),
+        (transact(doc_changes=[op.DocChange("/ns", "d", 0)]), False, True),
     ],
 )
 def test_is_new_work_and_can_grow_classify_operations(

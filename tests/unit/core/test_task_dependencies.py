@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from tests.support.samples import bounded
 from tests.support.state_machine.doc_table import DocTable, transact
-from tests.support.state_machine.task_table import START_MS, claim, modify, settle, target
+from tests.support.state_machine.task_table import NO_ROOM, START_MS, claim, modify, settle, target
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
@@ -214,7 +214,7 @@ def test_when_full_counts_links_as_growth(table: Table) -> None:
     old = table.insert("/a", value=b"x" * 10)
     inserts = [op.Insert("/b", "child")]
     swap = transact(inserts=inserts, deletes=[target(old)], links=[(0, (parent.id,))])
-    refused = table.do(op.with_header(swap, ceilings=[("max_stored_bytes", 1)]))
+    refused = table.do(op.with_header(swap, ceilings=NO_ROOM))
     assert isinstance(refused, Refused)
     assert refused.code == "store_full"
 

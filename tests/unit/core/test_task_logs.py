@@ -20,7 +20,7 @@ from raftq_cluster.codec.checks import check_export, check_segment, check_snapsh
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
-from raftq_cluster.core.handlers.growth import TASK_BYTES, growth_bytes
+from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.log_records import (
     CANCEL,
     ENTRY,
@@ -229,6 +229,10 @@ def test_check_segment_refuses_malformed_parts(more: Any) -> None:
         check_segment([modify(**more)])
 
 
+def growth_bytes(machine: Machine, operation: op.Modify) -> int:
+    return sum(one.added_bytes for one in machine.growth(operation).by_prefix.values())
+
+
 # --- trims -----------------------------------------------------------------------------------------
 
 
@@ -306,9 +310,9 @@ def test_delete_frees_the_logs_and_a_new_task_with_the_id_has_none(table: TaskTa
 def test_move_charges_logs_and_appends_to_the_new_prefix(table: TaskTable) -> None:
     move = change(table.task("t"), queue="/other/order")
     operation = modify(changes=[move], appends=appends("t", b"6", position=6))
-    (growth,) = table.machine.growth(operation)
+    growth = table.machine.growth(operation).by_prefix["other"]
     total = size_of(*ENTRIES, b"6")
-    assert (growth.prefix, growth.added.size_bytes) == ("other", TASK_BYTES + total)
+    assert growth.added_bytes == TASK_BYTES + total
     table.do(operation)
     usage = {name: one.size_bytes for name, one in table.machine.usage_by_prefix.items()}
     assert (usage, table.machine.queues["/other/order"].size_bytes) == ({"other": total}, total)

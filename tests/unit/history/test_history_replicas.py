@@ -23,6 +23,7 @@ from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.history import coverage, recorder, store
+from raftq_cluster.history.deletions import Space
 from raftq_cluster.history.keeper import History
 from raftq_cluster.history.sqlite import SqliteDatabase
 from raftq_cluster.service.history import HistoryView
@@ -31,6 +32,7 @@ from raftq_cluster.service.quotas import Quotas
 from raftq_cluster.service.refusals import Refusal
 
 pytestmark = pytest.mark.asyncio
+SPACE = Space(Limits().max_stored_bytes, with_caps=lambda modify: modify)
 
 
 class Log(MemoryBackend):
@@ -81,7 +83,7 @@ class Replica:
         self.log = log
         self.database = SqliteDatabase(path)
         self.history = History(log, self.database, max_bytes)
-        self.view = HistoryView(self.history, log, Quotas(Limits()), Limits())
+        self.view = HistoryView(self.history, log, Quotas(Limits()), SPACE)
         log.followers.append(self.history)
 
     def go_offline(self) -> None:
@@ -95,7 +97,7 @@ class Replica:
         """Restart without a snapshot, on the same tables."""
         self.go_offline()
         self.history = History(self.log, self.database)
-        self.view = HistoryView(self.history, self.log, Quotas(Limits()), Limits())
+        self.view = HistoryView(self.history, self.log, Quotas(Limits()), SPACE)
         for entry in self.log.entries:
             self.history.marked(*entry)
         self.log.followers.append(self.history)

@@ -270,7 +270,7 @@ async def test_run_rejects_internal_operation_from_token() -> None:
 
 
 async def test_full_store_rejects_insert_from_restricted_token() -> None:
-    async with House(Limits(max_stored_bytes=1_000)) as house:
+    async with House(Limits(max_stored_bytes=1_200)) as house:
         service = house.restricted("all:/b")
         parts = {
             "inserts": [{"queue": "/b"}, {"queue": "/b"}],

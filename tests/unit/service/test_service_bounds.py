@@ -161,10 +161,11 @@ async def test_full_store_without_headroom_accepts_modify_without_net_growth():
 
 
 async def test_full_store_rejects_growing_value_once_headroom_is_used():
-    service = await full()
-    _, (outcome,) = await service.run([modify(changes=[op.Change("x1", 0, value=b"x" * 1_000)])])
+    service = Service(HeldBackend(), Limits(max_stored_bytes=8_000))
+    await service.run([insert(id_, bytes(4_000 - TASK_BYTES)) for id_ in ("x1", "x2")])
+    _, (outcome,) = await service.run([modify(changes=[op.Change("x1", 0, value=bytes(4_500))])])
     assert isinstance(outcome, Modified)
-    _, (outcome,) = await service.run([modify(changes=[op.Change("x2", 0, value=b"x" * 1_000)])])
+    _, (outcome,) = await service.run([modify(changes=[op.Change("x2", 0, value=bytes(4_500))])])
     assert isinstance(outcome, Refused)
     assert outcome.code == "store_full"
 

@@ -22,6 +22,7 @@ from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.quotas import Quota
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
 from raftq_cluster.service.verbs import VERBS, call
 
 LIMITS: Final = Limits(max_stored_bytes=2**20)
@@ -56,9 +57,9 @@ class Teams:
 
     def __init__(self, node: RunningNode) -> None:
         self.node = node
-        self.blog, self.shop, self.anywhere, self.ops = (
+        self.blog, self.shop, self.anywhere, self.wildcard, self.ops = (
             node.authenticator.admit(secret_of(name)).service
-            for name in ("blog", "shop", "anywhere", "ops")
+            for name in ("blog", "shop", "anywhere", "wildcard", "ops")
         )
 
 
@@ -69,6 +70,7 @@ async def teams(folder: Path, quota: str = "", limits: Limits = LIMITS) -> Async
         blog=["all:/blog/*"],
         shop=["all:/shop/*"],
         anywhere=["insert,admin:*"],
+        wildcard=["all:/b*"],
         ops=["all:*"],
     )
     async with running(ManualClock(), limits=limits, tokens=tokens.store) as node:
@@ -93,8 +95,8 @@ async def test_docs_can_use_headroom_because_a_worker_may_store_a_result_first(
     async with teams(tmp_path) as team:
         await fill(team.blog, "/blog/comments")
         doc = {"namespace": "/blog/results", "key": "k", "value": LARGE}
-        answers = [await ask(team.blog, "modify", doc_inserts=[doc]) for _ in range(5)]
-        assert [answer.partition(":")[0] for answer in answers] == ["ok"] * 4 + ["store_full"]
+        answers = [await ask(team.blog, "modify", doc_inserts=[doc]) for _ in range(4)]
+        assert [answer.partition(":")[0] for answer in answers] == ["ok"] * 3 + ["store_full"]
 
 
 @pytest.mark.asyncio
@@ -310,23 +312,56 @@ async def test_problems_name_only_the_large_queues_that_a_token_may_read(tmp_pat
             assert ("/shop/orders" in told, "/blog/a" in told) == (True, names_blog)
 
 
+@pytest.mark.parametrize("token", ["blog", "wildcard", "ops"])
+@pytest.mark.parametrize("max_caps_sent", [0, 4])
 @pytest.mark.asyncio
-async def test_cap_applies_to_changes_of_tasks_in_flight(tmp_path: Path) -> None:
+async def test_cap_applies_to_changes_of_tasks_in_flight(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, token: str, max_caps_sent: int
+) -> None:
+    monkeypatch.setattr(storage_quotas, "MAX_CAPS_SENT", max_caps_sent)
     with stored_in(RAFT):
-        async with teams(tmp_path, "max_stored_bytes = 50_000") as team:
+        async with teams(tmp_path, "max_stored_bytes = 50_000", Limits()) as team:
+            service, ids = getattr(team, token), list(map(str, range(30)))
+            changes = [{"id": id_, "version": 0, "value": LARGE} for id_ in ids]
+            answers = await asyncio.gather(
+                ask(service, "modify", inserts=[{"queue": "/blog/a", "id": id_} for id_ in ids]),
+                *(ask(service, "modify", changes=[change]) for change in changes),
+            )
+    assert answers.count("ok") == 1 + 6  # 1.5 times the cap
 
-            async def enlarge_new_tasks(ids: range, deletes: list[Any]) -> None:
-                inserts = [{"queue": "/blog/a", "id": str(id_)} for id_ in ids]
-                changes = [{"id": str(id_), "version": 0, "value": LARGE} for id_ in ids]
-                await asyncio.gather(
-                    ask(team.blog, "modify", inserts=inserts, deletes=deletes),
-                    *(ask(team.blog, "modify", changes=[change]) for change in changes),
-                )
 
-            await enlarge_new_tasks(range(100), [])
-            for number in range(3):  # a delete makes room for further small tasks
-                ids = range(100 + 20 * number, 120 + 20 * number)
-                await enlarge_new_tasks(ids, [{"id": str(number), "version": 1}])
-            load = team.node.backend.load()
-            assert load.tasks > 100
-            assert load.value_bytes < 100_000
+@pytest.mark.parametrize(("max_caps_sent", "code"), [(0, "unavailable"), (4, "store_full")])
+@pytest.mark.asyncio
+async def test_cap_applies_to_task_whose_move_from_another_prefix_is_in_flight(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_caps_sent: int, code: str
+) -> None:
+    monkeypatch.setattr(storage_quotas, "MAX_CAPS_SENT", max_caps_sent)
+    with stored_in(RAFT):
+        async with teams(tmp_path, "max_stored_bytes = 1_000", Limits()) as team:
+            await insert(team.wildcard, "/books/a", "", id="a")
+            changes = [{"version": 0, "queue": "/blog/a"}, {"version": 1, "value": LARGE}]
+            answers = await asyncio.gather(
+                *(ask(team.wildcard, "modify", changes=[{"id": "a"} | one]) for one in changes)
+            )
+    assert [answer.partition(":")[0] for answer in answers] == ["ok", code]
+
+
+@pytest.mark.asyncio
+async def test_cap_counts_requests_in_flight_at_other_nodes() -> None:
+    with stored_in(RAFT):
+        async with running(ManualClock()) as node:
+            services = [node.service, Service(node.backend)]  # neither knows the other's requests
+            for service in services:
+                service.storage.enable({"blog": Cap(max_tasks=3)})
+            answers = await asyncio.gather(*(insert(one, "/blog/a") for one in services * 5))
+    assert answers.count("ok") == 3
+
+
+@pytest.mark.asyncio
+async def test_cap_counts_deletions_in_the_history(tmp_path: Path) -> None:
+    async with teams(tmp_path, "max_stored_bytes = 4_000", Limits()) as team:
+        erase = {"queue": "/blog/a", "text": "x" * 1_000}
+        answers = [await ask(team.blog, "delete_history", **erase) for _ in range(5)]
+        assert [answer.partition(":")[0] for answer in answers] == ["ok"] * 4 + ["store_full"]
+        assert (await insert(team.blog, "/blog/a", "")).startswith("store_full")
+        assert await ask(team.shop, "delete_history", queue="/shop/a", text="ada") == "ok"

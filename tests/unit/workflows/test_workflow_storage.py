@@ -16,6 +16,7 @@ from raftq_cluster.core.patterns import FINISHED_SUFFIX
 from raftq_cluster.core.restore import restore
 
 ADDRESS = "ada@example.org"
+BACKLOG = 20  # workflows
 
 
 @pytest.fixture
@@ -253,3 +254,45 @@ def test_result_of_last_step_is_stored_although_the_commit_that_shares_it_is_ref
     handle = order.enqueue()
     jobs.advance("1m")
     assert (log, handle.status().state) == (["charge"], "finished")
+
+
+@pytest.fixture
+def backlog(app, jobs, backend, log, no_wait):
+    """Start workflows whose journals need much more space than the store has."""
+
+    async def refund(_page: str) -> None:
+        log.append("refund")
+
+    @app.workflow(keep="1s")
+    async def order(flow) -> None:
+        await flow.options(undo=refund).step(text, 1)
+        for _ in range(3):
+            await flow.step(text, 2_500)
+            await flow.sleep("1s")
+
+    limit_store(jobs, backend, 320_000)
+    app.client.put("/other", "x" * 290_000)
+    for _ in range(BACKLOG):
+        order.enqueue()
+    return order
+
+
+@pytest.mark.slow
+def test_backlog_of_workflows_that_fills_the_store_finishes(
+    app, jobs, backend, backlog, log, caplog
+):
+    jobs.advance("20m")
+    assert "repeats what it could not store" in caplog.text
+    assert (backend.load().tasks, log) == (1, [])
+
+
+@pytest.mark.slow
+def test_backlog_of_workflows_that_fills_the_store_is_cancelled_with_its_undos(
+    app, jobs, backend, backlog, log
+):
+    jobs.advance("10s")
+    stuck = app.client.tasks(backlog.queue, limit=BACKLOG)
+    assert len(stuck) > BACKLOG // 2
+    app.client.modify(changes=[task.change(cancel="no space") for task in stuck])
+    jobs.advance("5m")
+    assert (app.client.tasks(backlog.queue), len(log)) == ([], len(stuck))

@@ -42,6 +42,7 @@ from raftq_cluster.backends.sinks import call_sink, submitted
 from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.backends.state_import import abandon, import_state, refuse_while_importing
 from raftq_cluster.backends.task_pages import TaskPages
+from raftq_cluster.core.handlers.growth import Growth
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import CLAIM, RENEW, Claim, Operation, Tick, Verify
 from raftq_cluster.core.outcomes import Done, NotDone, Outcome, ValueRow
@@ -49,7 +50,6 @@ from raftq_cluster.core.queries import Digest, Time
 from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.task_logs import task_id_of
-from raftq_cluster.core.tables.usage import Growth
 
 # How long a read waits for the leader's confirmation before it fails. Clients have deadlines of about this length.
 READ_WAIT_S: Final = 5.0
@@ -279,8 +279,8 @@ class RaftBackend:
         """Set the listener for the events of all entries after the initial snapshot. Call this before ``start``."""
         self._environment = replace(self._environment, events=listener)
 
-    def growth(self, operation: Operation) -> list[Growth]:
-        return [] if self._node is None else self._node.applier.machine.growth(operation)
+    def growth(self, operation: Operation) -> Growth:
+        return (Machine() if self._node is None else self._node.applier.machine).growth(operation)
 
     def load(self) -> Load:
         if self._node is None:

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes
-from raftq_cluster.core.handlers import authorization
+from raftq_cluster.core.handlers import authorization, ceilings
 from raftq_cluster.core.handlers.doc_modification import claimed_failure, hash_of_set_change
 from raftq_cluster.core.handlers.leases import MAX_CLAIM_BYTES
 from raftq_cluster.core.handlers.modification import dependency_refusal
@@ -50,7 +50,7 @@ def claim_docs(state: State, operation: op.ClaimDocs) -> Outcome:
         return dependency_refusal(failed, len(names) + bool(task_id))
     # Locks of empty sets count toward the quota of the access token.
     token = "" if header.is_operator else header.token
-    refused = state.docs.claim_refusal(existing, token)
+    refused = state.docs.claim_refusal(existing, token) or ceilings.refusal(state, operation)
     if refused is not None:
         return refused
     if _response_bytes(existing, omit_docs) > MAX_CLAIM_BYTES:

@@ -1,209 +1,268 @@
-"""Calculate by how many bytes a modification would make the stored data larger: in total, and for each prefix.
+"""Calculate what an operation would add to the stored data of each prefix, and how much headroom it may use for that.
 
-A full store accepts only modifications without growth. So a worker can still finish a task and insert a smaller one for
-the next step. The state machine decides, because only it knows how large the existing tasks are.
+Sizes are *logical*: the bytes of values, errors, docs and logs, plus a fixed overhead for each task and doc. They are the
+same on all nodes, wherever a node keeps the data.
+
+New work must not use up the space that work in progress needs to end. So each limit has headroom beyond it, of which an
+operation may use more, the closer it brings its work to an end. Its *level* is that part, in eighths.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container
 from itertools import starmap
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import optional_bytes
-from raftq_cluster.core.handlers import task_logs
-from raftq_cluster.core.patterns import prefix_of
-from raftq_cluster.core.permissions import CHANGE, DELETE, INSERT, Grants, allows
+from raftq_cluster.core.field_types import optional_bytes, owes_outcome
+from raftq_cluster.core.handlers import cancellation, mail
+from raftq_cluster.core.log_records import ENTRY_BYTES, MAIL_BYTES
+from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, prefix_of
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.docs import DOC_BYTES, Doc
+from raftq_cluster.core.tables.docs import DOC_BYTES, SET_BYTES, charged_name
 from raftq_cluster.core.tables.job_links import LINK_BYTES
 from raftq_cluster.core.tables.queue import Task
-from raftq_cluster.core.tables.settings import MAX_PATTERNS, SettingsRow
-from raftq_cluster.core.tables.usage import Amount, Growth, Usage
 
 # The memory of a task without its value and error text (scripts/bench, core). If it were not counted, a full store
 # would accept any number of empty tasks.
 TASK_BYTES: Final = 400
-# Growth of a changed value that is not counted, so that a counter in it can go from 9 to 10 in a full store.
-# Each change gets this again, so only the limit on the size of a value bounds the growth from repeated changes.
+# Growth of a value or a status that counts like an error text, so that a counter can go from 9 to 10 in a full store.
 CHANGE_BYTES_FREE: Final = 400
 
+# The levels.
+NEW: Final = 0  # new tasks
+BEGIN: Final = 2  # the first entry of a journal; signals
+CONTINUE: Final = 4  # later entries, changed values, docs, and the follow-up tasks of a commit
+END: Final = 6  # the last entry of a journal; the result of a child
+UNDO: Final = 7  # the entries of a cancelled workflow
+ERRORS: Final = (
+    8  # error texts, so that a task can be dead-lettered; locks; deletions in the history
+)
 
-class _Part(NamedTuple):
-    """What one part of a modification adds to a queue or namespace. The name is "" if its task does not exist."""
-
-    name: str
-    tasks: int
-    size_bytes: int
-    exempt_bytes: int = 0  # the part of ``size_bytes`` that a full store ignores
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
-def growth_bytes(state: State, operation: Any) -> int:
-    """Return by how many bytes a modification would grow the stored data; negative if it would shrink.
+class PrefixGrowth:
+    """What a prefix stores, and what an operation adds to that. The additions can be negative."""
 
-    The error texts of changed tasks do not count, so that a failed task can be dead-lettered in a full store.
+    __slots__ = ("added_bytes", "added_tasks", "error_bytes", "stored_bytes", "stored_tasks")
+
+    def __init__(self, stored_tasks: int, stored_bytes: int) -> None:
+        self.stored_tasks = stored_tasks
+        self.stored_bytes = stored_bytes
+        self.added_tasks = 0
+        self.added_bytes = 0
+        self.error_bytes = 0  # the part of ``added_bytes`` that has the level ``ERRORS``
+
+
+class Growth:
+    """How an operation would change the size of the store.
+
+    Attributes:
+        by_prefix: has each prefix that the operation writes, even if it does not grow.
+        is_complete: False if the operation names a task that does not exist, so that its prefix is unknown.
+        journal_bytes: the size of the logs of the workflow that the operation continues; 0 if there is none.
+        level: how much headroom the operation may use.
+        store_bytes: the logical size of the store before the operation.
     """
-    return sum(
-        [
-            part.size_bytes - part.exempt_bytes
-            for part in _parts(state, operation, is_prediction=False)
-        ]
-    )
+
+    __slots__ = ("by_prefix", "is_complete", "journal_bytes", "level", "store_bytes")
+
+    def __init__(self, store_bytes: int) -> None:
+        self.by_prefix: dict[str, PrefixGrowth] = {}
+        self.is_complete = True
+        self.journal_bytes = 0
+        self.level = CONTINUE
+        self.store_bytes = store_bytes
 
 
-def growth_by_prefix(state: State, operation: Any) -> list[Growth]:
-    """Return how any operation would make prefixes grow. Amounts that would shrink are given as 0.
+def growth_of(state: State, operation: Any, duplicates: Container[int] = ()) -> Growth:
+    """Return the growth of a ``Modify`` or ``ClaimDocs``, without the inserts at the positions in ``duplicates``.
 
-    The operation may be applied after others that are in flight. So it gets no credit for replacing or deleting what
-    has another version than it names: otherwise many requests could each be credited with the same bytes. And a task
-    that does not exist yet counts for each prefix in which the token may change it.
+    The operation need not pass its checks. What the state machine writes by itself is not included: the reason of a
+    cancellation, and a child's outcome without its result. Both are short, and come at most once for a task or a claim.
     """
-    if operation[0] in (op.CONFIGURE, op.CHANGE_SETTINGS):
-        # Position 3 is ChangeSettings.settings.
-        return _settings_growth(
-            state, SettingsRow.of(operation if operation[0] == op.CONFIGURE else operation[3])
+    tally = _Tally(state)
+    if operation[0] == op.CLAIM_DOCS:
+        for namespace, key, _ in operation[3]:  # ClaimDocs.sets
+            size_bytes = _new_set_bytes(state, namespace, key)
+            tally.add(namespace, 0, size_bytes, size_bytes)
+        return tally.growth
+    modify: op.Modify = _new(op.Modify, operation)
+    for position, fields in enumerate(modify.inserts):
+        if position not in duplicates:
+            tally.add_insert(_new(op.Insert, fields))
+    for fields_of_change in modify.changes:
+        tally.add_change(_new(op.Change, fields_of_change))
+    for id_, _, options in modify.deletes:
+        tally.add_delete(id_, op.DeleteOptions(*options).result)
+    if modify.more:
+        tally.add_logs(modify)
+        tally.add_docs(op.docs_of(modify))
+    tally.growth.level, tally.growth.journal_bytes = _level_of(state, modify)
+    return tally.growth
+
+
+class _Tally:
+    """Adds up the parts of one operation in ``growth``."""
+
+    __slots__ = ("_state", "growth")
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self.growth = Growth(
+            state.value_bytes + state.docs.size_bytes + len(state.tasks) * TASK_BYTES
         )
-    if operation[0] != op.MODIFY:
-        return []
-    grants = op.header_of(operation).grants
-    sums: dict[str, tuple[int, int]] = {}
-    for name, tasks, size_bytes, _ in _parts(state, operation, is_prediction=True):
-        for prefix in _charged_prefixes(name, grants):
-            earlier_tasks, earlier_bytes = sums.get(prefix, (0, 0))
-            sums[prefix] = earlier_tasks + tasks, earlier_bytes + size_bytes
-    return [
-        Growth(prefix, _stored(state, prefix), Amount(max(0, tasks), max(0, size_bytes)))
-        for prefix, (tasks, size_bytes) in sums.items()
-        if tasks > 0 or size_bytes > 0
-    ]
 
+    def add(self, name: str, tasks: int, size_bytes: int, error_bytes: int = 0) -> None:
+        """Count what a part adds to a queue or namespace."""
+        prefix = prefix_of(name)
+        growth = self.growth.by_prefix.get(prefix)
+        if growth is None:
+            growth = PrefixGrowth(0, self._state.docs.bytes_by_prefix.get(prefix, 0))
+            usage = self._state.usage_by_prefix.get(prefix)
+            if usage is not None:
+                growth.stored_tasks = usage.tasks
+                growth.stored_bytes += usage.tasks * TASK_BYTES + usage.size_bytes
+            self.growth.by_prefix[prefix] = growth
+        growth.added_tasks += tasks
+        growth.added_bytes += size_bytes
+        growth.error_bytes += error_bytes
 
-def _charged_prefixes(name: str, grants: Grants | None) -> list[str]:
-    """Return the prefixes for which a part counts. ``grants`` is None if the state machine checks no permissions."""
-    if grants is None:
-        return [prefix_of(name)]
-    if not name:
-        patterns = [pattern for pattern, permissions in grants if permissions & CHANGE]
-        return sorted({prefix_of(pattern.removesuffix("*")) for pattern in patterns})
-    # A part that the token may not write would fail. It must neither use nor reveal another team's quota.
-    return [prefix_of(name)] if allows(grants, INSERT | CHANGE | DELETE, name) else []
+    def _task(self, id_: str) -> Task | None:
+        task = self._state.tasks.get(id_)
+        if task is None:
+            self.growth.is_complete = False
+        return task
 
+    def add_insert(self, insert: op.Insert) -> None:
+        size_bytes = TASK_BYTES + len(insert.value) + len(insert.err)
+        if insert.optional:
+            size_bytes += optional_bytes(insert.optional)
+        if insert.options:
+            size_bytes += LINK_BYTES * len(op.InsertOptions(*insert.options).after)
+        self.add(insert.queue, 1, size_bytes)
 
-def _stored(state: State, prefix: str) -> Amount:
-    usage = state.usage_by_prefix.get(prefix) or Usage()
-    doc_bytes = state.docs.bytes_by_prefix.get(prefix, 0)
-    return Amount(usage.tasks, usage.tasks * TASK_BYTES + usage.size_bytes + doc_bytes)
-
-
-def _settings_growth(state: State, row: SettingsRow) -> list[Growth]:
-    unset, prefix = SettingsRow(row.pattern), prefix_of(row.pattern)
-    if row == unset or state.settings.get(row.pattern) != unset:
-        return []
-    rows = state.settings.rows()
-    stored = Amount(0, 0, sum([prefix_of(other.pattern) == prefix for other in rows]))
-    return [Growth(prefix, stored, Amount(0, 0, 1), MAX_PATTERNS - len(rows))]
-
-
-def _parts(state: State, operation: Any, *, is_prediction: bool) -> Iterator[_Part]:
-    inserts, changes, deletes = operation[3:6]
-    for insert in starmap(op.Insert, inserts):
-        size_bytes = len(insert.value) + len(insert.err) + optional_bytes(insert.optional)
-        yield _Part(insert.queue, 1, TASK_BYTES + size_bytes)
-    for change in starmap(op.Change, changes):
-        task = state.tasks.get(change.id)
-        if is_prediction and (task is None or task.version != change.version):
-            yield _change_without_credit(state, task, change)
+    def add_change(self, change: op.Change) -> None:
+        task = self._task(change.id)
+        if task is None:
+            return
+        options = op.ChangeOptions(*change.options)
+        old = task.queue.name
+        new = old if change.queue is None else change.queue
+        if prefix_of(new) == prefix_of(old):
+            self._add_contents(old, task, change, options)
         else:
-            yield from _change_parts(state, task, change)
-    for id_, version, _ in deletes:
-        task = state.tasks.get(id_)
-        if task is not None and not (is_prediction and task.version != version):
-            yield _Part(task.queue.name, -1, -_size_bytes(state, task))
-    for position, ids in op.links_of(operation):
-        yield _Part(_linked_queue(state, operation, position), 0, LINK_BYTES * len(ids))
-    if operation[-1]:
-        yield from _log_parts(state, op.Modify(*operation), is_prediction=is_prediction)
-        yield from _doc_parts(state, op.docs_of(operation), is_prediction=is_prediction)
-
-
-def _size_bytes(state: State, task: Task) -> int:
-    traits = task.traits
-    own_bytes = len(task.value) + len(traits.err) + optional_bytes(traits.optional)
-    return TASK_BYTES + own_bytes + state.logs_of(task.id).size_bytes
-
-
-def _log_parts(state: State, modify: op.Modify, *, is_prediction: bool) -> Iterator[_Part]:
-    """Charge appends and trims to the queue in which their task will be. Those of a deleted task have no effect."""
-    queues = {insert[1]: insert[0] for insert in modify.inserts}
-    queues |= {change[0]: change[2] for change in modify.changes if change[2] is not None}
-    deleted = {delete[0] for delete in modify.deletes}
-    for id_, size_bytes in task_logs.growth_by_task(state, modify, with_trims=not is_prediction):
-        task = state.tasks.get(id_)
-        if id_ not in deleted:
-            yield _Part(queues.get(id_, "" if task is None else task.queue.name), 0, size_bytes)
-
-
-def _linked_queue(state: State, modify: op.Modify, position: int) -> str:
-    """Return the queue of the insert or change at a position in ``op.links_of``."""
-    inserts, changes = op.inserts_and_changes(modify)
-    if position < len(inserts):
-        return inserts[position][0]
-    position -= len(inserts)
-    task = state.tasks.get(changes[position][0]) if position < len(changes) else None
-    return "" if task is None else task.queue.name
-
-
-def _change_parts(state: State, task: Task | None, change: op.Change) -> Iterator[_Part]:
-    if task is None:  # the modification will fail
-        size_bytes = len(change.value or b"") + len(change.err or "")
-        yield _Part("", 0, size_bytes, size_bytes)
-        return
-    name = task.queue.name if change.queue is None else change.queue
-    yield _Part(task.queue.name, -1, -_size_bytes(state, task))
-    yield _Part(name, 1, _size_bytes(state, task))
-    if change.value is not None:
-        yield _value_part(name, len(task.value), len(change.value))
-    if change.err is not None:
-        err_bytes = len(change.err) - len(task.traits.err)
-        yield _Part(name, 0, err_bytes, err_bytes)
-
-
-def _change_without_credit(state: State, task: Task | None, change: op.Change) -> _Part:
-    size_bytes = len(change.value or b"") + len(change.err or "")
-    if task is None:  # a node's state may lack a task whose insert is in flight
-        if change.queue is None:
-            return _Part("", 0, size_bytes)
-        return _Part(change.queue, 1, TASK_BYTES + size_bytes)
-    name = task.queue.name if change.queue is None else change.queue
-    if prefix_of(name) == prefix_of(task.queue.name):
-        return _Part(name, 0, size_bytes)
-    return _Part(name, 1, size_bytes + _size_bytes(state, task))
-
-
-def _doc_at(state: State, namespace: str, id_: str, version: int | None) -> Doc | None:
-    """Return a doc, unless its set has another version than the given one."""
-    doc = state.docs.find(namespace, id_)
-    doc_set = None if doc is None else state.docs.set_of(namespace, doc.key)
-    return doc if doc_set is not None and version in (None, doc_set.lock.version) else None
-
-
-def _doc_parts(state: State, parts: op.DocParts, *, is_prediction: bool) -> Iterator[_Part]:
-    inserts, changes, deletes, _, _ = parts
-    for insert in starmap(op.DocInsert, inserts):
-        size_bytes = DOC_BYTES + len(insert.value) + len(insert.id) + len(insert.secondary_key)
-        yield _Part(insert.namespace, 0, size_bytes)
-    for change in starmap(op.DocChange, changes):
-        if change.value is not None:
-            version, size_bytes = change.version if is_prediction else None, len(change.value)
-            doc = _doc_at(state, change.namespace, change.id, version)
-            if doc is None:
-                yield _Part(change.namespace, 0, size_bytes, size_bytes)
+            size_bytes = self._size_bytes(task)
+            self.add(new, 1, size_bytes)
+            self._add_contents(new, task, change, options)
+            # The state machine may end such a task in its own done queue instead, so the change must fit into both.
+            is_child = owes_outcome(task.traits.optional)
+            if options.cancel or is_child or cancellation.must_end(self._state, task):
+                self._add_contents(old, task, change, options)
             else:
-                yield _value_part(change.namespace, len(doc.value), size_bytes)
-    for target in starmap(op.DocTarget, deletes):
-        doc = _doc_at(state, target.namespace, target.id, target.version if is_prediction else None)
-        if doc is not None:
-            yield _Part(target.namespace, 0, -doc.size_bytes())
+                self.add(old, -1, -size_bytes)
+        self._add_result(task, options.result, is_error=bool(change.err))
+
+    def _add_contents(
+        self, name: str, task: Task, change: op.Change, options: op.ChangeOptions
+    ) -> None:
+        self.add(name, 0, LINK_BYTES * len(options.after))
+        if change.value is not None:
+            self._replace(name, len(task.value), len(change.value))
+        if change.err is not None:
+            err_bytes = len(change.err) - len(task.traits.err)
+            self.add(name, 0, err_bytes, max(0, err_bytes))
+        if options.status is not None:
+            self._replace(name, len(self._state.logs_of(task.id).status), len(options.status))
+
+    def add_delete(self, id_: str, result: bytes) -> None:
+        task = self._task(id_)
+        if task is not None:
+            self.add(task.queue.name, -1, -self._size_bytes(task))
+            self._add_result(task, result, is_error=False)
+
+    def _size_bytes(self, task: Task) -> int:
+        traits = task.traits
+        own_bytes = len(task.value) + len(traits.err) + optional_bytes(traits.optional)
+        link_bytes = LINK_BYTES * len(traits.after or ())
+        return TASK_BYTES + own_bytes + link_bytes + self._state.logs_of(task.id).size_bytes
+
+    def _replace(self, name: str, before: int, after: int) -> None:
+        self.add(name, 0, after - before, min(max(0, after - before), CHANGE_BYTES_FREE))
+
+    def _add_result(self, task: Task, result: bytes, *, is_error: bool) -> None:
+        """Charge a child's result to its parent, into whose inbox it goes."""
+        parent = self._state.parent_of(task) if result else None
+        if parent is not None:
+            self.add(parent.queue.name, 0, len(result), len(result) if is_error else 0)
+
+    def add_logs(self, modify: op.Modify) -> None:
+        """Charge appends, trims and posts to the queue in which their task will be, unless the task is deleted."""
+        state, more = self._state, op.more_of(modify)
+        amounts = [(id_, ENTRY_BYTES + len(value)) for id_, _, _, value in more.appends]
+        for id_, log, position in more.trims:
+            amounts.append((id_, -state.logs_of(id_).log(log).bytes_before(position)))
+        for post in starmap(op.Post, more.posts):
+            task = mail.recipient(state, post)
+            if task is None:
+                self.growth.is_complete = False
+            elif mail.receipt(task).accepted:
+                texts = post.name + post.signal_id + mail.sender_of(modify)
+                amounts.append((task.id, MAIL_BYTES + len(post.value) + len(texts.encode())))
+        queues = {insert[1]: insert[0] for insert in modify.inserts}
+        queues |= {change[0]: change[2] for change in modify.changes if change[2] is not None}
+        deleted = {delete[0] for delete in modify.deletes}
+        for id_, size_bytes in amounts:
+            task = None if id_ in queues else self._task(id_)
+            if id_ not in deleted and (id_ in queues or task is not None):
+                self.add(queues[id_] if task is None else task.queue.name, 0, size_bytes)
+
+    def add_docs(self, parts: op.DocParts) -> None:
+        docs, sets = self._state.docs, set[tuple[str, str]]()
+        for insert in starmap(op.DocInsert, parts.inserts):
+            namespace, key = insert.namespace, insert.key
+            size_bytes = DOC_BYTES + len(insert.value) + len(insert.id) + len(insert.secondary_key)
+            if (namespace, key) not in sets:
+                sets.add((namespace, key))
+                size_bytes += _new_set_bytes(self._state, namespace, key)
+            error_bytes = size_bytes if namespace == DELETIONS_NAMESPACE else 0
+            self.add(charged_name(namespace, key), 0, size_bytes, error_bytes)
+        for change in starmap(op.DocChange, parts.changes):
+            doc = docs.find(change.namespace, change.id)
+            if change.value is not None:
+                before = 0 if doc is None else len(doc.value)
+                self._replace(change.namespace, before, len(change.value))
+        for namespace, id_, _, _ in parts.deletes:
+            doc = docs.find(namespace, id_)
+            if doc is not None:
+                self.add(charged_name(namespace, doc.key), 0, -doc.size_bytes())
 
 
-def _value_part(name: str, before: int, after: int) -> _Part:
-    return _Part(name, 0, after - before, min(max(0, after - before), CHANGE_BYTES_FREE))
+def _new_set_bytes(state: State, namespace: str, key: str) -> int:
+    return SET_BYTES + len(key) if state.docs.set_of(namespace, key) is None else 0
+
+
+def _level_of(state: State, modify: op.Modify) -> tuple[int, int]:
+    """Return ``Growth.level`` and ``journal_bytes``. A modification for several tasks gets the lowest of their levels."""
+    if op.starts_work(modify):
+        return NEW, 0
+    more = op.more_of(modify)
+    leaving = {delete[0] for delete in modify.deletes}
+    for id_, _, queue, *_ in modify.changes:
+        task = state.tasks.get(id_)
+        if task is not None and queue not in (None, task.queue.name):
+            leaving.add(id_)
+    appended = {append[0] for append in more.appends}
+    ids = appended or {*leaving, *[change[0] for change in modify.changes]}
+    levels = [(BEGIN, 0)] if more.posts else []
+    for id_ in ids:  # the order of a set does not affect the minimum
+        task, logs = state.tasks.get(id_), state.logs_of(id_)
+        is_child = task is not None and state.parent_of(task) is not None
+        if logs.cancel_end:
+            levels.append((UNDO, 0))
+        elif id_ in leaving and (appended or logs.journal.end or is_child):
+            levels.append((END, 0))
+        elif appended and not logs.journal.end:
+            levels.append((BEGIN, 0))
+        else:
+            levels.append((CONTINUE, logs.size_bytes))
+    return min(levels, default=(CONTINUE, 0))

@@ -42,14 +42,14 @@ def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: 
         if record.expires_at > state.now_ms:
             return _replay(state, key, record, operation)
         state.keys.forget(key)
-    refused = state.keys.refusal(operation)
+    refused = state.keys.refusal(operation, header)
     if refused is not None:
         return refused
 
     outcome = handler(state, operation)
     # These outcomes changed nothing. They are not stored, so that a retry can find a task, or capacity in the store.
     is_transient = outcome is leases.NOTHING or (
-        type(outcome) is Refused and outcome.code == STORE_FULL
+        type(outcome) is Refused and outcome.code in (STORE_FULL, "unavailable")
     )
     if is_transient or (type(outcome) is Renewed and not outcome.renewed):
         return outcome

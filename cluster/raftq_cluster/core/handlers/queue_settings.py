@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import CONFIGURED, PAUSED, RESUMED
-from raftq_cluster.core.handlers import group_rates
+from raftq_cluster.core.handlers import ceilings, group_rates
 from raftq_cluster.core.outcomes import Done, Outcome, QueueStats, Refused, store_full
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue
@@ -32,6 +32,10 @@ def configure(state: State, operation: op.Configure) -> Outcome:
     """Replace the settings of a pattern. The service has checked that they do not contradict each other."""
     row = SettingsRow.of(operation)
     pattern, before = row.pattern, state.settings.get(row.pattern)
+    if before == SettingsRow(pattern) != row:  # a new pattern
+        refused = ceilings.settings_refusal(state, op.header_of(operation), pattern)
+        if refused is not None:
+            return refused
     if not state.settings.put(row):
         return _TOO_MANY
     is_pause_unchanged = bool(row.paused) == bool(before.paused)
@@ -55,7 +59,7 @@ def change(state: State, operation: op.ChangeSettings) -> Outcome:
     if contradiction is not None:
         _, detail = contradiction
         return Refused("invalid", detail)
-    return configure(state, row.operation(settings[op.SET_BY]))
+    return configure(state, row.operation(settings[op.SET_BY])._replace(header=operation[1]))
 
 
 def apply_to_queues(state: State, pattern: str) -> None:

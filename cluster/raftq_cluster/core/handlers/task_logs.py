@@ -10,13 +10,13 @@ the same modification inserts. The first claim ends this, and until then the pos
 Trims and appends are applied before the other parts, so that the last entries of a workflow can come with its end.
 """
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Sequence
 from itertools import starmap
 from typing import Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW
-from raftq_cluster.core.log_records import ENTRY, ENTRY_BYTES, LogRecord
+from raftq_cluster.core.log_records import ENTRY, LogRecord
 from raftq_cluster.core.outcomes import (
     APPEND,
     CANCELLED,
@@ -117,14 +117,3 @@ def append_all(state: State, appends: Sequence[op.Append]) -> None:
             state.count_contents(task)
         state.append_record(task, LogRecord(ENTRY, state.now_ms, value))
         state.admit(task)
-
-
-def growth_by_task(
-    state: State, operation: op.Modify, *, with_trims: bool
-) -> Iterator[tuple[str, int]]:
-    """Yield the task's id and the bytes added for each append, and for each trim the negated bytes that it frees."""
-    more = op.more_of(operation)
-    for id_, _, _, value in more.appends:
-        yield id_, ENTRY_BYTES + len(value)
-    for id_, name, position in more.trims if with_trims else ():
-        yield id_, -state.logs_of(id_).log(name).bytes_before(position)

@@ -11,6 +11,7 @@ This module has the order of the steps. Others do the work:
     live_workflows    what a client may do to a workflow that it does not hold
     parents           inserts of children
     doc_modification  the parts that concern docs
+    ceilings          the storage limits in the header
 
 A modification is *plain* if it needs only the first two. Most are, and skip the other steps.
 
@@ -30,6 +31,7 @@ from raftq_cluster.core.field_types import key_of
 from raftq_cluster.core.handlers import (
     authorization,
     cancellation,
+    ceilings,
     doc_modification,
     job_links,
     live_workflows,
@@ -40,11 +42,10 @@ from raftq_cluster.core.handlers import (
     task_keys,
     task_logs,
 )
-from raftq_cluster.core.handlers.growth import growth_bytes
 from raftq_cluster.core.handlers.modification import WITHOUT_ROWS
 from raftq_cluster.core.handlers.named_ids import can_use_id
 from raftq_cluster.core.operations import ANONYMOUS
-from raftq_cluster.core.outcomes import Failed, Modified, Outcome, Refused, TaskRow, store_full
+from raftq_cluster.core.outcomes import Failed, Modified, Outcome, Refused, TaskRow
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import work_of
@@ -52,7 +53,7 @@ from raftq_cluster.core.tables.task_lists import WAITING
 
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 _WITH_LEASE: Final = frozenset({op.LEASE, dialect.HOLD_UNTIL})  # arrival modes
-_NO_CONDITIONS: Final = op.NO_HEADER[3:]
+_NO_CONDITIONS: Final = op.NO_HEADER[3:5]
 _NO_OTHER_ROWS: Final = WITHOUT_ROWS[1:]  # the fields after ``inserted``
 _NOTHING_HIDDEN: Final[frozenset[str]] = frozenset()
 _SAME_DOC_TWICE: Final = Refused(
@@ -76,15 +77,15 @@ class _Checked:
         self.recipients: list[Task] = []  # of the posts
 
 
-def modify(state: State, operation: op.Modify) -> Outcome:
+def modify(state: State, operation: op.Modify) -> Outcome:  # noqa: C901, PLR0911 - the fast paths are inlined
     """Apply a modification, or refuse it.
 
     Nearly all modifications are a single insert or a single delete. These have a fast path, which gives the same result
     in a fraction of the time (``scripts/bench``, core).
     """
     _, header, claimant, inserts, changes, deletes, depends, more = operation
-    # The fields from position 3 of a header are conditions: ``grants``, ``by`` and ``ceilings``.
-    if not (changes or depends or more) and (not header or header[3:] == _NO_CONDITIONS):
+    # Positions 3 and 4 of a header are ``grants`` and ``by``.
+    if not (changes or depends or more) and (not header or header[3:5] == _NO_CONDITIONS):
         if not deletes and len(inserts) == 1:
             insert = inserts[0]
             queue, id_, is_new_id = insert[0], insert[1], insert[10]  # see ``op.Insert``
@@ -94,6 +95,8 @@ def modify(state: State, operation: op.Modify) -> Outcome:
             is_free = id_ not in state.tasks and not (insert[12] and key_of(insert[12]))
             is_plain = insert[2] < op.LEASE and not insert[-1]  # Insert.arrival and options
             if is_allowed and is_free and is_plain and not state.settings.has_max_tasks:
+                if header and header[-1] and (refused := ceilings.refusal(state, operation)):
+                    return refused
                 inserted = state.insert(insert, claimant)
                 if not state.needs_rows:  # no client of this node reads the outcome
                     return WITHOUT_ROWS
@@ -266,13 +269,8 @@ def _check(state: State, operation: op.Modify) -> _Checked | Refused:
             return recipients
         checked.recipients = recipients
     refused = _refusal(state, checked)
-    if (
-        refused is None
-        and header.ceilings
-        and op.can_grow(operation)
-        and growth_bytes(state, operation) > 0
-    ):
-        refused = store_full(*header.ceilings[0])
+    if refused is None and header.ceilings:
+        refused = ceilings.refusal(state, operation, keys.duplicates)
     return checked if refused is None else refused
 
 

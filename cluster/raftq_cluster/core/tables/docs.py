@@ -12,7 +12,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.outcomes import DocRow, Refused, SetRow, store_full
-from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, prefix_of
 from raftq_cluster.core.queries import Docs, Namespaces
 from raftq_cluster.core.tables.by_name import ByName
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
@@ -36,6 +36,11 @@ SET_BYTES: Final = 400
 ROW_BYTES: Final = 350  # estimated size of a doc in a response, without its value
 
 _secondary_key_and_id = itemgetter(2, 0)  # sort key for docs; faster than attrgetter
+
+
+def charged_name(namespace: str, key: str) -> str:
+    """Return the name to whose prefix a set is charged. The key of a deletion in the history begins with that prefix."""
+    return key if namespace == DELETIONS_NAMESPACE else namespace
 
 
 class Doc(NamedTuple):
@@ -288,7 +293,7 @@ class DocStore:
         """Add ``change`` to the size of all docs, and to those of the set's namespace and prefix."""
         self.size_bytes += change
         doc_set.namespace.size_bytes += change
-        prefix = prefix_of(doc_set.namespace.name)
+        prefix = prefix_of(charged_name(doc_set.namespace.name, doc_set.key))
         size_bytes = self.bytes_by_prefix.pop(prefix, 0) + change
         if size_bytes:
             self.bytes_by_prefix[prefix] = size_bytes

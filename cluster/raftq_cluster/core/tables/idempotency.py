@@ -20,8 +20,9 @@ from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.dialect_operations import DEDUPLICATE
-from raftq_cluster.core.operations import UNLIMITED, Operation, header_of, is_new_work
+from raftq_cluster.core.operations import UNLIMITED, Operation, header_of, is_new_work, starts_work
 from raftq_cluster.core.outcomes import Done, Modified, Outcome, Refused, store_full
+from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, Header
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
 from raftq_cluster.core.tables.stored_outcomes import (
     REPLAYED_CLAIM,
@@ -118,8 +119,10 @@ class IdempotencyTable:
         block = self._block_of.get(key)
         return None if block is None else block.records[key]
 
-    def refusal(self, operation: Operation) -> Refused | None:
+    def refusal(self, operation: Operation, header: Header) -> Refused | None:
         """Return a refusal if there is no capacity for an operation's key. New work is refused before other work."""
+        if header.ceilings and (refused := self._over_share(operation, header)):
+            return refused
         if self.size_bytes < MAX_KEY_BYTES // 2:
             return None  # below all of the limits and quotas that follow
         if is_new_work(operation):
@@ -128,10 +131,26 @@ class IdempotencyTable:
             max_bytes, quota = 2 * MAX_KEY_BYTES, 3 * MAX_KEY_BYTES // 4
         if self.size_bytes >= max_bytes:
             return store_full("max_stored_key_bytes", max_bytes)
-        if self.bytes_by_token.get(header_of(operation).token.encode(), 0) >= quota:
+        if self.bytes_by_token.get(header.token.encode(), 0) >= quota:
             advice = f", and the per-token quota is {quota}"
             return store_full("max_stored_key_bytes", MAX_KEY_BYTES, advice)
         return None
+
+    def _over_share(self, operation: Operation, header: Header) -> Refused | None:
+        """Check a token's share of a node's memory for keys. ``MAX_KEY_BYTES`` is too high for a small node.
+
+        A token's keys can take as much as is still free, so half. Its work in progress gets three quarters, and always
+        1/256.
+        """
+        max_bytes = Ceilings(*header.ceilings).max_key_bytes
+        if max_bytes is None:
+            return None
+        held = self.bytes_by_token.get(header.token.encode(), 0)
+        free = max_bytes - max_bytes // RESERVE_DIVISOR - self.size_bytes
+        if held <= free or (held <= max(3 * free, max_bytes // 256) and not starts_work(operation)):
+            return None
+        advice = f", and the token {header.token} has used its quota of it"
+        return store_full("max_stored_key_bytes", max_bytes, advice)
 
     def add(self, key: str, fingerprint_and_token: bytes, now_ms: int, outcome: Outcome) -> None:
         """Store an outcome under an unused key from ``record_key``."""

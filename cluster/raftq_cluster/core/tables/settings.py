@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import Count, Order, Positive, Rate
+from raftq_cluster.core.patterns import prefix_of
 
 MAX_PATTERNS: Final = 1_000  # patterns with settings; limited because a listing returns them all
 LEASE_MS_DEFAULT: Final = 60_000  # for claims that name no lease; TaskQ itself gives 60 to 90 s
@@ -120,10 +121,12 @@ class SettingsTable:
         "has_limits",
         "has_max_expired_leases",
         "has_max_tasks",
+        "patterns_by_prefix",
     )
 
     def __init__(self) -> None:
         self._rows: dict[str, SettingsRow] = {}  # by pattern; all other fields are derived from it
+        self.patterns_by_prefix: dict[str, int] = {}  # by first segment, for the quotas
 
         # For ``resolve``; see ``_update_prefixes``.
         self._prefixes: dict[str, SettingsRow] = {}  # the patterns that end in "*", without it
@@ -146,17 +149,24 @@ class SettingsTable:
 
         Returns False, and changes nothing, when there are ``MAX_PATTERNS`` others.
         """
-        pattern = row.pattern
+        pattern, count = row.pattern, len(self._rows)
         if row == SettingsRow(pattern):
             self._rows.pop(pattern, None)
         elif pattern not in self._rows and len(self._rows) >= MAX_PATTERNS:
             return False
         else:
             self._rows[pattern] = row
+        prefix = prefix_of(pattern)
+        if of_prefix := self.patterns_by_prefix.pop(prefix, 0) + len(self._rows) - count:
+            self.patterns_by_prefix[prefix] = of_prefix
         if pattern.endswith("*"):
             self._update_prefixes(pattern)
         self._update_flags(row)
         return True
+
+    def pattern_count(self) -> int:
+        """Return how many patterns have settings."""
+        return len(self._rows)
 
     def _update_prefixes(self, pattern: str) -> None:
         prefix = pattern.removesuffix("*")

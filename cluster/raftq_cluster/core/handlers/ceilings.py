@@ -1,0 +1,155 @@
+"""Refuse an operation that would take the store or a prefix beyond a storage limit.
+
+Limits come with the operation (``Header.ceilings``), because they depend on a node's memory, disk and tokens file. The
+state machine compares them with the usage at the moment when the operation is applied. So requests in flight cannot
+together exceed a limit, whichever nodes they went to. An operation that adds nothing is never refused.
+
+There are three kinds of limits, each with headroom for the levels of ``growth``:
+
+    limit   applies to                 new work stops at                         the headroom ends at
+    store   everybody                  ``StoreLimit.full_at``                    that plus ``StoreLimit.headroom``
+    share   a prefix, except for       7/8 of what other prefixes and the        15/16 of that
+            operators                  operators' reserve leave
+    cap     a prefix                   ``PrefixCap``                             twice that
+
+Limits hold after the operation. Only the last new work that a store takes may exceed ``full_at``, by an eighth of the
+headroom, so that the store does become full.
+
+A journal's final size is unknown, so started workflows can use up their level before any of them ends. To prevent that
+deadlock, twice the size of a workflow's own logs does not count against it, up to the level ``END``. The workflow that
+has appended last can then always append again. So one workflow can finish, and its space goes to the next one.
+"""
+
+from collections.abc import Container
+from itertools import starmap
+from typing import Any, Final, TypeGuard
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers.growth import END, ERRORS, NEW, Growth, PrefixGrowth, growth_of
+from raftq_cluster.core.outcomes import STORE_FULL, Outcome, Refused, store_full
+from raftq_cluster.core.patterns import prefix_of
+from raftq_cluster.core.request_header import RESERVE_DIVISOR, Ceilings, PrefixCap, StoreLimit
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.settings import MAX_PATTERNS
+
+SHARE_RATIO: Final = 7  # a prefix can use this many times as much as is still free
+_SHARE_HEADROOM_DIVISOR: Final = 16
+_OF_PREFIX: Final = " the prefix /"
+_MOVED: Final = Refused("unavailable", "a task has just moved to another prefix: retry")
+
+
+def refusal(state: State, operation: Any, duplicates: Container[int] = ()) -> Refused | None:
+    """Return a refusal if a ``Modify`` or ``ClaimDocs`` exceeds its ceilings. It must have passed all other checks.
+
+    No new task overtakes one of its group that this entry has refused. A small task may fit where a large one does not,
+    and the retry of both would then store them in the wrong order.
+    """
+    header = op.header_of(operation)
+    ceilings = Ceilings(*header.ceilings)
+    if not (ceilings.limits or ceilings.caps or ceilings.prefixes is not None):
+        return None
+    growth = growth_of(state, operation, duplicates)
+    refused = exceeded(growth, ceilings, is_operator=header.is_operator)
+    if growth.level == NEW and (refused is not None or state.refused_groups):
+        groups = [(one.queue, one.group) for one in starmap(op.Insert, operation[3]) if one.group]
+        for group in groups:
+            refused = refused or state.refused_groups.get(group)
+        if refused is not None:
+            state.refused_groups.update(dict.fromkeys(groups, refused))
+    return refused
+
+
+def exceeded(growth: Growth, ceilings: Ceilings, *, is_operator: bool = False) -> Refused | None:
+    """Return the refusal for the first ceiling that some growth exceeds, or None."""
+    limits = list(starmap(StoreLimit, ceilings.limits))
+    added_bytes = error_bytes = 0
+    for one in growth.by_prefix.values():
+        added_bytes, error_bytes = added_bytes + one.added_bytes, error_bytes + one.error_bytes
+    for limit in limits if added_bytes > 0 else ():
+        if not _store_fits(growth, limit, added_bytes, error_bytes):
+            return store_full(limit.name, limit.value, f" on {limit.node}" if limit.node else "")
+    for prefix, one in growth.by_prefix.items():
+        if one.added_bytes <= 0 and one.added_tasks <= 0:
+            continue
+        if ceilings.prefixes is not None and prefix not in ceilings.prefixes:
+            return _MOVED
+        refused = _over_cap(growth, prefix, ceilings)
+        for limit in () if is_operator or one.added_bytes <= 0 else limits:
+            refused = refused or _over_share(growth, prefix, limit, added_bytes)
+        if refused is not None:
+            return refused
+    return None
+
+
+def _fits(growth: Growth, level: int, used: int, added: int, limit: int, headroom: int) -> bool:
+    """Return whether ``added`` more bytes fit into a limit plus the part of its headroom that a level may use."""
+    ceiling = limit + headroom * level // ERRORS
+    if used + added <= ceiling:
+        return True
+    is_leading = growth.journal_bytes > 0 and used - 2 * growth.journal_bytes < ceiling
+    return is_leading and used + added <= limit + headroom * END // ERRORS
+
+
+def _store_fits(growth: Growth, limit: StoreLimit, added_bytes: int, error_bytes: int) -> bool:
+    level, used = growth.level, growth.store_bytes
+    if added_bytes <= error_bytes:
+        if not limit.limits_errors:
+            return True
+        level = ERRORS
+    elif level == NEW and used < limit.full_at:
+        level += 1
+    return _fits(growth, level, used, added_bytes, limit.full_at, limit.headroom)
+
+
+def _prefix_fits(growth: Growth, one: PrefixGrowth, used: int, limit: int, headroom: int) -> bool:
+    level = ERRORS if one.added_bytes <= one.error_bytes else growth.level
+    return one.added_bytes <= 0 or _fits(growth, level, used, one.added_bytes, limit, headroom)
+
+
+def _over_cap(growth: Growth, prefix: str, ceilings: Ceilings) -> Refused | None:
+    one = growth.by_prefix[prefix]
+    for _, max_tasks, max_bytes in [PrefixCap(*cap) for cap in ceilings.caps if cap[0] == prefix]:
+        if max_tasks is not None and one.added_tasks > 0:
+            ceiling = max_tasks + max_tasks * growth.level // ERRORS
+            if one.stored_tasks + one.added_tasks > ceiling:
+                return store_full("max_tasks", max_tasks, f" for{_OF_PREFIX}{prefix}")
+        if max_bytes is not None and not _prefix_fits(
+            growth, one, one.stored_bytes, max_bytes, max_bytes
+        ):
+            return store_full("max_stored_bytes", max_bytes, f" for{_OF_PREFIX}{prefix}")
+    return None
+
+
+def _over_share(growth: Growth, prefix: str, limit: StoreLimit, added_bytes: int) -> Refused | None:
+    """Check a prefix's share. ``added_bytes`` is what the operation adds to all prefixes."""
+    if limit.reserve is None:
+        return None
+    one = growth.by_prefix[prefix]
+    # Which of a prefix's values are on disk is not tracked, so it may have all of the memory in use.
+    own = min(one.stored_bytes, max(0, growth.store_bytes - limit.elsewhere))
+    of_others = growth.store_bytes - own + added_bytes - one.added_bytes
+    available = max(0, limit.full_at - limit.reserve - of_others)
+    share = available * SHARE_RATIO // (SHARE_RATIO + 1)
+    if _prefix_fits(growth, one, own, share, available // _SHARE_HEADROOM_DIVISOR):
+        return None
+    return _quota_used(limit.name, limit.value, prefix)
+
+
+def settings_refusal(state: State, header: op.Header, pattern: str) -> Refused | None:
+    """Return a refusal if a new pattern exceeds its prefix's share of the settings. Only tokens have this limit."""
+    if not header.token or header.is_operator:
+        return None
+    prefix = prefix_of(pattern)
+    free = MAX_PATTERNS - MAX_PATTERNS // RESERVE_DIVISOR - state.settings.pattern_count() - 1
+    if state.settings.patterns_by_prefix.get(prefix, 0) + 1 <= SHARE_RATIO * free:
+        return None
+    return _quota_used("max_settings", MAX_PATTERNS, prefix)
+
+
+def _quota_used(name: str, limit: int, prefix: str) -> Refused:
+    return store_full(name, limit, f", and{_OF_PREFIX}{prefix} has used its quota of it")
+
+
+def is_over_quota(outcome: Outcome) -> TypeGuard[Refused]:
+    """Return whether an outcome is a refusal for the share or the cap of a prefix."""
+    return type(outcome) is Refused and outcome.code == STORE_FULL and _OF_PREFIX in outcome.detail

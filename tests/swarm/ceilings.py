@@ -1,0 +1,112 @@
+"""Draw storage ceilings near the current usage, and check that usage stays below them and that work can still end."""
+
+from collections import Counter
+from itertools import starmap
+from random import Random
+from typing import Any, Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers.growth import TASK_BYTES
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.outcomes import STORE_FULL, Modified, Outcome, Refused
+from raftq_cluster.core.request_header import Ceilings, PrefixCap, StoreLimit
+from tests.swarm.steps import require
+
+_MAX_OWN_MAIL_BYTES: Final = 400  # of a cancellation or an outcome in the swarm, without its result
+_ROOMS: Final = (-10_000, -300, 0, 30, 500, 2_000)
+
+
+def _bytes_by_prefix(machine: Machine) -> Counter[str]:
+    sizes = Counter(machine.docs.bytes_by_prefix)
+    for prefix, usage in machine.usage_by_prefix.items():
+        sizes[prefix] += usage.tasks * TASK_BYTES + usage.size_bytes
+    return sizes
+
+
+def _tasks_by_prefix(machine: Machine) -> Counter[str]:
+    return Counter({prefix: usage.tasks for prefix, usage in machine.usage_by_prefix.items()})
+
+
+def _mail_count(machine: Machine) -> Counter[str]:
+    return Counter({id_: logs.inbox.end for id_, logs in machine.logs.items()})
+
+
+class CeilingDrawer:
+    """It has random numbers of its own, so that a change here leaves the other steps of a seed as they are."""
+
+    def __init__(self, seed: int, machine: Machine) -> None:
+        self._pick = Random(f"ceilings {seed}").choice
+        self._machine = machine
+
+    def draw(self) -> Ceilings:
+        pick: Any = self._pick
+        sizes, prefix = _bytes_by_prefix(self._machine), pick("aab")
+        max_bytes = max(0, sizes[prefix] + pick(_ROOMS)) // pick((1, 1, 2))
+        cap = PrefixCap(prefix, pick((None, None, 1, 3)), pick((None, max_bytes, max_bytes)))
+        limit = StoreLimit(
+            "max_stored_bytes", 1, pick(("", "n2")), sizes.total() + pick(_ROOMS), pick((0, 800)),
+            pick((True, False)), pick((None, None, 100)), pick((0, 500)),
+        )  # fmt: skip
+        return Ceilings(
+            pick((None, None, 2_000)), pick(([], [limit])), pick(([], [cap])), pick((None, None, None, [prefix]))
+        )  # fmt: skip
+
+
+def run_checking_ceilings(handler: Any, machine: Machine, operation: Any) -> Outcome:
+    """Run an operation, and check it against its ceilings if it is a modification that has some."""
+    has_ceilings = operation[0] == op.MODIFY and op.header_of(operation).ceilings
+    checker = _Checker(machine, op.Modify(*operation)) if has_ceilings else None
+    outcome: Outcome = handler(machine, operation)
+    if checker is not None:
+        checker.check(outcome)
+    return outcome
+
+
+class _Checker:
+    """Create one before a modification, and call ``check`` after it."""
+
+    def __init__(self, machine: Machine, modify: op.Modify) -> None:
+        self._machine = machine
+        self._modify = modify
+        self._bytes, self._tasks = _bytes_by_prefix(machine), _tasks_by_prefix(machine)
+        self._mail = _mail_count(machine)
+
+    def check(self, outcome: Any) -> None:
+        modify, ceilings = self._modify, Ceilings(*op.header_of(self._modify).ceilings)
+        if isinstance(outcome, Refused):
+            lacks_space = outcome.code == STORE_FULL and "key" not in outcome.limit_name
+            require(not (lacks_space and _only_ends(modify)), "ending a task needs space", modify)
+            return
+        assert isinstance(outcome, Modified)
+        posts = sum(posted.accepted for posted in outcome.posted)
+        free_bytes = _MAX_OWN_MAIL_BYTES * (
+            (_mail_count(self._machine) - self._mail).total() - posts
+        )
+        sizes, tasks = _bytes_by_prefix(self._machine), _tasks_by_prefix(self._machine)
+        grown = [name for name in sizes if sizes[name] > self._bytes[name] + free_bytes]
+        is_new = op.starts_work(modify)
+        is_covered = ceilings.prefixes is None or set(grown) <= set(ceilings.prefixes)
+        require(is_covered, "a prefix grows without its cap", modify)
+        for prefix, max_tasks, max_bytes in starmap(PrefixCap, ceilings.caps):
+            factor = 1 if is_new else 2
+            if max_bytes is not None and prefix in grown:
+                fits = sizes[prefix] <= factor * max_bytes + free_bytes
+                require(fits, "a prefix exceeds its cap", modify)
+            if max_tasks is not None and tasks[prefix] > self._tasks[prefix]:
+                require(tasks[prefix] <= factor * max_tasks, "a prefix has too many tasks", modify)
+        if sizes.total() > self._bytes.total() + free_bytes:
+            for limit in starmap(StoreLimit, ceilings.limits):
+                if is_new or limit.limits_errors:
+                    ceiling = limit.full_at + limit.headroom // (8 if is_new else 1)
+                    require(sizes.total() <= ceiling + free_bytes, "a full store grows", modify)
+
+
+def _only_ends(modify: op.Modify) -> bool:
+    """Return whether a modification only deletes and cancels tasks, and sends no data with that."""
+    deletes = [op.DeleteOptions(*options) for _, _, options in modify.deletes]
+    cancels = [
+        change[2:-1] == op.Change("", 0)[2:-1]
+        and op.ChangeOptions(*change[-1])._replace(cancel="", force=False) == op.ChangeOptions()
+        for change in modify.changes
+    ]
+    return not (modify.inserts or modify.more or any(it.result for it in deletes)) and all(cancels)
