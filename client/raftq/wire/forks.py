@@ -181,12 +181,12 @@ def deadline_of(entries: Sequence[Entry]) -> int | None:
     return times[-1] if times else None
 
 
-def forked_journal(entries: Sequence[Entry], id_: str, step: int, fork_id: str) -> list[Entry]:
-    """Return the journal of the fork ``fork_id`` of the workflow ``id_``, at a step that has no :func:`obstacle`."""
+def forked_journal(entries: Sequence[Entry], id_: str, step: int, seed: str) -> list[Entry]:
+    """Return the journal of a fork of the workflow ``id_``, at a step that has no :func:`obstacle`."""
     if not any(isinstance(event, wire.Start) for event in _events_of(entries)):
         return []
     cut = _cut(entries, step)
     forks = [event for event in _events_of(entries) if isinstance(event, wire.Redo)]
     earlier = next((redo.predecessors for redo in reversed(forks) if redo.predecessors), [])
     redo = wire.Redo([], f"forked at step {step}", [id_, *earlier][:MAX_PREDECESSORS])
-    return [*cut.head[:-1], replace(cut.head[-1], fork=fork_id), *cut.tail, Entry(cut.time, [redo])]
+    return [*cut.head[:-1], replace(cut.head[-1], fork=seed), *cut.tail, Entry(cut.time, [redo])]

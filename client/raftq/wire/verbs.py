@@ -307,7 +307,7 @@ _ALL: Final = (
         workflow_api.ForkWorkflowRequest,
         workflow_api.ForkWorkflowReply,
         "Run a workflow again from one of its steps",
-        _DELIVERY_ERRORS,
+        (*_DELIVERY_ERRORS, "idempotency_key_reused"),
     ),
     VerbSpec(
         "docs", "GET", "/v1/docs", docs.DocsRequest, docs.DocsReply, "List the docs of a namespace"

@@ -233,7 +233,7 @@ class Entry(Struct, omit_defaults=True):
     python: str = ""
     """The worker's version of Python, such as "3.13", if the entry has several timers. Their order depends on it."""
     fork: str = ""
-    """If a fork reuses the commands up to this entry's, the name of its journal (:mod:`raftq.wire.forks`)."""
+    """If a fork reuses the commands up to this entry's, the seed of what follows (:mod:`raftq.wire.forks`)."""
 
 
 class StuckReason(Struct):

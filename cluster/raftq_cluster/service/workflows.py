@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 from msgspec import UNSET, MsgspecError, Raw, json
 
 from raftq.wire import documents as wire
-from raftq.wire import forks, workflows
+from raftq.wire import workflows
 from raftq.wire import workflow_api as api
 from raftq.wire.command_line import command_line
 from raftq.wire.formats import Format
@@ -24,6 +24,7 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Modified, Outcome
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 from raftq_cluster.core.queries import Statuses
+from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
@@ -33,6 +34,7 @@ from raftq_cluster.service.protocol.workflows import (
     ForkOf,
     add_timeline,
     for_msgpack,
+    fork_journal,
     fork_of,
     fork_parts,
     fork_refusal,
@@ -288,9 +290,8 @@ async def _successor(store: _Store, request: api.ForkWorkflowRequest, id_: str) 
         await store.require(permissions.INSERT, function)
     if old is None:
         raise _not_found(request)
-    # A retry by key finds the fork or a later use of the key, and must not fork that.
-    earlier = await store.by_id(id_) if request.key and request.idempotency_key else None
-    if successor_of(old) == id_ or (earlier and work_queue_of(earlier.queue) == function):
+    is_by_key = bool(request.key and request.idempotency_key)
+    if successor_of(old) == id_ or (is_by_key and await _is_retry(store, function, id_)):
         return id_
     if successor_of(old):
         return await _interrupted_fork(store, old, request.step)
@@ -302,11 +303,22 @@ async def _successor(store: _Store, request: api.ForkWorkflowRequest, id_: str) 
     for newer in (await store.ask("tasks", latest)).tasks if old.key else ():
         if newer.id != old.id and not successor_of(await store.by_id(old.id) or old):
             raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")
-    journal = forks.forked_journal(entries, old.id, step, id_)
+    journal = fork_journal(old, entries, step)
     modification = succession(old, ForkOf(old.id, step), id_, journal, store.client.limits)
     modification.dry_run = request.dry_run
     await store.ask("modify", modification)
     return id_
+
+
+async def _is_retry(store: _Store, function: str, id_: str) -> bool:
+    """Return whether a request by key has made the fork ``id_``. The key then leads to that, or to a later use."""
+    earlier = await store.by_id(id_)
+    if earlier is None or work_queue_of(earlier.queue) != function:
+        return False
+    if earlier.created + WINDOW_MS < (await store.ask("time", wire.TimeRequest())).now:
+        detail = f"this idempotency key has expired, and belongs to the fork {id_}: use another"
+        raise Refusal("idempotency_key_reused", detail)
+    return True
 
 
 async def _interrupted_fork(store: _Store, old: wire.Task, step: int) -> str:
@@ -347,7 +359,7 @@ async def _complete(store: _Store, id_: str) -> None:
     ):
         raise Refusal("invalid", f"the original of the incomplete fork {id_} is gone")
     entries = await _whole_journal(store, old.id)
-    journal = forks.forked_journal(entries, old.id, fork_step(old, entries, origin.step), id_)
+    journal = fork_journal(old, entries, fork_step(old, entries, origin.step))
     copied = (await store.ask("logs", LogsRequest(id=id_))).journal.end
     for modification in fork_parts(task, journal, copied, store.client.limits):
         await store.ask("modify", modification)

@@ -151,6 +151,20 @@ def test_retry_of_fork_by_key_does_not_fork_a_later_use_of_the_key(jobs, shop, o
     assert run(jobs, shop).names == ["charge", "ship", "ship", "ship"]
 
 
+def test_fork_with_an_old_idempotency_key_neither_finds_nor_repeats_the_old_fork(jobs, shop, order):
+    request = ForkWorkflowRequest(workflow=order.queue, key="7", step=2, idempotency_key="k")
+    run(jobs, order.options(key="7").enqueue())
+    asyncio.run(jobs.queue.call("fork_workflow", request))
+    jobs.advance("1h")
+    with pytest.raises(raftq.InvalidRequest, match="idempotency key"):
+        asyncio.run(jobs.queue.call("fork_workflow", request))
+    jobs.advance("2d")  # the fork is deleted
+    run(jobs, order.options(key="7").enqueue())
+    asyncio.run(jobs.queue.call("fork_workflow", request))
+    jobs.advance("1s")
+    assert len({key for name, key in shop.calls if name == "ship"}) == 4
+
+
 def test_fork_of_a_short_journal_is_one_log_entry(app, jobs, order):
     handle = run(jobs, order.enqueue())
     before = app.client.modify(inserts=[raftq.Insert("/other")]).index

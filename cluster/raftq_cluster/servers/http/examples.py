@@ -205,6 +205,8 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "paused": False,
                     "blocked": 0,
                     "retrying": 0,
+                    "role": "work",
+                    "function": "/mail/out",
                 }
             ],
         },
@@ -306,7 +308,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "modified": _NOW_MS,
                     "arguments": {"number": 7},
                     "key": "7",
-                    "waits": {"id": _ID, "signals": ["approved"]},
+                    "waits": {"signals": ["approved"]},
                 }
             ]
         },
@@ -414,7 +416,6 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "last_seen_at": _NOW_MS,
                     "queues": ["/mail/out"],
                     "ended_at": 0,
-                    "workflows": [],
                 }
             ]
         },

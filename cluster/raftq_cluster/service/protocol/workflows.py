@@ -130,6 +130,14 @@ def _is_interrupted(entries: Sequence[workflows.Entry]) -> bool:
     return bool(forks.rows_of(entries)) and not forks.has_failed(entries)
 
 
+def fork_journal(
+    old: wire.Task, entries: Sequence[workflows.Entry], step: int
+) -> list[workflows.Entry]:
+    """Return the journal of a fork. Its seed comes from its only original, because the fork's own id can recur."""
+    seed = workflows.run_of(old.id, old.created, 0) + "f"
+    return forks.forked_journal(entries, old.id, step, seed)
+
+
 def succession(
     old: wire.Task, origin: ForkOf, id_: str, journal: Sequence[workflows.Entry], limits: Limits
 ) -> wire.ModifyRequest:

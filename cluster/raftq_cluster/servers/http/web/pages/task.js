@@ -209,7 +209,7 @@ class Task extends Page {
         title: titleOf(name, task.id),
         message: awaited
           ? html`${mark(state, 'waiting')} for ${awaited}.`
-          : html`${mark(state)} ${SUMMARIES[state](task)} ${reason && waitReason(isStuck ? { text: reason.text } : reason)}`,
+          : html`${state === 'failed' && task.cancelled ? mark(state, 'failed') : mark(state)} ${SUMMARIES[state](task)} ${reason && waitReason(isStuck ? { text: reason.text } : reason)}`,
         actions: this.actionsFor(state, task, base),
       })}
       ${isStuck && stuckNotice(workflow, reason)}
