@@ -21,10 +21,11 @@ from typing import (
     ParamSpec,
     TypeAlias,
     TypeVar,
+    get_args,
     overload,
 )
 
-from raftq.client.async_client import FIRST, AsyncClient
+from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client, arun_on, run_on
 from raftq.errors import InvalidRequest, NotFound, TooLarge
 from raftq.jobs.batch import Batch
@@ -33,8 +34,7 @@ from raftq.jobs.definition import InMemory
 from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction
 from raftq.jobs.handler import Middleware, is_async_middleware
 from raftq.jobs.handles import Job, job_not_found
-from raftq.jobs.job_state import MAX_JOB_QUEUE_BYTES, State
-from raftq.jobs.listing import page_of_jobs, queues_for_state
+from raftq.jobs.job_state import MAX_JOB_QUEUE_BYTES, State, queues_of
 from raftq.jobs.migration_hints import (
     APP_EQUIVALENTS,
     JOB_OPTION_EQUIVALENTS,
@@ -453,26 +453,22 @@ class App(MigrationHints):
 
         While you do that, you can requeue, cancel or finish the jobs.
         """
-        for function, queue in self._job_queues(state):
-            cursor = FIRST
-            while cursor:
-                tasks, cursor = run_on(
-                    self.client, partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
-                )
-                yield from [
-                    function.handle_class(function, task.id, key=task.key) for task in tasks
-                ]
+        for function in self.functions.values():
+            cursor = None
+            while cursor != "":
+                jobs, cursor = run_on(self.client, partial(_page_of_jobs, function, state, cursor))
+                yield from jobs
 
     async def ajobs(self, state: State | None = None) -> AsyncIterator[Job[Any]]:
         """The same as :meth:`jobs`, for ``async`` programs."""
-        for function, queue in self._job_queues(state):
-            cursor = FIRST
-            while cursor:
-                tasks, cursor = await arun_on(
-                    self.client, partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
+        for function in self.functions.values():
+            cursor = None
+            while cursor != "":
+                jobs, cursor = await arun_on(
+                    self.client, partial(_page_of_jobs, function, state, cursor)
                 )
-                for task in tasks:
-                    yield function.handle_class(function, task.id, key=task.key)
+                for job in jobs:
+                    yield job
 
     def find(self, id_: str, /) -> Job[Any]:
         """Return the job with this id, whatever its function is.
@@ -489,27 +485,35 @@ class App(MigrationHints):
     async def _find(self, id_: str, client: AsyncClient) -> Job[Any]:
         with suppress(NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
             task_queue = (await client.task(id_)).queue
-            for function, queue in self._job_queues(None):
-                if queue == task_queue:
+            for function in self.functions.values():
+                if task_queue in queues_of(function.queue):
                     return function.job(id=id_)
         message = (
             f"{self.path} has no job {id_!r}: it has ended and was not kept, or was never enqueued"
         )
         raise await job_not_found(client, id_, self.functions, message)
 
-    def _job_queues(self, state: State | None) -> list[tuple[JobFunction[..., Any], str]]:
-        """Return each queue that can hold jobs in ``state``, together with its function."""
-        return [
-            (function, queue)
-            for function in self.functions.values()
-            for queue in queues_for_state(function.queue, state)
-        ]
-
     def _adopt_client(self, client: Client) -> None:
         """Use a worker's client for the app's own requests, unless the app has a URL or a client already."""
         with self._lock:
             if self._client is None and self.nodes is None and self.in_memory is None:
                 self._client = client
+
+
+async def _page_of_jobs(
+    function: JobFunction[..., Any], state: State | None, cursor: str | None, client: AsyncClient
+) -> tuple[list[Job[Any]], str]:
+    """Return some jobs of a function, and the cursor of the next page or "". Raises ValueError for an unknown state."""
+    if state not in (None, *get_args(State)):
+        raise ValueError(
+            f"unknown job state {state}; expected one of: {', '.join(get_args(State))}"
+        )
+    page = await client.jobs(
+        queue=function.queue, state=state or "", cursor=cursor or "", omit_values=True
+    )
+    return [
+        function.handle_class(function, task.id, key=task.key) for task in page.tasks
+    ], page.next
 
 
 adopt_client: Final = App._adopt_client  # noqa: SLF001 - for the command line; not public

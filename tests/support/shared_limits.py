@@ -147,6 +147,9 @@ _NOT_SHARED: Final = """
     service.events.view MAX_SCAN_EVENTS MAX_SCANS
     service.events.window MAX_BATCH
     service.history MAX_PERIODS MAX_GAPS
+    service.jobs.actions MAX_TRIES
+    service.jobs.listing MAX_QUEUES MAX_PAGES MAX_FAILURES
+    service.jobs.rules MAX_CLAIMANT_BYTES
     service.names MAX_ID_BYTES MAX_CLAIMANT_BYTES MAX_QUEUE_BYTES MAX_GROUP_BYTES MAX_KEY_BYTES MAX_NAMESPACE_BYTES
     service.names MAX_DOC_KEY_BYTES
     service.protocol.long_replies MAX_ESTIMATE_BYTES

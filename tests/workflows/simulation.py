@@ -228,9 +228,9 @@ class Run:
 
     async def cancel(self, id_: str) -> bool:
         """Cancel a workflow, and return whether it had not ended."""
-        is_accepted = (await self.client.cancel_workflow(id=id_)).accepted
+        (result,) = await self.client.cancel(id=id_)
         await self.announce()
-        return is_accepted
+        return result.outcome in ("cancelled", "cancel_requested")
 
     async def signal(self, name: str, value: object, **selection: str) -> None:
         await self.client.signal_workflow(name, value, **selection)

@@ -210,13 +210,8 @@ def _oldest_ready_age(queue: "Queue", now_ms: int) -> str:
 
 
 def _queue_state(queue: "Queue", _now_ms: int) -> str:
-    from raftq.jobs.listing import is_full
-
-    return _state(paused=queue.paused, full=is_full(queue))
-
-
-def _state(*, paused: bool, full: bool) -> str:
-    if paused:
+    full = isinstance(queue.max_tasks, int) and queue.tasks >= queue.max_tasks
+    if queue.paused:
         return "paused, full" if full else "paused"
     return "full" if full else "open"
 
@@ -343,7 +338,7 @@ JOB_COUNTS: Final = TableLayout(
         Column(
             "paused",
             "STATE",
-            lambda counts, _now_ms: _state(paused=counts.paused, full=counts.full),
+            lambda counts, now_ms: _queue_state(counts.queue, now_ms) if counts.queue else "open",
         ),
     ),
     document=job_counts_document,

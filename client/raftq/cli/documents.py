@@ -9,9 +9,9 @@ from raftq.cli.times import rfc3339
 
 if TYPE_CHECKING:
     from raftq import Doc, Task
-    from raftq.jobs.listing import JobCounts
     from raftq.wire.diagnosis import Failure, FailureReply, Worker
     from raftq.wire.docs import NamespaceCounts
+    from raftq.wire.jobs import JobCounts
     from raftq.wire.membership import ClusterReply, Member
     from raftq.wire.queue_settings import Settings
     from raftq.wire.queues import Queue
@@ -38,7 +38,7 @@ _QUEUE_FIELDS: Final = (
     "name", "tasks", "ready", "claimed", "delayed", "max_claims", "oldest_ready_at", "order", "paused",
 )  # fmt: skip
 _JOB_COUNT_FIELDS: Final = (
-    "name", "waiting", "scheduled", "retrying", "blocked", "running", "failed", "finished", "paused",
+    "name", "waiting", "scheduled", "retrying", "blocked", "running", "failed", "finished",
 )  # fmt: skip
 _MEMBER_FIELDS: Final = (
     "id", "role", "peer", "http", "text", "applied", "lag", "last_contact_ms", "version",
@@ -92,7 +92,7 @@ def _base64(value: bytes) -> str:
 
 def job_document(task: "Task") -> Document:
     """Describe a job, with its function, its named arguments and its progress."""
-    from raftq.jobs.listing import queue_of_function
+    from raftq.jobs.job_state import queue_of_function
     from raftq.jobs.serialization.header import read_header
 
     return {
@@ -138,7 +138,9 @@ def schedule_document(task: "Task") -> Document:
 
 def job_counts_document(counts: "JobCounts") -> Document:
     """Describe how many jobs of a function are in each state."""
-    return _fields(counts, _JOB_COUNT_FIELDS)
+    return _fields(counts, _JOB_COUNT_FIELDS) | {
+        "paused": bool(counts.queue and counts.queue.paused)
+    }
 
 
 def queue_document(queue: "Queue") -> Document:

@@ -1,37 +1,34 @@
-"""Find the jobs that a command line selects: those of an app or a function, filtered by state, error and text."""
+"""Turn the paths and state flags of a command line into the node's filter for jobs."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
 if TYPE_CHECKING:
     from raftq import Client, Task
-    from raftq.jobs.job_state import State
-
-    # A column of ``raftq jobs``: a job state, except that scheduled jobs with an error count as "retrying".
+    from raftq.wire.jobs import StateFilter
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 # Suffix of the queue that holds an app's schedules, which are not jobs.
 SCHEDULES: Final = "/schedules"
-MOVE_LOSES_JOURNAL: Final = "Its workflows cannot move without their journals."
-ACTIVE_STATES: Final[dict["State", str]] = {
+MAX_QUEUES: Final = 100_000  # the most that a node lists
+ACTIVE_STATES: Final[dict["StateFilter", str]] = {
     "blocked": "waiting for other jobs",
     "scheduled": "due later",
     "retrying": "waiting for their next attempt",
     "waiting": "ready to run",
     "running": "being run by a worker",
 }
-FINAL_STATES: Final[dict["State", str]] = {
+FINAL_STATES: Final[dict["StateFilter", str]] = {
     "failed": "dead-lettered after their last attempt",
     "finished": "kept with their results",
     "cancelled": "cancelled and still kept",
 }
 
 
-def state_options(states: dict["State", str]) -> Callable[[Command], Command]:
+def state_options(states: dict["StateFilter", str]) -> Callable[[Command], Command]:
     """Add a flag for each state."""
 
     def add(function: Command) -> Command:
@@ -43,108 +40,53 @@ def state_options(states: dict["State", str]) -> Callable[[Command], Command]:
     return add
 
 
-def may_be_function(queue: str) -> bool:
-    """Return whether a queue's name has the form APP/FUNCTION, which queues of jobs have."""
-    return "/" in queue.strip("/")
-
-
 def served_functions(client: "Client") -> set[str]:
-    """Return the queues of the functions that workers run.
-
-    A worker of jobs differs from other workers in that it also claims from its app's queue of schedules.
-    """
+    """Return the queues with the names of functions from which workers claim tasks."""
     from raftq.cli.suggestions import served_queues
 
-    served = served_queues(client)
-    schedules = {name for name in served if name.endswith(SCHEDULES)}
-    return {
-        name for name in served - schedules if f"{name.rpartition('/')[0]}{SCHEDULES}" in schedules
-    }
+    return set(filter(is_function, served_queues(client)))
 
 
-def has_workflows(client: "Client", queue: str) -> bool:
-    """Return whether a function has workflows that have not ended."""
-    from raftq.errors import InvalidRequest, PermissionDenied
+def is_function(queue: str) -> bool:
+    """Return whether a function can have this queue."""
+    from raftq.wire.jobs import may_be_function
 
-    try:
-        return bool(
-            client.workflows(queue, limit=1) or client.workflows(queue, state="failed", limit=1)
-        )
-    except (InvalidRequest, PermissionDenied):
-        return False  # not a function's name, or one that the token cannot read
+    return may_be_function(queue) and not queue.endswith(SCHEDULES)
 
 
-def refuse_workflows(client: "Client", queues: Iterable[str], reason: str) -> None:
-    """Raise a usage error if one of the queues has workflows. ``reason`` says what the command would do to them."""
-    from raftq.jobs.listing import queue_of_function
-
-    for function in sorted(set(map(queue_of_function, queues))):
-        if may_be_function(function) and has_workflows(client, function):
+def refuse_workflows(client: "Client", queue: str, reason: str) -> None:
+    """Raise a usage error for a queue of unfinished workflows, before a command changes only some of them."""
+    for found in client.queues(exact=queue):
+        if found.kind == "workflow" and found.role != "done":
             raise click.UsageError(
-                f"{function} is a workflow function. {reason} To end a workflow: raftq cancel ID"
+                f"{queue} has workflows. {reason}, so it needs --force. To end a workflow: raftq cancel ID"
             )
 
 
+def spelled_path(client: "Client", path: str) -> str:
+    """Add the slash with which app paths begin, and which users often omit, unless a queue has this spelling."""
+    name = path.rstrip("/")
+    if not name or name.startswith("/") or client.queues(exact=name, prefix=f"{name}/", limit=1):
+        return path
+    return f"/{name}"
+
+
 def functions_under(client: "Client", path: str) -> list[str]:
-    """Return the queues of an app's functions, or of one function. "shop" also finds /shop; "" means all."""
-    from raftq.jobs.listing import count_jobs
+    """Return the queues of an app's functions that have jobs, or of one function. "" means all."""
+    from raftq.wire.jobs import is_under
 
-    spellings = [path.rstrip("/"), f"/{path.strip('/')}"] if path else []  # shop and /shop
-    queues = client.queues(prefix=spellings, limit=100_000)  # the most that a node lists
-    names = [counts.name for counts in count_jobs(queues)]  # QUEUE/err counts as QUEUE
-    names = [name for name in names if not name.endswith(SCHEDULES)]
+    path = spelled_path(client, path)
+    names = [it.name for it in client.job_counts(prefix=path.rstrip("/") or (), limit=MAX_QUEUES)]
     if not path:
-        return [name for name in names if may_be_function(name)]
-    # Compare whole path segments: /shop contains /shop/report, but not /shopping/report.
-    folders = tuple(f"{prefix}/" for prefix in spellings)
-    return [name for name in names if f"{name}/".startswith(folders)]
+        return list(filter(is_function, names))
+    return [name for name in names if is_under(name, path) and not name.endswith(SCHEDULES)]
 
 
-def find_jobs(
-    client: "Client",
-    path: str,
-    state: "State | None",
-    err: str = "",
-    text: str = "",
-    *,
-    omit_values: bool = True,
-) -> Iterator[list["Task"]]:
-    """Yield pages of the jobs under ``path`` that are in ``state``, or in any state if it is None.
-
-    Only jobs whose last error contains ``err`` and whose arguments contain ``text`` are included.
-    """
-    from raftq.jobs.listing import queues_for_state
-
-    for queue in functions_under(client, path):
-        for task_queue in queues_for_state(queue, state):
-            for tasks in pages_of(client, task_queue, state, omit_values=omit_values and not text):
-                matching = [
-                    task for task in tasks if err in task.err and _arguments_contain(task, text)
-                ]
-                if matching:
-                    yield matching
-
-
-def _arguments_contain(task: "Task", text: str) -> bool:
-    """Return whether ``text`` occurs in a job's arguments, as ``raftq jobs`` prints them."""
-    from raftq.cli.columns import value_text
-    from raftq.cli.documents import job_document
-
-    return not text or text in value_text(job_document(task)["arguments"])
-
-
-def pages_of(
-    client: "Client", queue: str, state: "State | None", *, omit_values: bool = True
-) -> Iterator[Sequence["Task"]]:
-    """Yield pages of the jobs in the queue ``queue`` that are in ``state``, or in any state if it is None."""
-    from raftq.client.async_client import FIRST
-    from raftq.client.sync_client import run_on
-    from raftq.jobs.listing import page_of_jobs
-
-    cursor = FIRST
-    while cursor:
-        fetch_page = partial(
-            page_of_jobs, queue=queue, state=state, cursor=cursor, omit_values=omit_values
-        )
-        tasks, cursor = run_on(client, fetch_page)
-        yield tasks
+def find_jobs(client: "Client", **selection: Any) -> Iterator["Task"]:
+    """Yield the jobs on all pages of ``client.jobs``."""
+    cursor = ""
+    while True:
+        page = client.jobs(cursor=cursor, **selection)
+        yield from page.tasks
+        if not (cursor := page.next):
+            return

@@ -5,15 +5,16 @@ That fails if, for example, the function is gone. This module reads the unfinish
 and tries the new code on each: it decodes a job's arguments, and replays a workflow's journal.
 """
 
+from collections.abc import Iterator
 from functools import partial
-from itertools import chain
 from typing import Any, NamedTuple
 
 from raftq import Client, Task
 from raftq.app import adopt_client
 from raftq.cli.invocation import Invocation
-from raftq.cli.job_search import functions_under, pages_of
+from raftq.cli.job_search import functions_under
 from raftq.cli.user_code import client_for_apps, load_apps
+from raftq.client.async_client import FIRST
 from raftq.client.sync_client import run_on
 from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
@@ -52,13 +53,21 @@ def _replay_queue(
     """Replay the jobs in a queue. ``function`` is None if the new code has no function for this queue."""
     jobs = 0
     cannot_continue = {}
-    for task in chain.from_iterable(pages_of(client, queue, state=None, omit_values=False)):
+    for task in _unfinished(client, queue):
         jobs += 1
         if function is None:
             cannot_continue[task.id] = "the code has no such function"
         elif why := _mismatch(client, function, task):
             cannot_continue[task.id] = why
     return QueueReplay(queue, jobs, cannot_continue)
+
+
+def _unfinished(client: Client, queue: str) -> Iterator[Task]:
+    cursor = FIRST
+    while cursor:
+        page = client.page(queue, cursor)
+        yield from page.tasks
+        cursor = page.next
 
 
 def _mismatch(client: Client, function: JobFunction[Any, Any], task: Task) -> str:

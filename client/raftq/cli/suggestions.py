@@ -74,7 +74,7 @@ def _known_queues(client: "Client", wanted: str) -> set[str]:
 
     ``wanted`` is the name or prefix that the user typed, perhaps without the leading slash of an app.
     """
-    from raftq.jobs.listing import queue_of_function
+    from raftq.jobs.job_state import queue_of_function
 
     queues = client.queues(limit=_MAX_QUEUES)
     # If the node asks a policy agent (raftqd --authorize), a token may see a queue only in a request that names it.

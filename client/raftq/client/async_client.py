@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, Literal, NamedTuple, Self, TypeVar, Unpack
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from raftq.client.calls import (
     Calls,
@@ -26,7 +27,6 @@ from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, add_d
 from raftq.model.history import HistoryPage, HistoryRecord
 from raftq.model.task_logs import Append, Post, Trim, add_log_parts
 from raftq.model.tasks import (
-    DEAD_LETTER_QUEUE_SUFFIX,
     Change,
     Delete,
     IndexedReply,
@@ -53,6 +53,7 @@ from raftq.transport.factory import open_transport
 from raftq.transport.failover import MAX_BODY_BYTES
 from raftq.wire import documents, membership, verification, workflow_api
 from raftq.wire import history as history_wire
+from raftq.wire import jobs as job_api
 from raftq.wire.command_line import command_line, quoted
 from raftq.wire.diagnosis import (
     Failure,
@@ -102,7 +103,7 @@ from raftq.wire.queue_settings import (
     SettingsRequest,
     fields_of,
 )
-from raftq.wire.queues import SQS_PREFIX, Queue, QueueSort, QueuesReply, QueuesRequest
+from raftq.wire.queues import Queue, QueueSort, QueuesReply, QueuesRequest
 from raftq.wire.task_logs import LogsReply, LogsRequest
 from raftq.wire.workflows import MAX_PAYLOAD_BYTES
 
@@ -708,27 +709,6 @@ class AsyncClient:
         )
         return await self._calls.reply("signal_workflow", request, workflow_api.DeliveryReply)
 
-    async def cancel_workflow(
-        self,
-        *,
-        workflow: str = "",
-        key: str = "",
-        id: str = "",  # noqa: A002 - the field's name
-    ) -> workflow_api.DeliveryReply:
-        """Cancel the workflow with ``id``, or with ``workflow`` and ``key``. It then runs its compensations.
-
-        Raises:
-            NotFound: there is no such workflow.
-        """
-        request = workflow_api.CancelWorkflowRequest(
-            workflow=workflow,
-            key=key,
-            id=id,
-            claimant=self.claimant,
-            idempotency_key=self._calls.new_key(),
-        )
-        return await self._calls.reply("cancel_workflow", request, workflow_api.DeliveryReply)
-
     async def fork_workflow(
         self,
         id: str,  # noqa: A002 - the field's name
@@ -984,6 +964,69 @@ class AsyncClient:
         )
         return (await self.modify(changes=[change])).changed[0]
 
+    async def jobs(  # noqa: PLR0913 - the fields of the request
+        self,
+        path: str = "",
+        cursor: str = "",
+        *,
+        queue: str = "",
+        state: job_api.StateFilter = "",
+        err: str = "",
+        error: str = "",
+        limit: int = PAGE_TASKS,
+        omit_values: bool = False,
+    ) -> TaskPage:
+        """Return up to ``limit`` jobs, and in ``next`` the cursor of the next page, or "" after the last one.
+
+        ``path`` selects all queues at or below it, such as those of an app. ``queue`` selects one function, or only its
+        dead-letter or done queue. ``err`` selects the jobs whose last error contains this text, and ``error`` those with
+        exactly this error, as :meth:`failures` returns it. A page can be empty without being the last one.
+        """
+        request = job_api.JobsRequest(
+            path=path,
+            queue=queue,
+            state=state,
+            err=err,
+            error=error,
+            cursor=cursor,
+            limit=limit,
+            omit_values=omit_values,
+        )
+        return await self._calls.reply("jobs", request, TaskPage)
+
+    async def job_counts(
+        self,
+        *,
+        prefix: str | Iterable[str] = (),
+        exact: str | Iterable[str] = (),
+        limit: int = 1_000,
+    ) -> list[job_api.JobCounts]:
+        """Return how many jobs of each function are in each state, by name. The arguments are as in :meth:`queues`."""
+        request = job_api.JobCountsRequest(
+            prefix=as_list(prefix), exact=as_list(exact), limit=limit
+        )
+        return (await self._calls.reply("job_counts", request, job_api.JobCountsReply)).functions
+
+    async def cancel(
+        self,
+        *,
+        id: str | Iterable[str] = (),  # noqa: A002 - the field's name
+        queue: str = "",
+        key: str = "",
+        path: str = "",
+        state: job_api.StateFilter = "",
+    ) -> list[job_api.ActionResult]:
+        """Cancel jobs, workflows or tasks, even while they run, and return what has happened to each.
+
+        Pass up to 1,000 ids, or ``queue`` and ``key``, or a filter as for :meth:`jobs`. A result's ``outcome`` is
+        ``cancelled``; ``cancel_requested`` for a workflow that must first run its compensations; ``deleted`` for a plain
+        task; or else ``unchanged``, ``refused`` or ``not_found``, with the reason in ``detail``.
+        """
+        request = job_api.CancelRequest(
+            ids=as_list(id), queue=queue, key=key, path=path, state=state
+        )
+        return await self._all_results(request)
+
     async def requeue(
         self,
         queue: str = "",
@@ -993,29 +1036,54 @@ class AsyncClient:
         error: str = "",
         to: str = "",
     ) -> int:
-        """Move failed tasks back to the queues in which they failed, and return how many there were.
+        """Run failed tasks again in the queues in which they failed, and return how many there were.
 
-        The tasks are ready immediately, with no failures counted. This also works for a task that is waiting in its own
-        queue for a retry. Claimed tasks stay where they are.
+        The tasks are ready immediately, with no failures counted. This also works for a task that is waiting for a retry,
+        and by id for a job that has finished or was cancelled. Claimed tasks stay where they are.
 
-        Pass a dead-letter queue or the ids of tasks. With a dead-letter queue, ``err`` selects the tasks whose error contains
-        this text, and ``error`` those with exactly this error, as :meth:`failures` returns it. With ids, both are
-        ignored. ``to`` moves all the tasks to that queue instead.
+        Pass up to 1,000 ids, or ``queue``, ``err`` and ``error`` as for :meth:`jobs`. ``to`` moves the tasks to that queue
+        instead. Each task is requeued on its own.
 
         Raises:
-            InvalidRequest: a task has no error and would stay in its queue, or is a workflow that only a fork can
-                continue. In a dead-letter queue, such workflows are skipped, unless no other task matches.
+            InvalidRequest: a task has not failed, or is a workflow that only a fork can continue; the other ids were
+                requeued. In a queue, such tasks are skipped, unless no other task matches.
+            NotFound: no task has one of the ids; the others were requeued.
         """
         ids = as_list(id)
         if bool(ids) == bool(queue):
             raise InvalidRequest("name a dead-letter queue, or the ids of tasks")
-        if ids:
-            return await requeue_tasks(self, ids, to)
-        errors = ErrorFilter(err, error)
-        count, skipped = await requeue_all(self, queue, errors, to)
-        if skipped and not count:
-            raise InvalidRequest(skipped_workflows(skipped, queue, errors))
-        return count
+        request = job_api.RequeueRequest(ids=ids, queue=queue, err=err, error=error, to=to or UNSET)
+        results = await self._all_results(request)
+        count = sum(result.outcome == "requeued" for result in results)
+        problems = [
+            it for it in results if it.outcome in ("refused", "not_found") or (ids and it.detail)
+        ]
+        if not problems or (queue and count):
+            return count
+        if queue and all(result.needs_fork for result in problems):
+            raise InvalidRequest(skipped_workflows(len(problems), queue, ErrorFilter(err, error)))
+        others = f" ({count} of the {len(results)} tasks were requeued)" if count else ""
+        error_class = NotFound if problems[0].outcome == "not_found" else InvalidRequest
+        raise error_class(problems[0].detail + others)
+
+    async def send_action(
+        self, request: job_api.CancelRequest | job_api.RequeueRequest
+    ) -> job_api.ActionReply:
+        """Send one request to cancel or requeue, with any of its fields. With a filter, the reply is one page."""
+        verb = "cancel" if isinstance(request, job_api.CancelRequest) else "requeue"
+        request = replace(request, claimant=self.claimant)
+        return await self._calls.change(verb, request, job_api.ActionReply, request.idempotency_key)
+
+    async def _all_results(
+        self, request: job_api.CancelRequest | job_api.RequeueRequest
+    ) -> list[job_api.ActionResult]:
+        results: list[job_api.ActionResult] = []
+        while True:
+            reply = await self.send_action(request)
+            results += reply.results
+            if not reply.next:
+                return results
+            request.cursor = reply.next
 
     async def move(self, task: Task, queue: str) -> Task:
         """Move a task to another queue, where it is ready immediately."""
@@ -1104,98 +1172,19 @@ class ErrorFilter(NamedTuple):
         return self.substring in task.err and self.short_error in {"", task.error}
 
 
-_ANY_ERROR: Final = ErrorFilter()
-
-
-async def requeue_tasks(
-    client: AsyncClient, ids: Sequence[str], to: str, *, dry_run: bool = False
-) -> int:
-    """Requeue the tasks with these ids atomically. Return their number."""
-    tasks = await client.tasks(id=ids, limit=len(ids), omit_values=True)
-    if len(tasks) < len(set(ids)):
-        missing = set(ids) - {task.id for task in tasks}
-        raise NotFound(f"there is no task {', '.join(sorted(missing))}")
-    for task in tasks:
-        for workflow in await client.workflows(id=task.id) if task.queue.endswith("/gc=0") else ():
-            raise InvalidRequest(workflow.requeue_refusal)
-    await client.modify(changes=[_requeue_change(task, to) for task in tasks], dry_run=dry_run)
-    return len(tasks)
-
-
-async def requeue_all(
-    client: AsyncClient, queue: str, errors: ErrorFilter, to: str
-) -> tuple[int, int]:
-    """Requeue the tasks of a dead-letter queue that match ``errors``. Return their number, and how many need a fork.
-
-    Tasks that fail after the call began are skipped. Otherwise fast workers could keep the call running forever.
-    """
-    skipped = 0
-
-    def is_wanted(task: Task) -> bool:
-        nonlocal skipped
-        is_skipped = errors.matches(task) and task.reason_code == "needs_fork"
-        skipped += is_skipped
-        return errors.matches(task) and not is_skipped
-
-    return await _requeue_pages(client, queue, "", is_wanted, to), skipped
-
-
-def skipped_workflows(count: int, queue: str, errors: ErrorFilter) -> str:
-    """Return the advice for the workflows of a dead-letter queue that cannot be requeued."""
+def skipped_workflows(count: int, path: str, errors: ErrorFilter) -> str:
+    """Return the advice for the workflows under a path that only a fork can continue."""
     filters = {"--err": errors.substring, "--error": errors.short_error}
     options = " ".join(f"{name} {quoted(text)}" for name, text in filters.items() if text)
-    fork = command_line("raftq fork", queue, options=options or "--all")
+    fork = command_line("raftq fork", path, options=options or "--all")
     subject = "1 workflow" if count == 1 else f"{count} workflows"
     return f"{subject} cannot be requeued: no step would run again. Instead, run: {fork}"
-
-
-async def retry_now(client: AsyncClient, queue: str, errors: ErrorFilter, to: str) -> int:
-    """Requeue the tasks that wait for a retry and match ``errors``. Return their number."""
-    return await _requeue_pages(
-        client, queue, "delayed", lambda task: awaits_retry(task, errors), to
-    )
-
-
-def awaits_retry(task: Task, errors: ErrorFilter = _ANY_ERROR) -> bool:
-    """Return whether a delayed task waits for a retry, not for other tasks, and matches ``errors``."""
-    return bool(task.err) and errors.matches(task) and not task.after
-
-
-async def _requeue_pages(
-    client: AsyncClient,
-    queue: str,
-    state: TaskState,
-    is_wanted: Callable[[Task], bool],
-    to: str,
-) -> int:
-    """Requeue the wanted tasks in ``state`` ("" for any), page by page. Return their number."""
-    began_at = await client.time()
-    count = 0
-    cursor = FIRST
-    while cursor:
-        page = await client.page(queue, cursor, state=state, omit_values=True)
-        cursor = page.next
-        wanted = [task for task in page.tasks if task.modified <= began_at and is_wanted(task)]
-        changes = [_requeue_change(task, to) for task in wanted]
-        count += await modify_skipping_conflicts(client, changes=changes)
-    return count
 
 
 def refuse_blocked(task: Task) -> None:
     """Raise ``InvalidRequest`` for a blocked task, because a new arrival time would drop its dependencies."""
     if task.after:
         raise InvalidRequest(f"task {task.id} is waiting for other tasks, and has not run")
-
-
-def _requeue_change(task: Task, to: str) -> Change:
-    queue = to or task.origin or task.queue.removesuffix(DEAD_LETTER_QUEUE_SUFFIX)
-    if queue == task.queue and not task.err:
-        raise InvalidRequest(f"task {task.id} has not failed")
-    refuse_blocked(task)
-    # Keep the claim count. It shows that the task was started before, so that a job's ``expires`` no longer applies.
-    # But a redrive policy of SQS would dead-letter the task again for that count.
-    reset_claims = queue.startswith(SQS_PREFIX)
-    return task.change(queue=queue, delay=0, attempt=0, err="", reset_claims=reset_claims)
 
 
 async def modify_skipping_conflicts(

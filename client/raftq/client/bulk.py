@@ -56,13 +56,15 @@ def delete_unclaimed(
     return deleted
 
 
-def move_unclaimed(client: Client, queue: str, to: str) -> int:
+def move_unclaimed(client: Client, queue: str, to: str, *, force: bool = False) -> int:
     """Move the unclaimed tasks to another queue, with their arrival times but without errors. Return their number."""
     began_at, moved = client.time(), 0
     for tasks in unclaimed(client, queue):
         # Skip tasks that were inserted after the start, or a busy producer could keep this loop running forever. Clear
         # the error, because a move with an error counts as a failure.
-        changes = [task.change(queue=to, err="") for task in tasks if task.created <= began_at]
+        changes = [
+            task.change(queue=to, err="", force=force) for task in tasks if task.created <= began_at
+        ]
         moved += run_on(client, partial(modify_skipping_conflicts, changes=changes))
     return moved
 

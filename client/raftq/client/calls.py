@@ -35,6 +35,7 @@ from raftq.transport.event_loop import enter_loop, running_loop
 from raftq.wire import documents
 from raftq.wire.docs import ClaimDocsRequest
 from raftq.wire.events import EventsRequest
+from raftq.wire.jobs import ActionRequest
 from raftq.wire.queue_settings import ConfigureRequest
 
 R = TypeVar("R")
@@ -148,7 +149,8 @@ class Calls:
         document: documents.ModifyRequest
         | documents.RenewRequest
         | ConfigureRequest
-        | ClaimDocsRequest,
+        | ClaimDocsRequest
+        | ActionRequest,
         reply_type: type[R],
         idempotency_key: str,
         matches_request: Callable[[R], bool] = lambda _reply: True,

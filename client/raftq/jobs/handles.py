@@ -35,15 +35,15 @@ from raftq.errors import (
     RaftqError,
     TooLarge,
 )
-from raftq.jobs import cancel_and_rerun, job_state, results
-from raftq.jobs.cancel_and_rerun import RETRY_PAUSE_S, change_held
+from raftq.jobs import job_state, results
 from raftq.jobs.definition import JobDefinition, active_run, inline_runner
+from raftq.jobs.held_jobs import RETRY_PAUSE_S, change_held
 from raftq.jobs.job_state import State
-from raftq.jobs.listing import queues_for_state
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.model.tasks import Change, Task
 from raftq.wire.durations import Duration, duration_s, format_duration
+from raftq.wire.jobs import CHANGED, ON_REQUEST, ActionResult, CancelRequest, RequeueRequest
 from raftq.worker.exceptions import Reject
 
 P = ParamSpec("P")
@@ -238,23 +238,9 @@ class Job(MigrationHints, Generic[R_co]):
         still counts towards ``max_running=``. It is then kept for its ``keep``, or else for an hour. The jobs that need
         its success are cancelled too.
         """
-        queue, config = self.function.queue, self.function.config
-        now_ms = await client.time()
-        workflow_ids: list[str] = []
-
-        def cancel(task: Task) -> Change | None:
-            if task.kind == "workflow":  # another release has started it, and it may have undos
-                workflow_ids.append(task.id)
-                return None
-            # The program that holds an external job would not notice the cancellation, so such a job ends at once.
-            if job_state.is_held(task, queue, now_ms) and not config.is_external:
-                return task.change(cancel=job_state.ON_REQUEST)
-            return job_state.cancellation(task, queue, config.keep_ms, job_state.ON_REQUEST)
-
-        was_cancelled = await self._end(client, cancel) is not None
-        if workflow_ids:
-            return (await client.cancel_workflow(id=workflow_ids[0])).accepted
-        return was_cancelled
+        # The program that holds an external job would not notice the cancellation, so such a job ends at once.
+        result = await self._act(client, CancelRequest(release=self.function.config.is_external))
+        return result is not None and result.outcome in CHANGED
 
     async def cancel_with(self, client: AsyncClient) -> bool:
         """Like ``acancel``, over the given client. For a workflow that cancels its child."""
@@ -268,13 +254,18 @@ class Job(MigrationHints, Generic[R_co]):
         """
         fields = job_state.with_result(self.function.arguments, result)
 
-        def finish(task: Task) -> Change:
+        def finish(task: Task) -> Change | None:
+            if job_state.is_done(task, self.function.queue):
+                return None
             # Without a ``keep``, it is moved too: its deletion by another client would not count as a success.
             keep_ms = job_state.keep_ms_of(task, self.function.config.keep_ms)
             change = job_state.move_to_done(task, self.function.queue, keep_ms or 0, **fields)
             return replace(change, result=results.of_success(task, fields))
 
-        return await self._end(client, finish) is not None
+        try:
+            return await change_held(client, partial(self._fetch_task, client), finish) is not None
+        except JobNotFound:
+            return False
 
     async def _requeue(self, client: AsyncClient) -> None:
         """Run a failed, cancelled or finished job again, with its failure count reset to 0.
@@ -286,12 +277,25 @@ class Job(MigrationHints, Generic[R_co]):
             InvalidRequest: a later job has its key, it was cancelled while it waited for other jobs, it was
                 cancelled and its function is still running, or it is the failed child of a workflow.
         """
-        now_ms, queue = await client.time(), self.function.queue
-        await change_held(
-            client,
-            partial(self._fetch_task, client),
-            lambda task: cancel_and_rerun.requeued(task, queue, now_ms),
-        )
+        if await self._act(client, RequeueRequest()) is None:
+            raise self._missing_error()
+
+    async def _act(
+        self, client: AsyncClient, request: CancelRequest | RequeueRequest
+    ) -> ActionResult | None:
+        """Send a request about this job. Return None if there is no such job, and raise ``InvalidRequest`` if it is refused."""
+        request.queue = self.function.queue
+        request.key, request.ids = (self.key, []) if self.is_by_key else ("", [self.known_id])
+        try:
+            (result,) = (await client.send_action(request)).results
+        except (InvalidRequest, TooLarge):  # the id is untrusted input
+            return None
+        if result.outcome == "not_found":
+            return None
+        self.known_id, self._has_id = result.id, True
+        if result.outcome == "refused":
+            raise InvalidRequest(result.detail)
+        return result
 
     # The public methods.
     aresult = awaitable_method(_result)
@@ -390,7 +394,7 @@ class Job(MigrationHints, Generic[R_co]):
                 task = await client.task(self.known_id, **wait_options)
         except (NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
             raise self._missing_error() from None
-        if task.queue not in queues_for_state(self.function.queue, None):
+        if task.queue not in job_state.queues_of(self.function.queue):
             raise self._missing_error()
         return task
 
@@ -418,20 +422,9 @@ class Job(MigrationHints, Generic[R_co]):
             reason += f". To find a job by its id, write {self.function.name}.job(id=…)"
         return JobNotFound(f"there is no {self}: {reason}")
 
-    async def _end(self, client: AsyncClient, end: Callable[[Task], Change | None]) -> Task | None:
-        """Apply the change that ``end`` returns. Return the task as it was before, or None if the job had ended."""
-
-        def decide(task: Task) -> Change | None:
-            return None if job_state.is_done(task, self.function.queue) else end(task)
-
-        try:
-            return await change_held(client, partial(self._fetch_task, client), decide)
-        except JobNotFound:
-            return None
-
 
 def _cancelled_text(task: Task) -> str:
-    reason = "" if task.cancelled == job_state.ON_REQUEST else f": {task.cancelled}"
+    reason = "" if task.cancelled == ON_REQUEST else f": {task.cancelled}"
     return f"the job was cancelled{reason}"
 
 

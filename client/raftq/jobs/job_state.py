@@ -24,7 +24,13 @@ from msgspec import UNSET
 
 from raftq.jobs.serialization.arguments import Arguments
 from raftq.jobs.serialization.header import HEADER, read_header
-from raftq.model.tasks import MAX_QUEUE_BYTES, Change, Task
+from raftq.model.tasks import (
+    DEAD_LETTER_QUEUE_SUFFIX,
+    MAX_QUEUE_BYTES,
+    Change,
+    Task,
+    dead_letter_queue,
+)
 from raftq.wire.documents import JobState
 
 State: TypeAlias = JobState
@@ -36,7 +42,6 @@ _UNIQUE_BYTES: Final = 16
 JOB: Final = "#job"  # in the encoded form of a job argument: the field with the job's id
 FAILURE_CODES: Final = ("failed", "leases_expired", "needs_fork", "undo_failed")
 # Reasons for ``Task.cancelled``.
-ON_REQUEST: Final = "on request"
 EXPIRED: Final = "no worker started it in time"
 
 # Header fields that are set when the job is enqueued.
@@ -63,6 +68,16 @@ TEMPORARY_FIELDS: Final = (INCOMPATIBLE_SINCE,)
 def done_queue(queue: str) -> str:
     """Return the name of the done queue for a function's queue."""
     return queue + DONE_SUFFIX
+
+
+def queues_of(queue: str) -> list[str]:
+    """Return a function's queue, its dead-letter queue and its done queue."""
+    return [queue, dead_letter_queue(queue), done_queue(queue)]
+
+
+def queue_of_function(queue: str) -> str:
+    """Return a function's queue, given that queue, its dead-letter queue or its done queue."""
+    return queue.removesuffix(DONE_SUFFIX).removesuffix(DEAD_LETTER_QUEUE_SUFFIX)
 
 
 def is_failed_child(task: Task) -> bool:

@@ -15,7 +15,7 @@ from typing import Any, Protocol, cast
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
 from raftq.errors import InvalidRequest
-from raftq.jobs import cancel_and_rerun, job_state, results
+from raftq.jobs import held_jobs, job_state, results
 from raftq.jobs.definition import JobApp, JobDefinition
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware, handler_of
@@ -146,7 +146,7 @@ def handle_jobs(
         retry_on=function.config.retry_on,
         failed_value=job_state.failed_value,
         replacement=partial(
-            cancel_and_rerun.replacement, queue=function.queue, keep_ms=function.config.keep_ms
+            held_jobs.replacement, queue=function.queue, keep_ms=function.config.keep_ms
         ),
         failed_result=results.of_failure,
         timeout=function.config.timeout_s,

@@ -161,7 +161,8 @@ class Insert(Document):
     A ``key`` is unique in ``queue``, including the tasks that have moved on from there. Each use of a key is a task with
     its own id. If the key is in use, ``if_key_exists`` decides: ``keep`` inserts nothing, and the response has the id of
     the existing task and ``duplicate``. ``replace`` replaces that task atomically, and ``replace_failed`` only if it is
-    dead-lettered or cancelled. ``fail`` refuses the request. A replaced task is deleted unless it is held or has ended,
+    dead-lettered or cancelled, and no workflow. ``fail`` refuses the request.
+    A replaced task is deleted unless it is held or has ended,
     and its dependents wait for the new task. If it is held, the new task waits for it, and it is not retried.
 
     Claims serve the groups of a queue (``group``) round-robin. A task keeps its group.

@@ -176,9 +176,35 @@ def unfinished_undo(entries: Sequence[Entry]) -> int:
 
 
 def deadline_of(entries: Sequence[Entry]) -> int | None:
-    """Return when the workflow's timeout expires, in the cluster's milliseconds, if it has one."""
-    times = [row.arguments for row in rows_of(entries) if wire.is_timeout(row)]
-    return times[-1] if times else None
+    """Return when a timeout would cancel the steps that a requeue repeats, in the cluster's milliseconds, if one would.
+
+    That is the workflow's own timeout, or one such as ``asyncio.timeout`` that was running when a step failed. The
+    failure has cancelled its timer, but a requeue takes the failure back.
+    """
+    rows = rows_of(entries)
+    times = [row.arguments for row in rows if wire.is_timeout(row)][-1:]
+    redone = {
+        n
+        for event in _events_of(entries[-1:])
+        if isinstance(event, wire.Redo)
+        for n in event.numbers
+    }
+    closed = {event.number for event in _events_of(entries) if isinstance(event, wire.Done)}
+    cancelled, has_step_failed = set[int](), False
+    for entry in entries:
+        has_step_failed |= any(
+            isinstance(it, _FAILURES) and it.number in redone for it in entry.events
+        )
+        # Each failure records the cancellation again, so an earlier record of it was taken back too.
+        if has_step_failed:
+            cancelled.difference_update(entry.cancelled)
+        else:
+            cancelled.update(entry.cancelled)
+    closed |= cancelled
+    for number, row in enumerate(rows, 1):
+        if (row.kind, row.digest) == ("timer", wire.ASYNCIO_TIMEOUT) and number not in closed:
+            times.append(row.arguments)
+    return min(times, default=None)
 
 
 def forked_journal(entries: Sequence[Entry], id_: str, step: int, seed: str) -> list[Entry]:

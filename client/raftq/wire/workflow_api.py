@@ -1,4 +1,4 @@
-"""Documents to start, signal, cancel, fork and read workflows. They need neither a workflow's code nor its stored form.
+"""Documents to start, signal, fork and read workflows. They need neither a workflow's code nor its stored form.
 
 ``workflow`` names a workflow function as ``/APP/NAME``. Times are log times, in milliseconds since the epoch.
 """
@@ -73,18 +73,8 @@ class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
     idempotency_key: IdempotencyKey = ""
 
 
-class CancelWorkflowRequest(WorkflowSelection):
-    """Cancel the workflow with ``id``, or with ``workflow`` and ``key``. Repeating the request does no harm.
-
-    Its children are cancelled, its running steps finish, and its compensations run. Only then is it ``cancelled``.
-    """
-
-    claimant: Claimant = ANONYMOUS
-    idempotency_key: IdempotencyKey = ""
-
-
 class DeliveryReply(TopLevelReply, kw_only=True):
-    """The id of the workflow. ``accepted`` is false if it has ended without the signal or the cancellation."""
+    """The id of the workflow. ``accepted`` is false if it has ended without the signal."""
 
     id: str
     accepted: bool

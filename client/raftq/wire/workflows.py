@@ -202,6 +202,11 @@ class Row(Struct, array_like=True, omit_defaults=True):
     """For a compensation, the number with which the command that it undoes was first recorded."""
 
 
+ASYNCIO_TIMEOUT: Final = (
+    "timeout"  # the ``digest`` of the timers of ``asyncio.timeout`` and ``wait_for``
+)
+
+
 def is_timeout(row: Row) -> bool:
     """Return whether a command is the timer of the whole workflow. Other timers have no name."""
     return row.kind == "timer" and row.name != ""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 import msgspec
 
 from raftq.errors import MisuseError, RaftqError
-from raftq.jobs import cancel_and_rerun, job_state, results
+from raftq.jobs import held_jobs, job_state, results
 from raftq.jobs.config import JobConfig
 from raftq.jobs.definition import JobApp, active_run, inline_runner
 from raftq.jobs.dependencies import is_job, referred_job
@@ -115,7 +115,7 @@ class Workflow(JobFunction[P, R_co]):
             run,
             # Only until its first entry. A later cancellation is mail.
             replacement=partial(
-                cancel_and_rerun.replacement, queue=self.queue, keep_ms=self.config.keep_ms
+                held_jobs.replacement, queue=self.queue, keep_ms=self.config.keep_ms
             ),
             failed_result=results.of_failure,
         )

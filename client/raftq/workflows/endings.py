@@ -15,6 +15,7 @@ from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.documents import ReasonCode
 from raftq.wire.durations import DAY_MS
 from raftq.wire.forks import fork_advice
+from raftq.wire.jobs import ON_REQUEST
 from raftq.worker.completions import Completion, Kind
 from raftq.worker.error_text import format_error, truncate
 from raftq.workflows.compatibility import CodeChanged, is_started_job
@@ -123,7 +124,7 @@ class Endings:
             return self._journal.completion(self._ending("done", change))
         if machine.has_timed_out:
             return self.cancelled(TIMED_OUT, "timed_out")
-        return self.cancelled(machine.cancel_reason or job_state.ON_REQUEST)
+        return self.cancelled(machine.cancel_reason or ON_REQUEST)
 
     def _fail(self, machine: Machine, error: BaseException, now_ms: int) -> Completion:
         """Dead-letter a workflow, which the cluster turns into an end if it is a child.

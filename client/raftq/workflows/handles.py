@@ -4,7 +4,7 @@ from collections.abc import Awaitable
 from typing import Any, Protocol, TypeVar, cast
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import InvalidRequest, MisuseError, NotFound
+from raftq.errors import MisuseError, NotFound
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
 from raftq.jobs.serialization.arguments import encode
 from raftq.model.tasks import Task
@@ -69,7 +69,7 @@ class WorkflowHandle(Job[R_co]):
         Its children are cancelled, and its running steps finish. Then the body gets ``CancelledError``, and the undos
         run. Only then is its state ``cancelled``.
         """
-        return await self._deliver(client.cancel_workflow(**self._selection()))
+        return await super()._cancel(client)
 
     async def _requeue(self, client: AsyncClient) -> None:
         """Resume a dead-lettered workflow. No step that has succeeded runs again.
@@ -83,11 +83,7 @@ class WorkflowHandle(Job[R_co]):
                 the command to use.
             JobNotFound: the workflow is no longer kept.
         """
-        report = await self._read(client)
-        if report.requeue_refusal:
-            raise InvalidRequest(report.requeue_refusal)
-        if report.state == "failed":
-            await client.requeue(id=report.id)
+        await super()._requeue(client)
 
     async def _finish(self, client: AsyncClient, result: object = None) -> bool:
         """Refused, because only its body can finish a workflow."""

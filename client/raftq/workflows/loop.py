@@ -19,6 +19,7 @@ from itertools import count
 from typing import Any, Final, NoReturn, cast
 
 from raftq.errors import MisuseError
+from raftq.wire.workflows import ASYNCIO_TIMEOUT
 
 MAX_CALLBACKS: Final = 1_000_000  # after one event; more means that the body never waits
 MAX_TIME_S: Final = 1e11  # of a timer; libraries ask for infinity
@@ -186,7 +187,7 @@ class BodyLoop(_EventLoop):  # type: ignore[misc]
         """Return a future instead of a ``TimerHandle``. Callers only cancel it."""
         if self._is_closed:
             return self.create_future()
-        purpose = "" if getattr(callback, "__name__", "") == _END_OF_SLEEP else "timeout"
+        purpose = "" if getattr(callback, "__name__", "") == _END_OF_SLEEP else ASYNCIO_TIMEOUT
         timer = self._start_timer(round(min(when, MAX_TIME_S) * 1_000), purpose)
         timer.add_done_callback(lambda _: timer.cancelled() or callback(*args), context=context)
         return timer

@@ -24,6 +24,7 @@ from raftq.model.task_logs import Append
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire import workflows as wire
 from raftq.wire.forks import fork_advice, has_failed
+from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.task_logs import LogRecord
 from raftq.wire.workflows import MAX_ENTRIES, MAX_ENTRY_COMMANDS, MAX_JOURNAL_BYTES
 from raftq.worker.completions import Completion
@@ -133,7 +134,7 @@ class Runner:
             is_all_known = len(entries) == self._journal.length
             needs_no_code = is_all_known and compatibility.needs_no_code(entries)
             if needs_no_code and (cancel := await self._journal.find_cancel()):
-                return self._endings.cancelled(cancel.text or job_state.ON_REQUEST)
+                return self._endings.cancelled(cancel.text or ON_REQUEST)
             if not isinstance(error, CodeChanged):
                 raise
             progress_ms = entries[-1].time if entries else 0

@@ -55,6 +55,7 @@ from raftq_cluster.service.diagnostics.failure_causes import explain
 from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
 from raftq_cluster.service.events.view import EventView, parse_cursor
+from raftq_cluster.service.jobs import actions, listing
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import check_id, check_namespace
 from raftq_cluster.service.protocol import jobs, requests, responses
@@ -157,8 +158,10 @@ async def _query(service: ServiceApi, verb: Verb, document: Any, fmt: Format) ->
     return await run(service, document, fmt)
 
 
-async def _call_by_name(service: ServiceApi, name: str, document: wire.Document) -> Result:
-    return await call(service, VERBS[name], document, "json")
+async def _call_by_name(
+    service: ServiceApi, name: str, document: wire.Document, fmt: Format = "json"
+) -> Result:
+    return await call(service, VERBS[name], document, fmt)
 
 
 async def _dry_run(service: ServiceApi, document: wire.ModifyRequest, fmt: Format) -> Result:
@@ -523,10 +526,13 @@ _ALL: Final[tuple[Verb, ...]] = (
     OperationVerb("start_workflow", workflows.start_of, workflows.render_start),
     OperationVerb("signal_workflow", workflows.signal_of, workflows.render_signal),
     # Built on other verbs, each of which finds its own shard.
-    AsyncVerb("cancel_workflow", partial(workflows.cancel, _call_by_name), LOCAL),
     AsyncVerb("fork_workflow", partial(workflows.fork, _call_by_name), LOCAL),
     AsyncVerb("workflows", partial(workflows.read, _call_by_name), LOCAL),
     AsyncVerb("job", _job, LOCAL),
+    AsyncVerb("jobs", partial(listing.jobs, _call_by_name), LOCAL),
+    AsyncVerb("job_counts", partial(listing.job_counts, _call_by_name), LOCAL),
+    AsyncVerb("cancel", partial(actions.cancel, _call_by_name), LOCAL),
+    AsyncVerb("requeue", partial(actions.requeue, _call_by_name), LOCAL),
     # Stored data.
     AsyncVerb("docs", _docs, Forward(by_queue="namespace")),
     AsyncVerb("namespaces", _namespaces, Forward(merge=rules.namespaces, lists_data=True)),

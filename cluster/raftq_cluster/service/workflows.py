@@ -1,4 +1,4 @@
-"""Start, signal, cancel, fork and read workflows for clients that know nothing of how they are stored.
+"""Start, signal, fork and read workflows for clients that know nothing of how they are stored.
 
 ``raftq.wire.workflows`` defines the stored form. A start and a signal are each one modification. The other verbs check
 the client's permission on the workflow function, and then work on its queues with the node's own. That work consists of
@@ -39,7 +39,6 @@ from raftq_cluster.service.protocol.workflows import (
     fork_parts,
     fork_refusal,
     fork_step,
-    has_ended,
     succession,
     successor_of,
     waits_of,
@@ -171,7 +170,7 @@ def _operation_of(service: ServiceApi, modify: wire.ModifyRequest) -> Operation:
         raise
 
 
-# --- start, signal and cancel ---------------------------------------------------------------------
+# --- start and signal -----------------------------------------------------------------------------
 
 
 def start_of(service: ServiceApi, document: api.StartWorkflowRequest, _: Format) -> Operation:
@@ -222,30 +221,6 @@ def render_signal(index: int, outcome: Outcome, _: Format) -> api.DeliveryReply:
     """Return the reply to a signal. Raises as :func:`render_start`."""
     (posted,) = responses.checked(outcome, index, Modified).posted
     return api.DeliveryReply(id=posted.id, accepted=posted.accepted)
-
-
-async def cancel(
-    call: Call, client: ServiceApi, document: api.CancelWorkflowRequest, _: Format
-) -> tuple[int, api.DeliveryReply]:
-    """Cancel a workflow. If it has started, the state machine turns that into mail."""
-    store = _Store(call, client)
-    for _try in range(MAX_TRIES):
-        if (task := await store.find(document, permissions.CHANGE)) is None:
-            raise _not_found(document)
-        if has_ended(task):
-            return store.index, api.DeliveryReply(id=task.id, accepted=False)
-        change = wire.Change(id=task.id, version=task.version, cancel="on request")
-        holder = task.claimant or document.claimant
-        # The holder's cancellation would skip the compensations.
-        by = "itself" if task.claimant == document.claimant else document.claimant
-        try:
-            await store.ask("modify", wire.ModifyRequest(changes=[change], claimant=holder, by=by))
-        except Refusal as refusal:
-            if refusal.code != "dependency":
-                raise
-        else:
-            return store.index, api.DeliveryReply(id=task.id, accepted=True)
-    raise Refusal("unavailable", f"the workflow has changed during each of {MAX_TRIES} tries")
 
 
 # --- fork -----------------------------------------------------------------------------------------

@@ -136,7 +136,7 @@ async def test_external_job_is_finished_by_person() -> None:
 async def test_long_job_resumes_from_progress_note(cluster: Cluster) -> None:
     job = await hotel.paint.aenqueue(6)
     await is_in(job, "retrying")
-    assert await run(hotel.show, job) == "scheduled: 4"
+    assert await run(hotel.show, job) == "retrying: 4"
     await cluster.pass_time(60_000)
     assert await job.aresult() == 6
     assert await run(hotel.show, job) == "finished: 6"

@@ -45,7 +45,7 @@ CONFIG = schemathesis.Config.from_dict(
     }
 )
 DOCUMENT = msgspec.json.decode(msgspec.json.encode(openapi_document()))
-ANY_TEXT = ("/v1/queues", "/v1/namespaces", "/v1/events", "/v1/failures")
+ANY_TEXT = ("/v1/queues", "/v1/job-counts", "/v1/namespaces", "/v1/events", "/v1/failures")
 FILE = "/v1/import"
 SETTINGS = set(SettingsRow._fields[1:])
 TASK_PARTS = ("inserts", "changes", "deletes", "depends", "completions")
@@ -158,9 +158,18 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:
             return not given & {"queue", "id", "key", "text"}
         case "/v1/workflows" if given & {"id", "key"}:
             return not names_one_workflow or bool(given & {"state", "signal", "cursor"})
-        case "/v1/workflows/cancel" | "/v1/workflows/fork" | "/v1/workflows/signal":
+        case "/v1/workflows/fork" | "/v1/workflows/signal":
             return not names_one_workflow
-    return False
+    return has_invalid_job_filter(case.path, given)
+
+
+def has_invalid_job_filter(path: str, given: set[str]) -> bool:
+    if path not in ("/v1/cancel", "/v1/requeue"):
+        return path == "/v1/jobs" and given >= {"queue", "path"}
+    if given & {"ids", "key"}:
+        has_filter = bool(given & {"path", "state", "err", "error", "cursor"})
+        return has_filter or ("key" in given and given & {"ids", "queue"} != {"queue"})
+    return len(given & {"queue", "path"}) != 1 or "state" in given
 
 
 def keep_one_format(operations: dict[str, Any], number: int) -> None:

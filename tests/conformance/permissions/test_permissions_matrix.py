@@ -206,9 +206,9 @@ def lacking(rule: Rule, permissions: frozenset[str], *, everywhere: bool) -> Req
 def placed(request: Any, place: str) -> Any:
     """Write the names of one place into a request."""
     names = {"Q": f"{place}/q", "R": f"{place}/r", "T": f"t{place[1:]}", "H": f"h{place[1:]}"}
-    names["D"] = f"d{place[1:]}"
+    names |= {"D": f"d{place[1:]}", "F": f"f{place[1:]}"}
     written = json.dumps(request)
-    return json.loads(re.sub(r"\b[QRTHD]\b(?!\.)", lambda found: names[found[0]], written))
+    return json.loads(re.sub(r"\b[QRTHDF]\b(?!\.)", lambda found: names[found[0]], written))
 
 
 async def fill(node: Any, place: str) -> None:

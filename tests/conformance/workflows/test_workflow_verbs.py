@@ -114,7 +114,7 @@ async def test_workflow_verbs_start_signal_cancel_and_read(site):
             "value": [1],
             "claimant": "eve",
         }
-        cancel = {"id": other.id, "idempotency_key": "c"}
+        cancel = {"ids": [other.id], "idempotency_key": "c"}
         canceller = token(node, "c", f"change:{ORDER}")
 
         async with serving(worker := shop(refunds).worker(client=client, concurrency=4)):
@@ -122,7 +122,9 @@ async def test_workflow_verbs_start_signal_cancel_and_read(site):
             (waiting,) = (await ask(reader, "workflows", signal="approved")).workflows
             assert (waiting.id, waiting.arguments) == (first.id, {"number": 7})
             assert (await ask(approver, "signal_workflow", **signal, idempotency_key="s")).accepted
-            assert (await ask(canceller, "cancel_workflow", **cancel)).accepted
+            assert (await ask(canceller, "cancel", **cancel)).results[
+                0
+            ].outcome == "cancel_requested"
             await until(lambda: worker.stats.done == 2)
 
         (done,) = (await ask(reader, "workflows", workflow=ORDER, key="7")).workflows
@@ -134,7 +136,7 @@ async def test_workflow_verbs_start_signal_cancel_and_read(site):
         # A retry learns that its first copy has arrived. Any other request is too late.
         assert (await ask(approver, "signal_workflow", **signal, idempotency_key="s")).accepted
         assert not (await ask(approver, "signal_workflow", **signal, idempotency_key="t")).accepted
-        assert not (await ask(canceller, "cancel_workflow", id=other.id)).accepted
+        assert (await ask(node, "cancel", ids=[other.id])).results[0].outcome == "unchanged"
 
         forker = token(node, "f", f"change,insert:{ORDER}")
         fork = {"id": first.id, "step": 1, "idempotency_key": "f"}
@@ -180,7 +182,6 @@ async def test_retry_by_key_does_not_reach_the_next_use_of_the_key(site):
         second = (await ask(node, "start_workflow", **which)).id
         assert await deliver_all() == {(first, True)}
         assert (await client.logs(second)).inbox.end == 0
-        assert (await ask(ada, "cancel_workflow", **which, idempotency_key="new")).id == second
 
 
 @pytest.mark.parametrize(
@@ -270,8 +271,8 @@ async def test_signal_permission_allows_one_signal_and_nothing_else(service):
     assert (await ask(ada, "signal_workflow", id=id_, name="approved")).accepted
     assert await code_of(ada, "signal_workflow", **which, name="paid") == "forbidden"
     assert await code_of(ada, "signal_workflow", id=id_, name="paid") == "task_not_found"
-    assert await code_of(ada, "cancel_workflow", id=id_) == "task_not_found"
-    for verb in ("start_workflow", "cancel_workflow", "workflows"):
+    assert (await ask(ada, "cancel", ids=[id_])).results[0].outcome == "not_found"
+    for verb in ("start_workflow", "workflows"):
         assert await code_of(ada, verb, **which) == "forbidden"
     assert (await ask(ada, "workflows", id=id_)).workflows == []
     assert (await ask(ada, "workflows")).workflows == []
@@ -294,7 +295,6 @@ async def test_workflow_verbs_leave_plain_job_alone(service):
     job = {"queue": "/mail/send", "id": "j", "delay_ms": 60_000}
     await ask(service, "modify", inserts=[job])
     assert await code_of(service, "signal_workflow", id="j", name="n") == "task_not_found"
-    assert await code_of(service, "cancel_workflow", id="j") == "task_not_found"
     assert (await ask(service, "workflows", workflow="/mail/send")).workflows == []
     assert (await ask(service, "task", id="j")).version == 0
 
@@ -307,7 +307,6 @@ async def test_workflow_verbs_leave_plain_job_alone(service):
         ("start_workflow", {"workflow": ORDER, "arguments": {"a": "x" * 2**18}}, "too_large"),
         ("signal_workflow", {"id": "i", "name": "n", "value": "x" * 2**18}, "too_large"),
         ("signal_workflow", {"key": "7", "name": "n"}, "invalid"),
-        ("cancel_workflow", {"workflow": ORDER}, "invalid"),
         ("workflows", {"id": "i", "state": "failed"}, "invalid"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

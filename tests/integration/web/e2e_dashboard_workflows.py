@@ -127,7 +127,7 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     page.get_by_role("button", name="Delete").click()
     expect(dialog).to_contain_text("Workflows are cancelled instead")
     dialog.get_by_role("button", name="Delete 1 task").click()
-    expect(page.get_by_text("1 task deleted or cancelled")).to_be_visible()
+    expect(page.get_by_text("Cancellation of 1 workflow requested")).to_be_visible()
     page.goto(f"{shop.node.http_url}/ui/task.html?id={failed.id}")
     expect(summary).to_contain_text("cancelled")
     page.context.close()

@@ -98,6 +98,23 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "task": (sees({"id": "T"}),),
     "logs": (sees({"id": "T", "journal": 0, "inbox": 0}),),
     "job": (sees({"id": "T"}),),
+    "jobs": (requires({"queue": "Q"}, "read"), sees({"path": "Q"}), sees({"state": "failed"})),
+    "job_counts": (sees({"exact": ["Q"]}), sees({})),
+    "cancel": (
+        sees({"ids": ["T"]}, "change"),
+        sees({"ids": ["T"], "dry_run": True}, "change"),
+        sees({"ids": ["H"]}, "delete"),  # a plain task that is held
+        Rule({"queue": "Q", "state": "waiting"}, (Requirement("read"), Requirement("change"))),
+    ),
+    "requeue": (
+        Rule(
+            {"ids": ["F"]}, (Requirement("delete", "Q/err", is_told=False), Requirement("insert"))
+        ),
+        Rule(
+            {"queue": "Q/err"},
+            (Requirement("read", "Q/err"), Requirement("delete", "Q/err"), Requirement("insert")),
+        ),
+    ),
     "events": (sees({"after": "0"}), sees({"after": "0", "id": ["T"]})),
     "task_events": (sees({"id": "T"}),),
     "search_history": (
@@ -112,7 +129,6 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     ),
     "start_workflow": (requires({"workflow": "Q"}, "insert"),),
     "signal_workflow": (requires({"workflow": "Q", "key": "k", "name": "n"}, "signal|change"),),
-    "cancel_workflow": (requires({"workflow": "Q", "key": "k"}, "change"),),
     "fork_workflow": (
         Rule(
             {"workflow": "Q", "key": "k", "step": 1}, (Requirement("change"), Requirement("insert"))

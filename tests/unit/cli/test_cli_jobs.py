@@ -5,10 +5,9 @@ import shlex
 from collections.abc import Iterator
 
 import pytest
-from msgspec.structs import replace
 from tests.support.client.raftq_command import Opened, Ran, invoke
 
-from raftq import App, AsyncClient, Client, DependencyError, Job
+from raftq import App, Client, Job
 from raftq.testing import ManualClock, MemoryQueue
 
 
@@ -186,22 +185,9 @@ def test_requeue_accepts_custom_dead_letter_queue(queue, client):
     assert [found.name for found in client.queues()] == ["/mail"]
 
 
-def test_cancel_all_catches_job_changing_state_during_listing(queue, client, monkeypatch):
-    page = AsyncClient.page
-
-    async def page_too_late(self, *place, state="", **options):
-        found = await page(self, *place, state=state, **options)
-        return replace(found, tasks=[]) if state else found
-
-    monkeypatch.setattr(AsyncClient, "page", page_too_late)
-    client.put("/shop/mail", {"to": "ada"})  # it fails again and again meanwhile
-    assert run(queue, "cancel", "/shop", "--all", "--yes").err == "1 task cancelled\n"
-
-
-def test_cancel_acts_as_holder_and_retries_after_renewal(queue, client):
+def test_cancel_deletes_plain_task_that_is_held(queue, client):
     task = client.put("/mail")
     client.claim("/mail")
-    queue.fail_next("modify", DependencyError("its lease was renewed"))
     assert run(queue, "cancel", task.id).err == "1 task cancelled\n"
     assert client.queues() == []
     assert run(queue, "cancel", task.id).code == 4
@@ -213,7 +199,10 @@ def test_cancel_by_state_requires_confirmation(queue, jobs):
     ran = run(queue, "cancel", "/shop/report", "--blocked", "--dry-run")
     assert ran.err == "dry run, nothing was changed: 1 task would be cancelled\n"
     ran = run(queue, "cancel", jobs["blocked"].id, "none", "--dry-run")
-    assert ran.err == "dry run, nothing was changed: 1 task would be cancelled\n"
+    assert (
+        ran.err
+        == "there is no task none\ndry run, nothing was changed: 1 task would be cancelled\n"
+    )
     assert run(queue, "cancel", "/shop", "--scheduled", "--yes").err == "1 task cancelled\n"
     assert run(queue, "cancel", "/shop", "--all", "--yes").err == "3 tasks cancelled\n"
     assert run(queue, "cancel", "/shop", "--all", "--yes").code == 4

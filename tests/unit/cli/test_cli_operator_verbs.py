@@ -2,7 +2,7 @@
 
 import json
 import re
-from typing import get_args
+from typing import Any, get_args
 from unittest.mock import Mock
 
 import pytest
@@ -16,6 +16,7 @@ from raftq.cli.verbs.tail import KINDS
 from raftq.errors import ConnectionLost, CursorExpired, Unavailable
 from raftq.wire.diagnosis import Problem, Worker
 from raftq.wire.events import Event, EventsReply, Kind, Percentiles, QueueDurations, TaskEventsReply
+from raftq.wire.jobs import JobCounts
 from raftq.wire.membership import MovePrefixReply
 from raftq.wire.queue_settings import Settings
 from raftq.wire.verification import MemberDigest, VerifyReply
@@ -330,29 +331,36 @@ def test_check_warns_about_skewed_cluster_time(monkeypatch, wall_ms, words):
 
 
 def test_jobs_counts_by_function_and_state():
-    queues = [
-        queue("/shop/mail", ready=3, delayed=6, retrying=2, blocked=3, claimed=1, paused=True),
-        queue("/shop/mail/done/gc=0", tasks=7),
-        queue("/shop/mail/err", tasks=4),
-        queue("/shop/report/err", tasks=1),
-        queue("/shop/schedules", delayed=1),
+    states: Any = {
+        "waiting": 3,
+        "scheduled": 1,
+        "retrying": 2,
+        "blocked": 3,
+        "running": 1,
+        "failed": 4,
+        "finished": 7,
+    }
+    counts = [
+        JobCounts(name="/shop/mail", **states, queue=queue("/shop/mail", paused=True)),
+        JobCounts(name="/shop/report", failed=1),
+        JobCounts(name="/shop/schedules", scheduled=1),
     ]
-    client = RecordingClient(queues=queues)
+    client = RecordingClient(job_counts=counts)
     ran = invoke(client, "jobs", "/shop", "-o", "csv")
     assert ran.out.splitlines()[1:] == [
         "/shop/mail,3,1,2,3,1,4,7,true",
         "/shop/report,0,0,0,0,0,1,0,false",
     ]
-    assert client.asked("queues")[0]["prefix"] == ["/shop"]
+    assert client.asked("job_counts")[0]["prefix"] == ["/shop"]
     invoke(client, "jobs", "shop")
-    assert client.asked("queues")[1]["prefix"] == ["shop", "/shop"]
+    assert client.asked("job_counts")[1]["prefix"] == ["shop", "/shop"]
     assert "4" in invoke(client, "jobs", "-o", "table").out
 
 
 def test_jobs_lists_idle_functions_but_not_plain_queues():
     served = ["/shop/mail", "/shop/schedules", "emails"]
     worker = Worker(name="w", node="n1", since=0, last_seen_at=0, queues=served)
-    client = RecordingClient(queues=[queue("emails"), queue("emails/err")], workers=[worker])
+    client = RecordingClient(job_counts=[JobCounts(name="emails")], workers=[worker])
     assert invoke(client, "jobs", "-o", "id").out == "/shop/mail\n"
     client = RecordingClient(workers=[worker])
     assert invoke(client, "jobs", "shop", "-o", "id").out == "/shop/mail\n"
@@ -365,8 +373,9 @@ def test_queues_shows_queue_at_limit_as_full():
         queue("/a/open", tasks=2, max_tasks=3),
         queue("/a/stopped", tasks=3, max_tasks=3, paused=True),
     ]
+    counts = [JobCounts(name=each.name, queue=each) for each in queues]
     for verb in ("queues", "jobs"):
-        table = invoke(RecordingClient(queues=queues), verb, "-o", "table").out
+        table = invoke(RecordingClient(queues=queues, job_counts=counts), verb, "-o", "table").out
         ends = [line.rstrip().split("  ")[-1] for line in table.splitlines()[1:]]
         assert ends == ["full", "open", "paused, full"]
 

@@ -5,13 +5,14 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
-from tests.support.client.raftq_command import Opened, Ran, invoke, queue
+from tests.support.client.raftq_command import Opened, Ran, invoke
 from tests.support.client.recording_client import RecordingClient
 
 from raftq import App, Schedule
 from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
 from raftq.testing.clock import START_MS
 from raftq.wire.diagnosis import Worker
+from raftq.wire.jobs import JobCounts
 
 app = App("/shop")
 ran: list[int] = []
@@ -64,7 +65,8 @@ def test_schedules_add_previews_next_five_runs(jobs):
 def test_schedules_add_lists_known_functions_for_unknown_one():
     served = ["/shop/mail", "/shop/schedules", "emails"]
     worker = Worker(name="w", node="n1", since=0, last_seen_at=0, queues=served)
-    client = RecordingClient(workers=[worker], queues=[queue("/shop/report"), queue("orders")])
+    counts = [JobCounts(name="/shop/report"), JobCounts(name="orders")]
+    client = RecordingClient(workers=[worker], job_counts=counts)
     told = invoke(client, "schedules", "add", "/shop/mial", "1h").err
     assert (
         "/shop/mial has no jobs and no known worker; known are /shop/mail, /shop/report\n" in told

@@ -231,7 +231,7 @@ def test_renew_dry_run_only_checks_versions():
 def test_done_deletes_at_given_versions():
     client = RecordingClient()
     ran = invoke(client, "done", "a@1", "x@y@22")
-    assert client.asked("modify")[0]["deletes"] == [Target("a", 1), Target("x@y", 22)]
+    assert client.asked("modify")[0]["deletes"] == [Delete("a", 1), Delete("x@y", 22)]
     assert ran.err == "2 tasks done\n"
 
 
@@ -239,13 +239,13 @@ def test_done_accepts_claim_output():
     claimed = invoke(RecordingClient(claim=[task("a", 3), task("b", 5)]), "claim", "q").out
     client = RecordingClient()
     assert invoke(client, "done", "-", stdin=claimed).code == 0
-    assert client.asked("modify")[0]["deletes"] == [Target("a", 3), Target("b", 5)]
+    assert client.asked("modify")[0]["deletes"] == [Delete("a", 3), Delete("b", 5)]
 
 
 def test_done_accepts_plain_ids_on_stdin():
     client = RecordingClient(tasks=[task("a", 3)])
     invoke(client, "done", "-", stdin="a\n\nb@9\n")
-    assert client.asked("modify")[0]["deletes"] == [Target("a", 3), Target("b", 9)]
+    assert client.asked("modify")[0]["deletes"] == [Delete("a", 3), Delete("b", 9)]
 
 
 @pytest.mark.parametrize("line", ['{"id": ', '{"version": 1}', "{}"])

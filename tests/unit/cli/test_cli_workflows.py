@@ -50,7 +50,8 @@ def test_send_warns_if_workflow_waits_for_another_signal(shop):
 def test_cancel_lets_workflow_compensate(shop, is_by_path):
     jobs, handle, log = shop
     words = ["/shop", "--all", "--yes"] if is_by_path else [handle.id]
-    assert invoke(Opened(jobs.queue), "cancel", *words).err == "1 task cancelled\n"
+    said = invoke(Opened(jobs.queue), "cancel", *words).err
+    assert said.endswith("cancellation of 1 workflow requested\n")
     jobs.advance()
     assert (handle.status().state, log) == ("cancelled", ["refund"])
 
@@ -61,7 +62,7 @@ def test_token_for_one_function_cannot_skip_compensation(shop, monkeypatch):
     support = Principal("support", parse_grants(["read,change,delete:/shop/order"]))
     with monkeypatch.context() as patched:
         patched.setattr(node, "_service", AuthorizedService(node._service, support))
-        assert "is a workflow function" in invoke(Opened(jobs.queue), "rm", handle.id).err
+        assert "is a workflow that has started" in invoke(Opened(jobs.queue), "rm", handle.id).err
         assert invoke(Opened(jobs.queue), "cancel", handle.id).code == 0
     jobs.advance()
     assert (handle.status().state, log) == ("cancelled", ["refund"])
@@ -108,6 +109,17 @@ def test_rm_deletes_workflow_with_force_or_after_its_end(shop, has_ended):
     assert invoke(Opened(jobs.queue), "rm", handle.id, *["--force"][has_ended:]).code == 0
     jobs.advance("2d")
     assert log == ["refund"] * has_ended
+
+
+def test_move_with_force_takes_the_journal_along(shop):
+    jobs, handle, _ = shop
+    assert invoke(Opened(jobs.queue), "move", "/shop/order", "/shop/new", "--force").code == 0
+    with jobs.queue.client() as client:
+        assert (client.task(handle.id).queue, client.logs(handle.id).journal.end > 0) == (
+            "/shop/new",
+            True,
+        )
+        assert invoke(Opened(jobs.queue), "done", handle.id, "--force").code == 0
 
 
 def test_send_refuses_plain_job(shop):

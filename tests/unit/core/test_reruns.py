@@ -89,10 +89,11 @@ def test_workflow_that_is_replaced_in_its_first_claim_continues_only_with_a_jour
 
 
 @pytest.mark.parametrize("code", ["failed", "needs_fork"])
-@pytest.mark.parametrize("rule", op.REPLACING_RULES)
-def test_failed_workflow_is_replaced_and_keeps_its_journal(table, rule, code):
+def test_failed_workflow_is_replaced_only_by_a_rerun_and_keeps_its_journal(table, code):
     fail(table, code)
-    put(table, "new", rule)
+    put(table, "duplicate", op.REPLACE_FAILED)
+    assert taken(table) == []
+    put(table, "new")
     assert_replaced_with_logs(table, "old")
     assert taken(table) == ["new"]
 
@@ -105,7 +106,7 @@ def test_replaced_workflow_that_fails_lets_the_rerun_start(table):
 
 
 @pytest.mark.parametrize("code", UNCOMPENSATED)
-@pytest.mark.parametrize("rule", [*op.REPLACING_RULES, None])
+@pytest.mark.parametrize("rule", [op.REPLACE, None])
 def test_workflow_with_pending_undos_stays_dead_lettered_and_blocks_the_rerun(table, rule, code):
     if rule is None:
         put(table, "new")

@@ -101,6 +101,15 @@ def test_deadline_of_is_the_time_of_the_latest_timeout():
     assert (forks.deadline_of(again), forks.deadline_of(COMPENSATED)) == (20, None)
 
 
+def test_deadline_of_counts_only_timeouts_that_ran_when_the_step_failed():
+    early, fired, around = (Row("timer", "", at, "timeout") for at in (1, 2, 30))
+    entries = journal([START, early, fired, around, STEP], [Done(2)], [failed(4)], [Redo([4], "")])
+    entries[1].cancelled, entries[2].cancelled = [1], [3]
+    again = journal([STEP], [failed(5)], [Redo([5], "")])
+    again[1].cancelled = [3]
+    assert (forks.deadline_of(entries), forks.deadline_of(entries + again)) == (30, 30)
+
+
 def test_forked_journal_keeps_only_events_after_the_fork_point():
     entries = journal([START, STEP], [Done(1)], [SIGNAL, Cancel(), STEP], [SIGNAL, Done(2)])
     entries[1].patches = ["old"]

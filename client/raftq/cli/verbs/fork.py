@@ -81,17 +81,11 @@ def _repeated(client: "Client", id_: str, step: int | None) -> str:
 
 def _failed_ids(client: "Client", path: str, errors: "ErrorFilter") -> list[str]:
     """Return all ids before the first fork, which might otherwise fail in time to be forked again."""
-    from raftq.cli.job_search import functions_under, has_workflows
-    from raftq.client.bulk import unclaimed
-    from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, dead_letter_queue
+    from raftq.cli.job_search import find_jobs, spelled_path
 
-    return [
-        task.id
-        for queue in functions_under(client, path.removesuffix(DEAD_LETTER_QUEUE_SUFFIX))
-        if has_workflows(client, queue)
-        for tasks in unclaimed(client, dead_letter_queue(queue), errors)
-        for task in tasks
-    ]
+    selection = {"err": errors.substring, "error": errors.short_error, "omit_values": True}
+    failed = find_jobs(client, path=spelled_path(client, path), state="failed", **selection)
+    return [task.id for task in failed if task.kind == "workflow" and not task.cancelled]
 
 
 def _fork_all(invocation: Invocation, client: "Client", ids: list[str], step: int | None) -> int:

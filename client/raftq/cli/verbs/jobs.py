@@ -1,6 +1,9 @@
 """``raftq jobs``: count jobs by function and state, or list those in a state."""
 
+import heapq
 import shlex
+from collections.abc import Iterator
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import click
@@ -10,18 +13,19 @@ from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.job_search import (
     ACTIVE_STATES,
     FINAL_STATES,
+    MAX_QUEUES,
     SCHEDULES,
     find_jobs,
-    may_be_function,
+    is_function,
     served_functions,
+    spelled_path,
     state_options,
 )
 from raftq.cli.suggestions import warn_if_unknown_path
-from raftq.cli.verbs.queues import MAX_QUEUES
 
 if TYPE_CHECKING:
     from raftq import Client, Task
-    from raftq.jobs.job_state import State
+    from raftq.wire.jobs import StateFilter
 
 
 @click.command(
@@ -59,7 +63,7 @@ if TYPE_CHECKING:
 @connection_options
 @click.pass_obj
 def command(
-    invocation: Invocation, path: str, state: "State | None", err: str, text: str, limit: int
+    invocation: Invocation, path: str, state: "StateFilter | None", err: str, text: str, limit: int
 ) -> None:
     """Show how many jobs of each function are in each state, or list the jobs in one state.
 
@@ -80,7 +84,7 @@ def _list_jobs(
     client: "Client",
     path: str,
     *,
-    state: "State | None",
+    state: "StateFilter | None",
     err: str,
     text: str,
     limit: int,
@@ -88,13 +92,11 @@ def _list_jobs(
     """Print up to ``limit`` matching jobs, and a hint at the jobs that the list leaves out."""
     from raftq.cli.columns import JOBS, JOBS_WITH_STATE
 
-    jobs: list[Task] = []
-    for tasks in find_jobs(client, path, state, err, text, omit_values=False):
-        jobs += tasks
-        if state == "running":  # keep those that have run longest; any page may have them
-            jobs = sorted(jobs, key=lambda job: job.claimed_at or job.at)[: limit + 1]
-        elif len(jobs) > limit:
-            break
+    found = _matching(client, path, state or "", err, text, omit_values=False)
+    if state == "running":  # those that have run longest; any page may have them
+        jobs = heapq.nsmallest(limit + 1, found, key=lambda job: job.claimed_at or job.at)
+    else:
+        jobs = list(islice(found, limit + 1))
     layout = JOBS if state else JOBS_WITH_STATE
     invocation.printer.rows(layout, jobs[:limit], now_ms=client.time())
     if path and not jobs:
@@ -105,11 +107,24 @@ def _list_jobs(
         _report_retrying(invocation, client, path, err, text)
 
 
+def _matching(
+    client: "Client", path: str, state: "StateFilter", err: str, text: str, *, omit_values: bool
+) -> Iterator["Task"]:
+    """Yield the jobs that the node selects, and whose arguments contain ``text`` as this command prints them."""
+    from raftq.cli.columns import value_text
+    from raftq.cli.documents import job_document
+
+    path = spelled_path(client, path)
+    for task in find_jobs(client, path=path, state=state, err=err, omit_values=omit_values):
+        if not text or text in value_text(job_document(task)["arguments"]):
+            yield task
+
+
 def _report_retrying(
     invocation: Invocation, client: "Client", path: str, err: str, text: str
 ) -> None:
     """Report how many matching jobs will be retried, because the list of failed jobs does not include them."""
-    retrying = sum(len(page) for page in find_jobs(client, path, "retrying", err, text))
+    retrying = sum(1 for _ in _matching(client, path, "retrying", err, text, omit_values=not text))
     if retrying:
         subject = "1 job has" if retrying == 1 else f"{retrying} jobs have"
         filters = (["--err", err] if err else []) + (["--text", text] if text else [])
@@ -120,21 +135,17 @@ def _report_retrying(
 def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
     """Print a row for each function under ``path`` that has jobs or a worker."""
     from raftq.cli.columns import JOB_COUNTS
-    from raftq.jobs.listing import count_jobs
+    from raftq.wire.jobs import JobCounts
 
     prefixes = [path] if path else []
     if path and not path.startswith("/"):
         prefixes.append(f"/{path}")  # app paths begin with a slash, which users often omit
-    queues = client.queues(prefix=prefixes, limit=MAX_QUEUES)
-    served = [
-        name for name in served_functions(client) if not path or name.startswith(tuple(prefixes))
-    ]
+    served = [name for name in served_functions(client) if name.startswith(tuple(prefixes) or "")]
+    rows = {name: JobCounts(name=name) for name in served}
+    rows |= {row.name: row for row in client.job_counts(prefix=prefixes, limit=MAX_QUEUES)}
     # Without a path, hide the queues whose names cannot be those of functions.
-    counts = [
-        row
-        for row in count_jobs(queues, served)
-        if not row.name.endswith(SCHEDULES) and (path or may_be_function(row.name))
-    ]
+    names = [name for name in rows if is_function(name) or (path and not name.endswith(SCHEDULES))]
+    counts = [rows[name] for name in sorted(names)]
     if path and not counts:
         warn_if_unknown_path(invocation, client, path)
     invocation.printer.rows(JOB_COUNTS, counts)

@@ -7,8 +7,9 @@ example, with ``table: jobs`` in the file, a task of type ``mail`` is a job of t
 import json
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -16,9 +17,10 @@ import click
 
 from raftq.cli.commands import Entry, LazyGroup, Verb
 from raftq.cli.invocation import Invocation, connection_options
+from raftq.cli.job_search import find_jobs
 
 if TYPE_CHECKING:
-    from raftq import Client, Job, Task
+    from raftq import Change, Task
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -125,7 +127,7 @@ def list_(invocation: Invocation, config: dict[str, Any]) -> None:
     """List the jobs of the table in the configuration file, or of all apps, as perfectqueue does."""
     prefix = f"/{config['table']}/" if "table" in config else ""
     with invocation.client() as client:
-        jobs = sorted(_all_jobs(client, prefix), key=lambda job: job.at)
+        jobs = sorted(find_jobs(client, path=prefix), key=lambda job: job.at)
     for row in (HEADERS, *(_row(job, prefix) for job in jobs)):
         click.echo(ROW_FORMAT.format(*row))
     click.echo(f"{len(jobs)} entries.")
@@ -181,7 +183,14 @@ def submit(
 def cancel_request(invocation: Invocation, config: dict[str, Any], id_: str) -> None:
     """Cancel a job, even while it runs."""
     del config  # accepted as in PerfectQueue, but an id is unique in the whole cluster
-    _end_job(invocation, id_, lambda job: job.cancel())
+    from raftq.errors import InvalidRequest, NotFound
+
+    with invocation.client() as client:
+        (result,) = client.cancel(id=id_)
+    if result.outcome == "cancel_requested":
+        invocation.say(result.detail)
+    elif result.detail:
+        raise (InvalidRequest if result.outcome == "refused" else NotFound)(result.detail)
 
 
 @click.command("force-finish", cls=Verb, examples=("raftq perfectqueue force-finish k1",))
@@ -191,7 +200,13 @@ def cancel_request(invocation: Invocation, config: dict[str, Any], id_: str) -> 
 def force_finish(invocation: Invocation, config: dict[str, Any], id_: str) -> None:
     """Mark a job as finished, even if its function has not run yet or is still running."""
     del config  # accepted as in PerfectQueue, but an id is unique in the whole cluster
-    _end_job(invocation, id_, lambda job: job.finish())
+    from raftq.client.sync_client import run_on
+    from raftq.errors import NotFound
+    from raftq.jobs.held_jobs import change_held
+
+    with invocation.client() as client:
+        if not run_on(client, lambda it: change_held(it, partial(it.task, id_), _finish)):
+            raise NotFound(f"{id_} has finished already")
 
 
 @click.command("run", cls=Verb, examples=("raftq perfectqueue run shop -e production",))
@@ -227,47 +242,17 @@ def worker_args(config: Mapping[str, Any], module: str) -> list[str]:
     return args
 
 
-def _end_job(invocation: Invocation, id_: str, end: Callable[["Job[None]"], bool]) -> None:
-    """Call ``end`` with the handle of a job. ``end`` returns False if the job has ended before."""
-    from raftq.app import App
-    from raftq.errors import NotFound
-    from raftq.jobs.handles import Job
-    from raftq.jobs.listing import queue_of_function
+def _finish(job: "Task") -> "Change | None":
+    """Return the change that marks a job as finished, unless it has ended."""
+    from raftq.jobs.job_state import is_done, move_to_done, queue_of_function
 
-    with invocation.client() as client:
-        queue = queue_of_function(client.task(id_).queue)
-        app_path, _, name = queue.rpartition("/")
-        # A Job handle needs a function with the job's name. It is never run here.
-        function = App(app_path, client).job(name=name)(_placeholder)
-        if not end(Job(function, id_)):
-            raise NotFound(f"{id_} has finished already")
-
-
-def _placeholder() -> None:
-    """Do nothing."""
-
-
-def _all_jobs(client: "Client", prefix: str) -> "Iterator[Task]":
-    """Yield the jobs, also failed and finished ones, in the queues whose names begin with ``prefix``."""
-    from raftq.cli.job_search import SCHEDULES, may_be_function
-    from raftq.cli.verbs.queues import MAX_QUEUES
-    from raftq.client.async_client import FIRST
-    from raftq.jobs.listing import queue_of_function
-
-    for queue in client.queues(prefix=prefix, limit=MAX_QUEUES):
-        holds_jobs = may_be_function(queue_of_function(queue.name))
-        if not holds_jobs or queue.name.endswith(SCHEDULES):
-            continue
-        cursor = FIRST
-        while cursor:
-            page = client.page(queue.name, cursor)
-            yield from page.tasks
-            cursor = page.next
+    queue = queue_of_function(job.queue)
+    return None if is_done(job, queue) else move_to_done(job, queue, job.keep_ms or 0, result=None)
 
 
 def _row(job: "Task", prefix: str) -> tuple[str, ...]:
     """Return the cells of a job, in the order of ``HEADERS``."""
-    from raftq.jobs.listing import queue_of_function
+    from raftq.jobs.job_state import queue_of_function
     from raftq.jobs.serialization.header import HEADER
 
     queue = queue_of_function(job.queue)

@@ -14,6 +14,7 @@ from raftq.cli.invocation import (
     mutation_options,
     yes_option,
 )
+from raftq.cli.job_search import refuse_workflows
 from raftq.cli.targets import TARGET_HELP
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ def command(
     *,
     force: bool,
 ) -> int:
-    """Delete tasks. Tasks that another client has claimed are refused, and so are workflows that have not ended.
+    """Delete tasks. Tasks that another client has claimed are refused, and so are workflows that have started and not ended.
 
     With --queue, the command first shows how many tasks it would delete, and asks for confirmation. Claimed tasks are
     kept.
@@ -64,29 +65,18 @@ def command(
     if queue and invocation.idempotency_key:
         raise click.UsageError("--queue deletes in many requests: leave out --idempotency-key.")
     with invocation.client() as client:
-        named = [] if queue else parse_targets(args)
-        if not force:
-            _refuse_workflows(client, queue, [target.id for target in named])
         if queue:
+            if not force:
+                refuse_workflows(client, queue, "Deleting them skips their compensations")
             return _purge_queue(invocation, client, queue, errors, force=force)
-        targets = resolve_versions(client, named)
+        targets = resolve_versions(client, parse_targets(args))
         client.modify(
-            deletes=[Delete(target.id, target.version, force=force) for target in targets],
+            deletes=[Delete(*target, force=force) for target in targets],
             dry_run=invocation.dry_run,
             idempotency_key=invocation.idempotency_key,
         )
         report_count(invocation, len(targets), "deleted")
         return OK
-
-
-def _refuse_workflows(client: "Client", queue: str | None, ids: list[str]) -> None:
-    from raftq.cli.job_search import refuse_workflows
-    from raftq.jobs.job_state import DONE_SUFFIX
-
-    tasks = client.tasks(id=ids, limit=len(ids), omit_values=True) if ids else []
-    queues = [queue] if queue else [task.queue for task in tasks]
-    reason = "Deleting a workflow skips its compensations and leaves its children running, so it needs --force."
-    refuse_workflows(client, [name for name in queues if not name.endswith(DONE_SUFFIX)], reason)
 
 
 def _purge_queue(

@@ -23,8 +23,8 @@ from msgspec.structs import asdict, replace
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest, Overloaded, PermissionDenied, RaftqError
-from raftq.jobs.cancel_and_rerun import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.definition import JobDefinition
+from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.history import warn_about_retention, write_retention
 from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedule_in_code
 from raftq.model.docs import Doc, DocInsert

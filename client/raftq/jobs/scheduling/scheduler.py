@@ -26,8 +26,8 @@ from msgspec.structs import replace
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest
-from raftq.jobs.cancel_and_rerun import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.definition import JobDefinition
+from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.job_state import START_DEADLINE, has_failed, is_held
 from raftq.jobs.scheduling.schedule import Schedule
 from raftq.jobs.serialization.header import HEADER

@@ -8,8 +8,10 @@ A key is not an identity: each use of a key is a task with an id of its own. The
     finished and kept                 refused   duplicate   duplicate        replaced
     dead-lettered, cancelled          refused   duplicate   replaced         replaced
 
-An insert without a rule has the rule ``fail``. If the modification itself deletes or finishes the old task, the key is
-free under every rule. What becomes of a replaced task depends on its state:
+An insert without a rule has the rule ``fail``. If the old task is a workflow, ``replace_failed`` acts like ``keep``. If
+the modification itself deletes or finishes the old task, the key is free under every rule.
+
+What becomes of a replaced task depends on its state:
 
 - One that has ended stays where it is.
 - One that is held may finish, and the new task is blocked until then. It is not retried (``cancellation``).
@@ -26,7 +28,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import Event
-from raftq_cluster.core.field_types import NEEDS_RESULT, OptionalFields, key_of
+from raftq_cluster.core.field_types import NEEDS_RESULT, WORKFLOW, OptionalFields, key_of
 from raftq_cluster.core.handlers import renumbering
 from raftq_cluster.core.handlers.cancellation import REPLACED, continues
 from raftq_cluster.core.handlers.modification import end_cancelled
@@ -114,7 +116,8 @@ def _goes_on(state: State, old: Task, *, has_predecessor: bool) -> bool:
 
 
 def _has_failed(task: Task) -> bool:
-    return task.is_cancelled() or task.is_dead_lettered()
+    """A workflow never counts, because another would repeat the steps that it has completed."""
+    return (task.is_cancelled() or task.is_dead_lettered()) and task.traits.kind != WORKFLOW
 
 
 def refusal(state: State, operation: op.Modify, keys: Plan) -> Refused | None:

@@ -292,8 +292,30 @@ EXAMPLES: Final[dict[str, Example]] = {
         {"workflow": "/shop/order", "key": "7", "name": "approved", "value": True},
         {"id": _ID, "accepted": True},
     ),
-    "cancel_workflow": Example(
-        {"workflow": "/shop/order", "key": "7"}, {"id": _ID, "accepted": True}
+    "jobs": Example({"path": "/mail", "state": "failed"}, {"tasks": []}),
+    "job_counts": Example(
+        {"prefix": ["/mail/"]},
+        {
+            "functions": [
+                {
+                    "name": "/mail/out",
+                    "waiting": 1,
+                    "scheduled": 0,
+                    "retrying": 0,
+                    "blocked": 0,
+                    "running": 1,
+                    "failed": 2,
+                    "finished": 7,
+                }
+            ]
+        },
+    ),
+    "cancel": Example(
+        {"queue": "/shop/order", "key": "7"}, {"results": [{"id": _ID, "outcome": "cancelled"}]}
+    ),
+    "requeue": Example(
+        {"path": "/mail", "err": "Connection refused"},
+        {"results": [{"id": _ID, "outcome": "requeued"}], "before": _NOW_MS},
     ),
     "fork_workflow": Example({"workflow": "/shop/order", "key": "7", "step": 3}, {"id": _ID}),
     "workflows": Example(

@@ -57,6 +57,8 @@ _NAME_FIELDS: Final = frozenset(
         "queue",
         "queues",
         "id",
+        "ids",
+        "to",
         "claimant",
         "by",
         "pattern",

@@ -18,6 +18,13 @@ from raftq_cluster.service.refusals import Refusal
 
 ENDED_STATES: Final = ("failed", "finished", "cancelled")
 _HEADER: Final = "#"
+_OUTCOME_FIELDS: Final = (
+    "result",
+    "result_zones",
+    "progress",
+    "incompatible_since",
+    "start_deadline",
+)
 _decode_object: Final = json.Decoder(dict[str, Raw]).decode
 
 
@@ -73,6 +80,15 @@ def job_document(task: wire.Task, fmt: Format) -> wire.Job:
         result=embedded(header.get("result")) if task.state == "finished" else UNSET,
         error=task.cancelled or task.err or UNSET,
     )
+
+
+def without_outcome(value: bytes) -> Raw | UnsetType:
+    """Return the JSON value of a job without what its runs have left in the header; UNSET if there is nothing."""
+    arguments, header = _split(value)
+    kept = {name: field for name, field in header.items() if name not in _OUTCOME_FIELDS}
+    if len(kept) == len(header):
+        return UNSET
+    return Raw(json.encode({**arguments, _HEADER: kept} if kept else arguments))
 
 
 def _split(value: bytes) -> tuple[dict[str, Raw], dict[str, Raw]]:

@@ -289,7 +289,7 @@ def for_msgpack(item: Any) -> Any:
 
 
 def _would_time_out(entries: Sequence[workflows.Entry], now_ms: int) -> bool:
-    """Return whether a requeue would only cancel a workflow. Its timeout keeps running in the dead-letter queue."""
+    """Return whether a requeue would only cancel a workflow or its step. Timeouts keep running in the dead-letter queue."""
     is_late = (deadline := forks.deadline_of(entries)) is not None and deadline <= now_ms
     return is_late and forks.has_failed(entries) and not forks.unfinished_undo(entries)
 

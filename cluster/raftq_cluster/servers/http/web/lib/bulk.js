@@ -2,18 +2,17 @@
 // claimed or have changed since.
 import { html } from './html.js'
 import { exact, line, shellQuote, tasks } from './format.js'
+import { cancel, describe, isChanged, MAX_IDS, requeue, sentence } from './actions.js'
 import { ApiError, isOutcomeUnknown, modify, read } from './api.js'
 import { isServed, workers } from './cluster.js'
 import { belongsTo } from './failures.js'
-import { baseQueue, requeuedIn, resultQueue } from './model.js'
+import { baseQueue, resultQueue } from './model.js'
 import { field, openDialog } from './dialog.js'
 import { progress } from './progress.js'
-import { requestCancel, workflowOf } from './workflows.js'
 
 const MAX_LISTED = 100_000 // per action
 const PROGRESS_AFTER = 10_000 // about a second of counting
 const PAGE = 2000 // tasks per listing request
-const BATCH = 1000 // tasks per modify
 const CANARY_SIZE = 10
 const POLL_MS = 1000
 
@@ -35,8 +34,8 @@ async function collect(selections) {
     for (const each of selections) {
       for await (const page of pagesOf(each)) {
         const found = each.error ? page.tasks.filter(belongsTo(each)) : page.tasks
-        list.push(...found.map(({ id, version, queue, origin, reason_code: code }) => // errors are long
-          ({ id, version, queue, origin, needsFork: code === 'needs_fork' })))
+        list.push(...found.map(({ id, version, queue, modified, kind }) => // errors are long
+          ({ id, version, queue, modified, isWorkflow: kind === 'workflow' && queue !== resultQueue(baseQueue(queue)) })))
         scanned += page.tasks.length
         if (scanned >= PROGRESS_AFTER) toast ??= progress({ total: 1 })
         toast?.add(0, `Counting: ${exact(scanned)} tasks scanned`)
@@ -49,17 +48,7 @@ async function collect(selections) {
   }
   if (!list.length) progress({ total: 0, done: () => 'No matching tasks remain' }).end()
   const message = list.length >= MAX_LISTED ? 'More tasks match: repeat the action for the rest.' : ''
-  return { list: await withWorkflows(list.slice(0, MAX_LISTED)), message }
-}
-
-// Marks the workflows that have not ended. One task of a queue tells for all of them.
-async function withWorkflows(list) {
-  const samples = new Map(list.map(({ queue, id }) => [queue, id]))
-  const queues = new Set()
-  for (const [queue, id] of samples) {
-    if (queue !== resultQueue(baseQueue(queue)) && await workflowOf(id)) queues.add(queue)
-  }
-  return list.map((task) => ({ ...task, isWorkflow: queues.has(task.queue) }))
+  return { list: list.slice(0, MAX_LISTED), message }
 }
 
 const ifWorkflows = (list, text) => (list.some(({ isWorkflow }) => isWorkflow) ? ` ${text}` : '')
@@ -80,59 +69,66 @@ async function confirmSelection(selections, prompt) {
   return { list, form: list.length > 0 && await prompt(list, `${changed} ${message}`) }
 }
 
-// The node would refuse a whole batch that has a workflow which only a fork can continue.
-function forkAdvice(list, selections) {
-  const skipped = list.filter(({ needsFork }) => needsFork)
-  const { ids, queue, error } = selections.find((each) => each.queue === skipped[0]?.queue) ?? selections[0]
-  if (!skipped.length) return ''
-  const command = ids ? line('raftq fork', [skipped[0].id]) : line('raftq fork', [queue], withError({ error }) || '--all')
-  const which = skipped.length === 1 ? '1 workflow' : `${exact(skipped.length)} workflows`
-  return `${which} cannot be retried, because no step would run again. Fork instead: ${command}`
-}
-
 const withError = ({ error }) => error && `--error ${shellQuote(error)}`
-const requeue = (each, options = '') => (each.ids
+const requeueCommand = (each, options = '') => (each.ids
   ? line('raftq requeue', each.ids, options)
   : line('raftq requeue', [each.queue], [withError(each) || '--all', options].filter(Boolean).join(' ')))
 const rm = (each) => (each.ids
   ? line('raftq rm', each.ids)
   : ['raftq rm --queue', shellQuote(each.queue), withError(each)].filter(Boolean).join(' '))
 
-// Changes or deletes the tasks that are still at the counted version. Returns how many.
-async function apply(kind, parts) {
-  let left = parts
+const idsOf = (list) => list.map(({ id }) => id)
+
+// The node leaves alone the tasks that have changed after the time `before`.
+const requeueCounted = (options) => (batch) =>
+  requeue(idsOf(batch), { before: Math.max(...batch.map(({ modified }) => modified)), ...options })
+
+// Deletes the tasks that are still at the counted version.
+async function deleteCounted(batch) {
+  let left = batch.map(({ id, version }) => ({ id, version }))
   while (left.length) {
     try {
-      await modify({ [kind]: left })
+      await modify({ deletes: left })
       break
     } catch (error) {
       if (error.code !== 'dependency') throw error
-      const failed = new Set(error.failed.map(({ id }) => id))
+      const failed = new Set(idsOf(error.failed))
       left = left.filter(({ id }) => !failed.has(id))
     }
   }
-  return left.length
+  return left.map(({ id }) => ({ id, outcome: 'deleted' }))
 }
 
-async function inBatches(kind, parts, toast, after = async () => '') {
-  let end = ''
+// Passes batches of tasks to `act`, which returns their results, and adds these to `results`. Returns why it ended
+// early, or else what `after` returns.
+async function inBatches(act, list, toast, results, after = async () => '') {
   try {
-    for (let start = 0; start < parts.length && !toast.isStopped && !end; start += BATCH) {
-      toast.add(await apply(kind, parts.slice(start, start + BATCH)))
+    for (let start = 0; start < list.length && !toast.isStopped; start += MAX_IDS) {
+      const added = await act(list.slice(start, start + MAX_IDS))
+      results.push(...added)
+      toast.add(added.filter(isChanged).length)
     }
-    end = await after()
+    return await after()
   } catch (error) {
     if (!(error instanceof ApiError)) throw error
-    end = isOutcomeUnknown(error)
+    return isOutcomeUnknown(error)
       ? `The outcome of the remaining tasks is unknown: ${error.message}. Check them and try again.`
       : `${error.message}.`
   }
-  return end
 }
 
-// Resets a task and moves it to its origin queue, unless `to` is given.
-const reset = (to) => (task) =>
-  ({ id: task.id, version: task.version, ...requeuedIn(to || task.origin || baseQueue(task.queue)) })
+// Says why tasks were refused. If they need a fork, it names the command for the whole selection.
+function refusals(results, selections, list) {
+  const refused = results.filter(({ outcome }) => outcome === 'refused')
+  if (refused.length < 2) return refused.length ? sentence(refused[0].detail) : ''
+  const { queue } = list.find(({ id }) => id === refused[0].id)
+  const selection = selections.find((each) => each.queue === queue)
+  if (!selection || !refused.every(({ needs_fork: needsFork }) => needsFork)) {
+    return `${tasks(refused.length)} were refused. For example: ${refused[0].detail}`
+  }
+  const command = line('raftq fork', [queue], withError(selection) || '--all')
+  return `${exact(refused.length)} workflows cannot be retried, because no step would run again. Fork instead: ${command}`
+}
 
 const some = (n, all) => (n < all ? `${n} of these ${all}` : all === 1 ? 'It' : 'All')
 
@@ -161,57 +157,71 @@ async function reportOutcome(canary, toast) {
   if (!toast.isStopped) toast.end(failedAgain ? `${failedAgain}.` : canary.length === 1 ? 'It completed.' : 'All completed.')
 }
 
+// Asks the node which workflows it would refuse to requeue. Returns their results, and the other tasks.
+async function withoutRefused(list) {
+  const workflows = list.filter(({ isWorkflow }) => isWorkflow)
+  const refused = []
+  for (let start = 0; start < workflows.length; start += MAX_IDS) {
+    const results = await requeue(idsOf(workflows.slice(start, start + MAX_IDS)), { dry_run: true })
+    refused.push(...results.filter(({ outcome }) => outcome === 'refused'))
+  }
+  const ids = new Set(idsOf(refused))
+  return { refused, runnable: list.filter(({ id }) => !ids.has(id)) }
+}
+
 export async function retryTasks(selections) {
-  const all = selections.map((each) => requeue(each))
-  const runnable = (list) => list.filter(({ needsFork }) => !needsFork)
-  const canary = (list) => line('raftq requeue', runnable(list).slice(0, CANARY_SIZE).map(({ id }) => id))
+  const all = selections.map((each) => requeueCommand(each))
   const isOne = selections.length === 1 && selections[0].ids?.length === 1
-  const { list, form } = await confirmSelection(selections, (found, message) => (isOne || !runnable(found).length ? new FormData() : openDialog({
-    title: `Retry ${tasks(runnable(found).length)}`,
-    message: `${message} Each task returns to its original queue, with its attempt count reset.`
-      + ifWorkflows(found, `A workflow resumes at its failed step, and repeats no step that has succeeded. ${forkAdvice(found, selections)}`),
-    fields: runnable(found).length > CANARY_SIZE && html`<fieldset><legend class="sr-only">Rollout</legend>
-      <label><input type="radio" name="how" value="first" checked>${CANARY_SIZE} first, the rest if those succeed</label>
-      <label><input type="radio" name="how" value="all">All at once</label></fieldset>`,
-    commands: (values) => (values.get('how') === 'first' ? [canary(found)] : all),
-    submit: `Retry ${tasks(runnable(found).length)}`,
-  })))
+  let [results, runnable] = [[], []]
+  const { list, form } = await confirmSelection(selections, async (found, message) => {
+    ({ refused: results, runnable } = await withoutRefused(found))
+    return isOne || !runnable.length ? new FormData() : openDialog({
+      title: `Retry ${tasks(runnable.length)}`,
+      message: `${message} Each task returns to its original queue, with its attempt count reset.`
+        + ifWorkflows(found, `A workflow resumes at its failed step, and repeats no step that has succeeded. ${refusals(results, selections, found)}`),
+      fields: runnable.length > CANARY_SIZE && html`<fieldset><legend class="sr-only">Rollout</legend>
+        <label><input type="radio" name="how" value="first" checked>${CANARY_SIZE} first, the rest if those succeed</label>
+        <label><input type="radio" name="how" value="all">All at once</label></fieldset>`,
+      commands: (values) => (values.get('how') === 'first' ? [line('raftq requeue', idsOf(runnable.slice(0, CANARY_SIZE)))] : all),
+      submit: `Retry ${tasks(runnable.length)}`,
+    })
+  })
   if (!form) return
-  const changes = runnable(list).map(reset())
-  const total = changes.length
+  const total = runnable.length
   if (!total) {
-    progress({ total, done: () => 'Nothing was retried' }).end(forkAdvice(list, selections))
+    progress({ total, done: () => 'Nothing was retried' }).end(refusals(results, selections, list))
     return
   }
-  const single = (n) => (n ? `${list[0].id} requeued` : `${list[0].id} was modified concurrently: check it and try again`)
-  const done = (n) => (isOne ? single(n) : `${tasks(n)} requeued`)
+  const done = (n) => (isOne && results.length ? describe(results[0]) : `${tasks(n)} requeued`)
   const toast = progress({ total, done, command: all[0] })
-  const first = form.get('how') === 'first' ? changes.splice(0, CANARY_SIZE) : []
+  const first = form.get('how') === 'first' ? runnable.splice(0, CANARY_SIZE) : []
   const outcome = async () => {
     const failedAgain = await outcomeOf(first, toast)
     return failedAgain && `${failedAgain}: the rest were not retried.`
   }
-  const end = first.length ? await inBatches('changes', first, toast, outcome) : ''
-  toast.end(end || await inBatches('changes', changes, toast))
-  if (!isOne && total <= CANARY_SIZE) reportOutcome(changes, toast).catch(() => {}) // the outcome is optional
+  const end = (first.length && await inBatches(requeueCounted(), first, toast, results, outcome))
+    || await inBatches(requeueCounted(), runnable, toast, results)
+  const problem = end || (isOne ? '' : refusals(results, selections, list))
+  toast.end(problem)
+  if (!isOne && !problem && total <= CANARY_SIZE) reportOutcome(runnable, toast).catch(() => {}) // the outcome is optional
 }
 
 export async function move(selections) {
   const commands = (form) =>
-    selections.map((each) => requeue(each, `--to ${shellQuote(form.get('to') || 'QUEUE')}`))
+    selections.map((each) => requeueCommand(each, `--to ${shellQuote(form.get('to') || 'QUEUE')}`))
   const { list, form } = await confirmSelection(selections, (found, message) => openDialog({
     title: `Move ${tasks(found.length)}`,
     message: `${message} They keep their ids and values, and become ready immediately, with their attempt count reset.`
-      + ifWorkflows(found, 'Workflows are skipped, because they would lose their journals.'),
+      + ifWorkflows(found, 'Workflows are skipped, because only their own function can continue them.'),
     fields: field('Destination queue', 'to', '', `${baseQueue(found[0].queue)}/parked`),
     check: (values) => (/^\S+$/.test(values.get('to')) ? '' : 'Enter a queue name without spaces.'),
     commands,
     submit: `Move ${tasks(found.length)}`,
   }))
   if (!form) return
-  const to = form.get('to')
+  const [to, results] = [form.get('to'), []]
   const toast = progress({ total: list.length, done: (n) => `${tasks(n)} moved to ${to}`, command: commands(form)[0] })
-  toast.end(await inBatches('changes', withoutWorkflows(list).map(reset(to)), toast))
+  toast.end(await inBatches(requeueCounted({ to }), withoutWorkflows(list), toast, results) || refusals(results, selections, list))
 }
 
 export async function remove(selections) {
@@ -224,13 +234,14 @@ export async function remove(selections) {
     danger: true,
   }))
   if (!form) return
-  const toast = progress({ total: list.length, done: (n) => `${tasks(n)} deleted${ifWorkflows(list, 'or cancelled')}` })
-  const cancelWorkflows = async () => {
-    for (const { id, isWorkflow } of list) {
-      if (isWorkflow && !toast.isStopped) toast.add(Number((await requestCancel(id)).accepted))
-    }
-    return ''
-  }
-  const targets = withoutWorkflows(list).map(({ id, version }) => ({ id, version }))
-  toast.end(await inBatches('deletes', targets, toast, cancelWorkflows))
+  const [workflows, deleted, cancelled] = [list.filter(({ isWorkflow }) => isWorkflow), [], []]
+  const requested = () => cancelled.filter(isChanged).length
+  const done = () => [
+    (deleted.length > 0 || !workflows.length) && `${tasks(deleted.length)} deleted`,
+    workflows.length > 0 && `Cancellation of ${exact(requested())} ${requested() === 1 ? 'workflow' : 'workflows'} requested`,
+  ].filter(Boolean).join('. ')
+  const toast = progress({ total: list.length, done })
+  toast.end(await inBatches(deleteCounted, withoutWorkflows(list), toast, deleted)
+    || await inBatches((batch) => cancel(idsOf(batch)), workflows, toast, cancelled)
+    || refusals(cancelled, selections, list))
 }

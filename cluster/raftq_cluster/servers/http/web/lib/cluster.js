@@ -2,7 +2,7 @@
 import { claimant, get, node, read } from './api.js'
 import { yieldToBrowser } from './poll.js'
 import { invalidate } from './updates.js'
-import { baseQueue, deadLetterQueue, emptyRow, grouped, isSchedules, matches, resultQueue, settingOf } from './model.js'
+import { baseQueue, emptyRow, isSchedules, matches, rowOf, settingOf } from './model.js'
 
 const CACHE_MS = 1000
 const MAX_QUEUES = 10_000
@@ -50,18 +50,15 @@ export const queueList = { isTruncated: false, total: null }
 // The queues with the most tasks, sorted by name.
 export const queues = cached(async () => {
   await members()
-  const { queues: found, total } = await read('/v1/queues', { sort: 'tasks', limit: MAX_QUEUES })
+  const { functions, total } = await read('/v1/job-counts', { sort: 'tasks', limit: MAX_QUEUES })
   await yieldToBrowser()
-  const rows = grouped(found).sort((a, b) => (a.name < b.name ? -1 : 1))
+  const rows = functions.map(rowOf)
   await yieldToBrowser()
   Object.assign(queueList, { isTruncated: total.queues > MAX_QUEUES, total })
   return withServed(rows)
 }, CACHE_MS)
 
-const counted = async (names) => {
-  const exact = names.flatMap((name) => [name, deadLetterQueue(name), resultQueue(name)])
-  return grouped((await read('/v1/queues', { exact })).queues)
-}
+const counted = async (names) => (await read('/v1/job-counts', { exact: names })).functions.map(rowOf)
 
 // Completes rows of a truncated list, which may have a queue without its dead-letter queue.
 export async function completeRows(rows) {

@@ -17,33 +17,11 @@ export const emptyRow = (name) => ({
   finished: 0, oldest: null, paused: false, order: '',
 })
 
-// Merges each queue with its dead-letter and result queues into one row. Sorted by name.
-export function grouped(queues) {
-  const rows = new Map()
-  for (const queue of queues) {
-    const name = baseQueue(queue.name)
-    const row = rows.get(name) ?? emptyRow(name)
-    rows.set(name, row)
-    const suffix = suffixOf(queue.name)
-    if (suffix === RESULTS) row.finished = queue.tasks
-    else if (suffix === DEAD_LETTER) row.failed = queue.tasks
-    else {
-      Object.assign(row, {
-        waiting: queue.ready,
-        running: queue.claimed,
-        maxRunning: queue.max_running, // undefined: no limit
-        rate: queue.rate, // likewise
-        nextAt: queue.next_claim_at,
-        scheduled: queue.delayed - queue.retrying - queue.blocked,
-        retrying: queue.retrying,
-        blocked: queue.blocked,
-        oldest: queue.oldest_ready_at,
-        paused: queue.paused,
-        order: queue.order,
-      })
-    }
-  }
-  return [...rows.values()]
+// An item of /v1/job-counts, with the settings of the function's own queue.
+export function rowOf({ queue, ...counts }) {
+  if (!queue) return { ...emptyRow(counts.name), ...counts }
+  const { max_running: maxRunning, rate, next_claim_at: nextAt, oldest_ready_at: oldest, paused, order } = queue
+  return { ...counts, maxRunning, rate, nextAt, oldest, paused, order } // undefined: no limit
 }
 
 const MAX_RULE = 60 // characters displayed
@@ -76,7 +54,3 @@ export function settingOf(name, rule, settings) {
 
 export const matches = (pattern, name) =>
   (pattern.endsWith('*') ? name.startsWith(pattern.slice(0, -1)) : pattern === name)
-
-// The fields of a change that requeues a task. A redrive policy of SQS counts its claims.
-export const requeuedIn = (queue) =>
-  ({ queue, delay_ms: 0, attempt: 0, err: '', ...(queue.startsWith('/sqs/') && { reset_claims: true }) })

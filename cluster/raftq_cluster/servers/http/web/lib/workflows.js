@@ -1,6 +1,7 @@
 // Workflows that are still stored: their timeline, and the actions that go through their journal.
 import { html } from './html.js'
 import { exact, line } from './format.js'
+import { cancel as cancelTasks, describe } from './actions.js'
 import { button, notice } from './components.js'
 import { checkValue, openDialog, valueField, valueOf } from './dialog.js'
 import { runAction } from './progress.js'
@@ -13,8 +14,6 @@ const MAX_SHOWN = 200 // steps, and also signals; the newest
 
 // The workflow with its timeline; undefined if the task is none.
 export const workflowOf = async (id) => (await get('/v1/workflows', { id }, { isExact: true })).workflows[0]
-
-export const requestCancel = (id) => change('POST', '/v1/workflows/cancel', { id, claimant: claimant.name })
 
 const hasEnded = ({ state }) => ['finished', 'failed', 'cancelled'].includes(state)
 const text = (value) => (value === null || value === undefined ? '' : JSON.stringify(value))
@@ -53,7 +52,7 @@ export const signalButtons = ({ id, workflow, waits: { signals = [] } = {} }, ki
 // A workflow is never edited, moved or copied as a task, and is deleted only when nothing is left to compensate.
 export function workflowActions(workflow, task) {
   const requires = `change:${workflow.workflow}`
-  const cancel = button('cancelWorkflow', 'Cancel', { kind: 'danger', requires })
+  const cancel = button('cancelWorkflow', 'Cancel', { kind: 'danger', requires: `change:${task.queue}` })
   const isDeadEnd = workflow.state === 'failed' && !task.cancelled && !!workflow.requeue_refusal
   const again = workflow.successor
     ? html`<a class="button" href="${taskPage(workflow.successor)}">Open its fork</a>`
@@ -94,8 +93,7 @@ export async function cancelWorkflow({ id }) {
     danger: true,
   })
   if (!confirmed) return
-  await runAction(() => requestCancel(id),
-    ({ accepted }) => (accepted ? `Cancellation of ${id} requested` : `${id} has already ended`), command)
+  await runAction(() => cancelTasks([id]), ([result]) => describe(result), command)
 }
 
 export const confirmRetry = ({ id, steps, repeats = [] }) => openDialog({

@@ -5,7 +5,7 @@ import { icon, queue, state } from '../lib/icons.js'
 import { empty, filter, pageHeader, table } from '../lib/components.js'
 import { get, read } from '../lib/api.js'
 import { completeRows, now, queueList, queues } from '../lib/cluster.js'
-import { grouped } from '../lib/model.js'
+import { rowOf } from '../lib/model.js'
 import { queuePage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
 
@@ -81,9 +81,9 @@ class Queues extends Page {
   async found() {
     const list = await queues()
     if (!this.namePrefix || !queueList.isTruncated) return list
-    const { queues: others } = await read('/v1/queues', { prefix: this.namePrefix, sort: 'tasks', limit: MAX_ROWS })
+    const { functions: others } = await read('/v1/job-counts', { prefix: this.namePrefix, sort: 'tasks', limit: MAX_ROWS })
     const names = new Set(list.map(({ name }) => name))
-    return [...list, ...grouped(others).filter(({ name }) => !names.has(name))]
+    return [...list, ...others.map(rowOf).filter(({ name }) => !names.has(name))]
   }
 
   onSearch(query, prefix) {

@@ -6,16 +6,17 @@ import {
 import { icon, state as mark } from '../lib/icons.js'
 import { button, pageHeader, section, waitReason } from '../lib/components.js'
 import { checkValue, openDialog, valueField, valueOf } from '../lib/dialog.js'
+import { cancel, describe, requeue } from '../lib/actions.js'
 import { move, remove, retryTasks } from '../lib/bulk.js'
 import { runAction } from '../lib/progress.js'
 import '../lib/traceback.js'
 import '../lib/timeline.js'
-import { claimant as me, get, modify, parse, read } from '../lib/api.js'
+import { get, modify, parse, read } from '../lib/api.js'
 import { canReadAll, now } from '../lib/cluster.js'
 import { belongsTo, failures } from '../lib/failures.js'
 import { describeEvent } from '../lib/events.js'
 import { dependencyGraph } from '../lib/dependencies.js'
-import { baseQueue, requeuedIn, resultQueue } from '../lib/model.js'
+import { baseQueue, resultQueue } from '../lib/model.js'
 import { errorPage, queuePage, recordPage, taskPage } from '../lib/routes.js'
 import { recordsOrNone } from '../lib/history.js'
 import {
@@ -245,19 +246,19 @@ class Task extends Page {
     if (this.data.workflow) return workflowActions(this.data.workflow, this.data.task)
     if (this.data.task.kind === 'workflow') return [] // its journal cannot be read now, or not with this token
     const back = `delete:${queue} insert:${base}`
-    const editing = state === 'failed' ? back : `change:${queue}`
+    const editing = state === 'failed' ? `change:${queue} ${back}` : `change:${queue}`
     const edit = value !== undefined && button('edit', 'Edit', { key: 'e', requires: editing })
     const away = button('move', 'Move', { requires: `delete:${queue}` })
     const gone = button('delete', 'Delete', { kind: 'danger', requires: `delete:${queue}` })
-    const cancel = this.data.isJob && button('cancel', 'Cancel', { kind: 'danger', requires: `change:${queue}` })
+    const stop = this.data.isJob && button('cancel', 'Cancel', { kind: 'danger', requires: `change:${queue}` })
     const rerun = button('rerun', 'Rerun', { key: 'r', requires: key ? `insert:${base} change:${base}` : `insert:${base}` })
     if (cancelled) return hasEnded({ queue }) && [rerun, gone] // also a failed child, which cannot be requeued
     return {
-      failed: [button('retry', 'Retry', { key: 'r', kind: 'primary', requires: back }), edit, away, cancel, gone],
-      waiting: [edit, away, cancel, gone],
-      blocked: [edit, cancel, gone],
-      scheduled: [button('runNow', 'Run now', { key: 'r', kind: 'primary', requires: `change:${queue}` }), edit, cancel, gone],
-      running: cancel || button('cancel', 'Cancel', { kind: 'danger', requires: `delete:${queue}` }),
+      failed: [button('retry', 'Retry', { key: 'r', kind: 'primary', requires: back }), edit, away, stop, gone],
+      waiting: [edit, away, stop, gone],
+      blocked: [edit, stop, gone],
+      scheduled: [button('runNow', 'Run now', { key: 'r', kind: 'primary', requires: `change:${queue}` }), edit, stop, gone],
+      running: stop || button('cancel', 'Cancel', { kind: 'danger', requires: `delete:${queue}` }),
     }[state === 'retrying' ? 'scheduled' : state] ?? [rerun, gone]
   }
 
@@ -310,7 +311,7 @@ class Task extends Page {
   }
 
   async cancel() {
-    const { task, state, isJob } = this.data
+    const { task, state } = this.data
     const { id } = task
     const running = `${task.claimant} stops the task at its next lease renewal. Its side effects are not rolled back. `
     const form = await openDialog({
@@ -321,22 +322,17 @@ class Task extends Page {
       danger: true,
     })
     if (!form) return
-    await this.perform(runAction(async () => {
-      const { version, claimant } = await read(this.address) // its lease may have been renewed meanwhile
-      // Like job.cancel(): a running job keeps its concurrency slot until its function has returned.
-      const action = isJob ? { changes: [{ id, version, cancel: 'on request' }] } : { deletes: [{ id, version }] }
-      return modify({ ...claimant && { claimant, by: me.name }, ...action })
-    }, `${id} cancelled`, line('raftq cancel', [id])))
+    await this.perform(runAction(() => cancel([id]), ([result]) => describe(result), line('raftq cancel', [id])))
   }
 
   async edit() {
     const { task, state, base } = this.data
     const { id } = task
     const isFailed = state === 'failed'
-    const reset = isFailed ? requeuedIn(base) : {}
     const command = (values) => {
-      const rest = JSON.stringify({ id, version: task.version, ...reset }).slice(1, -1)
-      return `raftq modify - <<< ${shellQuote(`{"changes":[{${rest},"value":${valueOf(values)}}]}`)}`
+      const rest = JSON.stringify({ id, version: task.version }).slice(1, -1)
+      const save = `raftq modify - <<< ${shellQuote(`{"changes":[{${rest},"value":${valueOf(values)}}]}`)}`
+      return isFailed ? `${save} && ${line('raftq requeue', [id])}` : save
     }
     const form = await openDialog({
       title: `Edit ${id}`,
@@ -347,9 +343,12 @@ class Task extends Page {
       submit: isFailed ? 'Save and retry' : 'Save',
     })
     if (!form) return
-    const change = { id, version: task.version, ...reset, value: parse(form.get('value')) }
-    const message = isFailed ? `${id} requeued` : `${id} updated`
-    await this.perform(runAction(() => modify({ changes: [change] }), message, command(form)))
+    const change = { id, version: task.version, value: parse(form.get('value')) }
+    const save = async () => {
+      await modify({ changes: [change] })
+      return isFailed ? describe((await requeue([id]))[0]) : `${id} updated`
+    }
+    await this.perform(runAction(save, (message) => message, command(form)))
   }
 }
 

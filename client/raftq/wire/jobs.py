@@ -1,0 +1,184 @@
+"""Documents to list, count, cancel and requeue jobs. A workflow counts as a job here, and so does a plain task."""
+
+from typing import Annotated, Final, Literal, TypeAlias
+
+from msgspec import UNSET, Meta, UnsetType, field
+
+from raftq.wire.documents import (
+    ANONYMOUS,
+    Claimant,
+    Document,
+    Id,
+    IdempotencyKey,
+    JobState,
+    Prefixes,
+    QueueName,
+    Reply,
+    Task,
+    TaskKey,
+    TimeMs,
+    TopLevelReply,
+)
+from raftq.wire.queues import Queue, QueueSort, QueuesTotal
+
+MAX_IDS: Final = 1_000  # in one request
+ON_REQUEST: Final = "on request"  # the ``Task.cancelled`` of a job that a client has cancelled
+
+StateFilter: TypeAlias = Literal["", JobState]
+Outcome: TypeAlias = Literal[
+    "cancelled", "cancel_requested", "deleted", "requeued", "unchanged", "refused", "not_found"
+]
+# The outcomes with an effect.
+CHANGED: Final = ("cancelled", "cancel_requested", "deleted", "requeued")
+
+
+def may_be_function(queue: str) -> bool:
+    """Return whether a name has the form APP/FUNCTION, as the queues of jobs have."""
+    return "/" in queue.strip("/")
+
+
+def is_under(queue: str, path: str) -> bool:
+    """Compare whole segments: /shop contains /shop/report, but not /shopping/report."""
+    return f"{queue}/".startswith(f"{path.rstrip('/')}/")
+
+
+class JobFilter(Document):
+    """The fields that select jobs."""
+
+    queue: Annotated[str, Meta(max_length=256)] = ""
+    path: Annotated[str, Meta(max_length=256)] = ""
+    state: StateFilter = ""
+    err: Annotated[str, Meta(max_length=4_096)] = ""
+    error: Annotated[str, Meta(max_length=4_096)] = ""
+    cursor: Annotated[
+        str, Meta(pattern=r"^([0-9]{1,16}:[0-9]:[0-9][0-9-]{0,60}:[^\x00-\x20]{0,256})?$")
+    ] = ""
+
+
+class JobsRequest(JobFilter):
+    """List jobs, queue by queue.
+
+    ``queue`` selects a function's queue with its dead-letter and done queues, or only one of the latter. ``path`` selects
+    all queues at or below it, such as those of an app. With neither, all queues with names like ``APP/FUNCTION`` are
+    listed. ``err`` is a part of a job's last error, and ``error`` its exact short form.
+
+    Send ``next`` of a response as ``cursor``, with the same filter. A page can be empty without being the last one.
+    """
+
+    limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
+    omit_values: bool = False
+
+
+class JobsReply(TopLevelReply, kw_only=True):
+    """The tasks of the jobs that match. If there is another page, ``next`` is its cursor."""
+
+    tasks: list[Task]
+    next: str | UnsetType = UNSET
+
+
+class JobCountsRequest(Document):
+    """Count jobs by function and state: of the functions in ``exact``, of those with a ``prefix``, or else of all.
+
+    ``limit`` and ``sort`` apply to their queues, as in a list of queues. So a function's counts can be incomplete if the
+    limit is reached.
+    """
+
+    prefix: Prefixes = field(default_factory=list)
+    # Each function has three queues.
+    exact: Annotated[list[str], Meta(max_length=333)] = field(default_factory=list)
+    sort: QueueSort = "name"
+    limit: Annotated[int, Meta(ge=1, le=100_000)] = 1_000
+    consistency: Literal["linearizable", "stale"] = "linearizable"
+
+
+class JobCounts(Reply, kw_only=True):
+    """The number of jobs of the function ``name`` in each state.
+
+    ``finished`` counts all that have ended and are kept, also cancelled jobs and failed children of workflows.
+    ``queue`` has the settings of the function's own queue, and is missing while that is empty.
+    """
+
+    name: str
+    waiting: int = 0
+    scheduled: int = 0
+    retrying: int = 0
+    blocked: int = 0
+    running: int = 0
+    failed: int = 0
+    finished: int = 0
+    queue: Queue | UnsetType = UNSET
+
+
+class JobCountsReply(TopLevelReply, kw_only=True):
+    """The functions that have jobs, by name. With ``sort=tasks``, ``total`` counts all queues, whatever the ``limit``."""
+
+    functions: list[JobCounts]
+    total: QueuesTotal | UnsetType = UNSET
+
+
+class ActionRequest(JobFilter):
+    """The fields that a cancellation and a requeue share."""
+
+    ids: Annotated[list[Id], Meta(max_length=MAX_IDS)] = field(default_factory=list)
+    key: TaskKey = ""
+    before: TimeMs | UnsetType = UNSET
+    claimant: Claimant = ANONYMOUS
+    dry_run: bool = False
+    idempotency_key: IdempotencyKey = ""
+
+
+class CancelRequest(ActionRequest):
+    """Cancel jobs and workflows, even while they run. Each is cancelled on its own.
+
+    Select them by ``ids``, by ``queue`` and ``key``, or with the filter of a list of jobs, page by page. With ``ids``,
+    ``queue`` must be their function, if it is given. A filter selects no dead-lettered job unless its ``state`` says so,
+    and leaves a child to its workflow if it selects both. Jobs that were created after ``before`` are left alone; with a
+    filter, the default is the time of the first page.
+
+    A job is kept as cancelled, and its worker stops it. With ``release``, it leaves its queue without waiting for that.
+    A workflow that has started first runs its compensations. A plain task is deleted if it is held, or if its queue is not
+    named like ``APP/FUNCTION``.
+
+    A retry with the same idempotency key changes nothing twice. So with a filter and a key, but without ``before``, the
+    first page is empty. A page that is retried omits the jobs that it has already changed.
+    """
+
+    release: bool = False
+
+
+class RequeueRequest(ActionRequest):
+    """Run jobs again, with their failure counts reset to 0. They are selected as for a cancellation.
+
+    A filter selects those that are dead-lettered or wait for a retry. By id or key, a job can also be finished or
+    cancelled. Jobs that were last changed after ``before`` are left alone, so one that fails again is not requeued twice.
+    ``to`` moves them to that queue instead of their own; by id also those that have not run yet.
+
+    A workflow resumes at its failed step. It is refused if no step would run.
+    """
+
+    to: QueueName | UnsetType = UNSET
+
+
+class ActionResult(Reply, kw_only=True, omit_defaults=True):
+    """What has happened to one job, or would happen without ``dry_run``.
+
+    ``cancel_requested`` means that a workflow ends only when a worker has run its compensations. ``detail`` says why a job
+    is ``unchanged`` or ``refused``, and what to run instead. ``needs_fork`` says that this is a fork.
+    """
+
+    id: str
+    outcome: Outcome
+    detail: str = ""
+    needs_fork: bool = False
+
+
+class ActionReply(TopLevelReply, kw_only=True):
+    """A result for each selected job; for ``ids`` in their order. If there is another page, ``next`` is its cursor.
+
+    With a filter, ``before`` is the time at which the selection was made. Send that of a dry run with the real request, so
+    that no newer job is changed.
+    """
+
+    results: list[ActionResult]
+    before: int | UnsetType = UNSET
+    next: str | UnsetType = UNSET

@@ -1,0 +1,20 @@
+// The node's verbs `cancel` and `requeue`, which have all the rules. Each returns a result for each id.
+import { change, claimant } from './api.js'
+
+export const MAX_IDS = 250 // per request; the node may read the journal of each
+
+const act = (path) => async (ids, options = {}) =>
+  (await change('POST', path, { ids, claimant: claimant.name, ...options })).results
+
+export const cancel = act('/v1/cancel')
+export const requeue = act('/v1/requeue')
+
+export const isChanged = ({ outcome }) => ['cancelled', 'cancel_requested', 'deleted', 'requeued'].includes(outcome)
+
+export const sentence = (text) => text.replace(/^(the|there|task|this) /, (word) => word[0].toUpperCase() + word.slice(1))
+
+// What has happened to one task, for a toast.
+export function describe({ id, outcome, detail }) {
+  if (outcome === 'cancel_requested') return `Cancellation requested: ${detail}`
+  return detail ? sentence(detail) : `${id} ${outcome}`
+}

@@ -1,0 +1,431 @@
+"""Carry out the verbs ``cancel`` and ``requeue``: select tasks, and submit one modification for each (see ``rules``).
+
+The modifications are submitted together and succeed or fail independently. If a task has changed since it was read, for
+example by a renewal, it is read and planned again.
+
+A retry must not requeue a job that has failed again, nor cancel the next use of a key. Two things prevent that:
+
+- A request with a filter has a time, ``before``, and leaves later tasks alone. Idempotency keys for a million jobs would
+  not fit into memory.
+- A request without that time derives an idempotency key for each try on each task. The fingerprint is that of the
+  request, not of the modification, so a retry gets the stored outcomes whatever it plans. If there is nothing to change,
+  a *probe* takes the modification's place: a condition that cannot hold, which finds or stores the outcome "nothing".
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+
+from msgspec import UNSET, json
+from msgspec.structs import replace
+
+from raftq.wire import documents as wire
+from raftq.wire import jobs as api
+from raftq.wire.formats import Format
+from raftq.wire.queues import QueuesRequest
+from raftq.wire.task_logs import LogsRequest
+from raftq.wire.workflow_api import WorkflowsRequest
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import permissions
+from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.outcomes import DEPEND
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.jobs import rules
+from raftq_cluster.service.jobs.listing import ACTIVE, Call, Cursor, Listing, States, has_error
+from raftq_cluster.service.jobs.rules import Plan
+from raftq_cluster.service.names import check_claimant, check_ids, check_key, check_queue
+from raftq_cluster.service.protocol import requests, responses
+from raftq_cluster.service.refusals import Refusal, refusal_of
+
+MAX_TRIES: Final = 20  # for a task that keeps changing
+PAGE_TASKS: Final = 250  # few, because the journal of each workflow may have to be read
+_BATCH_BYTES: Final = 2**20  # of new values; a batch is submitted when it has them
+_KEY_BYTES: Final = 16
+_IMPOSSIBLE_VERSION: Final = 2**31 - 1
+_NO_TASK: Final = "-"  # stands for the id if no task has a key
+# Refusals that concern one task. The last two fail the whole request, unless it has changed another task.
+_TASK_ERRORS: Final = ("invalid", "too_large", "forbidden", "store_full")
+
+
+class _Step(NamedTuple):
+    """One try on one task. ``name`` is the id by which it was selected, or "" for the request's key."""
+
+    name: str
+    task: wire.Task | None
+    plan: Plan
+
+
+class _Action(ABC):
+    """One request. A subclass has the rules of its verb."""
+
+    permission: int
+    """What the verb usually needs on the queue of a task."""
+
+    def __init__(self, call: Call, client: ServiceApi, request: Any) -> None:
+        self._call, self._client, self._request = call, client, request
+        self._reader = client.with_permissions(permissions.READ, permissions.EVERYWHERE)
+        self._index = client.status().index
+        self._before: int | None = None if request.before is UNSET else request.before
+        self._is_filter = not (request.ids or request.key)
+        self._results: dict[str, api.ActionResult] = {}
+        self._obstacle: Refusal | None = None  # the first missing permission, or lack of space
+        self._allowed: dict[tuple[int, str], bool] = {}  # by permissions and queue
+        self._selected: dict[str, bool] = {}  # by id
+        without_key = json.encode([self.permission, replace(request, idempotency_key="")])
+        self._fingerprint = blake2b(without_key, digest_size=FINGERPRINT_BYTES).digest()
+
+    @abstractmethod
+    def _passes(self) -> Sequence[States]:
+        """Return the states that the filter selects, as :meth:`Listing.page` takes them."""
+
+    @abstractmethod
+    def _is_later(self, task: wire.Task, before: int) -> bool:
+        """Return whether a task is too new for a request with the time ``before``."""
+
+    @abstractmethod
+    async def _plan(self, task: wire.Task) -> Plan:
+        """Apply the verb's rules to a task that was read without its value."""
+
+    @abstractmethod
+    def _result(self, step: _Step, after: wire.Task | None) -> api.ActionResult:
+        """Return the result of a modification that was applied. ``after`` is None if it has deleted the task."""
+
+    async def run(self) -> tuple[int, api.ActionReply]:
+        _check(self._request)
+        try:
+            reply = await (self._by_filter() if self._is_filter else self._by_name())
+        except Refusal as refusal:
+            if self._has_changed() and not self._request.dry_run:
+                detail = f"only some tasks may have been changed: {refusal.detail}"
+                raise Refusal("outcome_unknown", detail) from None
+            raise
+        if self._obstacle is not None and not self._has_changed():
+            raise self._obstacle
+        return self._index, reply
+
+    def _has_changed(self) -> bool:
+        return any(result.outcome in api.CHANGED for result in self._results.values())
+
+    # --- selection --------------------------------------------------------------------------------
+
+    async def _by_name(self) -> api.ActionReply:
+        names, queue = list(dict.fromkeys(self._request.ids)) or [""], self._request.queue
+        if self._request.key and not await self._allows(permissions.READ | self.permission, queue):
+            raise refusal_of(forbidden(self.permission, queue))
+        await self._apply(await self._find(names))
+        return api.ActionReply(results=[self._results[name] for name in names])
+
+    async def _by_filter(self) -> api.ActionReply:
+        request, passes = self._request, self._passes()
+        if request.cursor:
+            cursor = Cursor.parse(request.cursor)
+        elif self._before is not None:
+            cursor = Cursor(self._before)
+        else:
+            cursor = Cursor((await self._read("time", wire.TimeRequest())).now)
+            if request.idempotency_key and not request.dry_run:  # a retry would get a later time
+                return api.ActionReply(results=[], before=cursor.before, next=str(cursor))
+        self._before = cursor.before
+        listing = Listing(self._call, self._client, request)
+        tasks, following = await listing.page(passes, cursor, PAGE_TASKS)
+        self._index = listing.index
+        await self._apply(
+            {task.id: task for task in tasks if not self._is_later(task, cursor.before)}
+        )
+        results, next_ = list(self._results.values()), str(following) if following else UNSET
+        return api.ActionReply(results=results, before=cursor.before, next=next_)
+
+    async def _read(self, verb: str, document: wire.Document) -> Any:
+        """Read with the node's permissions, because a client may change a task without ``read``."""
+        self._index, reply = await self._call(self._reader, verb, document, "json")
+        return reply
+
+    async def _find(self, names: Sequence[str]) -> dict[str, wire.Task | None]:
+        """Read tasks without their values. None stands for one that is missing, or of another function."""
+        request, found = self._request, dict[str, wire.Task | None].fromkeys(names)
+        if request.key:
+            query = wire.TasksRequest(queue=request.queue, key=request.key, omit_values=True)
+            return {"": next(iter((await self._read("tasks", query)).tasks), None)}
+        query = wire.TasksRequest(id=list(names), limit=api.MAX_IDS, omit_values=True)
+        for task in (await self._read("tasks", query)).tasks:
+            if request.queue in ("", task.queue, rules.function_of(task)):
+                found[task.id] = task
+        return found
+
+    def _matches(self, task: wire.Task) -> bool:
+        """Return whether the filter selects a task."""
+        request = self._request
+        is_there = request.queue in (task.queue, rules.function_of(task)) or (
+            request.path and api.is_under(task.queue, request.path)
+        )
+        has_state = any(task.state in states for states in self._passes())
+        return bool(is_there) and has_state and has_error(task, request)
+
+    async def _is_selected(self, id_: str) -> bool:
+        if id_ not in self._selected:
+            task = (await self._find([id_]))[id_]
+            self._selected[id_] = (
+                task is not None
+                and self._matches(task)
+                and await self._allows(permissions.READ, task.queue)
+            )
+        return self._selected[id_]
+
+    async def _allows(self, wanted: int, queue: str) -> bool:
+        if (wanted, queue) not in self._allowed:
+            self._allowed[wanted, queue] = await self._client.allows(wanted, queue)
+        return self._allowed[wanted, queue]
+
+    async def _step(self, name: str, task: wire.Task | None) -> _Step:
+        """Plan a try. As for a modification, a task is hidden from a client that may neither read it nor do this."""
+        if task is not None:
+            is_later = self._before is not None and self._is_later(task, self._before)
+            if is_later or (self._is_filter and not self._matches(task)):
+                plan = rules.unchanged(task.id, "has changed since it was selected")
+            else:
+                plan = await self._plan(task)
+            needed = (
+                _permission_for(plan.modification, task) if plan.modification else self.permission
+            )
+            if await self._allows(permissions.READ | needed, task.queue):
+                return _Step(name, task, plan)
+        which = name or f"with the key {self._request.key!r} in {self._request.queue}"
+        missing = api.ActionResult(id=name, outcome="not_found", detail=f"there is no task {which}")
+        return _Step(name, None, Plan(missing))
+
+    # --- modification -----------------------------------------------------------------------------
+
+    async def _apply(self, tasks: dict[str, Any]) -> None:
+        """Put a result for each of the tasks into ``_results``."""
+        for attempt in range(MAX_TRIES):
+            conflicts: list[str] = []
+            batch: list[_Step] = []
+            size_bytes = 0
+            for name in sorted(tasks, key=lambda name: _rank(tasks[name])):
+                batch.append(step := await self._step(name, tasks[name]))
+                changes = step.plan.modification.changes if step.plan.modification else ()
+                size_bytes += sum([len(change.value or b"") for change in changes])
+                if size_bytes >= _BATCH_BYTES:
+                    conflicts += await self._submit(batch, attempt)
+                    batch, size_bytes = [], 0
+            conflicts += await self._submit(batch, attempt)
+            if not conflicts:
+                return
+            tasks = await self._find(conflicts)
+        for name, task in tasks.items():
+            id_ = name if task is None else task.id
+            detail = f"the task {id_} has changed during each of {MAX_TRIES} tries: try again"
+            self._results[name] = rules.refused(id_, detail).result
+
+    async def _submit(self, steps: Sequence[_Step], attempt: int) -> list[str]:
+        """Submit the modifications of some steps, and record the results. Return the names that need another try."""
+        has_keys = (
+            self._request.idempotency_key and self._before is None and not self._request.dry_run
+        )
+        sent = [step for step in steps if has_keys or step.plan.modification]
+        if self._request.dry_run and self._is_filter:
+            # Only the permissions remain to be checked, and one task of each queue shows them.
+            sent = list({step.task and step.task.queue: step for step in sent}.values())
+        self._results |= {step.name: step.plan.result for step in steps}
+        for step in sent:
+            del self._results[step.name]  # until its modification is known to be applied
+        if self._request.dry_run:
+            replies = [await self._dry_run(step) for step in sent]
+        else:
+            keys = [self._key_of(step, attempt) if has_keys else "" for step in sent]
+            replies = await self._run(list(map(self._operation_of, sent, keys)))
+        conflicts, errors = [], []
+        for step, reply in zip(sent, replies, strict=True):
+            id_ = step.plan.result.id
+            if isinstance(reply, wire.ModifyReply):
+                after, is_dry = next(iter(reply.changed), None), self._request.dry_run
+                self._results[step.name] = step.plan.result if is_dry else self._result(step, after)
+            elif reply.code == "dependency" and reply.failed[0].part != DEPEND:
+                conflicts.append(step.name)
+            elif reply.code == "dependency":
+                # A probe, perhaps that of an earlier copy of the request.
+                nothing = rules.unchanged(id_, "has changed since this request was first sent")
+                self._results[step.name] = (nothing if step.plan.modification else step.plan).result
+            elif reply.code in _TASK_ERRORS:
+                self._results[step.name] = rules.refused(id_, reply.detail).result
+                self._obstacle = self._obstacle or (
+                    reply if reply.code in _TASK_ERRORS[2:] else None
+                )
+            else:
+                errors.append(reply)
+        if errors:
+            raise next((error for error in errors if error.code == "outcome_unknown"), errors[0])
+        return conflicts
+
+    def _key_of(self, step: _Step, attempt: int) -> str:
+        """The first key is the request's own, so that a client can delete it, and its reuse is noticed."""
+        key: str = self._request.idempotency_key
+        if not attempt and step.name in ("", *self._request.ids[:1]):
+            return key
+        return blake2b(json.encode([key, step.name, attempt]), digest_size=_KEY_BYTES).hexdigest()
+
+    def _operation_of(self, step: _Step, key: str) -> op.Modify:
+        probe = wire.Target(id=step.plan.result.id or _NO_TASK, version=_IMPOSSIBLE_VERSION)
+        document = step.plan.modification or wire.ModifyRequest(depends=[probe])
+        operation = requests.modify_of(self._client, document, "json")
+        if not key:
+            return operation
+        header = op.header_of(operation)._replace(key=key, fingerprint=self._fingerprint)
+        return operation._replace(header=header)
+
+    async def _run(self, operations: Sequence[op.Modify]) -> list[wire.ModifyReply | Refusal]:
+        replies: list[wire.ModifyReply | Refusal] = []
+        if operations:
+            self._index, outcomes = await self._client.run(operations)
+            for outcome in outcomes:
+                try:
+                    replies.append(responses.render_modify(self._index, outcome, "json"))
+                except Refusal as refusal:
+                    replies.append(refusal)
+        return replies
+
+    async def _dry_run(self, step: _Step) -> wire.ModifyReply | Refusal:
+        assert step.plan.modification is not None
+        document = replace(step.plan.modification, dry_run=True)
+        try:
+            reply: wire.ModifyReply = (await self._call(self._client, "modify", document, "json"))[
+                1
+            ]
+        except Refusal as refusal:
+            return refusal
+        return reply
+
+
+def _check(request: api.ActionRequest) -> None:
+    check_claimant(request.claimant)
+    check_ids(request.ids, "ids")
+    if request.idempotency_key:
+        check_key(request.idempotency_key)
+    if request.queue:
+        check_queue(request.queue, "queue")
+    if request.key and (request.ids or not request.queue):
+        raise Refusal("invalid", "key needs queue, and cannot be combined with ids", field="key")
+    has_filter = request.path or request.state or request.err or request.error or request.cursor
+    if (request.ids or request.key) and has_filter:
+        detail = "ids and key cannot be combined with path, state, err, error or cursor"
+        raise Refusal("invalid", detail, field="ids")
+    if not (request.ids or request.queue or request.path):
+        raise Refusal("invalid", "ids, queue or path must be given", field="ids")
+
+
+def _permission_for(modification: wire.ModifyRequest, task: wire.Task) -> int:
+    """Return the permission that a modification needs on the queue of its task."""
+    stays = any(change.queue in (UNSET, task.queue) for change in modification.changes)
+    return permissions.CHANGE if stays else permissions.DELETE
+
+
+def _rank(task: wire.Task | None) -> tuple[int, int]:
+    """Order tasks so that none gets to react to the cancellation of another.
+
+    Blocked tasks come first and the newest of them first, because one that waits for any end could otherwise start.
+    Children come after their workflows.
+    """
+    if task is None or task.after:
+        return 0, 0 if task is None else -task.created
+    return (2 if task.parent else 1), task.created
+
+
+class _Cancel(_Action):
+    permission = permissions.CHANGE
+
+    def _passes(self) -> Sequence[States]:
+        state = self._request.state
+        if state in ("finished", "cancelled"):
+            raise Refusal("invalid", f"a job that is {state} cannot be cancelled", field="state")
+        if state:
+            return [(state,)]
+        # Whole queues are listed, so that no job escapes by changing its state. But a dry run must not count one twice.
+        return [("blocked",), [it for it in ACTIVE if it != "blocked" or not self._request.dry_run]]
+
+    def _is_later(self, task: wire.Task, before: int) -> bool:
+        return task.created > before
+
+    async def _plan(self, task: wire.Task) -> Plan:
+        if self._is_filter and task.parent and await self._is_selected(task.parent):
+            # Otherwise the workflow could catch the cancellation of its child, and go on.
+            return rules.unchanged(task.id, f"is left to its workflow {task.parent}")
+        if not task.kind and task.state == "running":  # it may be older than its function's record
+            queues = (await self._read("queues", QueuesRequest(exact=[task.queue]))).queues
+            task = replace(task, kind=next((queue.kind for queue in queues), UNSET))
+        plan = rules.cancellation(task, self._request)
+        # Otherwise the outcome shows whether a workflow has started.
+        if (
+            self._request.dry_run
+            and plan.modification
+            and task.kind == "workflow"
+            and await self._has_journal(task)
+        ):
+            return plan._replace(result=rules.cancel_requested(task))
+        return plan
+
+    async def _has_journal(self, task: wire.Task) -> bool:
+        try:
+            return bool((await self._read("logs", LogsRequest(id=task.id))).journal.end)
+        except Refusal as refusal:
+            if refusal.code != "task_not_found":
+                raise
+            return False
+
+    def _result(self, step: _Step, after: wire.Task | None) -> api.ActionResult:
+        if after is None:
+            return api.ActionResult(id=step.plan.result.id, outcome="deleted")
+        if after.cancelled:
+            return api.ActionResult(id=after.id, outcome="cancelled")
+        # A retry by key may have planned for another task.
+        return rules.cancel_requested(
+            step.task if step.task and step.task.id == after.id else after
+        )
+
+
+class _Requeue(_Action):
+    permission = permissions.DELETE  # a move needs it
+
+    def _passes(self) -> Sequence[States]:
+        state = self._request.state
+        if state not in ("", "failed", "retrying"):
+            raise Refusal(
+                "invalid", "a filter requeues only failed and retrying jobs", field="state"
+            )
+        return [(state,) if state else ("failed", "retrying")]
+
+    def _is_later(self, task: wire.Task, before: int) -> bool:
+        return task.modified > before
+
+    async def _plan(self, task: wire.Task) -> Plan:
+        if task.kind == "workflow" and task.state in ("failed", "finished", "cancelled"):
+            for workflow in (await self._read("workflows", WorkflowsRequest(id=task.id))).workflows:
+                if workflow.requeue_refusal:
+                    return rules.refused(
+                        task.id, workflow.requeue_refusal, needs_fork=not task.after_needs
+                    )
+        if rules.has_ended(task):
+            with_value = await self._read("tasks", wire.TasksRequest(id=[task.id]))
+            # If it has changed meanwhile, the old version makes the modification fail.
+            task = replace(task, value=next((it.value for it in with_value.tasks), UNSET))
+        return rules.requeue(task, self._request)
+
+    def _result(self, step: _Step, after: wire.Task | None) -> api.ActionResult:
+        return api.ActionResult(id=step.name if after is None else after.id, outcome="requeued")
+
+
+async def cancel(
+    call: Call, client: ServiceApi, document: api.CancelRequest, _: Format
+) -> tuple[int, api.ActionReply]:
+    """Cancel the selected tasks. Raises ``Refusal``; with ``outcome_unknown`` if some may have been changed."""
+    return await _Cancel(call, client, document).run()
+
+
+async def requeue(
+    call: Call, client: ServiceApi, document: api.RequeueRequest, _: Format
+) -> tuple[int, api.ActionReply]:
+    """Requeue the selected tasks. Raises as :func:`cancel`."""
+    if document.to:
+        check_queue(document.to, "to")
+    return await _Requeue(call, client, document).run()

@@ -1,0 +1,244 @@
+"""List and count jobs by function and state, from the tasks and the counts of their queues.
+
+A listing is a sequence of *scans*, each of one queue. A cursor is ``BEFORE:PASS:POSITION:QUEUE``: the time of the first
+page, and the scan at which the next page begins. Every page lists the queues again, because they can come and go.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from msgspec import UNSET
+
+from raftq.wire import documents as wire
+from raftq.wire import jobs as api
+from raftq.wire.diagnosis import FailuresRequest
+from raftq.wire.formats import Format
+from raftq.wire.queues import Queue, QueuesRequest
+from raftq_cluster.backends.api import FIRST_PAGE
+from raftq_cluster.core import permissions
+from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX, companion_queue
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.names import check_queue
+from raftq_cluster.service.protocol.long_replies import convert_rows
+from raftq_cluster.service.refusals import Refusal, refusal_of
+
+Call: TypeAlias = Callable[[ServiceApi, str, wire.Document, Format], Awaitable[tuple[int, Any]]]
+"""Executes the verb with this name."""
+States: TypeAlias = Sequence[api.StateFilter]
+
+MAX_QUEUES: Final = 100_000  # under one path
+MAX_PAGES: Final = 20  # of tasks that one request examines
+_ENOUGH_BYTES: Final = 2**20  # of values; a reply that has them gets no further page of tasks
+_MAX_FAILURES: Final = 1_000  # the most groups that a node lists
+
+ACTIVE: Final[States] = ("waiting", "scheduled", "retrying", "blocked", "running")
+_ALL_STATES: Final[States] = (*ACTIVE, "failed", "finished", "cancelled")
+# The states by which a list of tasks can be filtered.
+_TASK_STATES: Final[dict[str, wire.TaskState]] = {
+    "waiting": "ready",
+    "scheduled": "scheduled",
+    "retrying": "retrying",
+    "blocked": "blocked",
+    "running": "claimed",
+}
+
+
+class Cursor(NamedTuple):
+    """Where a listing continues."""
+
+    before: int = 0
+    pass_number: int = 0
+    position: str = FIRST_PAGE
+    queue: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> "Cursor":
+        """Return the cursor for a text that has the pattern of ``JobFilter.cursor``, and is not empty."""
+        before, pass_number, position, queue = text.split(":", 3)
+        return cls(int(before), int(pass_number), position, queue)
+
+    def __str__(self) -> str:
+        return ":".join(map(str, self))
+
+
+class _Scan(NamedTuple):
+    pass_number: int
+    queue: str
+    states: States  # the wanted ones that this queue can have
+
+
+def has_error(task: wire.Task, selection: api.JobFilter) -> bool:
+    """Return whether a task has the error that a filter asks for, if it asks for one."""
+    return selection.err in task.err and selection.error in ("", task.error)
+
+
+def _queues_of(function: str) -> list[str]:
+    suffixes = (DEAD_LETTER_SUFFIX, FINISHED_SUFFIX)
+    return [function, *[companion_queue(function, suffix) for suffix in suffixes]]
+
+
+class Listing:
+    """Reads the jobs that a filter selects, with the client's permissions."""
+
+    def __init__(self, call: Call, client: ServiceApi, selection: api.JobFilter) -> None:
+        self._call, self._client, self._selection = call, client, selection
+        self.index = client.status().index
+
+    async def _ask(self, verb: str, document: wire.Document, fmt: Format = "json") -> Any:
+        self.index, reply = await self._call(self._client, verb, document, fmt)
+        return reply
+
+    async def page(
+        self, passes: Sequence[States], cursor: Cursor, limit: int, values: Format | None = None
+    ) -> tuple[list[wire.Task], Cursor | None]:
+        """Return up to ``limit`` tasks, and the cursor of the next page if there is one.
+
+        Args:
+            passes: the wanted states. All queues are scanned for those of one pass before the next begins.
+            cursor: where to begin.
+            limit: the most tasks to return.
+            values: the format of the values, or None to omit them.
+
+        Raises:
+            Refusal: the filter is invalid, or a read has failed.
+        """
+        place = (cursor.pass_number, cursor.queue)
+        scans = [scan for scan in await self._scans(passes) if scan[:2] >= place]
+        scans.reverse()  # the next one is last
+        position = cursor.position if scans and scans[-1][:2] == place else FIRST_PAGE
+        found: list[wire.Task] = []
+        for _ in range(MAX_PAGES):
+            size_bytes = sum([len(task.value or task.value_b64 or b"") for task in found])
+            if not scans or len(found) >= limit or size_bytes >= _ENOUGH_BYTES:
+                break
+            tasks, position = await self._read(scans[-1], position, limit - len(found), values)
+            found += tasks
+            if not position:
+                position = FIRST_PAGE
+                scans.pop()
+        if not scans:
+            return found, None
+        return found, Cursor(cursor.before, scans[-1].pass_number, position, scans[-1].queue)
+
+    async def _read(
+        self, scan: _Scan, position: str, limit: int, values: Format | None
+    ) -> tuple[list[wire.Task], str]:
+        request = wire.TasksRequest(
+            queue=scan.queue,
+            state=_TASK_STATES.get(scan.states[0], "") if len(scan.states) == 1 else "",
+            cursor=position,
+            limit=limit,
+            omit_values=values is None,
+        )
+        while True:
+            try:
+                page = await self._ask("tasks", request, values or "json")
+            except Refusal as refusal:
+                if refusal.code != "too_large" or request.limit == 1:
+                    raise
+                request.limit //= 2
+            else:
+                tasks = [task for task in page.tasks if task.state in scan.states]
+                return [task for task in tasks if has_error(task, self._selection)], page.next or ""
+
+    async def _scans(self, passes: Sequence[States]) -> list[_Scan]:
+        """Return the scans in their order, without those for which the counts of a queue show nothing."""
+        queues = await self._queues()
+        with_failures: set[str] = set()  # a dead-letter queue can have any name
+        if any("failed" in states for states in passes):
+            prefix = self._selection.queue or self._selection.path.rstrip("/")
+            request = FailuresRequest(prefix=[prefix] if prefix else [], limit=_MAX_FAILURES)
+            # A policy agent does not decide about failures, and the names only choose among the client's queues.
+            reader = self._client.with_permissions(permissions.READ, permissions.EVERYWHERE)
+            _, reply = await self._call(reader, "failures", request, "json")
+            with_failures = {failure.queue for failure in reply.failures}
+
+        def scans_of(queue: Queue) -> list[_Scan]:
+            present = _states_in(queue, has_failures=queue.name in with_failures)
+            wanted = [[state for state in states if state in present] for states in passes]
+            return [_Scan(at, queue.name, states) for at, states in enumerate(wanted) if states]
+
+        return sorted([scan for scans in await convert_rows(queues, scans_of) for scan in scans])
+
+    async def _queues(self) -> list[Queue]:
+        name, path = self._selection.queue, self._selection.path
+        if name and path:
+            raise Refusal("invalid", "at most one of queue and path can be given", field="path")
+        if name:
+            check_queue(name, "queue")
+            if not await self._client.allows(permissions.READ, name):
+                raise refusal_of(forbidden(permissions.READ, name))
+            return list((await self._ask("queues", QueuesRequest(exact=_queues_of(name)))).queues)
+        prefix = path.rstrip("/") or path
+        request = QueuesRequest(prefix=[prefix] if prefix else [], limit=MAX_QUEUES)
+        queues: list[Queue] = (await self._ask("queues", request)).queues
+        if len(queues) == MAX_QUEUES:
+            detail = f"there are {MAX_QUEUES:,} queues or more: give a longer path"
+            raise Refusal("too_large", detail, field="path")
+        return [
+            queue
+            for queue in queues
+            if queue.role != "schedules"
+            and (
+                api.is_under(queue.name, path)
+                if path
+                else api.may_be_function(queue.function or queue.name)
+            )
+        ]
+
+
+def _states_in(queue: Queue, *, has_failures: bool) -> States:
+    """Return the states that the tasks of a queue can have before the next page is read."""
+    if queue.role == "dead_letter":
+        return ("failed",)
+    if queue.role == "done":
+        return ("failed", "finished", "cancelled")  # a failed child has ended
+    states = [
+        state for state in ACTIVE if state not in ("blocked", "retrying") or getattr(queue, state)
+    ]
+    states += ["cancelled"] if queue.claimed else []  # until its worker has stopped
+    return [*states, "failed"] if has_failures else states
+
+
+async def jobs(
+    call: Call, client: ServiceApi, document: api.JobsRequest, fmt: Format
+) -> tuple[int, api.JobsReply]:
+    """Return a page of the jobs that match a filter."""
+    listing = Listing(call, client, document)
+    states = (document.state,) if document.state else _ALL_STATES
+    cursor = Cursor.parse(document.cursor) if document.cursor else Cursor()
+    values = None if document.omit_values else fmt
+    tasks, following = await listing.page([states], cursor, document.limit, values)
+    return listing.index, api.JobsReply(tasks=tasks, next=str(following) if following else UNSET)
+
+
+async def job_counts(
+    call: Call, client: ServiceApi, document: api.JobCountsRequest, _: Format
+) -> tuple[int, api.JobCountsReply]:
+    """Return the counts of each function's queues as one item."""
+    request = QueuesRequest(
+        prefix=document.prefix,
+        exact=[name for function in document.exact for name in _queues_of(function)],
+        sort=document.sort,
+        limit=document.limit,
+        consistency=document.consistency,
+    )
+    index, reply = await call(client, "queues", request, "json")
+    functions: dict[str, api.JobCounts] = {}
+
+    def add(queue: Queue) -> None:
+        name = queue.function or queue.name
+        counts = functions.setdefault(name, api.JobCounts(name=name))
+        if queue.role == "done":
+            counts.finished += queue.tasks
+        elif queue.role == "dead_letter":
+            counts.failed += queue.tasks
+        else:
+            counts.queue, counts.waiting, counts.running = queue, queue.ready, queue.claimed
+            counts.retrying, counts.blocked = queue.retrying, queue.blocked
+            counts.scheduled = queue.delayed - queue.retrying - queue.blocked
+
+    await convert_rows(reply.queues, add)
+    by_name = [functions[name] for name in sorted(functions)]
+    return index, api.JobCountsReply(functions=by_name, total=reply.total)

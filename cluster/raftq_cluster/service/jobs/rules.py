@@ -1,0 +1,127 @@
+"""Decide what a cancellation or a requeue does to one task. Pure.
+
+This is the code for the columns "cancel" and "requeue" of the manual's table "What each action does in each state". The
+state machine refuses some requeues as well, such as that of a job whose key a later one has taken.
+"""
+
+from typing import Final, NamedTuple
+
+from msgspec import UNSET
+
+from raftq.wire import documents as wire
+from raftq.wire import jobs as api
+from raftq.wire.command_line import command_line
+from raftq.wire.queues import SQS_PREFIX
+from raftq.wire.workflows import failed_child_refusal
+from raftq_cluster.core.tables.task_state import role_of, work_queue_of
+from raftq_cluster.service.protocol.jobs import without_outcome
+
+_PROXY: Final = ".proxy"
+_MAX_CLAIMANT_BYTES: Final = 64
+_STATE_TEXTS: Final = {
+    "blocked": "is waiting for other tasks, and has not run",
+    "finished": "has already finished",
+    "cancelled": "is already cancelled",
+    "failed": "has already failed",
+}
+
+
+class Plan(NamedTuple):
+    """The result for one task, provided that the ``modification`` is applied, if there is one."""
+
+    result: api.ActionResult
+    modification: wire.ModifyRequest | None = None
+
+
+def unchanged(id_: str, why: str) -> Plan:
+    """Return the plan to leave a task alone. ``why`` continues the sentence "task ID …"."""
+    return Plan(api.ActionResult(id=id_, outcome="unchanged", detail=f"task {id_} {why}"))
+
+
+def refused(id_: str, detail: str, *, needs_fork: bool = False) -> Plan:
+    """Return the plan to refuse the action on a task."""
+    return Plan(api.ActionResult(id=id_, outcome="refused", detail=detail, needs_fork=needs_fork))
+
+
+def function_of(task: wire.Task) -> str:
+    """Return the queue in which a task runs, even if it is dead-lettered or has ended."""
+    return work_queue_of(task.queue, task.origin)
+
+
+def has_ended(task: wire.Task) -> bool:
+    """Return whether a task is only kept for its outcome. A dead-lettered one has not ended."""
+    return role_of(task.queue) == "done"
+
+
+def _acting_on(task: wire.Task, claimant: str) -> wire.ModifyRequest:
+    """Return an empty modification that may change a task even if it is held, and never counts as its holder's."""
+    if not task.claimant:
+        return wire.ModifyRequest(claimant=claimant)
+    if claimant == task.claimant:  # for example, a step cancels its own workflow
+        name = claimant.encode()[: _MAX_CLAIMANT_BYTES - len(_PROXY)]
+        claimant = name.decode(errors="ignore") + _PROXY
+    return wire.ModifyRequest(claimant=task.claimant, by=claimant)
+
+
+def cancellation(task: wire.Task, request: api.CancelRequest) -> Plan:
+    """Return the plan to cancel a task."""
+    if has_ended(task) or task.cancelled:
+        return unchanged(task.id, _STATE_TEXTS.get(task.state or "", "has already ended"))
+    modification = _acting_on(task, request.claimant)
+    # The worker of a plain task stops only when the task is gone. But until a worker has declared its function, a job
+    # looks like a plain task, and if it were deleted, a later job would count it as succeeded.
+    may_be_job = api.may_be_function(function_of(task)) and task.state != "running"
+    if task.kind or task.key or task.after_needs or may_be_job:
+        change = wire.Change(id=task.id, version=task.version, cancel=api.ON_REQUEST)
+        change.delay_ms = 0 if request.release else UNSET
+        modification.changes = [change]
+        return Plan(api.ActionResult(id=task.id, outcome="cancelled"), modification)
+    modification.deletes = [wire.Delete(id=task.id, version=task.version)]
+    return Plan(api.ActionResult(id=task.id, outcome="deleted"), modification)
+
+
+def cancel_requested(workflow: wire.Task) -> api.ActionResult:
+    """Return the result for a workflow that has started, whose cancellation the state machine turns into mail."""
+    worker = (
+        "a worker with compatible code" if workflow.reason_code == "incompatible" else "a worker"
+    )
+    detail = f"the workflow {workflow.id} ends when {worker} has run its compensations"
+    return api.ActionResult(id=workflow.id, outcome="cancel_requested", detail=detail)
+
+
+def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
+    """Return the plan to requeue a task. If it has ended, it must have its value, in JSON.
+
+    For a workflow, the caller must also check that a step would run.
+    """
+    own = function_of(task)
+    queue = request.to or own
+    if task.kind == "workflow" and queue != own:
+        cancel = command_line("raftq cancel", task.id)
+        return refused(task.id, f"{task.id} is a workflow, and cannot move. To end it: {cancel}")
+    if task.cancelled and not has_ended(task):
+        return refused(
+            task.id, f"the job {task.id} cannot be requeued: its function has not ended yet"
+        )
+    if task.cancelled and task.state == "failed":  # its workflow may have compensated for it
+        return refused(task.id, failed_child_refusal(task.id, task.parent or ""))
+    if task.state in ("blocked", "running") or (
+        task.state in ("waiting", "scheduled") and queue == task.queue
+    ):
+        return unchanged(
+            task.id, _STATE_TEXTS.get(task.state, f"has not failed: it is {task.state}")
+        )
+    # The claim count stays: it shows that the job has started, so that its ``expires`` no longer applies. But a redrive
+    # policy of SQS would dead-letter the task again for that count.
+    change = wire.Change(
+        id=task.id,
+        version=task.version,
+        queue=queue,
+        delay_ms=0,
+        attempt=0,
+        err="",
+        reset_claims=queue.startswith(SQS_PREFIX),
+        value=without_outcome(task.value or b"") if has_ended(task) else UNSET,
+    )
+    modification = wire.ModifyRequest(claimant=request.claimant, changes=[change])
+    return Plan(api.ActionResult(id=task.id, outcome="requeued"), modification)

@@ -1,0 +1,275 @@
+"""The verbs ``jobs``, ``job_counts``, ``cancel`` and ``requeue``: pages, retries, races and failures."""
+
+from collections.abc import AsyncIterator
+from typing import Any, NamedTuple
+
+import pytest
+import pytest_asyncio
+from msgspec import convert
+from msgspec.structs import astuple
+from tests.support.in_process import node as nodes
+from tests.support.in_process.shard_pair import client_of, joined_shards
+
+from raftq import AsyncClient, Insert, InvalidRequest
+from raftq_cluster.auth.tokens import Principal, parse_grants
+from raftq_cluster.backends.api import UNKNOWN
+from raftq_cluster.core.outcomes import NotDone
+from raftq_cluster.service.access.authorization import AuthorizedService
+from raftq_cluster.service.jobs import actions, listing
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.verbs import VERBS, call
+
+pytestmark = pytest.mark.asyncio
+on_each_store = pytest.mark.parametrize(
+    "store", [nodes.RAFT, nodes.POSTGRES, nodes.ELSEWHERE], indirect=True
+)
+
+MAIL = "/shop/mail"
+
+
+async def ask(service: Any, verb: str, **fields: Any) -> Any:
+    return (await call(service, VERBS[verb], convert(fields, VERBS[verb].request), "json"))[1]
+
+
+class Shop(NamedTuple):
+    service: Any
+    client: AsyncClient
+    clock: nodes.ManualClock
+
+    async def add(self, *ids: str, queue: str = MAIL, **fields: Any) -> None:
+        await self.client.put_many(Insert(queue, {}, id=id_, kind="job", **fields) for id_ in ids)
+
+    async def fail_all(self, queue: str = MAIL, err: str = "boom") -> None:
+        self.clock.now_ms += 1
+        for task in await self.client.claim(queue, limit=100):
+            await self.client.dead_letter(task, err)
+
+    async def states(self, *ids: str) -> list[str]:
+        return [task.state for task in await self.client.tasks(id=ids)]
+
+    async def outcomes(self, verb: str, **fields: Any) -> list[tuple[str, str]]:
+        """Return the results of all pages."""
+        results, cursor = [], ""
+        while True:
+            reply = await ask(self.service, verb, **fields, cursor=cursor)
+            results += [(result.id, result.outcome) for result in reply.results]
+            if not (cursor := reply.next):
+                return results
+
+
+@pytest_asyncio.fixture
+async def shop(store: str) -> AsyncIterator[Shop]:
+    clock = nodes.ManualClock()
+    async with nodes.running(clock) as node:
+        service = node.authenticator.service
+        yield Shop(service, client_of(service), clock)
+
+
+@on_each_store
+async def test_jobs_pages_through_the_functions_under_a_path(shop, monkeypatch):
+    monkeypatch.setattr(listing, "MAX_PAGES", 2)
+    await shop.add("a", "b", "c")
+    await shop.fail_all()
+    await shop.add("d", "e", queue="/shop/admin/report")
+    await shop.add("retrying", "running", queue="/shopping/mail")
+    held = await shop.client.claim("/shopping/mail", limit=2)
+    await shop.client.retry(held[0], delay="1h", err="boom")
+    await shop.add("scheduled", "cancelled", queue="/shopping/mail", delay="1h")
+    await shop.add("blocked", queue="/shopping/mail", after=["scheduled"])
+    await shop.client.cancel(id="cancelled")
+    await shop.add("other", queue="/shopping/mail")
+    await shop.client.put("/shop/schedules")
+    for filter_, expected in [
+        ({"path": "/shop"}, "abcde"),
+        ({"path": "/shop/", "state": "waiting"}, "de"),
+        ({"queue": MAIL, "err": "oo"}, "abc"),
+        ({"queue": MAIL, "error": "oo"}, ""),
+    ]:
+        found, cursor = [], ""
+        while True:
+            page = await shop.client.jobs(cursor=cursor, limit=2, **filter_)
+            found += [task.id for task in page.tasks]
+            if not (cursor := page.next):
+                break
+        assert "".join(sorted(found)) == expected
+    counts = await shop.client.job_counts(prefix="/shop/", exact="/shopping/mail")
+    assert astuple(counts[-1])[1:8] == (1, 1, 1, 1, 1, 0, 1)
+    assert [(row.name, row.waiting, row.failed) for row in counts] == [
+        ("/shop/admin/report", 2, 0), (MAIL, 0, 3), ("/shop/schedules", 1, 0), ("/shopping/mail", 1, 0),
+    ]  # fmt: skip
+
+
+@on_each_store
+@pytest.mark.parametrize("selection", [{"ids": ["a"]}, {"queue": MAIL, "key": "k"}])
+async def test_requeue_retry_leaves_job_that_has_failed_again(shop, selection):
+    await shop.add("a", key="k")
+    await shop.fail_all()
+
+    async def requeue() -> list[tuple[str, str]]:
+        return list(await shop.outcomes("requeue", **selection, idempotency_key="once"))
+
+    assert await requeue() == await requeue() == [("a", "requeued")]
+    await shop.fail_all()
+    assert (await requeue(), await shop.states("a")) == ([("a", "requeued")], ["failed"])
+    await shop.client.delete(await shop.client.task("a"))
+    assert await requeue() == [("a", "requeued")]
+
+
+@on_each_store
+async def test_requeue_retry_of_any_page_leaves_jobs_that_have_failed_again(shop, monkeypatch):
+    monkeypatch.setattr(actions, "PAGE_TASKS", 2)
+    await shop.add(*"abcde")
+    await shop.fail_all()
+    requeued, cursor = [], ""
+    while True:
+        for _copy in range(2):
+            reply = await ask(
+                shop.service, "requeue", path="/shop", cursor=cursor, idempotency_key="k"
+            )
+            requeued += [result.id for result in reply.results if result.outcome == "requeued"]
+            await shop.fail_all()
+        if not (cursor := reply.next):
+            break
+    assert sorted(requeued) == list("abcde")
+
+
+@on_each_store
+@pytest.mark.parametrize("had_job", [True, False])
+async def test_cancel_retry_spares_the_next_use_of_a_key(shop, had_job):
+    await shop.add(*["first"] * had_job, key="k")
+    request = {"queue": MAIL, "key": "k", "idempotency_key": "once"}
+    first = await shop.outcomes("cancel", **request)
+    await shop.add("second", key="k")
+    second = await shop.outcomes("cancel", **request)
+    assert (first, second) == (
+        ([("first", "cancelled")],) * 2
+        if had_job
+        else ([("", "not_found")], [("second", "unchanged")])
+    )
+    assert await shop.states("second") == ["waiting"]
+    with pytest.raises(Refusal, match="another request"):
+        await ask(shop.service, "requeue", **request)
+
+
+@on_each_store
+async def test_cancel_takes_blocked_jobs_first_and_spares_later_ones(shop, monkeypatch):
+    monkeypatch.setattr(actions, "PAGE_TASKS", 1)
+    await shop.add("a", "held", queue="/shop/a")
+    await shop.add("waits", queue="/shop/z", after=["a", "held"])
+    await shop.client.claim("/shop/a")
+    preview = await shop.outcomes("cancel", path="/shop", dry_run=True)
+    before = (await ask(shop.service, "cancel", path="/shop", dry_run=True)).before
+    shop.clock.now_ms += 1
+    await shop.add("later")
+    results = await shop.outcomes("cancel", path="/shop", before=before)
+    assert (results[0], sorted(results)) == (("waits", "cancelled"), sorted(preview))
+    assert await shop.states("a", "held", "waits", "later") == ["cancelled"] * 3 + ["waiting"]
+
+
+@pytest.mark.parametrize(
+    ("renewals", "outcome"), [(2, "cancelled"), (actions.MAX_TRIES, "refused")]
+)
+async def test_cancel_tries_again_after_a_renewal(shop, monkeypatch, renewals, outcome):
+    await shop.add("a")
+    await shop.client.claim(MAIL)
+    run, left = shop.service.run, list(range(renewals))
+
+    async def renew_and_run(operations):
+        if left and type(operations[0]).__name__ == "Modify":
+            left.pop()
+            await shop.client.renew(await shop.client.tasks(id="a"))
+        return await run(operations)
+
+    monkeypatch.setattr(shop.service, "run", renew_and_run)
+    for _copy in range(2):
+        assert await shop.outcomes("cancel", ids=["a"], idempotency_key="k") == [("a", outcome)]
+
+
+async def test_cancel_of_a_path_catches_job_that_changes_its_state_between_pages(shop, monkeypatch):
+    monkeypatch.setattr(actions, "PAGE_TASKS", 1)
+    await shop.add("a", "b", "c")
+    first = await ask(shop.service, "cancel", path="/shop")
+    _, retrying = await shop.client.claim(MAIL, limit=2)
+    await shop.client.retry(retrying, delay="1h", err="boom")
+    cursor = first.next
+    while cursor:
+        cursor = (await ask(shop.service, "cancel", path="/shop", cursor=cursor)).next
+    assert await shop.states("a", "b", "c") == ["cancelled"] * 3
+
+
+async def test_requeue_that_fails_halfway_has_an_unknown_outcome(shop, monkeypatch):
+    await shop.add("a", "b")
+    await shop.fail_all()
+    run = shop.service.run
+
+    async def run_first(operations):
+        index, outcomes = await run(operations[:1])
+        return index, [*outcomes, NotDone("unavailable", "no leader")]
+
+    with monkeypatch.context() as patched:
+        patched.setattr(shop.service, "run", run_first)
+        with pytest.raises(Refusal) as caught:
+            await shop.outcomes("requeue", ids=["a", "b"], idempotency_key="k")
+    assert caught.value.code == UNKNOWN
+    results = await shop.outcomes("requeue", ids=["a", "b"], idempotency_key="k")
+    assert results == [("a", "requeued"), ("b", "requeued")]
+
+
+async def test_cancel_has_a_result_for_each_id_in_any_shard():
+    async with joined_shards(mail="mail") as shards:
+        client = client_of(shards["main"])
+        for queue, id_ in (
+            ("/mail/out", "a"),
+            ("/shop/report", "b"),
+            ("/secret/x", "hidden"),
+            ("/seen/x", "seen"),
+        ):
+            await client.put(queue, id=id_)
+        grants = parse_grants(["change:/mail/*", "change:/shop/*", "read:/seen/*"])
+        service = AuthorizedService(shards["main"], Principal("ada", grants))
+        reply = await ask(service, "cancel", ids=["none", "b", "hidden", "seen", "a", "b"])
+    assert [(result.id, result.outcome) for result in reply.results] == [
+        ("none", "not_found"), ("b", "cancelled"), ("hidden", "not_found"), ("seen", "refused"), ("a", "cancelled"),
+    ]  # fmt: skip
+
+
+async def test_cancel_by_id_finds_only_tasks_of_the_named_function(shop):
+    await shop.add("a")
+    assert await shop.outcomes("cancel", ids=["a"], queue="/shop/other") == [("a", "not_found")]
+
+
+async def test_requeue_removes_the_result_of_an_ended_job(shop, monkeypatch):
+    monkeypatch.setattr(actions, "_BATCH_BYTES", 1)
+    value = {"n": 10**30, "#": {"result": 7, "progress": 1, "zones": {}}}
+    for id_ in "ab":
+        await shop.client.put(f"{MAIL}/done/gc=0", value, id=id_, delay="1h")
+    assert await shop.client.requeue(id=["a", "b"]) == 2
+    assert [task.value for task in await shop.client.tasks(MAIL)] == [
+        {"n": 10**30, "#": {"zones": {}}}
+    ] * 2
+
+
+async def test_requeue_by_ids_says_that_the_others_were_requeued(shop):
+    await shop.add("a")
+    await shop.fail_all()
+    await shop.add("b")
+    with pytest.raises(InvalidRequest, match=r"b has not failed.*1 of the 2 tasks were requeued"):
+        await shop.client.requeue(id=["a", "b"])
+
+
+@pytest.mark.parametrize(
+    ("verb", "fields"),
+    [
+        ("cancel", {}),
+        ("cancel", {"key": "k"}),
+        ("cancel", {"ids": ["a"], "state": "waiting"}),
+        ("cancel", {"path": "/shop", "queue": MAIL}),
+        ("cancel", {"path": "/shop", "state": "finished"}),
+        ("requeue", {"path": "/shop", "state": "finished"}),
+        ("requeue", {"ids": ["a"], "to": "a b"}),
+    ],
+)
+async def test_action_rejects_invalid_selection(shop, verb, fields):
+    with pytest.raises(Refusal) as caught:
+        await ask(shop.service, verb, **fields)
+    assert caught.value.code == "invalid"
