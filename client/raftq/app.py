@@ -9,7 +9,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from datetime import tzinfo
+from dataclasses import replace
 from functools import partial
 from inspect import isasyncgenfunction, isgeneratorfunction, unwrap
 from typing import (
@@ -17,10 +17,10 @@ from typing import (
     ClassVar,
     Concatenate,
     Final,
-    Literal,
     ParamSpec,
     TypeAlias,
     TypeVar,
+    Unpack,
     get_args,
     overload,
 )
@@ -29,7 +29,7 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client, arun_on, run_on
 from raftq.errors import InvalidRequest, NotFound, TooLarge
 from raftq.jobs.batch import Batch
-from raftq.jobs.config import JobConfig, check_limits, exceptions_of, history_ms_of, schedule_of
+from raftq.jobs.config import JobOptions, WorkflowOptions, config_of
 from raftq.jobs.definition import InMemory
 from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction
 from raftq.jobs.handler import Middleware, is_async_middleware
@@ -39,19 +39,17 @@ from raftq.jobs.migration_hints import (
     APP_EQUIVALENTS,
     JOB_OPTION_EQUIVALENTS,
     MigrationHints,
-    reject_unknown_options,
+    check_options,
 )
 from raftq.jobs.resources import AsyncResource, Resource
-from raftq.jobs.scheduling.schedule import Schedule
 from raftq.jobs.scheduling.scheduler import SCHEDULES
 from raftq.jobs.serialization.arguments import decode_custom, encode_custom
 from raftq.jobs.worker_setup import worker_of
 from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, Insert
-from raftq.wire.documents import Order
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.worker.handlers import is_async_function
 from raftq.worker.log_records import add_job_to_log_records
-from raftq.worker.worker import MAX_ATTEMPTS, Worker
+from raftq.worker.worker import Worker
 from raftq.workflows import AsyncFlow, Flow, Workflow
 
 P = ParamSpec("P")
@@ -174,33 +172,14 @@ class App(MigrationHints):
     @overload
     def job(self, function: Callable[P, R], /) -> SyncFunction[P, R]: ...
     @overload
-    def job(
-        self,
-        *,
-        name: str = "",
-        attempts: int = MAX_ATTEMPTS,
-        backoff: Duration | None = None,
-        retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
-        expires: Duration | None = None,
-        timeout: Duration | None = None,
-        keep: Duration | None = None,
-        history: Duration | Literal[False] | None = None,
-        max_running: int | None = None,
-        rate: str | None = None,
-        max_running_per_group: int | None = None,
-        rate_per_group: str | None = None,
-        order: Order | None = None,
-        schedule: Duration | Schedule = "",
-        timezone: str | tzinfo = "UTC",
-        external: bool = False,
-    ) -> _Decorator: ...
+    def job(self, **options: Unpack[JobOptions]) -> _Decorator: ...
     def job(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:  # noqa: D417 - the overloads list the options
         """Register a function as a job.
 
         Args:
             name: the name of the job; its queue is ``PATH/NAME``. Default: the name of the function.
-            attempts: how many times the job can fail before it moves to the dead-letter queue ``PATH/NAME/err``; 0
-                means no limit.
+            attempts: how many times the job can fail before it moves to the dead-letter queue ``PATH/NAME/err``;
+                default 20, and 0 means no limit.
             backoff: the maximum delay before the first retry; default 1 s. It doubles with each failure, up to an
                 hour.
             retry_on: the exceptions on which the job is retried. After any other, it moves to the
@@ -222,7 +201,7 @@ class App(MigrationHints):
                 and one that waits for its retry holds back the others. Default: random. Stored like ``max_running``.
             schedule: run the job periodically, without arguments: a cron expression with five fields, or an
                 interval such as ``"15m"``. :class:`~raftq.Schedule` has more options.
-            timezone: the time zone of the cron expression, such as ``"Europe/Berlin"``.
+            timezone: the time zone of the cron expression, such as ``"Europe/Berlin"``. Default: UTC.
             external: workers do not run this job. A person or another program finishes it.
 
         Raises:
@@ -236,53 +215,17 @@ class App(MigrationHints):
             raise TypeError(
                 f"a job is a function: {function.__name__} is a class, which a worker would only instantiate"
             )
-        decorator = _Decorator(lambda decorated: self._add(decorated, **options))
+        decorator = _Decorator(lambda decorated: self._add(decorated, options))
         return decorator if function is None else decorator(function)
 
-    @reject_unknown_options("@app.job", JOB_OPTION_EQUIVALENTS)
-    def _add(  # noqa: PLR0913 - the options of ``job``
-        self,
-        function: Callable[..., Any],
-        *,
-        name: str = "",
-        attempts: int = MAX_ATTEMPTS,
-        backoff: Duration | None = None,
-        retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
-        expires: Duration | None = None,
-        timeout: Duration | None = None,
-        keep: Duration | None = None,
-        history: Duration | Literal[False] | None = None,
-        max_running: int | None = None,
-        rate: str | None = None,
-        max_running_per_group: int | None = None,
-        rate_per_group: str | None = None,
-        order: Order | None = None,
-        schedule: Duration | Schedule = "",
-        timezone: str | tzinfo = "UTC",
-        external: bool = False,
-    ) -> JobFunction[..., Any]:
+    def _add(self, function: Callable[..., Any], options: Any) -> JobFunction[..., Any]:
         """Check the options of :meth:`job`, and register the function under its queue."""
-        queue = self._new_queue(function, name or getattr(function, "__name__", ""))
-        check_limits(queue, (max_running, max_running_per_group), (rate, rate_per_group), order)
+        check_options("@app.job", options, JobOptions.__annotations__, JOB_OPTION_EQUIVALENTS)
+        queue = self._new_queue(function, options.get("name") or getattr(function, "__name__", ""))
+        config = config_of(queue, options)
         function_class = AsyncFunction if is_async_function(function) else SyncFunction
-        config = JobConfig(
-            attempts=attempts,
-            backoff_s=None if backoff is None else duration_s(backoff),
-            retry_on=exceptions_of(retry_on),
-            expires_ms=None if expires is None else duration_ms(expires),
-            timeout_s=None if timeout is None else duration_s(timeout) or None,  # 0: no limit
-            keep_ms=None if keep is None else duration_ms(keep),
-            history_ms=history_ms_of(history),
-            max_running=max_running,
-            rate=rate,
-            max_running_per_group=max_running_per_group,
-            rate_per_group=rate_per_group,
-            order=order,
-            schedule=schedule_of(schedule, timezone),
-            is_external=external,
-        )
         job_function: JobFunction[..., Any] = function_class(self, function, queue, config)
-        if keep is not None:  # otherwise results are dropped, so any type will do
+        if config.keep_ms is not None:  # otherwise results are dropped, so any type will do
             job_function.arguments.check_result()
         if config.schedule is not None:
             _check_needs_no_arguments(job_function)
@@ -296,22 +239,7 @@ class App(MigrationHints):
     @overload
     def workflow(self, function: Callable[Concatenate[Flow, P], R], /) -> Workflow[P, R]: ...
     @overload
-    def workflow(
-        self,
-        *,
-        name: str = "",
-        attempts: int = MAX_ATTEMPTS,
-        backoff: Duration | None = None,
-        retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
-        expires: Duration | None = None,
-        timeout: Duration | None = None,
-        keep: Duration = WORKFLOW_KEEP,
-        history: Duration | Literal[False] | None = None,
-        max_running: int | None = None,
-        max_running_per_group: int | None = None,
-        schedule: Duration | Schedule = "",
-        timezone: str | tzinfo = "UTC",
-    ) -> _WorkflowDecorator: ...
+    def workflow(self, **options: Unpack[WorkflowOptions]) -> _WorkflowDecorator: ...
     def workflow(self, function: Callable[..., Any] | None = None, **options: Any) -> Any:  # noqa: D417 - the overloads list the options
         """Register a function as a durable workflow. Its first parameter gets an ``AsyncFlow``, or a ``Flow`` in a ``def``.
 
@@ -319,7 +247,7 @@ class App(MigrationHints):
             name: as for :meth:`job`; likewise ``expires``, ``history``, ``schedule`` and ``timezone``.
             attempts: the default for its steps; likewise ``backoff`` and ``retry_on``. The body is never retried.
             timeout: cancel the workflow this long after its start.
-            keep: how long an ended workflow is kept with its result, its journal and its key.
+            keep: how long an ended workflow is kept with its result, its journal and its key; default a day.
             max_running: the maximum number of these workflows between start and end, including those that wait.
             max_running_per_group: like ``max_running``, but for each group.
 
@@ -331,41 +259,16 @@ class App(MigrationHints):
             raise TypeError(
                 f"@app.workflow takes only keyword options: @app.workflow(name={function!r})"
             )
-        decorator = _WorkflowDecorator(lambda decorated: self._add_workflow(decorated, **options))
+        decorator = _WorkflowDecorator(lambda decorated: self._add_workflow(decorated, options))
         return decorator if function is None else decorator(function)
 
-    @reject_unknown_options("@app.workflow", {})
-    def _add_workflow(  # noqa: PLR0913 - the options of ``workflow``
-        self,
-        function: Callable[..., Any],
-        *,
-        name: str = "",
-        attempts: int = MAX_ATTEMPTS,
-        backoff: Duration | None = None,
-        retry_on: type[Exception] | tuple[type[Exception], ...] = Exception,
-        expires: Duration | None = None,
-        timeout: Duration | None = None,
-        keep: Duration = WORKFLOW_KEEP,
-        history: Duration | Literal[False] | None = None,
-        max_running: int | None = None,
-        max_running_per_group: int | None = None,
-        schedule: Duration | Schedule = "",
-        timezone: str | tzinfo = "UTC",
-    ) -> Workflow[..., Any]:
-        queue = self._new_queue(function, name or getattr(function, "__name__", ""))
-        check_limits(queue, (max_running, max_running_per_group), (), None)
-        config = JobConfig(
-            attempts=attempts,
-            backoff_s=None if backoff is None else duration_s(backoff),
-            retry_on=exceptions_of(retry_on),
-            expires_ms=None if expires is None else duration_ms(expires),
-            keep_ms=duration_ms(keep),
-            history_ms=history_ms_of(history),
-            max_running=max_running,
-            max_running_per_group=max_running_per_group,
-            schedule=schedule_of(schedule, timezone),
-        )
-        timeout_ms = 0 if timeout is None else duration_ms(timeout)
+    def _add_workflow(self, function: Callable[..., Any], options: Any) -> Workflow[..., Any]:
+        check_options("@app.workflow", options, WorkflowOptions.__annotations__, {})
+        queue = self._new_queue(function, options.get("name") or getattr(function, "__name__", ""))
+        config = config_of(queue, options)
+        timeout_ms = duration_ms(config.timeout_s or 0)  # of the whole workflow, not of one run
+        keep_ms = duration_ms(WORKFLOW_KEEP) if config.keep_ms is None else config.keep_ms
+        config = replace(config, timeout_s=None, keep_ms=keep_ms)
         workflow = Workflow[..., Any](self, function, queue, config, timeout_ms)
         if config.schedule is not None:
             _check_needs_no_arguments(workflow)

@@ -178,7 +178,13 @@ def fail_and_wait(prometheus: Prometheus, client: Client, cluster: str) -> None:
     prometheus.fires("RaftqHighRetryRate", cluster=cluster, queue="/mail")
     prometheus.fires("RaftqNoWorker", cluster=cluster, queue="/mail")
     stuck = client.put("/shop/order", {"#": {"incompatible_since": 1}})
-    client.modify(changes=[stuck.change(delay="1h", err=f"a typo; the job {OTHER_CODE_SUFFIX}")])
+    client.modify(
+        changes=[
+            stuck.change(
+                delay="1h", err=f"a typo; the job {OTHER_CODE_SUFFIX}", reason_code="incompatible"
+            )
+        ]
+    )
     prometheus.fires("RaftqWorkflowsStuck", cluster=cluster, queue="/shop/order")
 
     def grows() -> bool:

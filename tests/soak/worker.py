@@ -12,9 +12,11 @@ from tests.soak.application import FIRST_DUE, Shop
 _job = ScheduleTask.job
 
 
-def _job_with_first_due(schedule: ScheduleTask, id_: str, now_ms: int) -> Insert:
+def _job_with_first_due(schedule: ScheduleTask, now_ms: int) -> Insert | None:
     """A job does not say which ticks it catches up on. Without that, the check could not tell them from lost ones."""
-    insert = _job(schedule, id_, now_ms)
+    insert = _job(schedule, now_ms)
+    if insert is None:
+        return None
     header = job_state.header_of_value(insert.value) | {FIRST_DUE: schedule.due}
     return replace(insert, value=job_state.with_header(insert.value, header))
 

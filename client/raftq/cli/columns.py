@@ -14,16 +14,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from raftq.cli.documents import (
     Document,
     doc_document,
-    failure_document,
+    document_of,
     job_counts_document,
     job_document,
-    member_digest_document,
-    member_document,
-    namespace_document,
-    queue_document,
     schedule_document,
     task_document,
-    worker_document,
 )
 from raftq.cli.times import clock_in_zone, local_clock
 from raftq.wire.durations import format_duration
@@ -197,7 +192,7 @@ NAMESPACES: Final = TableLayout(
         _number_column("claimed", "HELD"),
         _number_column("sets", "SETS"),
     ),
-    document=namespace_document,
+    document=document_of,
 )
 
 
@@ -238,7 +233,7 @@ QUEUES: Final = TableLayout(
         Column("order", "ORDER", _field("order"), spare=True),
         Column("paused", "STATE", _queue_state),
     ),
-    document=queue_document,
+    document=document_of,
 )
 WORKERS: Final = TableLayout(
     noun="worker",
@@ -249,7 +244,7 @@ WORKERS: Final = TableLayout(
         Column("last_seen_at", "LAST SEEN", _last_seen, right=True),
         Column("queues", "QUEUES", lambda worker, _now_ms: printable(" ".join(worker.queues))),
     ),
-    document=worker_document,
+    document=document_of,
 )
 FAILURES: Final = TableLayout(
     noun="error",
@@ -262,7 +257,7 @@ FAILURES: Final = TableLayout(
         Column("error", "ERROR", _field("error"), min_chars=_MIN_ERROR_CHARS),
         Column("queue", "DEAD-LETTER QUEUE", _field("queue"), wide=True),
     ),
-    document=failure_document,
+    document=document_of,
 )
 # The rows of `raftq import celery` and the like: an ImportCounts for each queue.
 IMPORTED: Final = TableLayout(
@@ -406,7 +401,7 @@ MEMBERS: Final = TableLayout(
         Column("disk_stalled", "DISK", _disk, only_if_any=True),
         Column("version", "VERSION", _field("version")),
     ),
-    document=member_document,
+    document=document_of,
 )
 # The rows of `raftq cluster verify`.
 VERIFIED: Final = TableLayout(
@@ -417,5 +412,5 @@ VERIFIED: Final = TableLayout(
         Column("state", "STATE", _field("state")),
         Column("digest", "DIGEST", _field("digest")),
     ),
-    document=member_digest_document,
+    document=document_of,
 )

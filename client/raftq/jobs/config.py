@@ -1,17 +1,44 @@
 """The options of ``@app.job``, and their validation."""
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import tzinfo
-from typing import Literal, get_args
+from typing import Literal, TypedDict, get_args
 
 from raftq.jobs.scheduling.schedule import Schedule
 from raftq.wire.documents import Order
-from raftq.wire.durations import DAY_MS, Duration, duration_ms
+from raftq.wire.durations import DAY_MS, Duration, duration_ms, duration_s
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, MAX_HISTORY_MS, RATE_PATTERN
 from raftq.worker.exceptions import Reject, RetryError
 from raftq.worker.execution import WorkTimeoutError
+from raftq.worker.worker import MAX_ATTEMPTS
+
+
+class WorkflowOptions(TypedDict, total=False):
+    """The options of ``@app.workflow``, which jobs have too. :meth:`raftq.App.job` describes them."""
+
+    name: str
+    attempts: int
+    backoff: Duration | None
+    retry_on: type[Exception] | tuple[type[Exception], ...]
+    expires: Duration | None
+    timeout: Duration | None
+    keep: Duration | None
+    history: Duration | Literal[False] | None
+    max_running: int | None
+    max_running_per_group: int | None
+    schedule: Duration | Schedule
+    timezone: str | tzinfo
+
+
+class JobOptions(WorkflowOptions, total=False):
+    """The options of ``@app.job``."""
+
+    rate: str | None
+    rate_per_group: str | None
+    order: Order | None
+    external: bool
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -46,26 +73,45 @@ class JobConfig:
         return 0 < self.attempts <= attempt + 1
 
 
-def check_limits(
-    queue: str, running: Sequence[int | None], rates: Sequence[str | None], order: Order | None
-) -> None:
-    """Raise ValueError if a setting of ``queue`` is invalid.
+def config_of(queue: str, options: JobOptions) -> JobConfig:
+    """Convert the options of the function with this queue. Raise ValueError or TypeError if one is invalid."""
+    backoff, expires = options.get("backoff"), options.get("expires")
+    timeout, keep = options.get("timeout"), options.get("keep")
+    config = JobConfig(
+        attempts=options.get("attempts", MAX_ATTEMPTS),
+        backoff_s=None if backoff is None else duration_s(backoff),
+        retry_on=exceptions_of(options.get("retry_on", Exception)),
+        expires_ms=None if expires is None else duration_ms(expires),
+        timeout_s=None if timeout is None else duration_s(timeout) or None,  # 0: no limit
+        keep_ms=None if keep is None else duration_ms(keep),
+        history_ms=_history_ms_of(options.get("history")),
+        max_running=options.get("max_running"),
+        rate=options.get("rate"),
+        max_running_per_group=options.get("max_running_per_group"),
+        rate_per_group=options.get("rate_per_group"),
+        order=options.get("order"),
+        schedule=_schedule_of(options.get("schedule", ""), options.get("timezone", "UTC")),
+        is_external=options.get("external", False),
+    )
+    _check_limits(queue, config)
+    return config
 
-    ``running`` is ``(max_running, max_running_per_group)``, and ``rates`` is ``(rate, rate_per_group)``.
-    """
+
+def _check_limits(queue: str, config: JobConfig) -> None:
+    order = config.order
     if order is not None and order not in get_args(Order):
         raise ValueError(f"{queue}: order= is one of {', '.join(get_args(Order))}")
-    for limit in running:
+    for limit in (config.max_running, config.max_running_per_group):
         if limit is not None and not (isinstance(limit, int) and limit >= 1):
             raise ValueError(
                 f"{queue}: max_running= and max_running_per_group= must be integers of 1 or more"
             )
-    for rate in rates:
+    for rate in (config.rate, config.rate_per_group):
         if rate is not None and not re.match(RATE_PATTERN, str(rate)):
             raise ValueError(f"{queue}: {INVALID_RATE_MESSAGE}")
 
 
-def history_ms_of(history: Duration | Literal[False] | None) -> int | None:
+def _history_ms_of(history: Duration | Literal[False] | None) -> int | None:
     """Return the option ``history`` in milliseconds; 0 for False. Raise ValueError if it is invalid."""
     if history is None:
         return None
@@ -83,7 +129,7 @@ def exceptions_of(retry_on: object) -> tuple[type[Exception], ...]:
     return kinds
 
 
-def schedule_of(schedule: Duration | Schedule, timezone: str | tzinfo) -> Schedule | None:
+def _schedule_of(schedule: Duration | Schedule, timezone: str | tzinfo) -> Schedule | None:
     """Return the schedule that the options ``schedule`` and ``timezone`` describe, or None if there is none."""
     if not isinstance(schedule, Schedule):
         return None if schedule in ("", None) else Schedule(schedule, timezone)

@@ -65,8 +65,6 @@ class JobDefinition(Protocol):
 
     def keep_ms(self) -> int | None: ...
 
-    def schedule_id(self) -> str: ...
-
 
 class RunningJob(Protocol):
     """What an enqueue or a wait inside a job uses of that job."""

@@ -51,15 +51,10 @@ from raftq.wire.durations import Duration, duration_ms, duration_s
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
 
-MAX_ID_BYTES: Final = 64
 MAX_AFTER: Final = 999  # a node accepts 1,000 tasks in one request, including the job itself
 MAX_ENQUEUED_IDS: Final = (
     10_000  # how many enqueued jobs a run remembers, so that it cannot wait for them
 )
-# A hashed id is NAME:DIGEST. These lengths must not change, because stored schedules would no longer be found.
-_DIGEST_CHARS: Final = 20
-_NAME_CHARS: Final = 31
-_NAME_BYTES: Final = MAX_ID_BYTES - len(":") - _DIGEST_CHARS
 _AFTER_IS_A_LIST: Final = "after= is a list of jobs, as enqueue returns them"
 
 is_worker_loading: Final = ContextVar("raftq_is_worker_loading", default=False)
@@ -268,8 +263,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         value, parents = self._encode_arguments(args, kwargs)
         dependencies = parents | {job.known_id: job for job in options.get("after", ())}
         _check_dependency_count(len(dependencies))
-        if header := self._header(list(parents), is_blocked=bool(dependencies)):
-            value[HEADER] = value.get(HEADER, {}) | header
+        if parents:
+            value[HEADER] = value.get(HEADER, {}) | {job_state.JOBS: list(parents)}
         key = stored_key(options["key"]) if "key" in options else ""
         at_ms, delay_s = options.get("at_ms"), options.get("delay_s")
         # A job that enqueues itself keeps its delay inline too, because it would otherwise run forever.
@@ -279,7 +274,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         job.dependencies = dependencies
         if job.is_rerun:
             self._check_rerun()
-        keep_ms = self.keep_ms()
+        keep_ms, expires_ms = self.keep_ms(), options.get("expires_ms") or self.config.expires_ms
         insert = Insert(
             self.queue,
             value,
@@ -293,7 +288,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             key=key,
             if_key_exists="replace" if job.is_rerun else "replace_failed",
             kind="workflow" if self.is_workflow else "job",
-            expires=self._expires_ms() / 1_000 or None,
+            expires=expires_ms / 1_000 if expires_ms else None,
             keep=None if keep_ms is None else max(keep_ms, 1) / 1_000,  # 0 would mean none
         )
         return job, insert
@@ -351,24 +346,6 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         """Return how long a job with these options is kept when it has finished; None if it is deleted at once."""
         return self._options.get("keep_ms", self.config.keep_ms)
 
-    def _expires_ms(self) -> int:
-        return self._options.get("expires_ms") or self.config.expires_ms or 0
-
-    def _header(self, parents: list[str], *, is_blocked: bool) -> dict[str, Any]:
-        """Return the header of a new job. ``parents`` are the ids of the jobs among its arguments."""
-        options = self._options
-        header: dict[str, Any] = {}
-        if parents:
-            header[job_state.JOBS] = parents
-        # The cluster does not expire the job if it is inserted in the caller's transaction, so the worker checks this
-        # deadline too.
-        expires_ms = self._expires_ms()
-        if expires_ms and not is_blocked:  # the due time of a blocked job is not known yet
-            delay_s = options.get("delay_s", 0)
-            due_ms = options.get("at_ms") or self.app.client.clock.time_ms() + duration_ms(delay_s)
-            header[job_state.START_DEADLINE] = due_ms + expires_ms
-        return header
-
     # --- keys and ids ---------------------------------------------------------------------------
 
     def job(self, key: str | None = None, *, id: str | None = None) -> Job[R_co]:  # noqa: A002 - the field's name
@@ -381,14 +358,6 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         if key is not None and id is None:
             return self.handle_class(self, _new_id(), key=stored_key(key), is_by_key=True)
         raise TypeError("a job has either a key or an id: job(KEY) or job(id=…)")
-
-    def schedule_id(self) -> str:
-        """Return the id of the task that stores the function's schedule: ``QUEUE:schedule``, or else a hashed id."""
-        id_ = f"{self.queue}:schedule"
-        if len(id_.encode()) <= MAX_ID_BYTES and id_.isprintable() and " " not in id_:
-            return id_
-        name = self.name[:_NAME_CHARS].encode()[:_NAME_BYTES].decode(errors="ignore")
-        return f"{name}:{hashlib.sha256(id_.encode()).hexdigest()[:_DIGEST_CHARS]}"
 
 
 def _new_id() -> str:

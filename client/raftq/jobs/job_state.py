@@ -8,11 +8,6 @@ A job is a task, and the task's queue shows most of its state. For the function 
 
 The task's value holds the arguments by name, and the header with raftq's own fields under ``#``. So a finished job
 may have the value ``{"to": "ada", "#": {"result": 7}}``.
-
-A job with ``expires=`` has a start deadline: unless it has started by then, it is cancelled. The cluster does that
-by the task's ``expires_ms``. Where it cannot, the worker that claims the job does it, by ``START_DEADLINE`` in the
-header. A job that a worker finds incompatible (:mod:`raftq.jobs.incompatible`) has not started, so the deadline still
-applies.
 """
 
 from collections.abc import Mapping
@@ -46,9 +41,6 @@ EXPIRED: Final = "no worker started it in time"
 
 # Header fields that are set when the job is enqueued.
 JOBS: Final = "jobs"  # the ids of the jobs among the arguments
-START_DEADLINE: Final = (
-    "start_deadline"  # start deadline, in ms since the epoch by the enqueuer's clock
-)
 # The W3C trace context of the program that enqueued the job, if it traces its jobs.
 TRACE_CONTEXT: Final = ("traceparent", "tracestate")
 
@@ -104,11 +96,6 @@ def has_failed(task: Task) -> bool:
 def keep_ms_of(task: Task, function_keep_ms: int | None) -> int | None:
     """Return how long a job is kept after its end, or None if it is deleted. The task's own ``keep_ms`` wins."""
     return task.keep_ms or function_keep_ms
-
-
-def has_started(task: Task) -> bool:
-    """Return whether a job that was just claimed has started before; always False while it is marked incompatible."""
-    return task.claims > 1 and read_header(task.value).incompatible_since is None
 
 
 def unique_id(task: Task) -> str:
@@ -175,11 +162,11 @@ def cancellation(task: Task, queue: str, keep_ms: int | None, reason: str) -> Ch
 
 
 def failed_value(task: Task) -> object:
-    """Return the value for a failed job, without start deadline and temporary fields; UNSET if it can stay as it is."""
+    """Return the value for a failed job, without temporary fields; UNSET if it can stay as it is."""
     header = header_of(task)
-    if header.keys().isdisjoint({START_DEADLINE, *TEMPORARY_FIELDS}):
+    if header.keys().isdisjoint(TEMPORARY_FIELDS):
         return UNSET
-    return {**task.value, HEADER: without_fields(header, START_DEADLINE, *TEMPORARY_FIELDS)}
+    return {**task.value, HEADER: without_fields(header, *TEMPORARY_FIELDS)}
 
 
 def incompatible_ms(task: Task) -> int:
@@ -191,9 +178,5 @@ def incompatible_ms(task: Task) -> int:
 def incompatible_value(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return the value for an incompatible job. ``fields`` has the header fields that this run has set."""
     header = header_of(task)
-    # A job that started before it became incompatible has met its start deadline. ``has_started`` will no longer show
-    # that.
-    if has_started(task):
-        header = without_fields(header, START_DEADLINE)
     since_ms = task.modified - incompatible_ms(task)
     return {**task.value, HEADER: {**header, INCOMPATIBLE_SINCE: since_ms, **fields}}

@@ -1,7 +1,7 @@
 """Map the names of Celery, RQ, Dramatiq and others to raftq's equivalents, for error messages."""
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, ParamSpec, TypeAlias, TypeVar
 
@@ -143,15 +143,32 @@ class MigrationHints:
             raise AttributeError(f"{self._kind} has no {name}{hint}", name=name, obj=self)
 
 
-def reject_unknown_options(
-    function_name: str, equivalents: Equivalents
-) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Return a decorator that rejects unknown keyword options with an error that names raftq's equivalent.
+def check_options(
+    function_name: str, given: Iterable[str], known: Collection[str], equivalents: Equivalents
+) -> None:
+    """Raise a TypeError for an unknown option, which names raftq's equivalent.
 
     Args:
         function_name: the name of the function in the error, such as ``@app.job``.
+        given: the names of the options in the call.
+        known: the names of the function's options.
         equivalents: maps other libraries' option names to raftq's.
     """
+    for name in given:
+        if name not in known:
+            equivalent = equivalents.get(name)
+            hint = (
+                f"in raftq it is {equivalent}"
+                if equivalent
+                else f"expected one of: {', '.join(known)}"
+            )
+            raise TypeError(f"{function_name} has no option {name}: {hint}")
+
+
+def reject_unknown_options(
+    function_name: str, equivalents: Equivalents
+) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    """Return a decorator that calls :func:`check_options` with the keyword-only parameters of a function."""
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         known_options = [
@@ -162,15 +179,7 @@ def reject_unknown_options(
 
         @wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            for name in kwargs:
-                if name not in known_options:
-                    equivalent = equivalents.get(name)
-                    hint = (
-                        f"in raftq it is {equivalent}"
-                        if equivalent
-                        else f"expected one of: {', '.join(known_options)}"
-                    )
-                    raise TypeError(f"{function_name} has no option {name}: {hint}")
+            check_options(function_name, kwargs, known_options, equivalents)
             return function(*args, **kwargs)
 
         return call

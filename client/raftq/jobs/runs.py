@@ -74,7 +74,9 @@ class Run:
         return self._created[0]
 
     def early_commit(self) -> Modification | None:
-        """Return the commit that ends a job which has missed its start deadline, or None if it should run.
+        """Return the commit that ends a job which was incompatible for its ``expires``, or None if it should run.
+
+        The cluster expires all other jobs. It cannot expire this one, whose time restarts whenever it is handed back.
 
         Raises:
             Reject: the header is invalid.
@@ -82,18 +84,14 @@ class Run:
         if isinstance(self._header, InvalidHeader):
             raise Reject(self._header.reason)
         function, task = self._function, self._task
-        deadline_ms = self._header.start_deadline
-        if deadline_ms is None or job_state.has_started(task) or task.modified <= deadline_ms:
-            return None
-        # The cluster has checked a first claim, and knows better when the job became due: it may have been blocked.
-        if task.expires_ms and self._header.incompatible_since is None:
+        if task.claims > 1 or not 0 < task.expires_ms <= job_state.incompatible_ms(task):
             return None
         _log.warning(
             "%s: no worker started the job %s in time; it is cancelled", function.queue, task.id
         )
         keep_ms = self._keep_ms or 0  # as the cluster does when a job expires
         change = job_state.cancellation(task, function.queue, keep_ms, job_state.EXPIRED)
-        return Modification(changes=[change])
+        return Modification(changes=[replace(change, reason_code="expired")])
 
     def decode_arguments(self, parents: Headers) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and keyword arguments. ``parents`` has the headers, and so the results, of the parents.

@@ -172,8 +172,8 @@ class Insert(Document):
 
     ``headers`` is metadata beside the value, such as a trace context: up to 64 strings by name. They never change.
 
-    ``kind`` says whether the task is a job or a workflow. In the queue of a function that a worker has declared, a
-    ``task`` gets the function's kind, and its ``keep_ms`` if it has none.
+    ``kind`` says whether the task is a job or a workflow. In the queue of a function that a worker has declared, an
+    insert without ``kind`` or ``keep_ms`` gets the function's.
     When a task with a ``parent`` ends, its outcome is added to that workflow's inbox. The same request must append to
     the parent's journal.
     """

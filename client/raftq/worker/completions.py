@@ -103,7 +103,9 @@ def postpone(task: Task, snooze: Snooze) -> Completion:
     """Release a task as the handler has requested with ``Snooze``, without counting a failure."""
     change = replace(_release_change(task, snooze.delay_ms), value=snooze.value)
     if isinstance(snooze, IncompatibleCode):
-        change = replace(change, err=truncate(str(snooze)), reason_code="incompatible")
+        # As in ``Task.unclaim``, a first claim is not counted, so that the task can still expire.
+        err, is_unstarted = truncate(str(snooze)), task.claims == 1
+        change = replace(change, err=err, reason_code="incompatible", reset_claims=is_unstarted)
     return Completion(kind="released", modification=Modification(changes=[change]))
 
 

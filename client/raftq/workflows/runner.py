@@ -120,12 +120,8 @@ class Runner:
             return self._endings.cancelled(f"it was forked as {successor}", "forked")
         try:
             self._machine.replay(entries)
-            # The cluster expires a task with ``expires_ms``, and knows when it was due.
-            deadline_ms = None if self._task.expires_ms else self._header.start_deadline
             if self._machine.has_started():
                 self._resume()
-            elif deadline_ms is not None and deadline_ms < self._task.modified:
-                return self._endings.cancelled(job_state.EXPIRED, "expired")
             else:
                 compatibility.refuse_started_job(self._task)
                 self._events.append(TimedEvent(0, await self._start_event()))

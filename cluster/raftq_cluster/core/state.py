@@ -23,7 +23,6 @@ from raftq_cluster.core.events import DELETED as DELETED_EVENT
 from raftq_cluster.core.field_types import (
     WORKFLOW,
     OptionalFields,
-    OptionalTuple,
     as_inserted,
     is_suspended,
     optional_bytes,
@@ -291,8 +290,8 @@ class State:
         ``make_task`` and ``place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
         """
         name, id_, arrival, ms, value, encoding, attempt, priority, err, needs_serial, is_new_id, group, optional, kind, _ = insert  # fmt: skip
-        if not kind and name in self.docs.functions:
-            kind, optional = self.declared_fields(name, optional)
+        if name in self.docs.functions:
+            kind, optional = self.docs.functions[name].with_defaults(kind, optional)
         now_ms = self.now_ms
         queue = self.queues.get(name)
         if queue is None:
@@ -339,13 +338,6 @@ class State:
             self.events.append((INSERTED, queue.name, id_, version, claimant, at))
             self.timers.add(task)
         return task
-
-    def declared_fields(self, queue: str, optional: OptionalTuple) -> tuple[int, OptionalTuple]:
-        """Return the kind and the optional fields for an insert that names no kind, into the queue of a function."""
-        function = self.docs.functions[queue]
-        if function.keep_ms and not OptionalFields(*optional).keep_ms:
-            return function.kind, with_fields(optional, keep_ms=function.keep_ms)
-        return function.kind, optional
 
     def lease(  # noqa: C901 - inlined for speed
         self,

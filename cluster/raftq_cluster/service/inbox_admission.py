@@ -14,7 +14,6 @@ from raftq_cluster.backends.api import InboxTask, Load
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden, required_permissions
-from raftq_cluster.core.handlers.modification import id_refusal
 from raftq_cluster.service.access.worker_data import is_worker_insert
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
@@ -63,7 +62,7 @@ class InboxAdmission:
         modify = modify_of(self, wire.ModifyRequest(inserts=[document]), "json")
         (insert,) = modify.inserts
         granted = permissions.INSERT | (permissions.CHANGE if task.may_change else 0)
-        refused = id_refusal(modify)
+        refused = None
         for _, permission, queue, _ in required_permissions(modify, lambda _id: ""):
             if queue != insert.queue or not permission & granted:
                 refused = forbidden(permission, queue)

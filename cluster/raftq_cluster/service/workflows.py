@@ -12,8 +12,8 @@ from typing import Any, Final, TypeAlias
 from msgspec import UNSET, MsgspecError, Raw, json
 
 from raftq.wire import documents as wire
-from raftq.wire import workflows
 from raftq.wire import workflow_api as api
+from raftq.wire import workflows
 from raftq.wire.command_line import command_line
 from raftq.wire.formats import Format
 from raftq.wire.queues import QueuesRequest

@@ -1,13 +1,12 @@
 """Find the shard that has a task, when a request names only the task's id.
 
 Querying all shards (``locate``) always works, but is too slow for the usual request, in which a worker finishes the
-task that it has just claimed. So ``shard_to_change`` and ``shard_to_read`` first try three things that need no request:
+task that it has just claimed. So ``shard_to_change`` and ``shard_to_read`` first try two things that need no request:
 
-1. The id can contain the queue, as that of a schedule does: ``/shop/send_mail:schedule``.
-2. The task can be in this node's own state.
-3. The cache ``seen`` has the tasks that other shards have returned to this node, for example for a claim.
+1. The task can be in this node's own state.
+2. The cache ``seen`` has the tasks that other shards have returned to this node, for example for a claim.
 
-Steps 2 and 3 are guesses, because clients choose ids, and so two shards can have different tasks with the same id. So a
+Both are guesses, because clients choose ids, and so two shards can have different tasks with the same id. So a
 guess counts for a change only if the caller holds that task. And a task in a queue on which the caller has no
 permission never counts: it must neither hide the caller's task nor appear in an error.
 """
@@ -20,7 +19,6 @@ from typing import Any, Final, NamedTuple
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core import queries
-from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.permissions import ALL, Grants, allows
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
@@ -59,8 +57,6 @@ class Locator:
 
     def shard_to_change(self, id_: str, holder: str, grants: Grants | None) -> str:
         """Return the shard of a task that is to be changed, or "" if all shards must be queried."""
-        if ":" in id_ and (queue := next(queues_in(id_), "")):  # the first test saves a call
-            return self.owners.of(queue)
         for guess in (self._own.find_task(id_), self.seen.get(id_)):
             if (
                 guess

@@ -185,7 +185,6 @@ async def test_insert_is_counted_within_a_second(person, database, backend):
         ("/a", {"id": "a\nb"}),
         ("/a", {"id": "a\u00a0b"}),
         ("/a", {"id": "a\u200db"}),
-        ("/blog/x", {"id": "/shop/nightly:schedule"}),
         ("/a", {"at": 1, "delay": 1}),
         ("/a", {"at": 1_700_000_000_000_000_000}),  # in nanoseconds
         ("/a", {"delay": 11 * 365 * 86_400}),

@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.deployments import OF_THREE
 
-from raftq import App, AsyncClient, Job, JobFailed
+from raftq import App, AsyncClient, Insert, Job, JobFailed
 from raftq.client.sync_client import arun_on
 from raftq.jobs.job_state import done_queue
+from raftq.jobs.scheduling.scheduler import ScheduleTask
 
 JOBS = 60
 RUNNING = 3
@@ -102,9 +104,19 @@ async def check_ticks(cluster: ClusterProcess) -> None:
             await restart_leader(cluster)
     client = app.client
     jobs = await arun_on(client, lambda client: client.tasks(tick.queue, limit=10_000))
-    due = [job.value["#"]["start_deadline"] for job in jobs]
+    due = [job.value["due"] for job in jobs]
     assert len(due) == len(set(due)) >= 15
     assert {ms % 100 for ms in due} == {0}
+
+
+@pytest.fixture(autouse=True)
+def _jobs_name_their_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+    job_of = ScheduleTask.job
+
+    def job_with_due(schedule: ScheduleTask, now_ms: int) -> Insert | None:
+        return job_of(replace(schedule, arguments={"due": schedule.due}), now_ms)
+
+    monkeypatch.setattr(ScheduleTask, "job", job_with_due)
 
 
 def test_schedule_fires_once_per_tick_across_leader_kills(cluster: ClusterProcess) -> None:

@@ -38,7 +38,7 @@ EXPORT_ID: Final = "0123456789abcdef" * 2
 LOG_ENTRIES: Final = 2_500
 CHECKPOINT_ENTRIES: Final = 250  # between two digests
 LOG_IDS: Final = tuple(f"task-{number}" for number in range(120))
-NAMED_IDS: Final = ("/a:1", "/a/b:1", "/a/b:2", "/b:1")  # each belongs to a queue
+NAMED_IDS: Final = ("/a:1", "/a/b:1", "/a/b:2", "/b:1")
 LENGTH_BYTES: Final = 4
 CEILINGS: Final = Ceilings(
     2**28, [StoreLimit("max_stored_bytes", 2**32, "n2", -1, 2**30, False, 2**28, 7)], [PrefixCap("a", None, 9)], ["a", "é"]

@@ -196,11 +196,7 @@ class Model:
         targets: list[Any] = [*modify.changes, *modify.deletes, *modify.depends]
         ids = [insert.id for insert in modify.inserts] + [target.id for target in targets]
         failed = self.failed_parts(modify)
-        foreign = [
-            insert for insert in modify.inserts
-            if insert.id.startswith("/") and not insert.id.startswith(f"{insert.queue}:")
-        ]  # fmt: skip
-        if len(set(ids)) < len(ids) or foreign:
+        if len(set(ids)) < len(ids):
             assert isinstance(answer, Refused)
             assert answer.code == "invalid"
         elif failed:

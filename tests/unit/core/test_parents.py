@@ -135,21 +135,6 @@ def test_child_that_is_requeued_after_its_success_posts_nothing_more(table):
     assert (dead_letter(table).queue, len(table.inbox())) == (FAILED, 1)
 
 
-def test_children_of_different_claims_report_to_one_parent(table):
-    first = table.waiting_for(CHILD)
-    table.accepted(op.Post("flow", name="more"))
-    row = table.claim_one(QUEUE)
-    second = op.Insert("/b", "second", options=op.InsertOptions(parent="flow"))
-    (second_row,) = table.accepted(table.appending(row), second).inserted
-    table.accepted(deleting(second_row), deleting(first))
-    assert [record.id for record in table.inbox()[1:]] == ["second", "child"]
-
-
-def test_child_that_moves_between_done_queues_posts_nothing_more(table):
-    table.change(table.change(table.waiting_for(CHILD), queue=DONE), queue="/b/gc=0")
-    assert len(table.inbox()) == 1
-
-
 def test_child_that_is_retried_or_moved_stays_linked(table):
     table.waiting_for(CHILD)
     row = table.change(claimed(table), arrival=op.DELAY, attempt=1, err=ERROR)

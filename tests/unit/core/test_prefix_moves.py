@@ -325,7 +325,6 @@ def test_target_refuses_what_it_cannot_take(monkeypatch):
     [
         ("/ns", waiting("/b", "y", "x")),
         ("/b", waiting("/ns", "y", "x")),
-        ("/b", modify(inserts=[op.Insert("/schedules", "/ns/f:schedule")])),
     ],
 )
 def test_prefix_records_refuses_to_separate_tasks(first, second):

@@ -8,16 +8,14 @@ from tests.support.state_machine.task_table import restricted
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import permissions, queries
-from raftq_cluster.core.outcomes import Modified, Refused, TaskRow
+from raftq_cluster.core.outcomes import Modified, TaskRow
 
 GUEST = (("/blog/comments", permissions.INSERT),)
-NAMED = "/payroll:raise"
 
 
 def table() -> DocTable:
     filled = DocTable()
     filled.insert("/payroll", "december")
-    filled.insert("/payroll", NAMED)
     return filled
 
 
@@ -56,14 +54,3 @@ def test_restricted_link_response_names_only_readable_tasks() -> None:
     operation = restricted(grants, waiting("december", "seen"))
     row: TaskRow = tasks.do(operation).inserted[0]
     assert row.after == "seen"
-
-
-@pytest.mark.parametrize("id_", [NAMED, "/payroll:none"])
-def test_restricted_link_to_queue_prefixed_id_requires_permission(
-    id_: str,
-) -> None:
-    forbidden = Refused("forbidden", "this needs the permission read on queue /payroll")
-    assert answers(waiting(id_)) == [forbidden] * 2
-    for right in (permissions.READ, permissions.INSERT):
-        _, done = answers(waiting(id_), (*GUEST, ("/payroll", right)))
-        assert isinstance(done, Modified)

@@ -4,7 +4,7 @@ import pytest
 
 from raftq import App, AsyncClient
 from raftq.errors import JobNotFound
-from raftq.testing import ManualClock
+from raftq.testing import InMemoryApp, ManualClock
 
 
 @pytest.mark.asyncio
@@ -31,3 +31,18 @@ async def test_expires_cancels_job_without_any_worker(
     again = await code.options(key="k", expires="1h").aenqueue("ada")
     assert (again.is_new, (await again.astatus()).state) == (True, "waiting")
     assert (await client.task(again.id)).expires_ms == 3_600_000
+
+
+def test_expires_ignores_clock_of_enqueuer(monkeypatch: pytest.MonkeyPatch) -> None:
+    app = App("/shop")
+    app.job(name="job", expires="10m", keep="1h")(lambda: None)
+    app.workflow(name="workflow", expires="10m")(lambda _flow: None)
+    with InMemoryApp(app) as jobs:
+        clock = app.client.clock
+        behind_ms = clock.time_ms() - 900_000
+        with monkeypatch.context() as patch:
+            patch.setattr(clock, "time_ms", lambda: behind_ms)
+            inserts = [function.prepare((), {})[1] for function in app.functions.values()]
+        ids = [task.id for task in app.client.modify(inserts=inserts).inserted]
+        jobs.advance()
+        assert [task.state for task in app.client.tasks(id=ids)] == ["finished"] * 2

@@ -66,7 +66,7 @@ def test_worker_declares_kind_and_keep_for_plain_inserts() -> None:
         for is_dry_run in (True, False):
             tasks = app.client.modify(inserts=inserts, dry_run=is_dry_run).inserted
             assert [(task.kind, task.keep_ms) for task in tasks] == [
-                ("job", 3_600_000), ("workflow", DAY_MS), ("task", 0), ("workflow", 5_000), ("job", 0),
+                ("job", 3_600_000), ("workflow", DAY_MS), ("task", 0), ("workflow", 5_000), ("job", DAY_MS),
             ]  # fmt: skip
         app.client.dead_letter(app.client.claim("/shop/order")[0], "boom")
         (failed,) = app.client.tasks("/shop/order/err")

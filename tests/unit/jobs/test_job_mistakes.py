@@ -319,16 +319,6 @@ def test_middleware_can_ask_whether_failure_is_final(error: Exception) -> None:
         assert told[-1] == (job.status().state == "failed")
 
 
-@pytest.mark.parametrize(
-    ("name", "start"),
-    [("a" * 60, "a" * 31), ("я" * 5 + "a" * 50, "я" * 5 + "a" * 26), ("я" * 31, "я" * 21)],
-)
-def test_schedule_id_fits_limit_for_any_function_name(name, start) -> None:
-    shop = App("/shop")
-    function = shop.job(name=name)(lambda: None)
-    assert function.schedule_id().partition(":")[0] == start
-
-
 @app.job
 def forgotten() -> None: ...
 

@@ -119,9 +119,8 @@ async def test_worker_starts_despite_full_store():
 
 @pytest.mark.asyncio
 async def test_worker_starts_despite_malformed_schedule_task(client):
-    await client.put(
-        "/shop/schedules", "odd", id="/shop/look_for_mail:schedule", delay=MINUTE_MS / 1_000
-    )
+    odd = raftq.Insert("/shop/schedules", "odd", key="/shop/look_for_mail", delay=60)
+    await client.modify(inserts=[odd])
     async with serving(worker(client, *NEW)):
         assert await stored(client) == HAS_NEW
 

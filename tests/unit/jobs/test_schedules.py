@@ -9,7 +9,6 @@ import pytest
 from tests.support.client.raftq_command import Opened, invoke
 
 import raftq
-from raftq.jobs.job_state import START_DEADLINE
 from raftq.jobs.scheduling.schedule import Schedule
 from raftq.jobs.scheduling.scheduler import ScheduleRunner, ScheduleTask
 from raftq.testing import InMemoryApp, ManualClock, MemoryQueue
@@ -396,5 +395,6 @@ async def test_changed_jitter_neither_repeats_nor_skips_a_run(before: Any, after
 
 def test_job_of_missed_runs_has_the_deadline_of_the_last_one() -> None:
     schedule = ScheduleTask(queue="/a/b", schedule="1h", expires_ms=2 * HOUR_MS, due=HOUR_MS)
-    job = schedule.job("id", now_ms=18 * HOUR_MS + 35 * MINUTE_MS)
-    assert job.value == {"#": {START_DEADLINE: 20 * HOUR_MS}}
+    job = schedule.job(now_ms=18 * HOUR_MS + 35 * MINUTE_MS)
+    assert job is not None
+    assert job.expires_ms == 85 * MINUTE_MS

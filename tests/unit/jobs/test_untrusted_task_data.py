@@ -27,7 +27,6 @@ INVALID_HEADERS = [
     7,
     {"incompatible_since": -1},
     {"incompatible_since": 10**18},
-    {"start_deadline": []},
     {"jobs": "a"},
     {"jobs": [{}]},
     {"zones": {"UTC": [[{}]]}},
@@ -177,7 +176,7 @@ def test_job_whose_failure_cannot_be_stored_is_dead_lettered(
         raise ValueError
 
     function = app.job(job) if kind == "job" else app.workflow(workflow)
-    header = msgspec.json.encode({"start_deadline": 9 * 10**12})
+    header = msgspec.json.encode({"incompatible_since": 9 * 10**12})
     value = msgspec.Raw(b'{"x":%b,"#":%b}' % (argument, header))
     with InMemoryApp(app) as jobs:
         app.client.modify(inserts=[raftq.Insert(function.queue, value, attempt=attempt, kind=kind)])

@@ -259,7 +259,7 @@ async def run_batch(name: str, cases: list[tuple[Path, bytes]]) -> set[Path]:
             if await write(blog, name, f"{number:05}", text)
         }
         await read_listings(shards)
-        await change_all(shards.own("far"), err=ERROR, delay_ms=0)
+        await change_all(shards.own("far"), err=ERROR, reason_code="incompatible", delay_ms=0)
         clock.now_ms += 600_000
         await read_listings(shards)
         if name in STORED_FORMS:

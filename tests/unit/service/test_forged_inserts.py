@@ -39,7 +39,6 @@ QUEUE: Final = "/shop/order"
 # The header fields that the enqueuer chooses, as it chooses the arguments.
 OF_ENQUEUER: Final = {
     job_state.JOBS,
-    job_state.START_DEADLINE,
     ZONES,
 }
 

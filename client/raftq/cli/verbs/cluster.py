@@ -55,7 +55,7 @@ def status(invocation: Invocation) -> int:
 
 def _status(invocation: Invocation) -> int:
     from raftq.cli.columns import MEMBERS
-    from raftq.cli.documents import cluster_document
+    from raftq.cli.documents import document_of
 
     printer = invocation.printer
     with invocation.client() as client:
@@ -77,7 +77,7 @@ def _status(invocation: Invocation) -> int:
         for note in cluster.notes:
             invocation.say(f"note: {note}")
     else:
-        printer.document(cluster_document(cluster))
+        printer.document(document_of(cluster))
     return OK if cluster.leader else UNAVAILABLE
 
 

@@ -68,7 +68,7 @@ def _print_explanation(
     invocation: Invocation, client: "Client", queue: str, err: str, *, retrying: bool
 ) -> int:
     """Print the output of ``--why``, and return the exit code."""
-    from raftq.cli.documents import explanation_document
+    from raftq.cli.documents import document_of
     from raftq.cli.failure_details import failure_details
 
     explanation = _explain(client, queue, err, retrying=retrying)
@@ -82,7 +82,7 @@ def _print_explanation(
     if invocation.printer.is_table:
         click.echo(failure_details(explanation, client.time()))
     else:
-        invocation.printer.document(explanation_document(explanation))
+        invocation.printer.document(document_of(explanation))
     return OK
 
 

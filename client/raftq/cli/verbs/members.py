@@ -132,11 +132,11 @@ def upgrade(invocation: Invocation) -> None:
 
 def _report(invocation: Invocation, cluster: "ClusterReply", message: str) -> None:
     from raftq.cli.columns import MEMBERS
-    from raftq.cli.documents import about_shard, cluster_document
+    from raftq.cli.documents import about_shard, document_of
 
     printer = invocation.printer
     if printer.is_table:
         printer.rows(MEMBERS, cluster.members)
     else:
-        printer.document(cluster_document(cluster))
+        printer.document(document_of(cluster))
     invocation.say(about_shard(cluster, message))

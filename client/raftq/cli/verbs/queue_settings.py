@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftq.cli.columns import Column, TableLayout
 from raftq.cli.commands import Verb
-from raftq.cli.documents import settings_document
+from raftq.cli.documents import document_of
 from raftq.cli.invocation import (
     Function,
     Invocation,
@@ -52,9 +52,7 @@ def _column(setting: Setting) -> Column:
 
 
 _PATTERN: Final = Column("pattern", "PATTERN", lambda row, _now_ms: row.pattern)
-_ROWS: Final = TableLayout(
-    "pattern", "pattern", (_PATTERN, *map(_column, SETTINGS)), settings_document
-)
+_ROWS: Final = TableLayout("pattern", "pattern", (_PATTERN, *map(_column, SETTINGS)), document_of)
 
 
 def _setting_options(function: Function) -> Function:

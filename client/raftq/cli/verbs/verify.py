@@ -47,13 +47,13 @@ def _nodes_in_state(result: "VerifyReply", *states: str) -> list[str]:
 
 def _show(invocation: Invocation, result: "VerifyReply") -> None:
     from raftq.cli.columns import VERIFIED
-    from raftq.cli.documents import about_shard, verification_document
+    from raftq.cli.documents import about_shard, document_of
 
     printer = invocation.printer
     if printer.is_table:
         printer.rows(VERIFIED, result.members)
     else:
-        printer.document(verification_document(result))
+        printer.document(document_of(result))
     different = _nodes_in_state(result, "different")
     unchecked = _nodes_in_state(result, *_UNCHECKED_STATES)
     if different:

@@ -69,7 +69,7 @@ def _claimed_tasks(client: "Client", workers: "Sequence[Worker]") -> "TasksByCla
 def _table_with_running(claimed: "TasksByClaimant | None") -> "TableLayout":
     """Return the table of workers with a column RUNNING: the number of tasks, and how long the oldest has run."""
     from raftq.cli.columns import WORKERS, Column
-    from raftq.cli.documents import worker_document
+    from raftq.cli.documents import document_of
 
     def running(worker: "Worker", now_ms: int) -> str:
         if claimed is None:
@@ -82,7 +82,7 @@ def _table_with_running(claimed: "TasksByClaimant | None") -> "TableLayout":
 
     def document(worker: "Worker") -> dict[str, object]:
         count = None if claimed is None else len(claimed.get(worker.name, ()))
-        return worker_document(worker) | {"running": count}
+        return document_of(worker) | {"running": count}
 
     name, node, asked, queues = WORKERS.columns
     columns = (name, node, asked, Column("running", "RUNNING", running), queues)

@@ -4,9 +4,9 @@ The schedules of an app are tasks in the queue ``PATH/schedules``. Such a task b
 The worker that claims it inserts the job and sets the time of the next run, in one modification. So no crash
 loses a run or duplicates it. If runs were missed because no worker was running, they are coalesced into one job.
 
-A schedule that comes from ``@app.job`` is written by the workers with the newest code
-(:mod:`raftq.jobs.scheduling.deploy_sync`). They leave its state, such as a pause, unchanged. If the code no longer has
-the schedule, it is deleted after a week:
+A schedule that comes from ``@app.job`` has the function's queue as its key. It is written by the workers with the newest
+code (:mod:`raftq.jobs.scheduling.deploy_sync`). They leave its state, such as a pause, unchanged. If the code no longer
+has the schedule, it is deleted after a week:
 
 - If the function still exists, its workers set ``unused_since``, and no more jobs are enqueued.
 - If the function is gone too, the sign is that no worker ever claims the last job.
@@ -15,6 +15,7 @@ the schedule, it is deleted after a week:
 """
 
 import asyncio
+import logging
 import secrets
 from collections.abc import Collection, Container
 from contextlib import suppress
@@ -25,12 +26,11 @@ import msgspec
 from msgspec.structs import replace
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import DependencyError, InvalidRequest
+from raftq.errors import DependencyError, InvalidRequest, PermissionDenied
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.held_jobs import MAX_TRIES, RETRY_PAUSE_S
-from raftq.jobs.job_state import START_DEADLINE, has_failed, is_held
+from raftq.jobs.job_state import has_failed, is_held
 from raftq.jobs.scheduling.schedule import Schedule
-from raftq.jobs.serialization.header import HEADER
 from raftq.model.tasks import Insert, Modification, Task
 from raftq.wire.durations import DAY_MS
 from raftq.worker.exceptions import Reject
@@ -40,6 +40,7 @@ SCHEDULES: Final = "/schedules"
 # only some workers have the schedule.
 UNUSED_LIFETIME_MS: Final = 7 * DAY_MS
 _JOB_ID_BYTES: Final = 10
+_log: Final = logging.getLogger("raftq.worker")
 
 
 class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -55,7 +56,6 @@ class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     end: int | None = None
     overlap: bool = True
     expires_ms: int | None = None
-    is_workflow: bool = False
     in_code: bool = False
     """Whether the schedule comes from ``@app.job``, as opposed to being inserted by another program."""
     unused_since: int | None = None
@@ -90,13 +90,18 @@ class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         """Return the schedule as the value of a task. Defaults are omitted, except the time zone."""
         return {"timezone": self.timezone, **msgspec.to_builtins(self)}
 
-    def job(self, id_: str, now_ms: int) -> Insert:
-        """Return the insert for the job of the run that is due, which stands for all missed runs."""
-        header: dict[str, object] = {}
-        if self.expires_ms is not None and self.due is not None:
-            header[START_DEADLINE] = self._last_run_ms(self.due, now_ms) + self.expires_ms
-        value = self.arguments | ({HEADER: header} if header else {})
-        return Insert(self.queue, value, id=id_, kind="workflow" if self.is_workflow else "job")
+    def job(self, now_ms: int) -> Insert | None:
+        """Return the insert for the run that is due, which stands for all missed runs; None if it has expired.
+
+        The function's record supplies the job's kind and ``keep``.
+        """
+        expires_s = None
+        if self.expires_ms and self.due is not None:
+            expires_s = (self._last_run_ms(self.due, now_ms) + self.expires_ms - now_ms) / 1_000
+            if expires_s <= 0:
+                return None
+        id_ = secrets.token_hex(_JOB_ID_BYTES)
+        return Insert(self.queue, self.arguments, id=id_, expires=expires_s)
 
     def _last_run_ms(self, due_ms: int, now_ms: int) -> int:
         """Return a recent one of the runs from ``due_ms`` to now. The search doubles its range, to skip long outages."""
@@ -156,13 +161,9 @@ class ScheduleRunner:
     ) -> None:
         """Store the schedules that the code defines. Without ``may_create``, deleted ones stay deleted."""
         self._client = client
-        by_id = {function.schedule_id(): function for function in functions}
-        if not by_id:
-            return
-        tasks = {task.id: task for task in await client.tasks(id=by_id, limit=len(by_id))}
-        now_ms = await client.time()
-        for id_, function in by_id.items():
-            await _store_schedule(client, function, tasks.get(id_), now_ms, may_create=may_create)
+        now_ms = await client.time() if functions else 0
+        for function in functions:
+            await _store_schedule(client, function, now_ms, may_create=may_create)
 
     async def run_due(self, task: Task) -> Modification:
         """Handle a due schedule: return the modification that inserts its job and sets the time of the next run.
@@ -233,9 +234,11 @@ def _advance(
     if schedule.is_active():
         if retry is not None:
             changes.append(retry.change(delay=0))
-        if enqueue:
-            updated = replace(updated, last_job=secrets.token_hex(_JOB_ID_BYTES))
-            inserts.append(schedule.job(updated.last_job, now_ms))
+        if enqueue and (job := schedule.job(now_ms)):
+            updated = replace(updated, last_job=job.id or "")
+            inserts.append(job)
+        elif enqueue:
+            _log.warning("%s: a scheduled run is skipped, because it has expired", schedule.queue)
     at = updated.due
     if at is None and schedule.in_code and schedule.paused:
         # Keep the task, and check it each week, so that the pause still holds if new code extends the schedule.
@@ -259,7 +262,6 @@ def schedule_in_code(function: JobDefinition) -> ScheduleTask | None:
         end=schedule.end_ms,
         overlap=schedule.overlap,
         expires_ms=function.config.expires_ms,
-        is_workflow=function.is_workflow,
         in_code=True,
     )
 
@@ -290,10 +292,17 @@ def _with_due_after_change(
     return replace(wanted, due=later.with_next_due(after_ms).due)
 
 
+async def _stored_task(client: AsyncClient, function: JobDefinition) -> Task | None:
+    """Return the task of the schedule that code has defined for a function, if there is one that the token may read."""
+    with suppress(PermissionDenied):
+        for task in await client.tasks(schedules_queue(function.app.path), key=function.queue):
+            return task
+    return None
+
+
 async def _store_schedule(
     client: AsyncClient,
     function: JobDefinition,
-    task: Task | None,
     now_ms: int,
     *,
     may_create: bool,
@@ -303,9 +312,8 @@ async def _store_schedule(
     While other workers change the same task, retry, and in the end give up silently: if the function has a schedule,
     ``DeploySync`` writes it again a minute later.
     """
-    id_ = function.schedule_id()
     for _ in range(MAX_TRIES):
-        stored = None
+        task, stored = await _stored_task(client, function), None
         with suppress(InvalidRequest):  # the stored value is not a valid schedule
             stored = None if task is None else read_schedule(task)
         wanted = _merge_with_code(function, stored, now_ms)
@@ -319,9 +327,11 @@ async def _store_schedule(
                 await client.modify(changes=[change])
             elif may_create and updated.due is not None:
                 queue = schedules_queue(function.app.path)
-                await client.put(queue, updated.value(), id=id_, at=updated.due)
+                insert = Insert(
+                    queue, updated.value(), at=updated.due, key=function.queue, if_key_exists="fail"
+                )
+                await client.modify(inserts=[insert])
         except DependencyError:
             await asyncio.sleep(RETRY_PAUSE_S)
-            task = next(iter(await client.tasks(id=id_)), None)
         else:
             return

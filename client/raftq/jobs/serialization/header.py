@@ -24,7 +24,6 @@ class Header(Struct, frozen=True, kw_only=True, gc=False):
 
     # Set when the job is enqueued.
     jobs: tuple[Id, ...] = ()
-    start_deadline: TimeMs | None = None
     zones: Zones | None = None
     # W3C Trace Context wants an invalid context ignored, so it must not fail the job.
     traceparent: object = None

@@ -9,9 +9,7 @@ queue a task is when the operation is applied. A missing permission has one of t
 
 A modification can also make a task A wait for a task B, which is called a link (``job_links``). If a hidden B counted
 as missing, A would start too early. So A does wait, and only the response omits the link. The caller can still infer
-that B exists, because A does not start. That matters for ids that can be guessed, such as ``/shop/send_mail:welcome-7``
-(``named_ids``). So a link to such an id needs the permission ``read`` or ``insert`` on the queue in the id. Either
-permission would reveal the task anyway.
+that B exists, because A does not start. Generated ids cannot be guessed, so this matters only for chosen ones.
 
 Operations arrive as plain tuples, so their fields are read by position.
 """
@@ -21,7 +19,6 @@ from typing import NamedTuple
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import task_keys
-from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.permissions import CHANGE as MAY_CHANGE
@@ -56,7 +53,7 @@ def check_modification(state: State, grants: Grants, modify: op.Modify) -> set[s
     because ``required_permissions`` yields the permission on the source queue first.
     """
     hidden: set[str] = set()
-    refused = _refuse_guessable_ids(grants, _awaited_ids(modify))
+    refused: Refused | None = None
     tasks = state.tasks
 
     def queue_of(id_: str) -> str:
@@ -117,17 +114,6 @@ def is_hidden(state: State, grants: Grants | None, task_id: str) -> bool:
 def _awaited_ids(modify: op.Modify) -> list[str]:
     """Return the ids of all tasks that the modification's links wait for."""
     return [id_ for _, ids in op.links_of(modify) for id_ in ids]
-
-
-def _refuse_guessable_ids(grants: Grants, awaited: Sequence[str]) -> Refused | None:
-    """Refuse ids that name a queue on which the caller has neither read nor insert, whether or not the tasks exist."""
-    for id_ in awaited:
-        # Names can contain colons, so "/a:b:7" may be an id of "/a" or of "/a:b". With ``insert`` on either queue, the
-        # caller could find out whether the id is taken. ``allows`` accepts any one of the permissions in a mask.
-        queues = list(queues_in(id_))
-        if queues and not any(allows(grants, READ | MAY_INSERT, queue) for queue in queues):
-            return forbidden(READ, queues[0])
-    return None
 
 
 def _can_bring_header(queue: str, destination: str, value: bytes | None) -> bool:

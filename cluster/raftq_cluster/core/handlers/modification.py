@@ -45,7 +45,6 @@ from raftq_cluster.core.field_types import (
     with_fields,
 )
 from raftq_cluster.core.handlers import cancellation, mail, parents, queue_limits
-from raftq_cluster.core.handlers.named_ids import can_use_id
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import (
     CHANGE,
@@ -180,8 +179,8 @@ def _new_row(state: State, insert: op.Insert) -> TaskRow:
     """Return the row that a task would have if it were inserted now."""
     new = op.Insert(*insert)
     now_ms, kind, optional = state.now_ms, new.kind, new.optional
-    if not kind and new.queue in state.docs.functions:
-        kind, optional = state.declared_fields(new.queue, optional)
+    if new.queue in state.docs.functions:
+        kind, optional = state.docs.functions[new.queue].with_defaults(kind, optional)
     return TaskRow(
         id=new.id,
         version=0 if new.is_new_id else state.first_versions.of(new.id),
@@ -204,16 +203,12 @@ def _new_row(state: State, insert: op.Insert) -> TaskRow:
 
 
 def id_refusal(operation: op.Modify) -> Refused | None:
-    """Return a refusal if an id or a key appears in two parts, or if an inserted id is reserved for another queue."""
+    """Return a refusal if an id or a key appears in two parts."""
     if not _are_distinct(operation):
         return _SAME_ID_TWICE
     keys = [(insert[0], key_of(insert[12])) for insert in operation[3] if key_of(insert[12])]
     if len(set(keys)) < len(keys):
         return _SAME_KEY_TWICE
-    for queue, id_, *_ in operation[3]:
-        if not can_use_id(queue, id_):
-            detail = f"the id {id_} begins with the name of a queue, and can be inserted only there, not into {queue}"
-            return Refused("invalid", detail)
     return None
 
 

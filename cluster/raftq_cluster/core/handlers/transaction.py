@@ -43,7 +43,6 @@ from raftq_cluster.core.handlers import (
     task_logs,
 )
 from raftq_cluster.core.handlers.modification import WITHOUT_ROWS
-from raftq_cluster.core.handlers.named_ids import can_use_id
 from raftq_cluster.core.operations import ANONYMOUS
 from raftq_cluster.core.outcomes import Failed, Modified, Outcome, Refused, TaskRow
 from raftq_cluster.core.state import State
@@ -88,13 +87,10 @@ def modify(state: State, operation: op.Modify) -> Outcome:  # noqa: C901, PLR091
     if not (changes or depends or more) and (not header or header[3:5] == _NO_CONDITIONS):
         if not deletes and len(inserts) == 1:
             insert = inserts[0]
-            queue, id_, is_new_id = insert[0], insert[1], insert[10]  # see ``op.Insert``
-            # An id that begins with a queue's name is reserved for that queue. Save the call of ``can_use_id`` for ids
-            # that cannot be such: generated ones, and those without a leading "/".
-            is_allowed = is_new_id or id_[:1] != "/" or can_use_id(queue, id_)
+            id_ = insert[1]  # see ``op.Insert``
             is_free = id_ not in state.tasks and not (insert[12] and key_of(insert[12]))
             is_plain = insert[2] < op.LEASE and not insert[-1]  # Insert.arrival and options
-            if is_allowed and is_free and is_plain and not state.settings.has_max_tasks:
+            if is_free and is_plain and not state.settings.has_max_tasks:
                 if header and header[-1] and (refused := ceilings.refusal(state, operation)):
                     return refused
                 inserted = state.insert(insert, claimant)

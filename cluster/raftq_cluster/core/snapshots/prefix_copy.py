@@ -101,7 +101,7 @@ def _has(task: Task, prefix: str) -> bool:
 
 
 def _check_separable(state: State, task: Task, prefix: str) -> None:
-    """Raise if the move would separate a task from its parent, from one that it waits for, or from the queue of its id or key."""
+    """Raise if the move would separate a task from its parent, from one that it waits for, or from the queue of its key."""
     for id_ in task.traits.after or ():
         awaited = state.tasks.get(id_)
         if awaited is not None and _has(awaited, prefix) != _has(task, prefix):
@@ -113,11 +113,8 @@ def _check_separable(state: State, task: Task, prefix: str) -> None:
         raise InseparableError(
             f"the workflow {parent.id} in {parent.queue.name} waits for its child {task.id} in {task.queue.name}"
         )
-    named, colon, _ = task.id.partition(":")  # see ``handlers/named_ids``
-    homes = [named] if colon and named.startswith("/") else []
     if key_of(task.traits.optional):
-        homes.append(OptionalFields(*task.traits.optional).key_queue)
-    for home in homes:
+        home = OptionalFields(*task.traits.optional).key_queue
         if (prefix_of(home) == prefix) != _has(task, prefix):
             raise InseparableError(
                 f"the task {task.id} belongs to {home}, but is in {task.queue.name}"

@@ -8,7 +8,7 @@ what is missing or invalid has its default.
 import json
 from typing import Any, Final, NamedTuple
 
-from raftq_cluster.core.field_types import JOB, WORKFLOW
+from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields, OptionalTuple, with_fields
 from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
 from raftq_cluster.core.tables.task_state import role_of
 
@@ -23,11 +23,17 @@ _MAX_CONTAINERS: Final = 16
 
 
 class Function(NamedTuple):
-    """What a record declares. An insert that names no kind gets ``kind``, and ``keep_ms`` unless it has its own."""
+    """What a record declares."""
 
     kind: int
     keep_ms: int  # 0 if finished jobs are deleted
     history_ms: int  # 0 if the history is off; the queue's setting overrides it
+
+    def with_defaults(self, kind: int, optional: OptionalTuple) -> tuple[int, OptionalTuple]:
+        """Return the kind and the optional fields of an insert into the function's queue. Its own values win."""
+        if self.keep_ms and not OptionalFields(*optional).keep_ms:
+            optional = with_fields(optional, keep_ms=self.keep_ms)
+        return kind or self.kind, optional
 
 
 def declared_queue(namespace: str, key: str) -> str:

@@ -32,7 +32,6 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers.authorization import required_permissions
-from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
@@ -286,15 +285,14 @@ class PolicyService(AuthorizedService):
         return answer
 
     async def _queues_of(self, ids: Sequence[str]) -> Mapping[str, str]:
-        """Return the queue of each task. For a missing task with an id such as "/mail:7", use the queue in the id."""
-        queues = {id_: queue for id_ in ids if (queue := next(queues_in(id_), ""))}
-        if ids:
-            query = queries.Tasks(
-                queue="", claimant="", ids=tuple(ids), limit=len(ids), omit_values=True
-            )
-            rows = (await self._service.read(query, tenant=self.tenant)).value
-            queues.update((row.id, row.queue) for row in rows)
-        return queues
+        """Return the queue of each task that exists."""
+        if not ids:
+            return {}
+        query = queries.Tasks(
+            queue="", claimant="", ids=tuple(ids), limit=len(ids), omit_values=True
+        )
+        rows = (await self._service.read(query, tenant=self.tenant)).value
+        return {row.id: row.queue for row in rows}
 
 
 def _grants_of(requirements: Iterable[Requirement]) -> Grants:

@@ -23,7 +23,6 @@ _OUTCOME_FIELDS: Final = (
     "result_zones",
     "progress",
     "incompatible_since",
-    "start_deadline",
 )
 _decode_object: Final = json.Decoder(dict[str, Raw]).decode
 

@@ -471,9 +471,6 @@ BEGIN
         WHEN octet_length(task->>'key') > 256 THEN 'a key has up to 256 bytes'
         WHEN task->>'kind' NOT IN ('job', 'workflow') THEN 'kind is task, job or workflow'
         WHEN (task->'attempt')::integer < 0 THEN 'attempt is 0 or more'
-        WHEN v_id LIKE '/%:%' AND NOT (starts_with(v_id, v_queue || ':') AND v_id <> v_queue || ':schedule')
-            AND NOT (v_id LIKE '%:schedule' AND v_queue LIKE '%/schedules' AND starts_with(v_id, left(v_queue, -9)))
-            THEN 'an id that begins with the name of a queue and a colon is reserved for that queue'
     END;
     -- Lone surrogates: the type json accepts them, but clients cannot read them. jsonb detects them, but rejects \u0000.
     IF strpos(lower(json_text), E'\\ud') > 0 THEN
