@@ -202,9 +202,8 @@ class Row(Struct, array_like=True, omit_defaults=True):
     """For a compensation, the number with which the command that it undoes was first recorded."""
 
 
-ASYNCIO_TIMEOUT: Final = (
-    "timeout"  # the ``digest`` of the timers of ``asyncio.timeout`` and ``wait_for``
-)
+# The ``digest`` of the timers of ``asyncio.timeout`` and ``wait_for``.
+ASYNCIO_TIMEOUT: Final = "timeout"
 
 
 def is_timeout(row: Row) -> bool:

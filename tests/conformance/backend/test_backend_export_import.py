@@ -402,7 +402,7 @@ async def test_incomplete_export_raises_instead_of_finishing(
     later = op.Insert("/a", "later", arrival=op.DELAY, ms=60_000)
     await subject.do(modify(inserts=[op.Insert("/a", "now"), later], key="k", fingerprint=b"m"))
     await subject.do(transact(doc_inserts=[doc("d1", "k1")]))
-    forgotten = {WAITING: "1, docs=1", DOC: "docs=0", KEY: "keys=0"}
+    forgotten = {WAITING: "tasks=1", DOC: "docs=0", KEY: "keys=0"}
     for kind, says in forgotten.items():
         with monkeypatch.context() as patch:
             forget(patch, kind)

@@ -43,8 +43,7 @@ async def test_dependent_is_claimable_after_dependencies_end_in_any_way(
     await subject.do(modify(deletes=[target(rows[0])]))
     assert (await task(subject, "child")).after == "kept acked"
     keep = op.Change("kept", rows[1].version, KEPT, op.DELAY, 60_000)
-    assert (await subject.run(modify(changes=[keep]), claim("/b")))[1].tasks == ()
-    (released,) = (await subject.do(claim("/b"))).tasks
+    (released,) = (await subject.run(modify(changes=[keep]), claim("/b")))[1].tasks
     assert released.id == "other"
     await subject.do(settle(dialect.ACK, "q", rows[2].serial))
     (released,) = (await subject.do(claim("/b"))).tasks

@@ -160,7 +160,23 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:
             return not names_one_workflow or bool(given & {"state", "signal", "cursor"})
         case "/v1/workflows/fork" | "/v1/workflows/signal":
             return not names_one_workflow
+        case "/v1/modify" | "/v1/modify-and-claim":
+            return has_invalid_part(fields.get("modify", fields))
     return has_invalid_job_filter(case.path, given)
+
+
+def has_invalid_part(modification: Any) -> bool:
+    """A post needs either an id, or a queue and a key. A reason code needs the text that it belongs to."""
+
+    def given_in(name: str) -> list[set[str]]:
+        parts = modification.get(name) if isinstance(modification, dict) else None
+        documents = [it for it in parts if isinstance(it, dict)] if isinstance(parts, list) else []
+        return [{field for field, value in it.items() if value} for it in documents]
+
+    targets = ({"id"}, {"id", "queue"}, {"queue", "key"})
+    return any(it & {"id", "queue", "key"} not in targets for it in given_in("posts")) or any(
+        "reason_code" in it and not it & {"err", "cancel"} for it in given_in("changes")
+    )
 
 
 def has_invalid_job_filter(path: str, given: set[str]) -> bool:

@@ -110,7 +110,7 @@ async def test_task_watch_reports_change_and_deletion(store: str) -> None:
         await waiting.send(request("GET", watch))
         claim = {"queues": ["/a"], "claimant": "w1"}
         (task,) = (await peer.ask("POST", "/v1/claim", document=claim)).document()["tasks"]
-        claimed = task | {"claimed_at": task["modified"]}
+        claimed = task | {"claimed_at": task["modified"], "state": "running"}
         assert (await waiting.answer()).document() == claimed, store
         await waiting.send(
             request("GET", f"/v1/tasks/t?newer_than={task['version']}&wait_ms=60000")

@@ -257,3 +257,21 @@ def test_keys_of_token_stop_at_its_share_but_a_retry_gets_its_response() -> None
     assert [send(id_, op.Insert(JOBS, id_)) for id_ in "aba"] == ["ok", "store_full", "ok"]
     assert send("c", op.Change("a", 0)) == "ok"  # work in progress has a larger share
     assert send("d", op.Change("a", 1)) == "store_full"
+
+
+@pytest.mark.parametrize(("limits_errors", "code"), [(False, "ok"), (True, "store_full")])
+def test_error_text_is_refused_only_by_a_limit_that_says_so(limits_errors: bool, code: str) -> None:
+    table = WorkflowTable()
+    failure = changing(child(table), err="x" * 500)
+    limit = StoreLimit("any", 0, "", 0, 0, limits_errors=limits_errors)
+    assert code_of(table.send(failure, header=op.Header(ceilings=Ceilings(limits=[limit])))) == code
+
+
+def test_renewal_of_a_doc_and_deletion_of_a_missing_one_change_no_size() -> None:
+    table = WorkflowTable()
+    table.do(transact(doc_inserts=[doc("a", value=LARGE, namespace="/app/docs")]))
+    parts = transact(
+        doc_changes=[op.DocChange("/app/docs", "a", 0)],
+        doc_deletes=[op.DocTarget("/app/docs", "missing", 0)],
+    )
+    assert table.machine.growth(parts).by_prefix == {}

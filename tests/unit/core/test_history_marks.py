@@ -6,6 +6,7 @@ from raftq.wire.history import DEFAULT_HISTORY_MS
 from raftq.wire.queue_settings import MAX_HISTORY_MS
 from raftq_cluster.core import events
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.log_records import records_of
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.queries import Docs
 from raftq_cluster.core.restore import restore
@@ -97,3 +98,14 @@ def test_marks_have_the_retention_that_a_doc_declares(value, expected) -> None:
     assert retentions("a") == expected
     machine.docs.evict("/shop/raftq-functions", 1)
     assert retentions("b") == []
+
+
+def test_only_the_mark_that_ends_a_workflow_has_its_journal() -> None:
+    machine = running("a", "b")
+    appends = op.More(appends=[op.Append(id_, 1, 0, b"7") for id_ in "ab"])
+    retry = op.Change("b", 1, arrival=op.DELAY, ms=5, err="again")
+    end = MODIFY._replace(deletes=[op.Delete("a", 1)], changes=[retry])
+    marks = marks_of(machine, 20, MODIFY._replace(more=appends), end)
+    journals = {mark.before.id: mark.journal for mark in marks}
+    assert journals["b"] is None
+    assert [record.value for record in records_of(journals["a"])] == [b"7"]

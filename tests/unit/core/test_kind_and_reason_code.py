@@ -4,12 +4,16 @@ from collections.abc import Iterator
 from typing import Any, get_args
 
 import pytest
-from tests.support.state_machine.task_table import TaskTable
+from tests.support.state_machine.doc_table import doc, transact
+from tests.support.state_machine.task_table import TaskTable, modify, target
 
 from raftq import Client, Insert, InvalidRequest, Task
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire import documents
 from raftq_cluster.core import field_types
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers import modification
+from raftq_cluster.core.patterns import FUNCTIONS_SUFFIX
 
 
 @pytest.fixture
@@ -90,3 +94,44 @@ def test_state_machine_sets_reason_codes(client: Client, clock: ManualClock) -> 
     put(client, "other")
     for code in ("leases_expired", "replaced", "expired", "dependency_failed"):
         assert client.task(code).reason_code == code
+
+
+def declare(table: TaskTable, record: bytes) -> None:
+    table.do(
+        transact(doc_inserts=[doc("r", "f", namespace="/app" + FUNCTIONS_SUFFIX, value=record)])
+    )
+
+
+@pytest.mark.parametrize(("own_ms", "keep_ms"), [(0, 50), (7, 7)])
+@pytest.mark.parametrize("is_dry_run", [False, True])
+def test_function_record_supplies_the_defaults_of_an_insert(
+    own_ms: int, keep_ms: int, is_dry_run: bool
+) -> None:
+    table = TaskTable()
+    declare(table, b'{"kind":"workflow","keep_ms":50}')
+    insert = modify(
+        inserts=[op.Insert("/app/f", "a", optional=field_types.OptionalFields(keep_ms=own_ms))]
+    )
+    outcome = modification.preview(table.machine, insert) if is_dry_run else table.do(insert)
+    (row,) = outcome.inserted
+    assert row.kind == field_types.WORKFLOW
+    assert field_types.OptionalFields(*row.optional).keep_ms == keep_ms
+
+
+@pytest.mark.parametrize(("record", "marks"), [(b"{", 1), (b'{"history_ms":0}', 0)])
+def test_function_has_a_history_unless_its_record_turns_it_off(record: bytes, marks: int) -> None:
+    table = TaskTable()
+    declare(table, record)
+    table.insert("/app/f", "a")
+    end = modify(deletes=[target(table.claim_one("/app/f"))])
+    machine = table.machine
+    assert len(machine.apply(machine.index + 1, table.now_ms, 0, [[end]]).marks) == marks
+
+
+def test_state_of_a_pending_task_says_what_it_waits_for(client: Client) -> None:
+    put(client, "a")
+    put(client, "b", after=["a"])
+    put(client, "c", delay=5)
+    put(client, "d", delay=5, err="boom")
+    states = [client.task(id_).state for id_ in "abcd"]
+    assert states == ["waiting", "blocked", "scheduled", "retrying"]

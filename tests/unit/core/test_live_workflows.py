@@ -14,7 +14,7 @@ from tests.support.state_machine.workflow_table import (
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import queries
+from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
 from raftq_cluster.core.log_records import CANCEL, LogRecord
 
@@ -153,3 +153,12 @@ def test_cancel_by_holder_or_with_force_ends_workflow(table, options, header):
     cancel = changing(table.started(), arrival=op.DELAY, cancel="why", **options)
     (row,) = table.accepted(cancel, header=header).changed
     assert (row.queue, fields_of(row).cancelled, table.inbox()) == (DONE, "why", [])
+
+
+def test_insert_with_a_journal_needs_the_permission_to_change():
+    table = WorkflowTable()
+    parts = op.Insert(QUEUE, "fork"), op.Append("fork", 0, 0, b"1")
+    only_insert = op.Header(grants=[(QUEUE, permissions.INSERT)])
+    assert table.send(*parts, header=only_insert).code == "forbidden"
+    both = op.Header(grants=[(QUEUE, permissions.INSERT | permissions.CHANGE)])
+    table.accepted(*parts, header=both)

@@ -316,3 +316,12 @@ def test_end_of_innermost_child_wakes_only_its_own_parent(table):
         row = table.claim_one(QUEUE)
     table.delete(row)
     assert [table.state(id_) for id_ in "012"] == ["suspended", "suspended", "ready"]
+
+
+def test_parent_gets_the_outcomes_of_children_from_two_requests(table):
+    row = table.started()
+    for id_ in ("first", "second"):
+        child = op.Insert(JOBS, id_, options=op.InsertOptions(parent=row.id))
+        table.accepted(table.appending(row), child)
+    table.accepted(*(deleting(child) for child in table.claim(JOBS, limit=2)))
+    assert sorted(record.id for record in table.inbox()) == ["first", "second"]

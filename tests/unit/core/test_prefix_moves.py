@@ -27,6 +27,7 @@ from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
 from raftq_cluster.core.handlers import prefix_moves
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Done, Modified, Refused
+from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots import export, prefix_copy, snapshot
 from raftq_cluster.core.snapshots.loader import RecordLoader
 from raftq_cluster.core.snapshots.prefix_copy import COPIED, InseparableError, prefix_records
@@ -420,3 +421,11 @@ def test_cancelled_task_stays_in_its_prefix_although_it_came_from_a_moved_one():
     (row,) = old.tasks("/failed")
     old.do(transact(changes=[change(row)], cancels=[(row.id, "why")]))
     assert list(old.machine.queues) == ["/failed/done/gc=0"]
+
+
+def test_fence_survives_a_restore():
+    table = DocTable()
+    table.insert("/ns")
+    assert step(table, "fence") == Done()
+    table.machine = restore(table.machine.snapshot())
+    assert isinstance(table.do(modify(inserts=[op.Insert("/ns", "late")])), Refused)

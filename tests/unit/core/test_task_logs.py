@@ -45,7 +45,7 @@ from raftq_cluster.core.snapshots.prefix_copy import PrefixLoader
 from raftq_cluster.core.snapshots.snapshot import CHUNK, LOG_KINDS, LOGS, TAIL
 from raftq_cluster.core.state import MachineError
 from raftq_cluster.core.stored_value import Stored, UnloadedValueError
-from raftq_cluster.core.tables.task_logs import describe_value
+from raftq_cluster.core.tables.task_logs import chunk_id, describe_value, task_id_of
 
 QUEUE, DONE = "/shop/order", "/shop/order/done/gc=0"
 ENTRIES = [b"0", LARGE, b"2", LARGE, b"4", b"5"]  # two chunks of two entries, and a tail
@@ -485,3 +485,7 @@ def test_prefix_loader_refuses_logs_for_a_task_of_another_prefix(table: TaskTabl
     records = [one for one in prefix_parts(table.machine)[0] if one[0] in LOG_KINDS]
     with pytest.raises(MachineError, match="has another prefix"):
         PrefixLoader(other.machine, "shop").take(records)
+
+
+def test_id_of_a_chunk_leads_to_its_task() -> None:
+    assert task_id_of(chunk_id("a", "journal", 3)) == task_id_of("a") == "a"

@@ -10,7 +10,7 @@ from tests.support.state_machine.task_table import (
     renew,
     target,
 )
-from tests.support.state_machine.workflow_table import WorkflowTable
+from tests.support.state_machine.workflow_table import WorkflowTable, changing
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
@@ -202,3 +202,10 @@ def test_statistics_count_started_workflows():
     stats = table.stats("/a")
     assert (stats.ready, stats.claimed, stats.running, stats.woken) == (2, 1, 3, 1)
     assert table.ask(GroupUse("/a", "g")) == (3, 0)
+
+
+def test_lease_that_a_cancellation_ends_at_once_takes_no_rate_token():
+    table = WorkflowTable()
+    table.do(change_settings("/a", order="strict"))
+    lease = changing(table.insert("/a", "last"), arrival=op.LEASE, ms=0, cancel="why")
+    assert [row.queue for row in table.accepted(lease).changed] == ["/a/done/gc=0"]

@@ -99,9 +99,10 @@ async def leave_answers_unread(node: SharedNode) -> None:
     for listening in node.text_sockets:
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SOCKET_BUFFER_BYTES)
     peer, _ = await node.text_peer(GREEDY)
-    insert = text_call("modify", inserts=[{"queue": "/large", "value": "x" * 1_000_000}])
-    for _ in range(5):
-        await peer.ask_line(insert)
+    # Within the token's share of max_receiving_bytes, which applies only if a request arrives in pieces.
+    insert = text_call("modify", inserts=[{"queue": "/large", "value": "x" * 250_000}])
+    for _ in range(20):
+        assert (await peer.ask_line(insert)).startswith(b"7 ok ")
     unread = node.service.quotas.unread
     # Sequentially, because concurrent responses can use up each other's capacity and all be refused.
     # The margin allows for a response, and for a write buffer that the node has not counted yet.

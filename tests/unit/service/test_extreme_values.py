@@ -70,6 +70,8 @@ MUST_MATCH: Final = {
     ("DocDepend", "key"),
     ("Insert", "parent"),
     ("Post", "key"),
+    ("CancelRequest", "path"),
+    ("RequeueRequest", "path"),
     ("ConfigureRequest", "retention_ms"),
 }
 STORED_FORMS: Final = {"header": Header, "status": workflows.Waits, "journal": workflows.Entry}
@@ -79,7 +81,7 @@ def names_of(team: str, number: str) -> dict[str, Any]:
     """Return ordinary values for fields, which name what :func:`prepare` has stored."""
     queue, id_, namespace = f"/{team}/{number}", f"{team}{number}", f"/{team}/{number}/docs"
     claimants = [f"{name}Request.claimant" for name in ("Modify", "Renew", "Claim")]
-    selections = [f"{name}WorkflowRequest.id" for name in ("Signal", "Cancel", "Fork")]
+    selections = [f"{name}WorkflowRequest.id" for name in ("Signal", "Fork")]
     return {
         **dict.fromkeys(
             ("queue", "pattern", "workflow", "DeleteRequest.queue", "TasksRequest.queue"), queue
@@ -87,6 +89,7 @@ def names_of(team: str, number: str) -> dict[str, Any]:
         **dict.fromkeys(("id", *selections), id_),
         **dict.fromkeys(claimants, "worker"),
         **dict.fromkeys(("version", "step", "number", "claims"), 1),
+        **dict.fromkeys(("CancelRequest.queue", "RequeueRequest.queue"), queue),
         "queues": [queue],
         "after": [id_],
         "namespace": namespace,

@@ -95,7 +95,7 @@ def test_every_header_field_belongs_to_enqueuer_or_to_workers() -> None:
         for module in (job_state, workflows)
         for name, value in vars(module).items()
         if name.isupper() and isinstance(value, str) and value.isidentifier()
-    }
+    } - {workflows.ASYNCIO_TIMEOUT}  # a value in a journal
     typed = set(Header.__struct_fields__) - set(job_state.TRACE_CONTEXT)
     assert fields <= typed == OF_ENQUEUER | WORKER_FIELDS
 

@@ -7,6 +7,8 @@ import pytest
 
 from raftq.wire import diagnosis, docs, documents, events, membership, queues
 from raftq.wire.codes import CODES
+from raftq.wire.jobs import is_under, may_be_function
+from raftq.wire.verbs import SPECS
 
 DOCUMENTS = [
     type_
@@ -66,3 +68,22 @@ def test_documents_have_docstrings(type_: type[documents.Document]) -> None:
 
 def test_anonymous_claimant_matches_between_client_and_node() -> None:
     assert documents.ClaimRequest(queues=["/a"]).claimant == documents.ANONYMOUS == "anonymous"
+
+
+@pytest.mark.parametrize(
+    ("verb", "path_fields", "takes_body"),
+    [("task", ["id"], False), ("tasks", [], False), ("modify", [], True)],
+)
+def test_verb_says_where_its_document_goes(
+    verb: str, path_fields: list[str], takes_body: bool
+) -> None:
+    assert (SPECS[verb].path_fields, SPECS[verb].takes_body) == (path_fields, takes_body)
+
+
+def test_job_paths_compare_whole_segments() -> None:
+    assert [is_under(it, "/shop/") for it in ("/shop", "/shop/a", "/shopping/a")] == [
+        True,
+        True,
+        False,
+    ]
+    assert [may_be_function(it) for it in ("/shop/a", "/shop", "/shop/")] == [True, False, False]
