@@ -32,3 +32,14 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         shop.failed_task("/shop/charge")
         yield shop
         browser.close()
+
+
+@pytest.fixture(autouse=True)
+def _close_pages(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Keep a failed test's open page from reporting errors to the tests after it."""
+    shop = request.getfixturevalue("shop") if "shop" in request.fixturenames else None
+    yield
+    if shop:
+        for context in shop.browser.contexts:
+            context.close()
+        shop.errors.clear()

@@ -7,6 +7,7 @@ from tests.support.apps.web_shop import Shop
 from tests.support.auth.tokens import secret_of
 
 from raftq import Insert
+from raftq.wire.queues import SQS_PREFIX
 
 
 def test_task_page_shows_progress_note_and_condensed_history(shop: Shop) -> None:
@@ -38,8 +39,7 @@ def test_task_page_history_names_who_cancelled_job(shop: Shop) -> None:
 
 
 def test_task_page_cancel_keeps_slot_until_worker_ends_job(shop: Shop) -> None:
-    shop.client.claim("/shop/clip", "/shop/schedules", wait=0.01)  # as workers of jobs do
-    shop.client.put("/shop/clip", {"order": 7})
+    shop.client.put_many([Insert("/shop/clip", {"order": 7}, kind="job")])
     (held,) = shop.client.claim("/shop/clip", lease="10m")
     page = shop.open(f"task.html?id={held.id}")
     page.get_by_role("button", name="Cancel").click()
@@ -106,15 +106,15 @@ def test_queue_page_accepts_settings_in_cli_syntax(shop: Shop) -> None:
 
 
 def test_queue_page_shows_retention_only_for_sqs_queues(shop: Shop) -> None:
-    shop.client.configure("/sqs/*", retention="1h")
-    for name, count in (("/sqs/mail", 1), ("/sqs/mail/nested", 0), ("/ruled", 0)):
+    shop.client.configure(f"{SQS_PREFIX}*", retention="1h")
+    for name, count in ((f"{SQS_PREFIX}mail", 1), (f"{SQS_PREFIX}mail/nested", 0), ("/ruled", 0)):
         page = shop.open(f"queue.html?name={name}")
         page.get_by_role("button", name="Settings").click()
         expect(page.get_by_role("dialog").get_by_label("History")).to_be_visible()
         expect(page.get_by_role("dialog").get_by_label("Retention")).to_have_count(count)
         expect(page.locator("dt", has_text="Retention")).to_have_count(count)
         page.context.close()
-    shop.client.configure("/sqs/*")
+    shop.client.configure(f"{SQS_PREFIX}*")
     assert shop.errors == []
 
 

@@ -1,11 +1,8 @@
 """The stored form of workflows."""
 
-from importlib.resources import files
-
 import msgspec
 
 from raftq.wire import workflows as wire
-from raftq.wire.queues import SQS_PREFIX
 
 JOURNAL = [
     '{"t":1,"in":[["start",{},"seed"]],"out":[["step","shop.pay",{"0":7},"ab"],["timer","",50],["timer","",90]],"worker":"w1"}',
@@ -51,12 +48,6 @@ def test_timeline_shows_cancelled_timers():
 
 def test_run_of_is_stable():
     assert wire.run_of("order", 1, 2) == "c0ba6e8f41a9e56845ab.2"
-
-
-def test_dashboard_has_the_prefix_of_sqs_queues():
-    """It cannot import the original."""
-    model = files("raftq_cluster").joinpath("servers/http/web/lib/model.js").read_text("utf-8")
-    assert f"startsWith('{SQS_PREFIX}')" in model
 
 
 def test_only_named_timer_is_timeout_of_the_workflow():
