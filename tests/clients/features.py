@@ -59,7 +59,7 @@ class FeatureClient(Client):
         rows = told.outcome if told.status == DONE else ()
         for claimant in sorted({row.claimant or CLAIMANT for row in rows}):
             own = [row for row in rows if (row.claimant or CLAIMANT) == claimant]
-            deletes = [{"id": row.id, "version": row.version} for row in own]
+            deletes = [{"id": row.id, "version": row.version, "force": True} for row in own]
             await self._send("modify", {"claimant": claimant, "deletes": deletes})
 
     async def _send(self, verb: str, document: Mapping[str, Any]) -> Told:

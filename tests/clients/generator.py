@@ -24,7 +24,11 @@ Document = dict[str, Any]
 FOLDER: Final = "features/"  # of all queues that the generator uses, after the run's prefix
 PLAIN_QUEUES: Final = ("a", "b")
 SPECIAL_QUEUES: Final = ("a/err", "a/done/gc=0", "a/x;gc=1", "a/y;gc=1", "a/x;gc=0")
-WRITE_VERBS: Final = tuple(name for name, verb in VERBS.items() if isinstance(verb, OperationVerb))
+_ACTIONS: Final = ("cancel", "requeue")
+WRITE_VERBS: Final = (
+    *(name for name, verb in VERBS.items() if isinstance(verb, OperationVerb)),
+    *_ACTIONS,
+)
 CLAIMANT: Final = "features"
 _EPISODE_REQUESTS: Final = 40
 _WEIGHTS: Final = {"modify": 5, "claim": 3, "configure": 3}  # other verbs have 1
@@ -96,6 +100,8 @@ class RequestGenerator:
                 return "modify_and_claim", {"modify": document, "claim": claim}
         elif verb == "signal_workflow":
             self._aim_signal(document)
+        elif verb in _ACTIONS:
+            self._aim_action(document)
         elif "only" in document:
             document["only"] = [
                 it for it in SETTING_NAMES if it in document or it in document["only"]
@@ -154,6 +160,16 @@ class RequestGenerator:
         else:
             signal.pop("workflow", None)
             signal["id"] = to["id"]
+
+    def _aim_action(self, action: Document) -> None:
+        """Select tasks in only one way: by ids, by key or with a filter."""
+        if "ids" in action or "key" in action:
+            for name in ("path", "state", "err", "error", "cursor"):
+                action.pop(name, None)
+        if "ids" in action:
+            action.pop("key", None)
+        elif "path" not in action:
+            action.setdefault("queue", self.queue())
 
     def _aim_log_parts(self, modify: Document) -> None:
         """Make appends, trims, posts, children and suspensions consistent with the last task in a response."""
@@ -241,7 +257,7 @@ class RequestGenerator:
 
     def _integer(self, name: str, declared: inspect.IntType) -> int:
         chance, lowest = self._chance, max(0, int(declared.ge or 0))
-        if name == "at":
+        if name in {"at", "before"}:
             return max(0, self._now_ms + chance.choice((-1, 1)) * chance.choice(_DURATIONS_MS))
         if name == "seen":  # few tasks have mail
             return chance.choice((0, 0, 0, 1))
@@ -254,7 +270,7 @@ class RequestGenerator:
         if name == "idempotency_key":
             self._keys.append(f"{self._unique}.{next(self._key_numbers)}")
             return self._keys[-1]
-        if name in {"queue", "queues"}:
+        if name in {"queue", "queues", "to"}:
             return self.queue()
         ids = [f"{self._unique}-{number}" for number in range(4)]
         choices = {
@@ -263,7 +279,10 @@ class RequestGenerator:
             "namespace": (self.folder + "docs",),
             "id": ids,
             "after": list(self._tasks) or ids,
+            "ids": list(self._tasks) or ids,
             "keys": self._keys,
+            "path": (self.folder,),
+            "cursor": ("", f"{self._now_ms}:0:0:{self.queue()}"),
         }
         return chance.choice(choices.get(name) or _STRINGS.get(name, ("x", "y")))
 

@@ -7,6 +7,7 @@ from urllib.parse import urlencode
 
 import aiohttp
 
+from raftq.wire.verbs import SPECS
 from raftq_cluster.core.outcomes import Claimed, Modified, TaskRow
 from tests.chaos.networks.api import HTTP
 from tests.checkers.history import DONE, REFUSED, UNKNOWN
@@ -23,16 +24,6 @@ from tests.clients.speaking import (
     refusal,
 )
 
-_PATHS: Final = {
-    "claim": "/v1/claim",
-    "modify": "/v1/modify",
-    "modify_and_claim": "/v1/modify-and-claim",
-    "renew": "/v1/renew",
-    "forget": "/v1/forget",
-    "configure": "/v1/settings",
-    "claim_docs": "/v1/docs/claim",
-    "start_workflow": "/v1/workflows/start",
-}
 _INDEX: Final = "X-Raftq-Index"
 _CONNECT_S: Final = 1.0
 
@@ -98,8 +89,7 @@ class V1Http(Web):
             words = urlencode(document, doseq=True)
             told = await self.ask(node, "GET", f"/v1/tasks?{words}", None, wait_s)
         else:
-            method = "PUT" if verb == "configure" else "POST"
-            told = await self.ask(node, method, _PATHS[verb], document, wait_s)
+            told = await self.ask(node, SPECS[verb].method, SPECS[verb].path, document, wait_s)
         if isinstance(told, Told):
             return told
         status, index, answer = told
