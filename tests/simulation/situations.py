@@ -91,7 +91,7 @@ def the_followers_have_smaller_disks() -> str:
 
 def large_values_fill_one_follower() -> str:
     """One disk is too small for the value files of a backlog that the others can hold."""
-    return backlog(Shape((1_000 << 10, 1_000 << 10, 600 << 10), 4_000, kept_share=0.15))
+    return backlog(Shape((1_000 << 10, 1_000 << 10, 600 << 10), 4_000, kept_share=0.22))
 
 
 def small_values_fill_one_follower() -> str:
