@@ -1,12 +1,13 @@
 """Children that begin with raftq imported are like any others."""
 
+import ctypes
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from tests.support.processes.forked_process import ForkedProcess
+from tests.support.processes.forked_process import PR_SET_CHILD_SUBREAPER, ForkedProcess
 
 TOOL = [sys.executable, "-m", "json.tool", "--compact"]
 
@@ -31,3 +32,12 @@ def test_forked_process_can_be_killed(tmp_path):
         assert child.poll() is None
         child.kill()
         assert child.wait() == -signal.SIGKILL
+
+
+def test_forked_process_has_exit_code_after_another_test_has_given_up_orphans(tmp_path):
+    """``Popen`` reports 0 for a process that is not its child."""
+    for _ in range(2):
+        with begun(tmp_path) as child:
+            child.communicate("[")
+        assert child.returncode == 1
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 0)

@@ -40,7 +40,7 @@ MODULES: Final = (
 )
 _MAX_BYTES: Final = 1 << 17  # of a command with its environment
 _PID_BYTES: Final = 4
-_PR_SET_CHILD_SUBREAPER: Final = 36
+PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 class ForkedProcess(subprocess.Popen[Any]):
@@ -65,8 +65,6 @@ class _Parent:
     """The Python that forks."""
 
     def __init__(self) -> None:
-        # Children whose parent ends are this process' own from then on, so that it can wait for them.
-        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
         self._lock = threading.Lock()
         self._requests, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
@@ -79,6 +77,9 @@ class _Parent:
 
     def fork(self, command: bytes, standard: list[int]) -> int:
         """Start a child with these standard files; return its process id."""
+        # Adopt the child when its parent ends, or ``Popen`` could not wait for it, and would report the exit code 0.
+        # This is repeated for each child, because a test may have switched it off.
+        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
         with self._lock:
             socket.send_fds(self._requests, [command], standard)
             answer = self._requests.recv(_PID_BYTES)
