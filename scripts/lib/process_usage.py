@@ -25,6 +25,12 @@ def cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def written_bytes(pid: int) -> int:
+    """Return the bytes that a process has caused to be written to disks, in whole pages."""
+    lines = Path(f"/proc/{pid}/io").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("write_bytes:"))
+
+
 def directory_bytes(directory: Path) -> int:
     """Return the disk space of all files below a directory."""
     total = 0

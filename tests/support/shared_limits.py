@@ -120,6 +120,8 @@ _NOT_SHARED: Final = """
     dialects.sqs.receiving MAX_MESSAGES MAX_CLAIMS MAX_NAMES
     dialects.sqs.routes MAX_UNCOUNTED_BYTES
     dialects.taskq MAX_SERIAL
+    history.keeper MAX_INTERVALS
+    history.recorder MAX_TAKEN_BYTES
     history.rows MAX_BINARY_BYTES MAX_PARENTS
     history.search MAX_EXAMINED_ROWS MAX_ATTEMPTS
     history.store MAX_INSERTED_ROWS

@@ -41,7 +41,7 @@ QUEUE: Final = "/shop/order"
 _WRITES: Final = ("modify", "cancel", "cancel_workflow")  # the verbs of a worker that get faults
 
 
-class _VirtualLoop(asyncio.SelectorEventLoop):
+class VirtualLoop(asyncio.SelectorEventLoop):
     """Moves its clock instead of waiting."""
 
     def __init__(self) -> None:
@@ -59,6 +59,10 @@ class _VirtualLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         return self.now
+
+    async def advance(self, seconds: float) -> None:
+        """Let virtual time pass, and run what is due meanwhile."""
+        await asyncio.sleep(seconds)
 
 
 class _Clock:
@@ -80,7 +84,7 @@ class _Clock:
 
 
 def _simulate(coroutine: Coroutine[Any, Any, T]) -> T:
-    with asyncio.Runner(loop_factory=_VirtualLoop) as loop:
+    with asyncio.Runner(loop_factory=VirtualLoop) as loop:
         return loop.run(coroutine)
 
 

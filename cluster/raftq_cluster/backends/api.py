@@ -106,6 +106,8 @@ class Load(NamedTuple):
     disk_room: NodeLimit = NO_LIMIT
     max_memory: NodeLimit = NO_LIMIT  # the lowest ``max_stored_bytes`` of the other replicas
     overhead_bytes: int = 0  # see ``core.tables.overhead``
+    # After a crash, this node applies the entries after this one again. A snapshot counts from its start.
+    snapshot_index: int = sys.maxsize
 
     @property
     def logical_bytes(self) -> int:

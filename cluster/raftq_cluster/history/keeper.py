@@ -31,6 +31,9 @@ from raftq_cluster.history.recorder import BATCH_BYTES, Entry, Recorder
 from raftq_cluster.history.sqlite import SqliteDatabase
 
 WRITE_INTERVAL_S: Final = 0.5  # a full batch is written at once
+# A write is postponed while the buffer grows by this much in each interval, but only for so many intervals.
+BUSY_BYTES: Final = 256 * 2**10
+MAX_INTERVALS: Final = 10
 REPAIR_INTERVAL_S: Final = 2.0  # between checks for new deletions and for gaps
 REPAIR_TURNS: Final = 200  # transactions for each token's deletions, before the gaps are filled
 EXPIRY_INTERVAL_S: Final = 60.0
@@ -178,9 +181,22 @@ class History:
                 self._failures.pop(name, None)
 
     async def _wait_for_batch(self) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(WRITE_INTERVAL_S):
-                await self._has_batch.wait()
+        """Wait until a write is due.
+
+        Jobs end in another order than that of their ids, so a transaction rewrites most pages of a backlog's part of
+        that index, however few rows it adds. A busy node therefore collects a full batch (``scripts/bench job-writes``),
+        but only of entries that it would replay after a crash.
+        """
+        recorder, size_bytes = self._recorder, 0
+        for _ in range(MAX_INTERVALS):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(WRITE_INTERVAL_S):
+                    await self._has_batch.wait()
+                break
+            is_busy = recorder.size_bytes >= size_bytes + BUSY_BYTES
+            if not is_busy or not recorder.is_after(self._backend.load().snapshot_index):
+                break
+            size_bytes = recorder.size_bytes
         self._has_batch.clear()
 
     async def write(self) -> None:

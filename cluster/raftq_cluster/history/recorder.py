@@ -20,11 +20,11 @@ from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.history.coverage import Span
 from raftq_cluster.history.rows import last_position
 
-MAX_BUFFER_BYTES: Final = 32 * 2**20
-BATCH_BYTES: Final = 2 * 2**20  # of the entries in one transaction
-MAX_BURST_BYTES: Final = (
-    BATCH_BYTES  # that a prefix can add to a half-full buffer; no more than a write takes
-)
+MAX_BUFFER_BYTES: Final = 64 * 2**20
+BATCH_BYTES: Final = 16 * 2**20  # of the entries that make a write due
+# A write takes more than that, so that the entries of the moment before it need no transaction of their own.
+_MAX_TAKEN_BYTES: Final = 20 * 2**20
+MAX_BURST_BYTES: Final = 2 * 2**20  # that a prefix can add to a half-full buffer
 OMITTED: Final = Stored(0)  # stands for a value that the buffer had no capacity for
 _OMITTED_RESULT: Final = b'{"omitted":"the node could not write the history fast enough"}'
 _MARK_BYTES: Final = 700  # the memory of a mark without its values
@@ -56,6 +56,10 @@ class Recorder:
 
     def __len__(self) -> int:
         return len(self._entries)
+
+    def is_after(self, index: int) -> bool:
+        """Return whether all entries in the buffer are newer than the log entry ``index``."""
+        return not self._entries or self._entries[0].log_index > index
 
     def has_marks(self) -> bool:
         """Return whether a record or an attempt waits to be written."""
@@ -110,7 +114,9 @@ class Recorder:
         taken = [entries.popleft()]
         size_bytes = taken[0].size_bytes
         while (
-            entries and size_bytes < BATCH_BYTES and entries[0].span.after == taken[-1].span.through
+            entries
+            and size_bytes < _MAX_TAKEN_BYTES
+            and entries[0].span.after == taken[-1].span.through
         ):
             taken.append(entries.popleft())
             size_bytes += taken[-1].size_bytes

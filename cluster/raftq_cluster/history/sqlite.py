@@ -29,6 +29,8 @@ PRAGMA auto_vacuum = INCREMENTAL;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
 PRAGMA secure_delete = ON;
+PRAGMA temp_store = MEMORY; -- or each statement copies the pages that it changes to a temporary file
+PRAGMA wal_autocheckpoint = 8192; -- several transactions, which change the same pages of the index of ids
 PRAGMA journal_size_limit = 8388608;
 PRAGMA cache_size = -8192;
 BEGIN;

@@ -31,6 +31,8 @@ from raftq_cluster.history.search import (
 PORTION_ROWS: Final = 1_000  # the most that one statement deletes, or sends to a peer
 MAX_BATCH_CHARS: Final = 2**19  # of the rows for a peer, apart from the last one
 _MAX_INSERTED_ROWS: Final = 256  # in one statement; a power of two
+# Of the entries that are turned into rows at once. With PostgreSQL, that blocks the event loop.
+_PART_BYTES: Final = 2 * 2**20
 _OLDEST_FIRST: Final = "ORDER BY ended, position"
 _SIGNIFICANT_BITS: Final = 4  # of the run times in the statistics
 _ADD_TO_STATS: Final = (
@@ -87,6 +89,17 @@ def add_entries(entries: Sequence[Entry]) -> Program[bool]:
     Log time never goes back. So a row that is newer than the coverage, at a position within it, shows that the log was
     restored from an older copy than the store. The rows from there on describe lost entries, and are deleted first.
     """
+    start = size_bytes = 0
+    for end, entry in enumerate(entries, 1):
+        size_bytes += entry.size_bytes
+        if size_bytes >= _PART_BYTES or end == len(entries):
+            if not (yield from _add_part(entries[start:end])):
+                return False
+            start, size_bytes = end, 0
+    return True
+
+
+def _add_part(entries: Sequence[Entry]) -> Program[bool]:
     first, last = entries[0].span, entries[-1].span
     rows = [
         row for entry in entries for row in rows_of(entry.log_index, entry.span.until, entry.marks)

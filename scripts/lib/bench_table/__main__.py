@@ -28,7 +28,7 @@ def arguments() -> argparse.Namespace:
         "--scale",
         type=float,
         default=1.0,
-        help="for backlog and workflow-costs: the fraction of their tasks [1]",
+        help="for the large benchmarks: the fraction of their tasks [1]",
     )
     parser.add_argument("--save", type=Path, metavar="FILE", help="keep the medians as a baseline")
     parser.add_argument("--against", type=Path, metavar="FILE", help="compare with a baseline")

@@ -1,7 +1,7 @@
 """Compare this version of raftq with an earlier one, to detect performance regressions.
 
 The two versions run alternately, because the speed of a machine changes from minute to minute. Each runs the benchmark
-programs of its own commit, so their APIs may differ. Figures are paired by name.
+programs of its own commit, so their APIs may differ, except for portable programs. Figures are paired by name.
 """
 
 import json
@@ -15,6 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
+from unittest.mock import patch
 
 from bench_table.programs import Program
 from bench_table.rows import Row
@@ -56,8 +57,12 @@ def built(commit: str | None, *, is_compiled: bool) -> Iterator[dict[str, str]]:
         yield {"PYTHONPATH": os.pathsep.join([*paths, str(table.parents[1])])}
 
 
-def _measure_earlier(name: str, environment: dict[str, str]) -> dict[str, float]:
-    """Run the earlier version's benchmark ``name`` once, and return its figures; none if it has no such benchmark."""
+def _measure_earlier(programs: Sequence[Program], environment: dict[str, str]) -> dict[str, float]:
+    """Run a benchmark once with the earlier version, and return its figures; none if it has no such benchmark."""
+    if programs[0].is_portable:
+        with patch.dict(os.environ, environment):
+            return {row.name: row.median for program in programs for row in run(program, 1)}
+    name = programs[0].name
     command = [sys.executable, "-P", "-c", _MEASURE, name]
     ran = subprocess.run(
         command, env=os.environ | environment, capture_output=True, text=True, check=False
@@ -77,7 +82,7 @@ def run_alternately(
     before: dict[str, float] = {}
     for _ in range(runs):
         rows = [row for program in programs for row in run(program, 1)]
-        before = _measure_earlier(programs[0].name, earlier)
+        before = _measure_earlier(programs, earlier)
         for row in rows:
             ours[row.name].append(row)
             if before.get(row.name):

@@ -24,6 +24,7 @@ class Program:
     nodes: int = 1
     is_long: bool = False  # then it is run once, whatever --runs says
     takes_scale: bool = False  # it has the option --scale
+    is_portable: bool = False  # it uses only the public API, so --beside runs it with both versions
 
 
 def scaled(program: Program, scale: float) -> Program:
@@ -98,6 +99,7 @@ PROGRAMS = (
     Program("scaling", "scaling.py", is_long=True),
     Program("shards", "shard_cpu.py", is_long=True),
     Program("history", "history.py", is_long=True),
+    Program("job-writes", "job_writes.py", takes_scale=True, is_portable=True),
     Program("postgres", "postgres.py", is_long=True),
     Program("compare", "job_libraries.py", is_long=True),
     Program("compare", "rabbitmq.py", is_long=True),

@@ -146,6 +146,22 @@ async def test_snapshot_is_due_after_many_small_operations(per_operation, monkey
         assert tasks_in_snapshot == (first + per_operation) // 20 * 20
 
 
+async def test_load_reports_a_snapshot_from_its_start(monkeypatch):
+    node = await RaftNode(VirtualDisk()).start()
+    await node.do(put("t"))
+    compactor, write, seen = node.backend._node._compactor, Compactor._write, []
+
+    def note_and_write(*arguments):
+        seen.append(node.backend.load().snapshot_index)
+        return write(*arguments)
+
+    monkeypatch.setattr(Compactor, "_write", note_and_write)
+    assert node.backend.load().snapshot_index == 0
+    await compactor.next_snapshot()
+    assert seen == [node.backend.load().snapshot_index] == [node.backend.status().index]
+    await node.backend.stop()
+
+
 async def test_snapshot_is_considered_every_few_entries():
     log = Log(VirtualDisk())
     considered = []

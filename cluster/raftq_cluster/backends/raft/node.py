@@ -512,9 +512,8 @@ class RaftNode:
         machine, file_bytes = self.applier.machine, self._files.store.inventory.total_bytes
         disk = self.disk_left_bytes, machine.stored_bytes, file_bytes
         limits = self._disk_space.room(), self._others_max_memory
-        return Load(
-            *machine.usage(), *disk, machine.keys.bytes_by_token, *limits, machine.overhead_bytes()
-        )
+        rest = machine.overhead_bytes(), self._compactor.newest_index
+        return Load(*machine.usage(), *disk, machine.keys.bytes_by_token, *limits, *rest)
 
     def _check_other_members(self) -> None:
         """Find the voter with the least memory, and help the followers that lag because their disks are full."""

@@ -146,11 +146,17 @@ class Compactor:
         # The work in the background. There is at most one task, and ``_guard`` clears ``_task`` when it ends.
         self._task: asyncio.Task[None] | None = None  # takes a snapshot or deletes log segments
         self._writer: SnapshotWriter | None = None  # set while a snapshot is being written
+        self._begun_index = 0
 
     @property
     def last_bytes(self) -> int:
         """The size of the newest snapshot's file."""
         return self._last_bytes
+
+    @property
+    def newest_index(self) -> int:
+        """The last entry of the newest snapshot, even if that is not complete."""
+        return max(self._last_index, self._begun_index)
 
     def consider(self) -> None:
         """Begin a snapshot if one is due."""
@@ -384,6 +390,7 @@ class Compactor:
         meta = encode_snapshot_meta(applier.members, applier.machine.rules)
         encode_chunk = applier.formats[applier.machine.rules].encode_local_chunk
         usage, self._is_requested = self._store.inventory.begin_snapshot(index), False
+        self._begun_index = index
         self._writer = writer = self._store.snapshots.begin(index, term, meta)
         with gc_paused():  # the garbage collector must not scan the long lists that this makes
             records = applier.machine.snapshot(self._records_per_slice())
