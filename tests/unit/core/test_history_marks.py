@@ -42,6 +42,13 @@ def test_transact_attaches_each_result_to_its_task() -> None:
     ]
 
 
+def test_modify_with_a_result_gives_none_to_a_task_that_it_retries() -> None:
+    retry = op.Change("a", 1, arrival=op.DELAY, ms=5, err="again")
+    finish = op.Delete("b", 1, op.DeleteOptions(result=b"{}"))
+    marks = marks_of(running("a", "b"), 20, MODIFY._replace(changes=[retry], deletes=[finish]))
+    assert {it.before.id: it.result for it in marks} == {"a": b"", "b": b"{}"}
+
+
 def test_marks_keep_start_for_late_holder_and_skip_plain_changes() -> None:
     machine = running("a")
     assert marks_of(machine, 20, MODIFY._replace(changes=[op.Change("a", 1, value=b"1")])) == []
