@@ -143,11 +143,6 @@ class OperatedRun(Run):
             await self.clock.sleep(0.2)
             after = await self._read(report.id)
             has_run = len(after.steps) > len(report.steps) or not self._is_code_compatible
-            # A timeout that has passed in the dead-letter queue expires before the step can begin again.
-            has_run |= any(
-                it.kind == "timer" and it.state == "done" and it.ended > report.modified
-                for it in after.steps
-            )
             assert has_run or report.state not in _ENDED, f"a requeue has run nothing: {after}"
             return True
         assert report.state not in _ENDED or "raftq fork" in refusal, refusal
