@@ -24,9 +24,7 @@ from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from tests.support.processes.cluster import ClusterProcess, until
 from tests.support.processes.node import REPOSITORY
 
-PROGRAMS: Final = (
-    Path(sys.executable).parent
-)  # scripts/lib/install-debian puts them there
+PROGRAMS: Final = Path(sys.executable).parent  # scripts/lib/install-debian puts them there
 
 RULES: Final = (REPOSITORY / "deploy/alerts.yml").read_text("utf-8")
 # A busy machine makes nodes slow, and the state of its disk is not ours to choose.

@@ -58,7 +58,7 @@ _WAKE_UP_MS: Final = 10  # waiting claims hear of a rate token up to this much l
 
 
 def is_finished(row: TaskRow) -> bool:
-    return row.queue.endswith("gc=0")
+    return "gc=0" in row.queue  # also in the dead-letter queue of such a queue
 
 
 def _with_history(machine: Machine) -> set[str]:
@@ -246,10 +246,10 @@ class GuaranteeChecker:
             has_ended = id_ not in after or (is_finished(after[id_]) and not is_finished(row))
             is_fenced = machine.prefixes.is_closed(row.queue)
             require(not (has_ended and is_fenced), "a task expires during a move", row)
-            is_failed_child = (
-                has_ended and id_ in after and _fields(after[id_]).reason_code == "leases_expired"
-            )
-            if has_ended and not (self._must_stop(row) or is_failed_child):
+            # A child or a replaced workflow ends where another task would be dead-lettered.
+            code = _fields(after[id_]).reason_code if id_ in after else ""
+            has_failed = code == "leases_expired" or (code == "replaced" and row.claimant)
+            if has_ended and not (self._must_stop(row) or has_failed):
                 require(self._is_overdue(row), "a task expires that must not", row, now_ms)
                 is_paused = machine.settings.resolve(row.queue).paused
                 require(not is_paused, "a task expires in a paused queue", row)
@@ -391,7 +391,11 @@ class GuaranteeChecker:
         elif not isinstance(first, Refused):
             inserts, changes = op.inserts_and_changes(operation)
             sent = {op.Insert(*insert).id for insert in inserts}
-            sent |= {change[0] for change in changes if op.Change(*change).err is not None}
+            sent |= {
+                change.id
+                for change in starmap(op.Change, changes)
+                if change.err is not None and not op.ChangeOptions(*change.options).cancel
+            }
             first = tuple(tuple(self._replayed_row(row, sent) for row in field) for field in first)
         require(replay == first, "a retry gets another response", first, replay)
 
@@ -417,7 +421,7 @@ class GuaranteeChecker:
         held = self._held()
         away = machine.prefixes.away
         is_fenced = machine.prefixes.moving and operation[0] not in _PASS_THE_FENCE
-        is_fenced = is_fenced and not moves.awaits_outside_child(machine)
+        is_fenced = is_fenced and not moves.is_inseparable(machine)
         fenced = is_fenced and moves.contents(machine)
         outcome = run_checking_ceilings(handler, machine, operation)
         if is_fenced:
@@ -499,7 +503,7 @@ class GuaranteeChecker:
             kept = _fields(before[row.id])
             has_key = (kept.key_queue, kept.key) == (insert.queue, key_of(insert.optional))
             require(has_key and insert.id not in after, "a duplicate is inserted", insert, row)
-            if len(modify.inserts) == 1 and not (modify.changes or modify.deletes):
+            if len(modify.inserts) == 1 and not (modify.changes or modify.deletes or modify.more):
                 require(before == after, "a duplicate changes a task", insert)
         return inserts
 

@@ -200,6 +200,8 @@ class MailChecker:
                 seen = start if options.seen is None else options.seen
                 self._sleeps[task] = _Sleep(self._before[task].row.queue, task.at, seen)
             else:
+                if getattr(options, "after", ()):  # even if the task ends up with its old time
+                    self._sleeps.pop(task, None)
                 is_read = options.seen in (None, self._before[task].inbox_end)
                 require(is_read, "a write ignores unread mail", options, self._before[task])
 

@@ -11,7 +11,7 @@ from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.codec.checks import check_export
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import with_fields
+from raftq_cluster.core.field_types import OptionalFields, with_fields
 from raftq_cluster.core.handlers.prefix_moves import IMPOSSIBLE, move_prefix
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Done, TaskRow
@@ -28,10 +28,16 @@ def is_moved(name: str) -> bool:
     return f"{name}/".startswith(f"/{PREFIX}/")
 
 
-def awaits_outside_child(machine: Machine) -> bool:
-    """Return whether an outcome can pass the fence. The move is then cancelled before anything is copied."""
-    outside = [task for task in machine.tasks.values() if not is_moved(task.queue.name)]
-    return any(is_moved(one.queue.name) for one in map(machine.parent_of, outside) if one)
+def is_inseparable(machine: Machine) -> bool:
+    """Return whether a child's outcome, or the reuse of a key, can pass the fence.
+
+    The move is then cancelled before anything is copied.
+    """
+    inside = {task for task in machine.tasks.values() if is_moved(task.queue.name)}
+    outside = [task for task in machine.tasks.values() if task not in inside]
+    keys = [OptionalFields(*task.traits.optional) for task in inside]
+    has_outside_key = any(one.key and not is_moved(one.key_queue) for one in keys)
+    return has_outside_key or not inside.isdisjoint(map(machine.parent_of, outside))
 
 
 def contents(machine: Machine) -> dict[str, Any]:
@@ -118,7 +124,7 @@ class OtherShard:
                 if error.code == IMPOSSIBLE
                 else op.Tick()
             )
-        require(not awaits_outside_child(machine), "a move separates a workflow from its child")
+        require(not is_inseparable(machine), "a move separates a task from its child or its key")
         other.now_ms = machine.now_ms
         steps = [("part", number, part) for number, part in enumerate(parts)]
         steps = [("begin", 0, []), *steps, ("seal", len(parts), [])]

@@ -292,7 +292,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str, int]] = {
         prefix_copy._check_separable,
         "parent is not None",
         "False",
-        "a move separates a workflow",
+        "a move separates a task",
         418,
     ),
     "tasks expire behind the fence": (

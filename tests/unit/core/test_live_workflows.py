@@ -102,6 +102,12 @@ def test_cancel_leaves_lease_and_version_alone_and_prevents_the_suspension(table
     assert table.state() == "ready"
 
 
+def test_retry_of_cancel_does_not_show_the_error_that_was_ignored(table):
+    row = table.change(table.started(), arrival=op.DELAY, err="first")
+    cancel, header = changing(row, err="ignored", cancel="why"), op.Header("k", b"f" * 8)
+    assert [table.accepted(cancel, header=header).changed[0].err for _ in "12"] == ["first"] * 2
+
+
 def test_cancel_checks_the_version(table):
     row = table.suspended()
     (failed,) = table.refused(request(changing(row._replace(version=0), cancel="why")))

@@ -84,9 +84,14 @@ def _with_error_texts(state: State, outcome: Outcome, operation: Any) -> Outcome
             inserted=_with_errors(
                 state, outcome.inserted, [op.Insert(*one).err for one in inserts]
             ),
-            changed=_with_errors(state, outcome.changed, [op.Change(*one).err for one in changes]),
+            changed=_with_errors(state, outcome.changed, [_sent_error(one) for one in changes]),
         )
     return outcome
+
+
+def _sent_error(change: op.Change) -> str | None:
+    """Return the error text that a change sets. That of a cancellation may be ignored (``live_workflows``)."""
+    return None if op.ChangeOptions(*change[-1]).cancel else op.Change(*change).err
 
 
 def _with_errors(
