@@ -29,6 +29,8 @@ class Ledger(World):
         self.receipts: dict[tuple[int, str], int] = {}  # by label and key
         self.undo_keys = defaultdict[int, set[str]](set)  # by receipt
         self.refunds = Counter[int]()  # by receipt
+        # An undo that has ended before a restore may still be recorded after it.
+        self._ever_refunded: set[int] = set()
         self._nodes = list(program.root.walk())
         self._next_receipts = count(1)
         self._restores = 0
@@ -52,7 +54,7 @@ class Ledger(World):
         """Check that a workflow which has ended without success has undone its steps."""
         undoable = {str(node.label) for node in self._nodes if node.kind == "undoable"}
         receipts = {it.result for it in report.steps if it.name in undoable and it.state == "done"}
-        is_undone = report.state == "finished" or receipts <= self.refunds.keys()
+        is_undone = report.state == "finished" or receipts <= self._ever_refunded
         assert is_undone, f"a step was not undone: {report}"
 
     def backup(self) -> Any:
@@ -137,6 +139,7 @@ class Ledger(World):
             self.violations.append(f"{node.label} is compensated under two keys")
         await self._work(node._replace(label=-node.label))
         self.refunds[receipt] += 1
+        self._ever_refunded.add(receipt)
 
 
 class Accountant(Interpreter):

@@ -42,7 +42,10 @@ class Program(NamedTuple):
     hides_labels: bool  # whether all steps look alike, so that only their order tells them apart
 
     def is_plain(self) -> bool:
-        """Return whether plain asyncio can run it."""
+        """Return whether plain asyncio can run it with only one outcome. Equal durations may end in any order."""
+        durations = [n.seconds for n in self.root.walk() if not n.parts]
+        if len(set(durations)) < len(durations):
+            return False
         is_cancelled = any(what == "cancel" for _, what in self.mail)
         return not is_cancelled and all(n.kind not in ONLY_IN_WORKFLOWS for n in self.root.walk())
 

@@ -37,7 +37,7 @@ def test_fork_of_random_workflow_keeps_earlier_results(seed):
     properties.check_fork(seed)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(20), 204_083])
 def test_operator_of_random_workflow_repeats_and_skips_no_effect(seed):
     operators.check_operator(seed)
 
@@ -47,12 +47,12 @@ def test_releases_of_random_workflow_write_only_to_journals_that_they_understand
     properties.check_releases(seed)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [*range(10), 203_726])
 def test_operator_of_random_workflow_repeats_and_skips_no_effect_during_deploys(seed):
     operators.check_operator_and_releases(seed)
 
 
-@pytest.mark.parametrize("seed", [*range(25), 37, 55])
+@pytest.mark.parametrize("seed", [*range(25), 37, 55, 203_861])
 def test_incidents_of_random_workflows_repeat_skip_and_leave_nothing(seed):
     incidents.check_incidents(seed)
 

@@ -145,16 +145,21 @@ def default_step(entries: Sequence[Entry]) -> int:
     It is one more than the number of steps if the fork can reuse them all.
     """
     rows, count, failed = rows_of(entries), 0, 0
-    step = len(rows) + 1
+    step, last_failure = len(rows) + 1, 0
     for entry in entries:
         for event in entry.events:
-            if isinstance(event, wire.Redo):
+            if isinstance(event, wire.Failed):
+                last_failure = event.number
+            elif isinstance(event, wire.Redo):
                 failed = event.failed
             elif isinstance(event, wire.Full):  # any longer copy might be too long again
                 return 1
             elif _is_interruption(event, rows):
                 step = min(step, failed or count + 1)
-        count, failed = count + len(entry.commands), 0 if entry.commands else failed
+        if entry.commands:
+            count, failed, last_failure = count + len(entry.commands), 0, 0
+        elif entry.outcome == "failed":  # a cancellation may come before the failure is recorded
+            failed, last_failure = failed or last_failure, 0
     step = min(step, failed or step)
     while found := obstacle(entries, step):
         step = found.number

@@ -328,7 +328,9 @@ class Machine:
         failed = [command for seen_at, command in self._failures if seen_at > self._last_asked_at]
         # A child that starts anew would repeat the steps that the old one has done.
         children = [it for it in failed if it.kind == "workflow" and not it.can_resume]
-        cause = self._cause_of(error) or next(iter(children), None)
+        if undo := next((it for it in failed if it.row.undoes), None):  # nothing else retries it
+            failed, children = [it for it in failed if it not in children], []
+        cause = undo or self._cause_of(error) or next(iter(children), None)
         if self._overflow is not None and not (cause is not None and cause.row.undoes):
             needs_fork = True
         elif cause is not None:

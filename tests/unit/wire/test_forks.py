@@ -70,6 +70,15 @@ def test_default_step_is_where_the_workflow_has_stopped(entries, step):
     assert forks.default_step(entries) == step
 
 
+@pytest.mark.parametrize(("outcome", "step"), [("failed", 1), ("", 2)])
+def test_default_step_after_a_cancellation_is_a_failed_step_only_if_it_has_ended_the_body(
+    outcome, step
+):
+    entries = journal([START, STEP], [failed(1)], [Cancel()])
+    entries[1].outcome = outcome
+    assert forks.default_step(entries) == step
+
+
 @pytest.mark.parametrize(
     ("entries", "step", "found"),
     [
