@@ -8,8 +8,8 @@ client would fill that, so ``CompletedKeys`` deletes keys in the background with
 keys of calls whose first attempt got a response. After a retry, another copy of the request may still arrive, and would
 be applied twice if its key were gone. ``forget`` also ends a waiting claim that has the key.
 
-A call of a synchronous client begins in the caller's thread, without an event loop. ``await enter_loop()`` moves the
-call into the client's loop, which it needs to create an asyncio task (see :mod:`raftq.transport.event_loop`).
+A call of a synchronous client begins in the caller's thread. ``await enter_loop()`` moves the call into the client's
+event loop, which it needs to create an asyncio task (see :mod:`raftq.transport.event_loop`).
 """
 
 import asyncio
@@ -31,7 +31,7 @@ from raftq.model.tasks import Change, ClaimedTasks, Delete, IndexedReply, Insert
 from raftq.model.values import encode_json, encode_value
 from raftq.transport.api import CallResult, Transport
 from raftq.transport.clock import Clock
-from raftq.transport.event_loop import enter_loop, running_loop
+from raftq.transport.event_loop import clients_loop, enter_loop
 from raftq.wire import documents
 from raftq.wire.docs import ClaimDocsRequest
 from raftq.wire.events import EventsRequest
@@ -219,7 +219,7 @@ class Calls:
         """
         if self._misuse_reason:
             raise MisuseError(self._misuse_reason)
-        loop = running_loop()
+        loop = clients_loop()
         if loop is not None and loop is not self._loop:
             if self._loop is not None:
                 raise MisuseError("the client belongs to another event loop")

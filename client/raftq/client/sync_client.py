@@ -22,7 +22,7 @@ from raftq.model.values import MAX_VALUE_BYTES
 from raftq.transport.api import Transport
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.credentials import Credentials
-from raftq.transport.event_loop import running_loop
+from raftq.transport.event_loop import NeedsLoop, run_in_callers_loop, running_loop
 from raftq.transport.factory import resolve_target
 from raftq.wire.durations import Duration
 
@@ -86,6 +86,7 @@ class Client:
         self._client = open_async()
         self._lock = threading.Lock()
         self._loop_thread: _LoopThread | None = None
+        self._async_calls: set[int] = set()  # in flight; by id, so that abandoned ones can be freed
         self._is_closed = False
         _clients.add(self)
 
@@ -164,6 +165,24 @@ class Client:
         """Like :meth:`_run`, but await the result, so that your own event loop is not blocked."""
         return await asyncio.wrap_future(self._submit(start(self._client)))
 
+    async def _acall(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+        """Like :meth:`_call`, but wait for the response in the caller's event loop.
+
+        Concurrent calls go to the background thread, where they share writes and log entries. That is cheaper.
+        """
+        coroutine, in_flight = start(self._client), self._async_calls
+        # The default event loop of Windows cannot watch a socket.
+        starts_here = not (in_flight or self._needs_loop or sys.platform == "win32")
+        in_flight.add(id(coroutine))
+        try:
+            if starts_here:
+                result = await run_in_callers_loop(coroutine)
+                if not isinstance(result, NeedsLoop):
+                    return result
+            return await asyncio.wrap_future(self._submit(coroutine))
+        finally:
+            in_flight.discard(id(coroutine))
+
     def _submit(self, coroutine: Coroutine[Any, Any, R]) -> "Future[R]":
         """Schedule the coroutine in the background thread, which starts with the first call."""
         # Hold the lock until the call is submitted to the loop, so that a concurrent close() cannot miss it.
@@ -183,6 +202,7 @@ class Client:
     def _after_fork_in_child(self) -> None:
         """Start over with a new async client, without touching the parent's thread and connections."""
         _inherited.append((self._client, self._loop_thread, self._lock))
+        self._async_calls = set()
         self._lock = threading.Lock()
         self._loop_thread = None
         self._client = self.open_async()
@@ -258,6 +278,7 @@ async def arun_on(client: Client, start: Callable[[AsyncClient], Coroutine[Any, 
 
 
 call_on: Final = Client._call
+acall_on: Final = Client._acall
 
 
 class _LoopThread:

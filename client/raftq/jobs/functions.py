@@ -24,7 +24,7 @@ from typing import (
     TypeVar,
 )
 
-from raftq.client.sync_client import arun_on, call_on
+from raftq.client.sync_client import acall_on, call_on
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.batch import current_batch
@@ -229,7 +229,9 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         if in_transaction and inline_runner(app) is None:
             job.is_by_key = bool(job.key)  # whether it is a duplicate is decided after the commit
             return self._insert_in_transaction(insert)
-        return (arun_on if is_async else call_on)(app.client, partial(send, job=job, insert=insert))
+        return (acall_on if is_async else call_on)(
+            app.client, partial(send, job=job, insert=insert)
+        )
 
     def _insert_in_transaction(self, insert: Insert) -> Any:
         if insert.after:

@@ -1,15 +1,20 @@
-"""Send text-protocol calls over blocking sockets, for threads without an event loop.
+"""Send text-protocol calls from the caller's thread, over sockets that belong to no event loop.
 
 This is the fast path of the synchronous client. Each connection carries one call at a time. TLS, large requests and
 retries are left to the event loop's connection in :mod:`raftq.transport.text`.
+
+In a thread without an event loop, the coroutines of this module block and never yield. If the caller has a loop, they
+wait in it instead, and the socket is registered there only during that wait.
 """
 
+import asyncio
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
 from raftq.errors import ConnectionLost
-from raftq.transport.event_loop import monotonic
+from raftq.transport.event_loop import monotonic, running_loop
 from raftq.wire.text import FramingError, Reply, ReplyParser, request, request_with_body
 
 # The most blocking connections to one node. It is small, because they stay open and a node serves only 4,096.
@@ -28,7 +33,7 @@ _MIN_TIMEOUT_S: Final = 0.01  # a timeout of 0 would make the socket non-blockin
 
 
 class BlockingConnections:
-    """A pool of connections to one node: one for each thread with a call in flight, up to ``MAX_CONNECTIONS``.
+    """A pool of connections to one node: one for each call in flight, up to ``MAX_CONNECTIONS``.
 
     Args:
         name: the node's address, for error messages.
@@ -56,7 +61,7 @@ class BlockingConnections:
         # lock, because pop and append are atomic.
         self._slots: list[_BlockingConnection | None] = [None] * MAX_CONNECTIONS
 
-    def request(self, verb: str, body: bytes, timeout_s: float) -> Reply | None:
+    async def request(self, verb: str, body: bytes, timeout_s: float) -> Reply | None:
         """Send a call and return the reply, or return None if the call cannot be sent on this path.
 
         Raises:
@@ -70,8 +75,8 @@ class BlockingConnections:
         except IndexError:  # all connections are busy
             return None
         try:
-            connection = connection or self._connect(min(timeout_s, CONNECT_S))
-            return None if connection is None else connection.request(verb, body, deadline)
+            connection = connection or await self._connect(min(timeout_s, CONNECT_S))
+            return None if connection is None else await connection.request(verb, body, deadline)
         finally:
             self._slots.append(connection if connection and connection.is_open else None)
             if self._is_closed:  # close() has missed this connection while it was in use
@@ -92,7 +97,7 @@ class BlockingConnections:
         is_paused = monotonic() < self._pause_until
         return len(body) <= MAX_BODY_BYTES and not self._is_closed and not is_paused
 
-    def _connect(self, timeout_s: float) -> "_BlockingConnection | None":
+    async def _connect(self, timeout_s: float) -> "_BlockingConnection | None":
         """Open a connection. Other calls skip this path meanwhile, and for ``PAUSE_S`` if it fails and returns None."""
         self._pause_until = monotonic() + PAUSE_S  # reset below on success
         try:
@@ -101,7 +106,7 @@ class BlockingConnections:
             return None
         connection = _BlockingConnection(self._name, sock, self._quiet_s, self._pong_s)
         with suppress(ConnectionLost):
-            if connection.open(self._peer, self._hello, timeout_s):
+            if await connection.open(self._peer, self._hello, timeout_s):
                 self._pause_until = 0.0
                 return connection
         return None
@@ -118,40 +123,38 @@ class _BlockingConnection:
         self._parser = ReplyParser()
         self._rid = _NO_CALL_RID  # of the request that awaits its reply; calls count from 1
         self._timeout_at = 0.0  # when the socket raises a TimeoutError
-        self._timeout_s = 0.0  # the socket's current timeout; cached to save a system call
+        self._timeout_s = -1.0  # the socket's timeout, once set; cached to save a system call
         self._socket = sock
         self._buffer = memoryview(bytearray(_READ_BYTES))
 
-    def open(self, peer: Any, hello: tuple[str, ...], timeout_s: float) -> bool:
+    async def open(self, peer: Any, hello: tuple[str, ...], timeout_s: float) -> bool:
         """Connect and send ``hello``, an ``auth`` or a ``ping``. Return whether the node accepted it."""
-        reply = self._exchange(
+        reply = await self._exchange(
             request(_NO_CALL_RID, *hello), monotonic() + timeout_s, connect_to=peer
         )
         if reply.word not in {"authed", "pong"}:
             self.close()
         return self.is_open
 
-    def request(self, verb: str, body: bytes, deadline: float) -> Reply:
+    async def request(self, verb: str, body: bytes, deadline: float) -> Reply:
         """Send a call, and wait for the reply until ``deadline``, by the monotonic clock."""
         self._rid += 1
-        return self._exchange(request_with_body(self._rid, "call", verb, body), deadline)
+        return await self._exchange(request_with_body(self._rid, "call", verb, body), deadline)
 
     def close(self) -> None:
         self.is_open = False
         self._socket.close()
 
-    def _exchange(self, data: bytes, deadline: float, *, connect_to: Any = None) -> Reply:
+    async def _exchange(self, data: bytes, deadline: float, *, connect_to: Any = None) -> Reply:
         """Send a request and read until its reply arrives. With ``connect_to``, connect to that address first."""
         try:
             if connect_to is None:
                 self._set_timeout(deadline, self._quiet_s)
             else:
-                self._set_timeout(deadline, CONNECT_S)
-                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                self._socket.connect(connect_to)
+                await self._connect(connect_to, deadline)
             self._socket.sendall(data)
             while True:
-                for reply in self._parser.feed(self._receive(deadline)):
+                for reply in self._parser.feed(await self._receive(deadline)):
                     if reply.rid == self._rid:
                         return reply
         except BaseException as error:
@@ -160,29 +163,65 @@ class _BlockingConnection:
                 raise ConnectionLost(f"{self._name}: {error}", maybe_applied=True) from error
             raise
 
-    def _receive(self, deadline: float) -> bytes:
+    async def _connect(self, peer: Any, deadline: float) -> None:
+        self._set_timeout(deadline, CONNECT_S)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        try:
+            self._socket.connect(peer)
+        except BlockingIOError:  # if the connection is not there after the wait, sending fails
+            loop = asyncio.get_running_loop()
+            await self._wait(loop, loop.add_writer, loop.remove_writer)
+
+    async def _receive(self, deadline: float) -> bytes:
         """Return the next received bytes. If none arrive for a while, ping the node and wait once more."""
         try:
-            data = self._read(deadline, self._quiet_s)
+            data = await self._read(deadline, self._quiet_s)
         except TimeoutError as error:
             if monotonic() >= deadline or not self._is_socket_error(error):
                 raise
             self._socket.sendall(request(_NO_CALL_RID, "ping"))
-            data = self._read(deadline, self._pong_s)
+            data = await self._read(deadline, self._pong_s)
         if not data:
             raise EOFError("the connection ended")
         return data
 
-    def _read(self, deadline: float, timeout_s: float) -> bytes:
+    async def _read(self, deadline: float, timeout_s: float) -> bytes:
         self._set_timeout(deadline, timeout_s)
-        # ``recv`` would allocate a large buffer and shrink it, which fragments the heap.
-        return bytes(self._buffer[: self._socket.recv_into(self._buffer)])
+        while True:
+            if (loop := running_loop()) is not None:
+                await self._wait(loop, loop.add_reader, loop.remove_reader)
+            # Read even after the timeout: the reply may have come while other code blocked the caller's loop.
+            try:
+                # ``recv`` would allocate a large buffer and shrink it, which fragments the heap.
+                return bytes(self._buffer[: self._socket.recv_into(self._buffer)])
+            except BlockingIOError:
+                if monotonic() >= self._timeout_at:
+                    raise TimeoutError("timed out") from None
+
+    async def _wait(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        watch: Callable[..., object],
+        unwatch: Callable[[int], object],
+    ) -> None:
+        """Wait in the caller's event loop until the socket is ready or its timeout has passed."""
+        woken = loop.create_future()
+        descriptor = self._socket.fileno()
+        watch(descriptor, _wake, woken)
+        timer = loop.call_later(self._timeout_at - monotonic(), _wake, woken)
+        try:
+            await woken
+        finally:
+            unwatch(descriptor)
+            timer.cancel()
 
     def _set_timeout(self, deadline: float, timeout_s: float) -> None:
         """Set the socket's timeout to ``timeout_s``, or to the time until ``deadline`` if that is shorter."""
         now = monotonic()
         timeout_s = max(_MIN_TIMEOUT_S, min(timeout_s, deadline - now))
         self._timeout_at = now + timeout_s
+        if running_loop() is not None:
+            timeout_s = 0.0  # non-blocking, because ``_wait`` does the waiting
         if timeout_s != self._timeout_s:
             self._timeout_s = timeout_s
             self._socket.settimeout(timeout_s)
@@ -192,3 +231,8 @@ class _BlockingConnection:
         # Neither TimeoutError has an ``errno``, so only the clock tells them apart.
         has_timed_out = monotonic() >= self._timeout_at - _EARLY_S
         return isinstance(error, OSError) and (error.errno is not None or has_timed_out)
+
+
+def _wake(woken: asyncio.Future[None]) -> None:
+    if not woken.done():
+        woken.set_result(None)

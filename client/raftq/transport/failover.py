@@ -113,7 +113,7 @@ class Failover:
             if not self._is_worth_retrying(last_error, failures):
                 raise self._final_error(failures, last_error)
             try:
-                await enter_loop()  # the synchronous client makes its first attempt without a loop
+                await enter_loop()  # the synchronous client makes its first attempt at the caller
             except MisuseError:  # the client was closed during the call
                 raise self._final_error(failures, last_error) from None
             if self._current == position:  # unless another call has already switched nodes

@@ -28,7 +28,7 @@ from raftq.errors import (
 from raftq.transport.blocking_connection import BlockingConnections
 from raftq.transport.connect_errors import connect_error_text
 from raftq.transport.credentials import Credentials
-from raftq.transport.event_loop import enter_loop, monotonic, running_loop
+from raftq.transport.event_loop import clients_loop, enter_loop, monotonic
 from raftq.transport.text_errors import UNAUTHENTICATED, auth_error, reply_error
 from raftq.transport.tls import TlsContexts, explain_tls_error
 from raftq.transport.upload_progress import UploadProgress
@@ -67,7 +67,7 @@ _PendingCall: TypeAlias = tuple[asyncio.Future[Reply], float, float]
 class TextChannel:
     """A :class:`~raftq.transport.api.Channel` to the text port of one node.
 
-    The synchronous client starts ``send`` in the caller's thread, without an event loop (``Client.call``). Such a call
+    The synchronous client starts ``send`` in the caller's thread (``Client._call`` and ``_acall``). Such a call
     first tries the ``BlockingConnections``, and moves into the client's loop only if they cannot take it.
     """
 
@@ -108,9 +108,9 @@ class TextChannel:
 
     async def send(self, verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:
         """Try a call once; see :class:`~raftq.transport.api.Channel`. The log index is 0, because the body has it."""
-        if running_loop() is None:
+        if clients_loop() is None:
             deadline = monotonic() + timeout_s
-            if (answer := self._send_without_loop(verb, body, timeout_s)) is not None:
+            if (answer := await self._send_from_caller(verb, body, timeout_s)) is not None:
                 return 0, answer
             await enter_loop()
             timeout_s = max(0.0, deadline - monotonic())
@@ -135,11 +135,11 @@ class TextChannel:
         if self._connection is not None:
             await self._connection.close()
 
-    def _send_without_loop(self, verb: str, body: bytes, timeout_s: float) -> bytes | None:
-        """Try a call in this thread. Return None if it was not applied, so that the event loop has to try it."""
+    async def _send_from_caller(self, verb: str, body: bytes, timeout_s: float) -> bytes | None:
+        """Try a call in this thread. Return None if it was not applied, so that the client's loop has to try it."""
         if self._connection is None or self._connection.blocking is None:
             return None
-        reply = self._connection.blocking.request(verb, body, timeout_s)
+        reply = await self._connection.blocking.request(verb, body, timeout_s)
         if reply is None:
             return None
         if reply.word == "ok":
@@ -249,7 +249,7 @@ class _Connection(asyncio.BufferedProtocol):
         # Used by the channel.
         self.is_closed = False
         self.cluster_id: str | None = None  # set by ``cluster_ids.ClusterIds``
-        self.blocking: BlockingConnections | None = None  # for threads without an event loop
+        self.blocking: BlockingConnections | None = None  # for calls in their callers' threads
         self.write_pause: asyncio.Future[None] | None = None  # exists while the buffer is full
 
         # The calls in flight. A request stays in the outbox until the next turn of the event loop.
