@@ -144,10 +144,13 @@ def _draft_of(
 
     An insert that names no id gets one from ``new_id``. If that is None, the id is "" until :func:`with_ids` fills it in.
     """
-    inserts = [
-        _insert_of(insert, f"inserts[{position}]", limits, fmt, new_id)
-        for position, insert in enumerate(document.inserts)
-    ]
+    inserts: list[op.Insert] = []
+    try:
+        for insert in document.inserts:
+            inserts.append(_insert_of(insert, limits, fmt, new_id))  # noqa: PERF401 - see below
+    except Refusal as refusal:  # the location is too slow to build for every insert
+        refusal.field = f"inserts[{len(inserts)}].{refusal.field.lstrip('.')}".removesuffix(".")
+        raise
     changes = [
         _change_of(change, f"changes[{position}]", limits, fmt)
         for position, change in enumerate(document.changes)
@@ -275,17 +278,18 @@ def _check_parts(document: wire.ModifyRequest, other_parts: int, limits: Limits)
 
 
 def _insert_of(
-    document: wire.Insert, path: str, limits: Limits, fmt: Format, new_id: Callable[[], str] | None
+    document: wire.Insert, limits: Limits, fmt: Format, new_id: Callable[[], str] | None
 ) -> op.Insert:
-    check_queue(document.queue, f"{path}.queue")
+    """Check and convert an insert. The field of a refusal is relative to the insert."""
+    check_queue(document.queue)
     id_ = none_if_unset(document.id)
     if id_ is not None:
-        check_id(id_, f"{path}.id")
+        check_id(id_)
     generated_id = new_id() if id_ is None and new_id is not None else ""
-    arrival, ms = _arrival_of(document.at, document.delay_ms, UNSET, path)
-    value, encoding = value_of(document.value, document.value_b64, path, limits, fmt)
-    check_err(document.err, limits, path)
-    check_group(document.group, f"{path}.group")
+    arrival, ms = _arrival_of(document.at, document.delay_ms, UNSET, "")
+    value, encoding = value_of(document.value, document.value_b64, "", limits, fmt)
+    check_err(document.err, limits)
+    check_group(document.group)
     fields = (
         document.queue,
         id_ or generated_id,
@@ -299,38 +303,36 @@ def _insert_of(
         False,  # serial: the task gets no integer id
         bool(generated_id),  # is_new_id
         document.group,
-        _optional_fields_of(document, limits, path),
+        _optional_fields_of(document, limits),
         wire.KINDS.index(document.kind),
-        _insert_options_of(document, path)
-        if document.after or document.key or document.parent
-        else (),
+        _insert_options_of(document) if document.after or document.key or document.parent else (),
     )
     return _new(op.Insert, fields)
 
 
-def _insert_options_of(document: wire.Insert, path: str) -> op.InsertOptions:
+def _insert_options_of(document: wire.Insert) -> op.InsertOptions:
     if parent := document.parent or "":
-        check_id(parent, f"{path}.parent")
+        check_id(parent, "parent")
     key_rule = document.if_key_exists if document.key else op.FAIL
     return op.InsertOptions(tuple(document.after), key_rule, parent)
 
 
-def _optional_fields_of(document: wire.Insert, limits: Limits, path: str) -> OptionalTuple:
+def _optional_fields_of(document: wire.Insert, limits: Limits) -> OptionalTuple:
     """Return the fields that few inserts set, or ``()`` if none of them is set."""
-    headers = encode_headers(document.headers, limits, path) if document.headers else b""
-    check_task_key(document.key, f"{path}.key")
+    headers = encode_headers(document.headers, limits) if document.headers else b""
+    check_task_key(document.key)
     after_needs = document.after_needs if document.after and document.after_needs != "end" else ""
     values = (document.expires_ms or 0, document.keep_ms or 0, headers, document.key, after_needs)
     return OptionalFields(*values) if any(values) else ()
 
 
-def encode_headers(headers: Mapping[str, str], limits: Limits, path: str = "") -> bytes:
+def encode_headers(headers: Mapping[str, str], limits: Limits) -> bytes:
     """Return the headers of a task in their stored form. Raises as :func:`check_value`."""
     encoded = json.encode(headers, order="sorted")  # so that a retry has the same fingerprint
     if len(encoded) > limits.max_task_header_bytes:
-        what, field = f"the headers have {len(encoded)} bytes", f"{path}.headers".removeprefix(".")
+        what = f"the headers have {len(encoded)} bytes"
         raise over_limit(
-            "too_large", what, "max_task_header_bytes", limits.max_task_header_bytes, field
+            "too_large", what, "max_task_header_bytes", limits.max_task_header_bytes, "headers"
         )
     return encoded
 
