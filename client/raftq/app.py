@@ -60,11 +60,13 @@ WORKFLOW_KEEP: Final = "1d"
 TIMEOUT_S: Final = 5.0  # short, because jobs are often enqueued while a user waits
 
 
+_NO_SPAN: Final = nullcontext()
+
 AroundEnqueue: TypeAlias = Callable[[Job[Any], Insert], AbstractContextManager[None]]
 
 
 def _untraced(_job: Job[Any], _insert: Insert) -> AbstractContextManager[None]:
-    return nullcontext()
+    return _NO_SPAN
 
 
 class _Decorator:

@@ -189,8 +189,7 @@ class _Unsent:
         prepared = self._requests[0]
         replacements: list[list[PreparedJob]] = []
         if not self._idempotency_key:  # a retry must be the same request
-            for job, _ in prepared:
-                await enqueue.look_up_dependencies(client, job)
+            await enqueue.look_up_dependencies(client, [job for job, _ in prepared])
         try:
             modified = await client.modify(
                 inserts=enqueue.inserts_of(prepared), idempotency_key=self._idempotency_key

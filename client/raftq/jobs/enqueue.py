@@ -19,7 +19,7 @@ PreparedJob: TypeAlias = tuple[Job[Any], Insert]
 
 async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
     """Enqueue a job. If it is a duplicate, its handle becomes that of the existing job."""
-    await look_up_dependencies(client, job)
+    await look_up_dependencies(client, [job])
     (task,) = (await client.modify(inserts=[resolved(job, insert)])).inserted
     record_outcome(job, task)
 
@@ -29,14 +29,17 @@ def record_outcome(job: Job[Any], inserted: Task) -> None:
     job.known_id, job.is_new = inserted.id, not inserted.duplicate
 
 
-async def look_up_dependencies(client: AsyncClient, job: Job[Any]) -> None:
-    """Find the ids of a job's dependencies that were given by key."""
-    for dependency in job.dependencies.values():
-        await dependency.look_up(client)
+async def look_up_dependencies(client: AsyncClient, jobs: Sequence[Job[Any]]) -> None:
+    """Find the ids of the jobs' dependencies that were given by key."""
+    for job in jobs:
+        for dependency in job.dependencies.values():
+            await dependency.look_up(client)
 
 
 def resolved(job: Job[Any], insert: Insert) -> Insert:
     """Return the insert with the current ids of the job's dependencies."""
+    if not job.dependencies:
+        return insert
     ids = {old: one.known_id for old, one in job.dependencies.items() if one.known_id != old}
     if not ids:
         return insert
@@ -55,6 +58,8 @@ def inserts_of(prepared: Sequence[PreparedJob], replacing: Sequence[Job[Any]] = 
     """
     awaited = {one for job, _ in prepared for one in job.dependencies.values()} - {*replacing}
     inserts = [resolved(job, insert) for job, insert in prepared]
+    if not awaited:
+        return inserts
     return [
         replace(insert, if_key_exists="fail") if insert.key and job in awaited else insert
         for (job, _), insert in zip(prepared, inserts, strict=True)

@@ -200,7 +200,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         """
         job, insert = self.prepare(args, kwargs)
         with self.app.around_enqueue(job, insert):
-            if isawaitable(sending := self._dispatch(job, insert, is_async=True)):
+            sending = self._dispatch(job, insert, is_async=True)
+            if sending is not None and isawaitable(sending):
                 await sending
         if runner := inline_runner(self.app):
             await runner.arun_ready()
@@ -210,7 +211,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         """The same as :meth:`aenqueue`, for programs without an event loop."""
         job, insert = self.prepare(args, kwargs)
         with self.app.around_enqueue(job, insert):
-            if isawaitable(sending := self._dispatch(job, insert, is_async=False)):
+            sending = self._dispatch(job, insert, is_async=False)
+            if sending is not None and isawaitable(sending):
                 if iscoroutine(sending):
                     sending.close()
                 raise TypeError(
@@ -263,8 +265,10 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             )
         options = self._options
         value, parents = self._encode_arguments(args, kwargs)
-        dependencies = parents | {job.known_id: job for job in options.get("after", ())}
-        _check_dependency_count(len(dependencies))
+        dependencies = parents
+        if parents or "after" in options:
+            dependencies = parents | {job.known_id: job for job in options.get("after", ())}
+            _check_dependency_count(len(dependencies))
         if parents:
             value[HEADER] = value.get(HEADER, {}) | {job_state.JOBS: list(parents)}
         key = stored_key(options["key"]) if "key" in options else ""
@@ -285,7 +289,7 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
             delay=delay_s,
             priority=options.get("priority", 0),
             group=options.get("group", ""),
-            after=list(dependencies),
+            after=list(dependencies) if dependencies else (),
             after_needs=self._after_needs(has_parents=bool(parents)),
             key=key,
             if_key_exists="replace" if job.is_rerun else "replace_failed",
@@ -310,6 +314,8 @@ class JobFunction(MigrationHints, Generic[P, R_co]):
         A parent needs the type hint ``Job``, because a worker could not decode it otherwise. ``Arguments.encode``
         decodes each argument again as a check: ``encode_hook`` sees all parents, ``decode_hook`` the hinted ones.
         """
+        if (scalars := self.arguments.encode_scalars(args, kwargs)) is not None:
+            return scalars, {}
         parents: dict[str, Job[Any]] = {}  # by id
         hinted: set[str] = set()
 

@@ -234,7 +234,8 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         return f"Task(id={self.id!r}, version={self.version}, queue={self.queue!r}, at={self.at})"
 
 
-@dataclass(frozen=True, slots=True)
+# Not frozen, because that takes five times as long to build (scripts/bench jobs).
+@dataclass(slots=True)
 class Insert:
     """A new task.
 

@@ -17,6 +17,7 @@ from msgspec import UNSET, Raw, UnsetType
 from raftq.errors import InvalidRequest, TooLarge
 
 MAX_VALUE_BYTES: Final = 2**20  # a node's default limit for one value
+_BINARY: Final = (bytes, bytearray, memoryview)
 
 
 def to_plain(value: object) -> object:
@@ -63,7 +64,7 @@ def encode_value(
         InvalidRequest: the value cannot be encoded as JSON.
         TooLarge: the encoded value has more than ``max_bytes`` bytes.
     """
-    if isinstance(value, bytes | bytearray | memoryview):
+    if isinstance(value, _BINARY):
         data = bytes(value)
         _check_size(len(data), max_bytes)
         return UNSET, data

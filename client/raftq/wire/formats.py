@@ -171,7 +171,7 @@ def value_to_json(raw: msgspec.Raw, fmt: Format) -> bytes:
 
 def check_nesting(text: bytes, max_depth: int) -> None:
     """Raise ``MalformedError`` if a JSON text has more than ``max_depth`` levels of arrays and objects."""
-    if text.count(b"[") + text.count(b"{") <= max_depth:
+    if len(text) <= max_depth or text.count(b"[") + text.count(b"{") <= max_depth:
         return
     depth = 0
     for match in _JSON_BRACKETS.finditer(text):

@@ -30,6 +30,7 @@ from raftq.worker.signatures import annotations_of, signature_of
 
 _RESULT: Final = "result"  # the name of a result in errors, and in the paths of its time zones
 _SECRET_REPR: Final = re.compile(r"Secret\w*\(b?'\*")  # pydantic's SecretStr('**********')
+_SCALARS: Final = (str, int, float, bool)  # encoding and decoding leave them as they are
 _VAR_POSITIONAL: Final = inspect.Parameter.VAR_POSITIONAL
 _VAR_KEYWORD: Final = inspect.Parameter.VAR_KEYWORD
 _POSITIONAL_OR_KEYWORD: Final = inspect.Parameter.POSITIONAL_OR_KEYWORD
@@ -100,6 +101,7 @@ class Arguments(Result):
     """
 
     _types: dict[str, Any]  # the type to decode each parameter as; set by _read_hints
+    _scalar_types: dict[str, type]  # of the plain parameters that have such a hint
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._signature = signature_of(function)
@@ -118,7 +120,27 @@ class Arguments(Result):
         }
         for name, type_ in self._types.items():
             check_hint(type_, name)
+        plain = self._types.items() if self._plain_names else ()
+        self._scalar_types = {name: type_ for name, type_ in plain if type_ in _SCALARS}
         return hints
+
+    def encode_scalars(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> dict[str, Any] | None:
+        """A fast path for :meth:`encode`. Return None unless each parameter gets a scalar of exactly its type."""
+        document = dict(zip(self._types, args, strict=False))
+        if kwargs:
+            document.update(kwargs)
+        is_bound = len(document) == len(args) + len(kwargs)
+        return document if is_bound and self._has_only_scalars(document) else None
+
+    def _has_only_scalars(self, document: dict[str, Any]) -> bool:
+        """Return whether there is nothing to convert or check, as in most jobs (``scripts/bench jobs``)."""
+        scalar_types = self._scalar_types
+        for name, value in document.items():
+            if type(value) is not scalar_types.get(name):
+                return False
+        return len(document) == len(self._types)
 
     def encode(
         self,
@@ -185,6 +207,13 @@ class Arguments(Result):
         """
         if not isinstance(document, dict):
             raise TypeError("the value of a job is an object with its arguments by name")
+        if self._has_only_scalars(document):
+            return [document[name] for name in self._types], {}
+        return self._decode_by_hints(document, decode_hook)
+
+    def _decode_by_hints(
+        self, document: dict[str, Any], decode_hook: DecodeHook
+    ) -> tuple[list[Any], dict[str, Any]]:
         if not self._allowed_keys.issuperset(document):
             unknown = min(document.keys() - self._allowed_keys)
             raise TypeError(
