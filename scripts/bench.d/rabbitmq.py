@@ -1,6 +1,6 @@
 """Compare three raftq nodes with a quorum queue on three RabbitMQ nodes, in alternating runs.
 
-usage: rabbitmq.py [--rounds N] [--seconds S]
+usage: rabbitmq.py [--rounds N] [--scale X]
 
 - **Pickup latency** of a new task on an idle cluster. The worker asks the same node as the
   producer, or another one.
@@ -39,6 +39,7 @@ import uvloop
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 
 from amqp_connection import Connection as AmqpConnection
+from comparison import BUILDS, Quantity, compare
 
 from free_ports import free_ports
 from local_cluster import LocalCluster
@@ -46,6 +47,7 @@ from local_cluster import LocalCluster
 VALUE: Final = b"x" * 64
 WAITING: Final = 2_000
 WARM_UP_S: Final = 1.0
+MEASURE_S: Final = 3.0
 START_S: Final = 300.0  # on a busy machine
 PRODUCERS: Final = 4
 COMMAND: Final = shutil.which("rabbitmq-server")
@@ -59,8 +61,8 @@ WAITS: Final = {
     "pickup latency, another node": (False, False),
     "cycle latency": (True, True),
 }
-# workers, and how many tasks each holds: of raftq, and of RabbitMQ (its prefetch)
-CASES: Final[tuple[tuple[int, int, int], ...]] = ((8, 1, 1), (8, 1, 32), (8, 4, 32), (64, 1, 1))
+# workers, and how many tasks each holds, which RabbitMQ calls its prefetch
+CASES: Final = ((8, 1), (8, 32), (64, 1))
 _numbers = count()
 
 
@@ -400,60 +402,32 @@ def _await_port(port: int) -> None:
         time.sleep(0.1)
 
 
-def measure(is_raftq: bool, seconds: float) -> list[float]:
+def measure(seconds: float, name: str) -> dict[Quantity, float]:
     """Measure ``WAITS`` and ``CASES`` on nodes that have seen no task before."""
-    with tempfile.TemporaryDirectory(prefix="raftq-bench-") as name, ExitStack() as stack:
-        folder = Path(name) / "data"
+    figures = {}
+    with tempfile.TemporaryDirectory(prefix="raftq-bench-") as parent, ExitStack() as stack:
+        folder = Path(parent) / "data"
         system: System
-        if is_raftq:
+        if name in BUILDS:
             system = Raftq(stack.enter_context(LocalCluster(folder)))
         else:
             system = RabbitMq(stack.enter_context(rabbitmq(folder)))
-        waits = [uvloop.run(wait_ms(system, seconds, *how)) for how in WAITS.values()]
-        rates = [
-            uvloop.run(rate_of(system, workers, ours if is_raftq else theirs, seconds))
-            for workers, ours, theirs in CASES
-        ]
-        return [*waits, *rates]
+        for what, how in WAITS.items():
+            figures[Quantity(f"3 nodes, {what}", "ms")] = uvloop.run(wait_ms(system, seconds, *how))
+        for workers, in_hand in CASES:
+            quantity = Quantity(f"3 nodes, {workers} workers that hold {in_hand}", "tasks/s")
+            figures[quantity] = uvloop.run(rate_of(system, workers, in_hand, seconds))
+    return figures
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=4.0, help="of each measurement")
+    parser.add_argument("--scale", type=float, default=1.0, help="of the time of each measurement")
     given = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended"))  # and end the servers
-    systems = {"raftq": True} | ({"RabbitMQ": False} if COMMAND else {})
-    rounds = [
-        [measure(is_raftq, given.seconds) for is_raftq in systems.values()]
-        for _ in range(given.rounds)
-    ]
-    medians = [
-        [statistics.median(values) for values in zip(*rows, strict=True)]
-        for rows in zip(*rounds, strict=True)
-    ]
-    figures = []
-    measured: tuple[str | tuple[int, int, int], ...] = (*WAITS, *CASES)
-    for place, name in enumerate(measured):
-        ours = medians[0][place]
-        for system, values in zip(systems, medians, strict=True):
-            note = f"raftq: x{ours / values[place]:.2f}" if system != "raftq" else ""
-            figures.append(_figure(system, name, values[place], note))
-    print(json.dumps(figures))
-
-
-def _figure(
-    system: str, what: str | tuple[int, int, int], value: float, note: str
-) -> dict[str, Any]:
-    """Return a row of the table. ``what`` is one of ``WAITS`` or ``CASES``."""
-    if isinstance(what, str):
-        unit, better = "ms", "lower"
-    else:
-        workers, ours, theirs = what
-        in_hand = f"{ours} in hand" if system == "raftq" else f"prefetch {theirs}"
-        what, unit, better = f"{workers} workers, {in_hand}", "tasks/s", "higher"
-    name = f"3 nodes, {what}: {system}"
-    return {"name": name, "value": value, "unit": unit, "better": better, "note": note}
+    others = ["RabbitMQ"] if COMMAND else []
+    print(json.dumps(compare(others, partial(measure, MEASURE_S * given.scale), given.rounds)))
 
 
 if __name__ == "__main__":

@@ -45,16 +45,19 @@ def built(commit: str | None, *, is_compiled: bool) -> Iterator[dict[str, str]]:
             subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
             # It has the installations of other systems.
             (source / ".venv").symlink_to(ROOT / ".venv")
-        paths = [f"{source}/client", f"{source}/cluster"]
-        if is_compiled:
-            print(f"compiling {commit or 'this version'} …", file=sys.stderr, flush=True)
-            paths = [f"{folder}/compiled"]
-            install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target"]
-            hooks = os.environ | {"HATCH_BUILD_HOOKS_ENABLE": "true"}
-            subprocess.run([*install, *paths, str(source)], env=hooks, check=True)
         # ``bench_table`` has been in scripts/ and in scripts/lib/.
         (table,) = source.glob("scripts/**/bench_table/programs.py")
-        yield {"PYTHONPATH": os.pathsep.join([*paths, str(table.parents[1])])}
+        scripts = str(table.parents[1])
+        pure = os.pathsep.join([f"{source}/client", f"{source}/cluster", scripts])
+        if is_compiled:
+            print(f"compiling {commit or 'this version'} …", file=sys.stderr, flush=True)
+            compiled = f"{folder}/compiled"
+            install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target"]
+            hooks = os.environ | {"HATCH_BUILD_HOOKS_ENABLE": "true"}
+            subprocess.run([*install, compiled, str(source)], env=hooks, check=True)
+            yield {"PYTHONPATH": os.pathsep.join([compiled, scripts]), "PURE_PYTHONPATH": pure}
+        else:
+            yield {"PYTHONPATH": pure}
 
 
 def _measure_earlier(programs: Sequence[Program], environment: dict[str, str]) -> dict[str, float]:

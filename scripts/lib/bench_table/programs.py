@@ -101,8 +101,12 @@ PROGRAMS = (
     Program("history", "history.py", is_long=True),
     Program("job-writes", "job_writes.py", takes_scale=True, is_portable=True),
     Program("postgres", "postgres.py", is_long=True),
-    Program("compare", "job_libraries.py", is_long=True),
-    Program("compare", "rabbitmq.py", is_long=True),
+    Program(
+        "jobs", "fast_queues.py", ("--alone", "--rounds", "1"), takes_scale=True, is_portable=True
+    ),
+    Program("compare", "fast_queues.py", is_long=True, takes_scale=True),
+    Program("compare", "job_libraries.py", is_long=True, takes_scale=True),
+    Program("compare", "rabbitmq.py", is_long=True, takes_scale=True),
     Program("workflows", "workflows.py", is_long=True),
     Program("workflow-costs", "workflow_costs.py", is_long=True, takes_scale=True),
 )

@@ -1,0 +1,123 @@
+"""What the programs of ``scripts/bench compare`` share: the builds of raftq, Redis, other libraries, and the rows."""
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from unittest.mock import patch
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
+
+from free_ports import free_ports
+from local_cluster import LocalCluster
+
+HERE: Final = Path(__file__).resolve().parent
+_PATH: Final = os.environ.get("PYTHONPATH", "")
+BUILDS: Final = (
+    {"raftq": os.environ["PURE_PYTHONPATH"], "compiled raftq": _PATH}
+    if "PURE_PYTHONPATH" in os.environ
+    else {"raftq": _PATH}
+)
+"""The ``PYTHONPATH`` of each build. With ``scripts/bench --compiled`` there are two, so that one run measures both."""
+
+
+class Quantity(NamedTuple):
+    """One thing that is measured for each system."""
+
+    name: str
+    unit: str  # "ms" for a latency; all others are rates
+
+
+def compare(
+    systems: Sequence[str], measure: Callable[[str], Mapping[Quantity, float]], rounds: int
+) -> list[dict[str, Any]]:
+    """Measure the builds of raftq and the other systems in turns, and return the medians as rows of the table.
+
+    While ``measure`` runs for a build, new processes import that build.
+    """
+    samples: dict[Quantity, dict[str, list[float]]] = {}
+    for _ in range(rounds):
+        for system in (*BUILDS, *systems):
+            with patch.dict(os.environ, PYTHONPATH=BUILDS.get(system, "")):
+                for quantity, value in measure(system).items():
+                    samples.setdefault(quantity, {}).setdefault(system, []).append(value)
+    return [_row(one, system, samples[one]) for one in samples for system in samples[one]]
+
+
+def _row(quantity: Quantity, system: str, samples: Mapping[str, list[float]]) -> dict[str, Any]:
+    values = samples[system]
+    median = statistics.median(values)
+    notes = [f"{min(values):.6g} to {max(values):.6g}"]
+    if system not in BUILDS:
+        ours = [build for build in BUILDS if build in samples]
+        notes += [f"{build}: x{statistics.median(samples[build]) / median:.2f}" for build in ours]
+    return {
+        "name": f"{quantity.name}: {system}",
+        "value": median,
+        "unit": quantity.unit,
+        "better": "lower" if quantity.unit == "ms" else "higher",
+        "note": "; ".join(notes),
+    }
+
+
+def python_with(name: str, packages: Sequence[str]) -> str:
+    """Return the Python of a separate environment with these packages, which is created at the first call."""
+    folder = Path(sys.prefix) / name
+    python, installed = str(folder / "bin" / "python"), folder / "packages"
+    if not installed.exists() or installed.read_text().split() != list(packages):
+        subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
+        pip = [python, "-m", "pip", "install", "--quiet", *packages]
+        subprocess.run(pip, check=True, stdout=sys.stderr)
+        installed.write_text(" ".join(packages))
+    return python
+
+
+@contextmanager
+def _redis(folder: Path, appendfsync: str) -> Iterator[str]:
+    """Run a Redis with an append-only file, and return its URL."""
+    (port,) = free_ports(1)
+    options = f"--port {port} --bind 127.0.0.1 --appendonly yes --appendfsync {appendfsync} --save"
+    server = subprocess.Popen(
+        ["redis-server", *options.split(), "", "--dir", folder], stdout=subprocess.DEVNULL
+    )
+    try:
+        while subprocess.run(["redis-cli", "-p", str(port), "ping"], capture_output=True, check=False).returncode:  # fmt: skip
+            if server.poll() is not None:
+                raise SystemExit("Redis does not start")
+            time.sleep(0.05)
+        yield f"redis://127.0.0.1:{port}/"
+    finally:
+        server.terminate()
+        server.wait()
+
+
+def measure_library(
+    library: str, python: str, program: str, size: int, appendfsync: str
+) -> dict[str, Any]:
+    """Run a program of this directory with a server that has seen no job before, and return the JSON that it prints.
+
+    The server is one raftq node, or Redis. The variables ``LIBRARY`` and ``URL`` tell the program what to use.
+    """
+    with tempfile.TemporaryDirectory(prefix="raftq-bench-") as name, ExitStack() as stack:
+        folder = Path(name)
+        if library.startswith("raftq"):
+            url = stack.enter_context(LocalCluster(folder / "data", 1)).text_url()
+        else:
+            url = stack.enter_context(_redis(folder, appendfsync))
+        path = os.pathsep.join([str(HERE), os.environ["PYTHONPATH"]])
+        done = subprocess.run(
+            [python, str(HERE / program), str(size)],
+            env={**os.environ, "LIBRARY": library, "URL": url, "PYTHONPATH": path},
+            capture_output=True, text=True, check=False, cwd=folder,
+        )  # fmt: skip
+    if done.returncode:
+        raise SystemExit(f"{library} failed:\n{done.stderr[-2000:]}")
+    measured: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+    return measured
