@@ -401,11 +401,13 @@ class AsyncClient:
         *,
         journal: int | None = None,
         inbox: int | None = None,
+        wait: Duration = 0,
     ) -> LogsReply:
         """Return a page of a task's journal and of its inbox, each from the given position on, and its status.
 
         Without a position, the page has only the ``start`` and ``end`` of that log. A page is limited in bytes: if
-        ``position + len(records)`` is less than its ``end``, continue there.
+        ``position + len(records)`` is less than its ``end``, continue there. With ``wait``, wait until one of these
+        logs does not end at its position, or the task has ended or is dead-lettered.
 
         Raises:
             NotFound: there is no task with this id.
@@ -415,7 +417,12 @@ class AsyncClient:
             journal=UNSET if journal is None else journal,
             inbox=UNSET if inbox is None else inbox,
         )
-        return await self._calls.reply("logs", request, LogsReply)
+
+        def has_news(logs: LogsReply) -> bool:
+            pages = ((journal, logs.journal), (inbox, logs.inbox))
+            return bool(logs.ended_as) or any(at not in (None, page.end) for at, page in pages)
+
+        return await self._calls.wait("logs", request, LogsReply, duration_ms(wait), has_news)
 
     async def time(self) -> int:
         """Return the cluster's time in ms since the epoch. It determines when tasks are ready and leases expire."""

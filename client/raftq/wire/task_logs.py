@@ -8,17 +8,23 @@ from typing import Literal
 
 from msgspec import UNSET, Raw, UnsetType
 
-from raftq.wire.documents import Document, Id, Position, Reply, TopLevelReply
+from raftq.wire.documents import Document, Id, Position, Reply, TopLevelReply, WaitMs
 
+EndState = Literal["finished", "failed", "cancelled"]
 RecordType = Literal["entry", "signal", "cancel", "outcome"]
 
 
 class LogsRequest(Document):
-    """The journal and the inbox of a task, each from a position on. Without a position, you get no records of that log."""
+    """The journal and the inbox of a task, each from a position on. Without a position, you get no records of that log.
+
+    With ``wait_ms``, the node responds when one of these logs does not end at its position, or the task has ended, is
+    dead-lettered or is deleted, and otherwise after ``wait_ms``.
+    """
 
     id: Id
     journal: Position | UnsetType = UNSET
     inbox: Position | UnsetType = UNSET
+    wait_ms: WaitMs = 0
 
 
 class LogRecord(Reply, omit_defaults=True):
@@ -56,8 +62,12 @@ class LogPage(Reply):
 
 
 class LogsReply(TopLevelReply, kw_only=True):
-    """Both logs at one log index, and the ``status`` that a change has last stored, unless the task has ended."""
+    """Both logs at one log index, and the ``status`` that a change has last stored, unless the task has ended.
+
+    ``ended_as`` is the state of a task that has ended or is dead-lettered.
+    """
 
     journal: LogPage
     inbox: LogPage
     status: Raw | UnsetType = UNSET
+    ended_as: EndState | UnsetType = UNSET

@@ -397,6 +397,10 @@ class EventListener(Protocol):
         """Called after :meth:`applied` with the entry's marks for the job history, if it has any."""
         ...
 
+    def logged(self, ids: Sequence[str]) -> None:
+        """Called with the ids of the tasks to whose logs an applied entry has added records, if there are any."""
+        ...
+
 
 class Backend(Protocol):
     """Stores the tasks. Methods raise only the errors that they document."""

@@ -99,6 +99,8 @@ class LogBackend(ABC):
             self._event_listener.applied(index, machine.now_ms, applied.events)
             if applied.marks:
                 self._event_listener.marked(index, machine.now_ms, applied.marks)
+        if applied.logged and self._event_listener is not None:
+            self._event_listener.logged(applied.logged)
         if self._ready_listener is not None:
             self._ready_listener(machine.still_claimable(applied.ready))
         if not self._is_tick_scheduled and machine.is_behind():

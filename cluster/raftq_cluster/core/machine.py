@@ -80,7 +80,8 @@ class ApplyResult(NamedTuple):
 
     ``ready`` says for each queue how many waiting claims the service should submit, because tasks became claimable.
     ``wants_digest``: an operator wants to compare the digests of all nodes as of this entry. ``events`` are the changes
-    that the entry made, see :mod:`raftq_cluster.core.events`. ``marks`` are for the job history.
+    that the entry made, see :mod:`raftq_cluster.core.events`. ``marks`` are for the job history. ``logged`` has the ids
+    of the tasks whose logs have grown, which causes no event.
     """
 
     outcomes: list[list[Outcome]]
@@ -88,6 +89,7 @@ class ApplyResult(NamedTuple):
     wants_digest: bool = False
     events: Sequence[Raw] = ()
     marks: Sequence[Mark] = ()
+    logged: Sequence[str] = ()
 
 
 def _tick(_state: State, _operation: op.Tick) -> Outcome:
@@ -203,7 +205,8 @@ class Machine(State):
         wants_digest, self.wants_digest = self.wants_digest, False
         events, self.events = self.events, []
         marks, self.history.marks = self.history.marks, []
-        return ApplyResult(outcomes, ready, wants_digest, events, marks)
+        logged, self.logged = self.logged, []
+        return ApplyResult(outcomes, ready, wants_digest, events, marks, logged)
 
     def _begin_entry(
         self, index: int, now_ms: int, seed: int, segments: Sequence[Sequence[Operation]]

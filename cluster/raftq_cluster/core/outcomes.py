@@ -151,12 +151,16 @@ class LogPage(NamedTuple):
 
 
 class LogsRead(NamedTuple):
-    """The logs of a task in ``queue``, as of one moment. ``status`` is JSON, or b"" if the task has none."""
+    """The logs of a task in ``queue``, as of one moment. ``status`` is JSON, or b"" if the task has none.
+
+    ``ended_as`` is the state of a task that has ended or is dead-lettered, and otherwise "".
+    """
 
     queue: str
     status: bytes
     journal: LogPage
     inbox: LogPage
+    ended_as: str
 
 
 class StatusRow(NamedTuple):

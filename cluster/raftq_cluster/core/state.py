@@ -123,6 +123,7 @@ class State:
         "index",
         "keys",
         "links",
+        "logged",
         "logs",
         "needs_rows",
         "now_ms",
@@ -208,8 +209,9 @@ class State:
         self.sorts_left = 0  # what is left of ``MAX_SORTED``
         self.needs_rows = True  # if False, nobody here reads the outcome, so it may omit the tasks
 
-        # The effects of the current entry; in no snapshot. At its end, ``Machine`` takes and resets these three.
+        # The effects of the current entry; in no snapshot. At its end, ``Machine`` takes and resets these four.
         self.events: list[Raw] = []
+        self.logged: list[str] = []  # the ids of the tasks whose logs have grown
         self.wants_digest = False  # whether the entry contains a ``Verify``
         self.claims_to_wake: dict[str, int] = {}  # by queue; see the top of the module
         # For ``hash_chain``: a number for each changed task (its ``seq``) or set of docs; none for inserts and deletes.
@@ -722,6 +724,8 @@ class State:
     def append_record(self, task: Task, record: LogRecord) -> None:
         """Add an entry to a task's journal, or mail to its inbox. The task itself does not change."""
         self.touched.append(task.seq)
+        if not self.logged or self.logged[-1] != task.id:
+            self.logged.append(task.id)
         logs = self.open_logs(task)
         log = logs.journal if record.type == ENTRY else logs.inbox
         logs.add(log, encode(record), 1)

@@ -28,6 +28,9 @@ class ReplayedMarks:
     def applied(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
         """Ignore the events."""
 
+    def logged(self, ids: Sequence[str]) -> None:
+        """Ignore the growth of logs."""
+
     def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
         self._recorder.add(index, now_ms, marks)
 

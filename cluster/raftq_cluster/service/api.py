@@ -27,6 +27,7 @@ from raftq_cluster.backends.api import (
 )
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome
+from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.limits import Limits
@@ -131,11 +132,11 @@ class ServiceApi(Protocol):
         """Answer a query. With ``stale``, use this node's state without asking the leader."""
         ...
 
-    def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:
+    def next_change(self, id_: str, *, watch: Watch = "any_change") -> asyncio.Future[bool]:
         """Return a future that completes when a task may have changed and should be read again.
 
-        Its result is True if an event of the task completed it, and False if it is only time to check again. If
-        ``any_change`` is false, changes that keep the task's queue and claimant are ignored.
+        Its result is True if an event of the task completed it, and False if it is only time to check again.
+        :meth:`Watches.next_change` says what ``watch`` means.
         """
         ...
 

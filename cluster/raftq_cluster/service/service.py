@@ -46,7 +46,7 @@ from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.history import deletions
 from raftq_cluster.history.keeper import History
 from raftq_cluster.service.api import Shards
-from raftq_cluster.service.events.feed import EventFeed
+from raftq_cluster.service.events.feed import EventFeed, Watch
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.ids import id_source
@@ -288,11 +288,11 @@ class Service:
         await self.quotas.read_scheduler.wait_for_slot(self.tenant)
 
     def next_change(
-        self, id_: str, tenant: str = NO_TOKEN, *, any_change: bool = True
+        self, id_: str, tenant: str = NO_TOKEN, *, watch: Watch = "any_change"
     ) -> asyncio.Future[bool]:
         """Return a future that completes when a task should be read again. Cancel it when you stop waiting.
 
-        If ``any_change`` is false, changes that keep the task's queue and claimant do not complete the future.
+        :meth:`Watches.next_change` says what ``watch`` means.
 
         Raises:
             Refusal: ``too_busy``; ``unavailable``: the node is stopping.
@@ -302,7 +302,7 @@ class Service:
         refused = self.quotas.watches.acquire(tenant)
         if refused is not None:
             raise refusal_of(refused)
-        change = self._feed.watches.next_change(id_, any_change=any_change)
+        change = self._feed.watches.next_change(id_, watch)
         change.add_done_callback(lambda _: self.quotas.watches.release(tenant))
         return change
 

@@ -47,13 +47,14 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import Claim, Operation
-from raftq_cluster.core.outcomes import DocRow, Outcome, TaskRow
+from raftq_cluster.core.outcomes import DocRow, LogsRead, Outcome, TaskRow
 from raftq_cluster.service import shard_rules as rules
 from raftq_cluster.service import workflows
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain
 from raftq_cluster.service.diagnostics.problems import find_problems
 from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
+from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView, parse_cursor
 from raftq_cluster.service.jobs import actions, listing
 from raftq_cluster.service.limits import Limits
@@ -268,10 +269,9 @@ def check_listing(rows: Iterable[TaskRow | DocRow], limits: Limits) -> int:
 async def _task(service: ServiceApi, document: wire.TaskRequest, fmt: Format) -> Result:
     check_id(document.id)
     query = _one_task(document.id, omit_values=False)
-    if document.wait_ms:
-        answer = await _read_newer(service, query, document)
-    else:
-        answer = await service.read(query, stale=document.consistency == "stale")
+    # A client that gives ``while_in`` waits for the task to leave that queue, so a new value need not wake it.
+    watch: Watch = "state" if document.while_in else "any_change"
+    answer = await _long_poll(service, query, document, watch, partial(_is_newer, document))
     row = _only_row(answer, document.id)
     now_ms = await _now_ms(service)
     return answer.index, _listed_task(service.events(), fmt, row, now_ms, with_value=True)
@@ -288,22 +288,26 @@ def _only_row(answer: ReadResult, id_: str) -> TaskRow:
     return row
 
 
-async def _read_newer(
-    service: ServiceApi, query: queries.Tasks, document: wire.TaskRequest
+async def _long_poll(
+    service: ServiceApi,
+    query: queries.Tasks | queries.Logs,
+    document: wire.TaskRequest | task_logs.LogsRequest,
+    watch: Watch,
+    is_wanted: Callable[[Any], bool],
 ) -> ReadResult:
-    """Read a task as soon as it has a newer version or is deleted, or when ``wait_ms`` has passed."""
+    """Answer a query about a task as soon as ``is_wanted`` accepts the result, the task is gone, or ``wait_ms`` is over."""
+    wants_stale = is_stale = getattr(document, "consistency", "") == "stale"
+    if not document.wait_ms:
+        return await service.read(query, stale=is_stale)
     loop = asyncio.get_running_loop()
     deadline = loop.time() + document.wait_ms / 1_000
-    # A client that gives ``while_in`` waits for the task to leave that queue, so a new value need not wake it.
-    any_change = not document.while_in
-    wants_stale = is_stale = document.consistency == "stale"
     while True:
         # Subscribe before the read, so that no change is missed between the read and the wait.
-        change = service.next_change(document.id, any_change=any_change)
+        change = service.next_change(document.id, watch=watch)
         try:
             answer = await service.read(query, stale=is_stale)
             left_s = deadline - loop.time()
-            if not answer.value or _is_newer(answer.value[0], document) or left_s <= 0:
+            if not answer.value or is_wanted(answer.value) or left_s <= 0:
                 return answer
             await asyncio.wait({change}, timeout=left_s)
             # The result of ``change`` is True if an event woke it. A local read is then enough, because this node's
@@ -313,15 +317,22 @@ async def _read_newer(
             change.cancel()
 
 
-def _is_newer(row: TaskRow, document: wire.TaskRequest) -> bool:
+def _is_newer(document: wire.TaskRequest, rows: Sequence[TaskRow]) -> bool:
     """Return whether a task has a new version. One in the queue ``while_in`` does not count."""
-    return row.version > document.newer_than and row.queue != document.while_in
+    return rows[0].version > document.newer_than and rows[0].queue != document.while_in
+
+
+def _has_news(query: queries.Logs, logs: LogsRead) -> bool:
+    """Return whether a task has ended, or one of the logs that the query reads does not end at its position."""
+    pages = ((query.journal, logs.journal), (query.inbox, logs.inbox))
+    return bool(logs.ended_as) or any(position not in (None, page.end) for position, page in pages)
 
 
 async def _logs(service: ServiceApi, document: task_logs.LogsRequest, fmt: Format) -> Result:
     check_id(document.id)
     journal, inbox = none_if_unset(document.journal), none_if_unset(document.inbox)
-    answer = await service.read(queries.Logs(document.id, journal, inbox, MAX_LOG_PAGE_BYTES))
+    query = queries.Logs(document.id, journal, inbox, MAX_LOG_PAGE_BYTES)
+    answer = await _long_poll(service, query, document, "logs", partial(_has_news, query))
     if answer.value is None:
         raise Refusal("task_not_found", f"there is no task {document.id}", index=answer.index)
     chunks = [*answer.value.journal.chunks, *answer.value.inbox.chunks]

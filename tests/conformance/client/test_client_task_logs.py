@@ -1,5 +1,7 @@
 """The journal and the inbox of a task, over every way in which a client reaches a cluster."""
 
+import asyncio
+
 import pytest
 from msgspec import json
 
@@ -56,6 +58,17 @@ async def test_journal_is_appended_once_read_in_pages_and_trimmed(cluster, clien
     await client.delete(task)
     with pytest.raises(NotFound):
         await client.logs(task.id)
+
+
+async def test_logs_waits_for_a_record_of_the_given_log_or_for_the_end(cluster, client):
+    task, reader = await started(client), cluster.client("you")
+    for_entry = asyncio.create_task(reader.logs(task.id, journal=1, wait="1m"))
+    for_mail = asyncio.create_task(reader.logs(task.id, inbox=0, wait="1m"))
+    await reader.time()
+    await client.modify(appends=[Append(task.id, 1, 1, "next")])
+    assert values((await for_entry).journal) == ["next"]
+    await client.modify(changes=[task.change(queue=f"{task.queue}/err", delay=0, err="no")])
+    assert (await for_mail).ended_as == "failed"
 
 
 async def test_post_wakes_a_suspended_workflow_once(cluster, client):

@@ -290,7 +290,7 @@ def test_logs_query_tells_a_missing_task_from_one_without_logs() -> None:
     table = TaskTable()
     table.insert(QUEUE, "t")
     assert table.ask(Logs("other")) is None
-    assert table.ask(Logs("t", 0, 0)) == (QUEUE, b"", (0, 0, 0, ()), (0, 0, 0, ()))
+    assert table.ask(Logs("t", 0, 0)) == (QUEUE, b"", (0, 0, 0, ()), (0, 0, 0, ()), "")
     assert table.machine.logs == {}
 
 

@@ -54,6 +54,8 @@ class Log(MemoryBackend):
 
     def applied(self, index: int, now_ms: int, events: Any) -> None: ...
 
+    def logged(self, ids: Any) -> None: ...
+
     def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
         self.entries.append((index, now_ms, marks))
         for history in self.followers:

@@ -40,7 +40,7 @@ from raftq_cluster.core.tables.failures import ErrorKey
 from raftq_cluster.core.tables.queue import Queue, Task
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_lists import DELETED
-from raftq_cluster.core.tables.task_state import work_queue_of
+from raftq_cluster.core.tables.task_state import state_of, work_queue_of
 
 MAX_SCANNED: Final = 5_000  # queues or errors that are scanned per batch (1 to 2 ms of work)
 MAX_ROWS: Final = 1_000  # rows that are built, or sets of docs counted, per batch (up to 5 ms)
@@ -248,7 +248,9 @@ def _logs(state: State, query: queries.Logs, _: int) -> LogsRead | None:
     logs = state.logs_of(task.id)
     journal = logs.page(logs.journal, query.journal, query.max_bytes)
     inbox = logs.page(logs.inbox, query.inbox, query.max_bytes)
-    return LogsRead(task.queue.name, logs.status, journal, inbox)
+    is_over = (task.has_ended() or task.is_dead_lettered()) and not task.is_held()
+    ended_as = state_of(task.row(), state.now_ms) if is_over else ""
+    return LogsRead(task.queue.name, logs.status, journal, inbox, ended_as)
 
 
 def _statuses(state: State, query: queries.Statuses, _: int) -> list[StatusRow]:

@@ -35,6 +35,7 @@ from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Modified, Outcome, QueueTotals, Refused, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers, overlaps
 from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller, tenant_of
+from raftq_cluster.service.events.feed import Watch
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.history import HistoryView
 from raftq_cluster.service.refusals import refusal_of
@@ -405,10 +406,10 @@ class AuthorizedService:
         assert isinstance(checked, op.Modify)
         return await self._read(queries.DryRun(checked), stale=stale)
 
-    def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:
+    def next_change(self, id_: str, *, watch: Watch = "any_change") -> asyncio.Future[bool]:
         """Like :meth:`Service.next_change`. It needs no permission, because it carries no task data."""
         self.check_token()
-        return self._service.next_change(id_, self.tenant, any_change=any_change)
+        return self._service.next_change(id_, self.tenant, watch=watch)
 
     def events(self) -> EventView:
         """Return a view of the recent events in the queues that the token may read."""

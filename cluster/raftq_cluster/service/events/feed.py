@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import compress
 from operator import itemgetter
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 from raftq_cluster.core.events import CHANGED, Raw
 from raftq_cluster.core.tables.history import Mark
@@ -20,6 +20,8 @@ RECHECK_S: Final = 5.0  # a watched task is read again after this long without a
 MAX_RECHECKS_PER_S: Final = 200  # limit on these periodic reads, for all watchers together
 _id_of = itemgetter(2)  # ``Event.id`` of a plain tuple
 
+Watch: TypeAlias = Literal["any_change", "state", "logs"]  # see ``Watches.next_change``
+
 
 class Watches:
     """Callers that wait until a task changes: ``GET /v1/tasks/ID?newer_than=VERSION&wait_ms=…``.
@@ -29,22 +31,22 @@ class Watches:
     """
 
     def __init__(self) -> None:
-        self._waiting: dict[str, dict[asyncio.Future[bool], bool]] = {}
-        """For each task id, the waiting futures, each with its ``any_change`` argument."""
+        self._waiting: dict[str, dict[asyncio.Future[bool], Watch]] = {}
+        """For each task id, the waiting futures, each with what it waits for."""
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
-    def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:
+    def next_change(self, id_: str, watch: Watch = "any_change") -> asyncio.Future[bool]:
         """Return a future that completes when a task should be read again. Cancel it when you stop waiting.
 
-        Its result is True if an event woke it. If ``any_change`` is false, events of the kind ``CHANGED``, such as a
-        new value, are ignored. Claims, retries, moves and deletions still wake the caller.
+        Its result is True if an event woke it. Claims, retries, moves and deletions wake every caller. Events of the
+        kind ``CHANGED``, such as a new value, wake only ``any_change``, and a new record in a log only ``logs``.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bool] = loop.create_future()
-        self._waiting.setdefault(id_, {})[future] = any_change
+        self._waiting.setdefault(id_, {})[future] = watch
         self._count += 1
         interval_s = max(RECHECK_S, self._count / MAX_RECHECKS_PER_S)
         timer = loop.call_later(interval_s, _finish, future, False)
@@ -66,8 +68,15 @@ class Watches:
         is_watched = map(waiting.__contains__, map(_id_of, events))
         for event in compress(events, is_watched):
             kind, id_ = event[0], event[2]  # the fields of ``core.events.Event``
-            for future, any_change in waiting[id_].items():
-                if any_change or kind != CHANGED:
+            for future, watch in waiting[id_].items():
+                if watch == "any_change" or kind != CHANGED:
+                    _finish(future, True)
+
+    def wake_log_readers(self, ids: Sequence[str]) -> None:
+        """Wake the callers that wait for the logs of these tasks."""
+        for id_ in filter(self._waiting.__contains__, ids):
+            for future, watch in self._waiting[id_].items():
+                if watch == "logs":
                     _finish(future, True)
 
     def wake_all(self) -> None:
@@ -123,6 +132,10 @@ class EventFeed:
     def marked(self, index: int, now_ms: int, marks: Sequence[Mark]) -> None:
         """Take the marks of the log entry ``index``."""
         self._history.marked(index, now_ms, marks)
+
+    def logged(self, ids: Sequence[str]) -> None:
+        """Take the ids of the tasks whose logs have grown."""
+        self.watches.wake_log_readers(ids)
 
     def close(self) -> None:
         """Wake all readers and watches, and mark the feed as closed, because the node is stopping."""

@@ -1,7 +1,7 @@
 """Turn the outcomes and table rows of the state machine into response documents."""
 
 from collections.abc import Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from msgspec import UNSET, Raw, UnsetType, convert, json
 
@@ -113,6 +113,7 @@ async def logs_document(logs: LogsRead, fmt: Format) -> task_logs.LogsReply:
         journal=await page_document(logs.journal),
         inbox=await page_document(logs.inbox),
         status=embedded(logs.status),
+        ended_as=cast("task_logs.EndState", logs.ended_as) or UNSET,
     )
 
 

@@ -208,7 +208,7 @@ class Applier:
             raise self.poison from error
         if applied.wants_digest and self._digest_listener is not None:
             self._digest_listener(index)
-        if applied.events and self._event_listener is not None:
+        if (applied.events or applied.logged) and self._event_listener is not None:
             _notify_events(self._event_listener, index, self.machine, applied)
         if self._ready_listener is not None:
             _notify_ready(self._ready_listener, self.machine.still_claimable(applied.ready))
@@ -257,7 +257,10 @@ def _notify_events(
     listener: EventListener, index: int, machine: Machine, applied: ApplyResult
 ) -> None:
     try:
-        listener.applied(index, machine.now_ms, applied.events)
+        if applied.events:
+            listener.applied(index, machine.now_ms, applied.events)
+        if applied.logged:
+            listener.logged(applied.logged)
         if applied.marks:
             listener.marked(index, machine.now_ms, applied.marks)
     except Exception:  # noqa: BLE001 - a faulty listener must not affect the callers
