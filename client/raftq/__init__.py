@@ -43,7 +43,8 @@ if TYPE_CHECKING:
     )
     from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget
     from raftq.model.history import HistoryPage, HistoryRecord
-    from raftq.model.task_logs import Append, Post, Trim
+    from raftq.model.streams import StreamEvent
+    from raftq.model.task_logs import Append, Emit, Post, Trim
     from raftq.model.tasks import (
         Change,
         Delete,
@@ -82,7 +83,8 @@ _EXPORTS: "Final" = {
     "raftq.transport.credentials": ("Credentials",),
     "raftq.model.docs": ("Doc", "DocChange", "DocInsert", "DocSet", "DocTarget"),
     "raftq.model.history": ("HistoryPage", "HistoryRecord"),
-    "raftq.model.task_logs": ("Append", "Post", "Trim"),
+    "raftq.model.streams": ("StreamEvent",),
+    "raftq.model.task_logs": ("Append", "Emit", "Post", "Trim"),
     "raftq.errors": (
         "ChangeRefused",
         "ConnectionLost",
@@ -164,6 +166,7 @@ __all__ = [
     "DocInsert",
     "DocSet",
     "DocTarget",
+    "Emit",
     "FatalWorkerError",
     "Flow",
     "HistoryPage",
@@ -193,6 +196,7 @@ __all__ = [
     "Schedule",
     "Snooze",
     "StopWorker",
+    "StreamEvent",
     "Target",
     "Task",
     "TooLarge",

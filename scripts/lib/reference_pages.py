@@ -93,7 +93,7 @@ _METHODS: Final = {
     "Flow": "begin wait first cancel",
     "WorkflowHandle": "send cancel requeue read fork check",
     "AsyncClient": "put put_many claim renew modify delete release retry dead_letter jobs job_counts cancel requeue move peek task tasks"
-    " page queues wait_empty configure settings events task_events search_history history_stats delete_history run_again"
+    " page stream queues wait_empty configure settings events task_events search_history history_stats delete_history run_again"
     " workflows signal_workflow fork_workflow series durations docs claim_docs namespaces time close",
     "Worker": "handler run serve stop stop_now stop_when_done",
     "Task": "change delete depend value_as",

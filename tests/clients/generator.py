@@ -172,7 +172,7 @@ class RequestGenerator:
             action.setdefault("queue", self.queue())
 
     def _aim_log_parts(self, modify: Document) -> None:
-        """Make appends, trims, posts, children and suspensions consistent with the last task in a response."""
+        """Make appends, emits, trims, posts, children and suspensions consistent with the last task in a response."""
         row = next(reversed(self._rows.values()), {"id": "x", "queue": self.queue()})
         end = self._journals.get(row["id"], 0)
         for insert in [it for it in modify.get("inserts", ()) if "parent" in it]:
@@ -180,6 +180,8 @@ class RequestGenerator:
             modify.setdefault("appends", [{"value": 1}])
         for position, append in enumerate(modify.get("appends", ()), end):
             append.update(id=row["id"], claims=row.get("claims", 0), position=position)
+        for emit in modify.get("emits", ()):
+            emit.update(id=row["id"], claims=row.get("claims", 0), offset=0)
         for trim in modify.get("trims", ()):
             trim.update(id=row["id"], position=min(trim["position"], end))
         workflows = [it for it in self._rows.values() if it.get("kind") == "workflow"] or [row]

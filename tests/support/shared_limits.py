@@ -92,6 +92,7 @@ _NOT_SHARED: Final = """
     core.snapshots.export MAX_PART_RECORDS MAX_PART_BYTES
     core.snapshots.prefix_copy MAX_SCANNED
     core.tables.discarded MAX_FREED
+    core.handlers.streams MAX_STREAM_BYTES
     core.tables.docs MAX_DELETED_SETS MAX_STALE_DELETIONS
     core.tables.functions MAX_BYTES MAX_CONTAINERS
     core.tables.gc_names MAX_SECONDS
@@ -155,7 +156,7 @@ _NOT_SHARED: Final = """
     service.names MAX_ID_BYTES MAX_CLAIMANT_BYTES MAX_QUEUE_BYTES MAX_GROUP_BYTES MAX_KEY_BYTES MAX_NAMESPACE_BYTES
     service.names MAX_DOC_KEY_BYTES
     service.protocol.long_replies MAX_ESTIMATE_BYTES
-    service.protocol.task_logs MAX_RESULT_NESTING
+    service.protocol.task_logs MAX_RESULT_NESTING MAX_CHUNKS
     service.service MAX_QUICK_READ_IDS MAX_LISTED_IDS
     service.storage_quotas MAX_CAPS_SENT
     service.verbs MAX_LOG_PAGE_BYTES

@@ -6,6 +6,7 @@ So a step stays meaningful when shrinking removes the steps before it. The place
 - The claimant ``HOLDER`` is the client that holds the operation's first task.
 - With the arrival modes ``AT`` and ``HOLD_UNTIL``, ``ms`` is relative to the entry's time.
 - The ``claims`` of an append are an offset too. The ``position`` of an append or a trim is relative to the log's end.
+- An emit is like an append. Its ``offset`` is relative to what its claim has emitted.
 - ``seen`` is relative to the end of the inbox.
 - The ``serial`` of a ``Settle`` is an index into the queue's serials.
 - An insert with ``is_new_id`` gets an id that was never used.
@@ -103,12 +104,15 @@ class Binder:
         if type(part) in (op.Change, op.Delete) and part.options and part.options.seen is not None:
             seen = max(0, self._machine.logs_of(part.id).inbox.end + part.options.seen)
             return {"options": part.options._replace(seen=seen)}
-        if type(part) not in (op.Append, op.Trim):
+        if type(part) not in (op.Append, op.Trim, op.Emit):
             return {}
         task, logs = self._machine.tasks.get(part.id), self._machine.logs_of(part.id)
         if type(part) is op.Trim:
             return {"position": max(0, logs.log(part.log).end + part.position)}
         claims = max(0, part.claims + (0 if task is None else task.work.claims))
+        if type(part) is op.Emit:
+            offset = max(0, logs.stream.end - logs.attempt_start + part.offset)
+            return {"claims": claims, "offset": offset}
         return {"claims": claims, "position": max(0, logs.journal.end + part.position)}
 
     def _version(self, part: Any) -> int:
@@ -126,7 +130,7 @@ class Binder:
         parts = [
             part for name in ("changes", "deletes", "targets") for part in fields.get(name, ())
         ]
-        for part in (*parts, *more.appends, *more.trims):
+        for part in (*parts, *more.appends, *more.trims, *more.emits):
             if part.id in tasks and tasks[part.id].work.claimant:
                 return tasks[part.id].work.claimant
         return "w1"

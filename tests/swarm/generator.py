@@ -33,6 +33,7 @@ from tests.swarm.ceilings import CeilingDrawer
 from tests.swarm.episode import LIMITS
 from tests.swarm.guarantees import SQS_QUEUE
 from tests.swarm.steps import Entry, Retry, Step
+from tests.swarm.streams import StreamDrawer
 
 OPERATIONS: Final[tuple[Any, ...]] = get_args(op.Operation)
 # The history changes no state, so it is no feature to draw: every other episode has it throughout.
@@ -107,6 +108,7 @@ class Generator:
         self._machine = machine
         self._random = random = Random(seed)
         self._ceilings = CeilingDrawer(seed, machine)
+        self._streams = StreamDrawer(seed, machine) if seed % 13 == 4 else None
         self._has_history = seed % 2 == 0
         self._declares_history = seed % 4 == 1  # the doc "a" in this namespace declares it for /a
         # As that doc's value, the first turns it off, and gives plain inserts a ``keep_ms``.
@@ -169,8 +171,9 @@ class Generator:
             yield steps.Limit(name, LIMITS[name].lowest + pick((0, 0, 0, 1, 2)))
         if self._spill_period:
             yield steps.UseDisk(self._spill_period)
-        if self._has_logs:  # a chunk of 1 byte has one record, and the others have up to three
-            yield steps.ChunkSize(pick((1, 1, 20, 35)))
+        # A chunk of 1 byte has one record, and the others have up to three.
+        if self._has_logs or self._streams is not None:
+            yield steps.ChunkSize(pick((1, 1, 20, 35)) if self._has_logs else 70)
         for _ in range(ENTRIES):
             is_importing = self._machine.import_progress is not None
             kind = op.Import if is_importing and self._random.random() < 0.8 else pick(self._kinds)
@@ -191,6 +194,8 @@ class Generator:
 
     def _rare_entries(self, next_kind: Any) -> Iterator[Entry]:
         """Yield entries towards situations that need too many steps to arise by chance."""
+        if self._streams is not None:
+            yield self._streams.entry()
         if contest := self._contest_slot():
             yield contest
         if self._has_logs and self._random.random() < 0.4:
@@ -479,6 +484,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "appends": lambda g, _: g._appends(g._pick(g._ids), 0.2) if g._has_logs else (),
     "trims": lambda g, _: g._trims(g._task_id(), 0.1) if g._has_logs else (),
     "posts": lambda g, _: [g._draw(op.Post)] if g._rarely(0.1) else (),
+    "emits": lambda _generator, _: (),  # see ``StreamDrawer``
     "Post.id": lambda g, _: "" if g._uses("task_keys") else g._workflow_id(),
     "Post.queue": lambda g, earlier: "" if earlier["id"] and g._rarely(0.8) else g._pick(g._queues),
     "Post.key": lambda g, earlier: "" if earlier["id"] else g._pick("xxy"),

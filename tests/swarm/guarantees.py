@@ -37,6 +37,7 @@ from tests.swarm.binding import NEW_ID
 from tests.swarm.ceilings import run_checking_ceilings
 from tests.swarm.mail import MailChecker
 from tests.swarm.steps import require
+from tests.swarm.streams import StreamChecker
 from tests.swarm.task_logs import LogChecker
 
 Rows = dict[str, TaskRow]
@@ -134,12 +135,14 @@ class GuaranteeChecker:
         self._marks_seen = 0
         self._declared: set[str] = set()  # the queues whose history a doc has turned on
         self._logs = LogChecker(machine)
+        self._streams = StreamChecker(machine)
         self._mail = MailChecker(machine)
         self._admission = AdmissionChecker(machine)
         self._forget_history()
 
     def _forget_history(self) -> None:
         self._logs.start_over()
+        self._streams.start_over()
         self._mail.start_over()
         self._admission.start_over()
         self._versions: dict[str, int] = {}  # the highest of each id
@@ -191,6 +194,7 @@ class GuaranteeChecker:
             self._check_dependencies(before, after)
             self._check_marks(before, after)
         self._logs.check()
+        self._streams.check(operation, outcome, before)
         self._mail.check(operation, outcome)
         self._admission.check(operation, outcome)
         self._marks_seen, self._declared = len(self._marks), _with_history(machine)
@@ -478,6 +482,8 @@ class GuaranteeChecker:
                 expected[id_] = before[id_].version
         for id_, _, _ in modify.deletes:
             del expected[id_]
+        with_stream = [it for it in modify.deletes if self._machine.logs_of(it[0]).stream.end]
+        expected |= {id_: version + 1 for id_, version, _ in with_stream}  # they are kept instead
         expected |= {
             insert.id: after[insert.id].version for insert in inserts if insert.id in after
         }

@@ -89,7 +89,7 @@ def _values(machine: Machine, task: Task) -> list[Value]:
     if (logs := machine.logs.get(task.id)) is None:
         return [task.value]
     chunks = [chunk.value for chunk in logs.chunks()]
-    return [task.value, *chunks, logs.journal.tail, logs.inbox.tail, logs.status]
+    return [task.value, *chunks, logs.journal.tail, logs.inbox.tail, logs.stream.tail, logs.status]
 
 
 def _size_bytes(machine: Machine, task: Task) -> int:
@@ -215,7 +215,7 @@ def _check_links(machine: Machine, tasks: list[Task]) -> None:
     require(links.failures.keys() <= links.ended, "an export would lose a failure", links.failures)
     blocked = [task.id for task in tasks if task.at >= BLOCKED_FROM_MS]
     _equal("blocked tasks", blocked, [task.id for task in tasks if task.traits.after])
-    per_entry = (machine.events, machine.claims_to_wake, machine.touched)
+    per_entry = (machine.events, machine.claims_to_wake, machine.touched, machine.logged)
     require(not any(per_entry), "work is left over that no snapshot stores", *per_entry)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 import raftq
-from tests.workflows import incidents, operators, properties
+from tests.workflows import incidents, operators, properties, streams
 
 CHECKS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "uninterrupted": properties.check_uninterrupted,
@@ -20,6 +20,7 @@ CHECKS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "releases": properties.check_releases,
     "operator-and-releases": operators.check_operator_and_releases,
     "incidents": incidents.check_incidents,
+    "streams": streams.check_streams,
 }
 CHECKS_WITH_FAULTS: Final[dict[str, Callable[[int], Counter[str]]]] = {
     "faults": properties.check_faults,

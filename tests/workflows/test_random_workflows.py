@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.workflows import incidents, operators, properties
+from tests.workflows import incidents, operators, properties, streams
 from tests.workflows.simulation import FAULTS
 
 pytestmark = [
@@ -62,6 +62,11 @@ def test_incidents_of_random_workflows_repeat_skip_and_leave_nothing(seed):
 )
 def test_random_workflow_survives_fault_at_each_write(seed, fault):
     assert properties.check_faults(seed, [fault])
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_stream_of_random_workflow_keeps_one_attempt_of_each_step_under_faults(seed):
+    streams.check_streams(seed)
 
 
 @pytest.mark.parametrize("seed", [4, 17])

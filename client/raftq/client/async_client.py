@@ -25,7 +25,8 @@ from raftq.client.history import Moment, moment_ms, search
 from raftq.errors import DependencyError, InvalidRequest, NotFound, ProtocolError, TooLarge
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, add_docs
 from raftq.model.history import HistoryPage, HistoryRecord
-from raftq.model.task_logs import Append, Post, Trim, add_log_parts
+from raftq.model.streams import StreamEvent
+from raftq.model.task_logs import Append, Emit, Post, Trim, add_emits, add_log_parts
 from raftq.model.tasks import (
     Change,
     Delete,
@@ -104,6 +105,7 @@ from raftq.wire.queue_settings import (
     fields_of,
 )
 from raftq.wire.queues import Queue, QueueSort, QueuesReply, QueuesRequest
+from raftq.wire.streams import StreamReply, StreamRequest
 from raftq.wire.task_logs import LogsReply, LogsRequest
 from raftq.wire.workflows import MAX_PAYLOAD_BYTES
 
@@ -234,6 +236,7 @@ class AsyncClient:
         appends: Iterable[Append] = (),
         trims: Iterable[Trim] = (),
         posts: Iterable[Post] = (),
+        emits: Iterable[Emit] = (),
         doc_inserts: Iterable[DocInsert] = (),
         doc_changes: Iterable[DocChange] = (),
         doc_deletes: Iterable[Doc | DocTarget] = (),
@@ -248,7 +251,7 @@ class AsyncClient:
         ``changes`` come from :meth:`Task.change`. ``deletes`` and ``depends`` are tasks. Each of
         them must still have the version that you have. ``depends`` requires that without changing
         the task. Each task can be in one of these lists only. ``appends``, ``trims`` and ``posts`` write the journals
-        and inboxes of workflows.
+        and inboxes of workflows, and ``emits`` the streams of tasks.
 
         With ``dry_run``, the call returns what would happen, and changes nothing. ``claimant`` lets
         you change a task that another client has claimed: pass the name of that client. Events still show your own
@@ -272,6 +275,7 @@ class AsyncClient:
         max_bytes = self._max_value_bytes
         add_docs(request, max_bytes, doc_inserts, doc_changes, doc_deletes, doc_depends, doc_leases)
         add_log_parts(request, max_bytes, appends, trims, posts)
+        add_emits(request, emits)
         known = [change.task for change in changes]
         return await self.send_modification(request, idempotency_key, known)
 
@@ -423,6 +427,27 @@ class AsyncClient:
             return bool(logs.ended_as) or any(at not in (None, page.end) for at, page in pages)
 
         return await self._calls.wait("logs", request, LogsReply, duration_ms(wait), has_news)
+
+    async def stream(
+        self,
+        id: str,  # noqa: A002 - the field's name
+        *,
+        after: int = 0,
+        wait: Duration = 0,
+    ) -> list[StreamEvent]:
+        """Return the next events in the output of a job or workflow, after a cursor. Wait up to ``wait`` for one.
+
+        A page is limited in bytes. Unless its last event is ``"end"``, continue after that event's cursor.
+
+        Raises:
+            NotFound: there is no task with this id.
+            InvalidRequest: the cursor is beyond the end of the stream.
+        """
+        request = StreamRequest(id=id, after=after)
+        reply = await self._calls.wait(
+            "stream", request, StreamReply, duration_ms(wait), lambda reply: bool(reply.events)
+        )
+        return [StreamEvent.of(event) for event in reply.events]
 
     async def time(self) -> int:
         """Return the cluster's time in ms since the epoch. It determines when tasks are ready and leases expire."""

@@ -37,6 +37,8 @@ from raftq.wire.docs import ClaimDocsRequest
 from raftq.wire.events import EventsRequest
 from raftq.wire.jobs import ActionRequest
 from raftq.wire.queue_settings import ConfigureRequest
+from raftq.wire.streams import StreamRequest
+from raftq.wire.task_logs import LogsRequest
 
 R = TypeVar("R")
 
@@ -129,7 +131,7 @@ class Calls:
     async def wait(
         self,
         verb: str,
-        document: documents.TaskRequest | EventsRequest,
+        document: documents.TaskRequest | EventsRequest | LogsRequest | StreamRequest,
         reply_type: type[R],
         wait_ms: int,
         is_wanted: Callable[[R], bool],

@@ -216,6 +216,7 @@ class Client:
     page = _blocking(AsyncClient.page)
     task = _blocking(AsyncClient.task)
     logs = _blocking(AsyncClient.logs)
+    stream = _blocking(AsyncClient.stream)
     events = _blocking(AsyncClient.events)
     task_events = _blocking(AsyncClient.task_events)
     search_history = _blocking(AsyncClient.search_history)

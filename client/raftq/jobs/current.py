@@ -87,6 +87,20 @@ class CurrentJob(MigrationHints):
             )
         self.store(job_state.PROGRESS, encoded)
 
+    def emit(self, chunk: object) -> None:
+        """Append a JSON value to the job's output, which ``job.stream()`` reads. Any thread can call this; it never blocks.
+
+        Chunks are stored in order, in batches every 50 ms, and all of them before the job ends. If one cannot be stored,
+        the run does not succeed. Each further run, also after ``Snooze`` or a requeue, begins with a ``retry`` event.
+
+        Raises:
+            TypeError: the chunk is not JSON-serializable.
+            ValueError: the chunk is larger than 256 KiB.
+            Reject: the output of all runs exceeds 16 MiB, where each chunk counts 33 bytes more than its JSON.
+            Snooze: the store is full, or the worker has lost the job.
+        """
+        self._state.emit(chunk)
+
     @property
     def trace_context(self) -> dict[str, str]:
         """The W3C trace context of the program that enqueued the job, if it traces its jobs."""

@@ -10,7 +10,7 @@ with ``app.inline()``, they then run the jobs that have become ready.
 import asyncio
 import inspect
 import re
-from collections.abc import Callable, Container, Coroutine
+from collections.abc import AsyncIterator, Callable, Container, Coroutine, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial, wraps
@@ -41,6 +41,8 @@ from raftq.jobs.held_jobs import RETRY_PAUSE_S, change_held
 from raftq.jobs.job_state import State
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, MigrationHints
 from raftq.jobs.serialization.header import InvalidHeader, read_header
+from raftq.jobs.streams import StreamReader
+from raftq.model.streams import StreamEvent
 from raftq.model.tasks import Change, Task
 from raftq.wire.durations import Duration, duration_s, format_duration
 from raftq.wire.jobs import CHANGED, ON_REQUEST, ActionResult, CancelRequest, RequeueRequest
@@ -296,6 +298,43 @@ class Job(MigrationHints, Generic[R_co]):
         if result.outcome == "refused":
             raise InvalidRequest(result.detail)
         return result
+
+    def stream(self, after: int = 0) -> Iterator[StreamEvent]:
+        """Yield the job's output as it is emitted, after the cursor ``after``. The last event is ``"end"``.
+
+        It waits without a limit, and continues through outages without gaps or duplicates. A handle by key follows the
+        use of the key that it finds first. The output stays readable for at least five minutes after the end.
+
+        Raises:
+            JobNotFound: the job is no longer kept, or was deleted.
+            InvalidRequest: the cursor is not of this job.
+            Reject: you call this inside another job, and would have to wait.
+        """
+        reader = run_on(self.function.app.client, partial(self._reader, after))
+        while not reader.is_over:
+            yield from run_on(self.function.app.client, reader.read)
+
+    async def astream(self, after: int = 0) -> AsyncIterator[StreamEvent]:
+        """Like :meth:`stream`, for ``async for``."""
+        reader = await arun_on(self.function.app.client, partial(self._reader, after))
+        while not reader.is_over:
+            for event in await arun_on(self.function.app.client, reader.read):
+                yield event
+
+    async def _reader(self, after: int, client: AsyncClient) -> StreamReader:
+        """Return a reader, unless the id is that of an unrelated task, whose output the caller may not be meant to see."""
+        try:
+            task = await self._fetch_task(client)
+        except JobNotFound as missing:
+            error = await job_not_found(
+                client, self.known_id, [self.function.queue], missing.detail
+            )
+            if not error.ended_at:  # otherwise it has just finished without output
+                raise
+        else:
+            is_done = task.queue != self.function.queue
+            _check_may_wait(self, is_done=is_done)
+        return StreamReader(self.known_id, after, self.function.app.in_memory)
 
     # The public methods.
     aresult = awaitable_method(_result)

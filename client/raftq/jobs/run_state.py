@@ -17,8 +17,9 @@ from raftq.jobs import enqueue, job_state
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.handles import Job
 from raftq.jobs.serialization.header import HEADER
+from raftq.jobs.streams import encode_chunk
 from raftq.model.docs import add_docs
-from raftq.model.task_logs import add_log_parts
+from raftq.model.task_logs import add_emits, add_log_parts
 from raftq.model.tasks import Insert, Modification, Task, versions_of
 from raftq.model.values import MAX_VALUE_BYTES
 from raftq.transport.failover import MAX_BODY_BYTES
@@ -79,6 +80,7 @@ def _size_of(modification: Modification) -> int:
     add_log_parts(
         request, MAX_VALUE_BYTES, modification.appends, modification.trims, modification.posts
     )
+    add_emits(request, modification.emits)
     return len(formats.encode(request, "json"))
 
 
@@ -117,6 +119,10 @@ class RunState:
             self._base_value = job_state.base_value(self.task)
         header = {**self._base_value[HEADER], **self.new_fields}
         self.context.change_value({**self._base_value, HEADER: header})
+
+    def emit(self, chunk: object) -> None:
+        """Queue a chunk for the job's stream."""
+        self.context.stream_writer().own.emit(encode_chunk(chunk))
 
     def add_follow_up(self, job: Job[Any], insert: Insert) -> None:
         """Add a prepared job as a follow-up. Raise ``Reject`` if the final commit would be too large."""

@@ -1,9 +1,9 @@
-"""The parts of a modification that write the logs of a task: its journal and its inbox.
+"""The parts of a modification that write the logs of a task: its journal, its inbox and its stream.
 
 Workflows are built from these. Positions count records from 0, and never repeat.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
 
 from msgspec import UNSET
@@ -49,6 +49,38 @@ class Post:
     queue: str = ""
     key: str = ""
     signal_id: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Emit:
+    """JSON-serializable ``chunks`` for the stream of a task that you hold. Jobs use ``current_job().emit`` instead.
+
+    ``claims`` is as in :class:`Append`, and ``offset`` the number of events that you have added since that claim. For
+    the ``step`` of a workflow, ``retry`` adds that event before the chunks.
+    """
+
+    id: str
+    claims: int
+    offset: int
+    chunks: Sequence[object] = ()
+    step: str = ""
+    retry: bool = False
+
+
+def add_emits(request: documents.ModifyRequest, emits: Iterable[Emit]) -> None:
+    """Add emits to a request. Raises as :func:`add_log_parts`."""
+    for emit in emits:
+        chunks = [encode_json(chunk) for chunk in emit.chunks]
+        request.emits.append(
+            documents.Emit(
+                id=emit.id,
+                claims=emit.claims,
+                offset=emit.offset,
+                chunks=chunks,
+                step=emit.step,
+                retry=emit.retry,
+            )
+        )
 
 
 def add_log_parts(

@@ -14,7 +14,7 @@ from msgspec import UNSET, Raw, Struct, UnsetType
 
 from raftq.errors import InvalidRequest
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, with_doc_value
-from raftq.model.task_logs import Append, Post, Trim
+from raftq.model.task_logs import Append, Emit, Post, Trim
 from raftq.model.values import cached_value, decode_json
 from raftq.wire import documents
 from raftq.wire.documents import Lost, Posted
@@ -338,6 +338,7 @@ class Modification:
     appends: Sequence[Append] = ()
     trims: Sequence[Trim] = ()
     posts: Sequence[Post] = ()
+    emits: Sequence[Emit] = ()
     doc_inserts: Sequence[DocInsert] = ()
     doc_changes: Sequence[DocChange] = ()
     doc_deletes: Sequence[Doc | DocTarget] = ()

@@ -50,7 +50,7 @@ JobState = Literal[
 ]
 TaskState = Literal["", "ready", "claimed", "delayed", "blocked", "retrying", "scheduled"]
 Part = Literal[
-    "insert", "change", "delete", "depend", "append", "trim",
+    "insert", "change", "delete", "depend", "append", "trim", "emit",
     "doc_insert", "doc_change", "doc_delete", "doc_depend", "doc_lease", "doc_claim", "task",
 ]  # fmt: skip
 
@@ -277,6 +277,22 @@ class Append(Document):
     value: Raw
 
 
+class Emit(Document):
+    """Output for the stream of a task that you hold: any JSON values. It leaves the task's version unchanged.
+
+    ``claims`` must be that of the task as you claimed it, and ``offset`` the number of events that you have added since.
+    The cluster marks the retry of a job at its next claim. For the ``step`` of a workflow, ``retry`` adds that event
+    before the chunks.
+    """
+
+    id: Id
+    claims: Attempt
+    offset: Position
+    chunks: list[Raw] = []
+    step: Annotated[str, Meta(max_length=64)] = ""
+    retry: bool = False
+
+
 class Trim(Document):
     """Delete the records before ``position`` from a log of a task that you hold. Trims are applied before appends."""
 
@@ -422,6 +438,7 @@ class ModifyRequest(Document):
     appends: list[Append] = []
     trims: list[Trim] = []
     posts: list[Post] = []
+    emits: list[Emit] = []
     doc_inserts: list[DocInsert] = []
     doc_changes: list[DocChange] = []
     doc_deletes: list[DocTarget] = []

@@ -1,4 +1,4 @@
-"""Documents for reading the logs of a task: its journal and its inbox.
+"""Documents for reading the logs of a task: its journal, its inbox and its stream.
 
 The parts of a modification that write them are in :mod:`raftq.wire.documents`. A log lives as long as its task.
 Positions count records from 0, and never repeat.
@@ -11,11 +11,11 @@ from msgspec import UNSET, Raw, UnsetType
 from raftq.wire.documents import Document, Id, Position, Reply, TopLevelReply, WaitMs
 
 EndState = Literal["finished", "failed", "cancelled"]
-RecordType = Literal["entry", "signal", "cancel", "outcome"]
+RecordType = Literal["entry", "signal", "cancel", "outcome", "output", "retry"]
 
 
 class LogsRequest(Document):
-    """The journal and the inbox of a task, each from a position on. Without a position, you get no records of that log.
+    """The logs of a task, each from a position on. Without a position, you get no records of that log.
 
     With ``wait_ms``, the node responds when one of these logs does not end at its position, or the task has ended, is
     dead-lettered or is deleted, and otherwise after ``wait_ms``.
@@ -24,13 +24,14 @@ class LogsRequest(Document):
     id: Id
     journal: Position | UnsetType = UNSET
     inbox: Position | UnsetType = UNSET
+    stream: Position | UnsetType = UNSET
     wait_ms: WaitMs = 0
 
 
 class LogRecord(Reply, omit_defaults=True):
     """One record of a log. ``at`` is the log time at which it was added.
 
-    A journal has the type ``entry`` only. An inbox has these:
+    A journal has the type ``entry`` only. A stream has ``output`` and ``retry``, with the step as ``name``. An inbox has:
 
     - ``signal``: ``name``, ``id`` and ``value`` are those of the post. ``sender`` is its token's name, or its claimant.
     - ``cancel``: ``sender`` has cancelled the workflow, with the reason ``text``.
@@ -62,12 +63,13 @@ class LogPage(Reply):
 
 
 class LogsReply(TopLevelReply, kw_only=True):
-    """Both logs at one log index, and the ``status`` that a change has last stored, unless the task has ended.
+    """All logs at one log index, and the ``status`` that a change has last stored, unless the task has ended.
 
     ``ended_as`` is the state of a task that has ended or is dead-lettered.
     """
 
     journal: LogPage
     inbox: LogPage
+    stream: LogPage
     status: Raw | UnsetType = UNSET
     ended_as: EndState | UnsetType = UNSET

@@ -31,7 +31,7 @@ RETRY: Final = Backoff(0.1, 5.0)  # between retries of a commit
 # If a queue is full, a commit is retried for this fraction of the remaining lease. The last backoff can double that
 # time, which still ends before the lease does.
 FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
-_MERGEABLE: Final = ("inserts", "changes", "deletes", "appends", "trims")
+_MERGEABLE: Final = ("inserts", "changes", "deletes", "appends", "trims", "emits")
 _OMITTED_RESULT: Final = {"omitted": "the result exceeds the node's limit for a request"}
 _unmergeable_fields = attrgetter(
     *[field.name for field in fields(Modification) if field.name not in _MERGEABLE]
@@ -86,6 +86,16 @@ class Committer:
         if not self._is_sending:
             self._is_sending = True
             self._spawn(self._send_waiting())
+
+    def submit_waiting(
+        self,
+        operations: Modification,
+        on_outcome: Callable[[Exception | None], None],
+        wait_s: float,
+    ) -> None:
+        """Like :meth:`submit`, but retry for ``wait_s`` while a queue or the store is full."""
+        until_s = self._clock.monotonic() + wait_s / FULL_QUEUE_LEASE_FRACTION
+        self.submit(operations, on_outcome, until_s)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         running = asyncio.create_task(work)

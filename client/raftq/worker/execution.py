@@ -26,7 +26,7 @@ are addressed to the worker, so they keep their effect after a timeout.
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Literal
@@ -45,6 +45,7 @@ from raftq.worker.leases import LeaseRenewer
 from raftq.worker.logs import DoneLog, TaskLog
 from raftq.worker.queue_config import QueueConfig
 from raftq.worker.stats import WorkerStats
+from raftq.worker.streams import StreamWriter
 from raftq.worker.threads import DaemonThreads
 
 # The maximum number of completions that a run tries to commit: that of the handler, that of on_dependency, and two for
@@ -86,6 +87,8 @@ class WorkerServices:
     contexts: TaskContexts
     config: Callable[[str], QueueConfig]
     """Returns the configuration of a queue."""
+    new_stream: Callable[[Task], StreamWriter]
+    """Returns a writer for the stream of a claimed task."""
     on_dependency: HandlerFunction | None
     """The user's dependency handler, which is called if a commit fails on another task or a doc."""
     notify: Callable[[], None]
@@ -108,6 +111,7 @@ class TaskRun:
 
     def __init__(self, services: WorkerServices, task: Task, claimed_s: float) -> None:
         self.lease = services.leases.hold(task, claimed_s)
+        self.lease.context.new_stream = services.new_stream
         self._context_vars = services.contexts.new(task)
         self._log = TaskLog(task, self._context_vars)
         self.phase: Phase = "unstarted"
@@ -177,7 +181,7 @@ class TaskRun:
             self._services.on_stop(error)
             self._finalize()
 
-    def _wait_for(self, waiting: Coroutine[Any, Any, None], then: Callable[[], None]) -> None:
+    def _wait_for(self, waiting: Awaitable[None], then: Callable[[], None]) -> None:
         """Await ``waiting`` in the background, and then call the step ``then``."""
         self._waiting = asyncio.ensure_future(waiting)
 
@@ -329,6 +333,12 @@ class TaskRun:
 
     def _commit_work(self, work: asyncio.Future[Any]) -> None:
         """Choose what to commit, by the table at the top of this module. The last branch includes the timeout."""
+        streams = self.lease.context.streams
+        flushed = streams[0].own.close() if streams else None
+        # The output precedes the commit.
+        if flushed is not None and self.lease.end_reason != "lost":
+            self._wait_for(flushed, partial(self._commit_work, work))
+            return
         was_aborted = self.phase == "aborting"  # by the drain, unless the lease is lost
         self._leave_work_phase("committing")
         if self.lease.end_reason == "lost":
@@ -346,11 +356,16 @@ class TaskRun:
         """Return what to commit for a handler that the end of the drain has interrupted. It may still be running."""
         task = self.lease.newest_task()
         has_returned = work.done() and not work.cancelled() and work.exception() is None
-        if has_returned and not self._has_noticed_interruption():
+        if has_returned and not (self._has_noticed_interruption() or self._output_error()):
             return self._config.policy.after_result(task, work.result())
         if self._interrupted_by != "lease_end":  # an earlier interruption, which is a failure
             return self._config.policy.retry_or_move(task, self._interruption_error())
         return release(task)
+
+    def _output_error(self) -> Exception | None:
+        """Return why some of the handler's output was not stored. It has then not succeeded."""
+        streams = self.lease.context.streams
+        return streams[0].own.error if streams else None
 
     def _has_noticed_interruption(self) -> bool:
         """Return whether an interrupted handler may have skipped work, so that its result must not be committed.
@@ -364,7 +379,7 @@ class TaskRun:
         task = self.lease.newest_task()
         if work.cancelled():  # the handler has raised CancelledError
             return self._config.policy.retry_or_move(task, self._interruption_error())
-        error = work.exception()
+        error = work.exception() or self._output_error()
         if error is not None:
             error = only_error(error)
         may_have_skipped_work = self._interrupted_by and self._has_noticed_interruption()

@@ -20,6 +20,7 @@ from raftq.errors import DependencyError
 from raftq.model.tasks import Modification, Task
 from raftq.worker.interrupts import call_directly
 from raftq.worker.signatures import signature_of
+from raftq.worker.streams import StreamWriter
 from raftq.worker.threads import DaemonThreads
 
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
@@ -87,7 +88,9 @@ class Context:
         "is_worker_stopping",
         "latest_value",
         "lost",
+        "new_stream",
         "on_id_conflict",
+        "streams",
         "task",
     )
 
@@ -105,6 +108,9 @@ class Context:
         The default cannot be interrupted. ``TaskRun`` replaces it by ``InterruptibleCall.run`` for a ``def`` handler.
         """
 
+        self.new_stream: Callable[[Task], StreamWriter] | None = None  # set by ``TaskRun``
+        self.streams: list[StreamWriter] = []  # see ``stream_writer``
+
         # The last value passed to ``change_value``, for the write loop in :mod:`raftq.worker.leases`.
         self.latest_value: object = UNSET
         self._wake_writer = wake_writer
@@ -120,6 +126,16 @@ class Context:
         if self._wake_writer is not None and not self._is_writer_woken:
             self._is_writer_woken = True
             self._wake_writer()
+
+    def stream_writer(self) -> StreamWriter:
+        """For raftq's own handlers: return the writer of the task's stream, which is created on demand.
+
+        If two threads create one at once, both use the first, so no lock is needed.
+        """
+        if not self.streams:
+            assert self.new_stream is not None
+            self.streams.append(self.new_stream(self.task))
+        return self.streams[0]
 
     def value_to_write(self) -> object:
         """For the writer: return the last value that was set, or UNSET. The next ``change_value`` wakes the writer again."""

@@ -42,6 +42,7 @@ from raftq.worker.retry_policy import RetryPolicy, dead_letter_queue_of
 from raftq.worker.signals import call_on_stop_signals, restoring_signal_handlers
 from raftq.worker.slots import Slots
 from raftq.worker.stats import WorkerStats
+from raftq.worker.streams import StreamWriter
 from raftq.worker.threads import DaemonThreads
 
 HandlerT = TypeVar("HandlerT", bound=Handler)
@@ -304,9 +305,11 @@ class Worker:
 
     def _create_services(self, client: AsyncClient, threads: DaemonThreads) -> WorkerServices:
         clock = self._clock or client.clock
+        commits = Committer(client, clock, self.stats)
         return WorkerServices(
             client=client,
-            commits=Committer(client, clock, self.stats),
+            commits=commits,
+            new_stream=partial(StreamWriter, commits.submit_waiting, clock, threads.loop),
             leases=LeaseRenewer(client, self._lease_s, clock, self.stats),
             threads=threads,
             stats=self.stats,

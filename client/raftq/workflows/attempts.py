@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from inspect import isawaitable
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -17,6 +17,7 @@ from raftq.jobs.handler import Middleware, around, around_async
 from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import Result
 from raftq.jobs.serialization.stored_errors import store_error
+from raftq.jobs.streams import encode_chunk
 from raftq.transport.backoff import Backoff
 from raftq.wire import workflows as wire
 from raftq.worker.contexts import running_task
@@ -25,6 +26,7 @@ from raftq.worker.exceptions import RetryError, Snooze, only_error
 from raftq.worker.execution import STUCK_S, WorkerServices
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
+from raftq.worker.streams import Output
 from raftq.worker.worker import MAX_RETRY_S, RETRY_S
 from raftq.workflows.machine import Command
 from raftq.workflows.values import to_raw
@@ -72,6 +74,15 @@ class CurrentStep:
     name: str
     """The step's function, as ``module.name``."""
     workflow_id: str
+    _emit: Callable[[object], object] = field(default=encode_chunk, repr=False, compare=False)
+
+    def emit(self, chunk: object) -> None:
+        """Append a JSON value to the workflow's output, like :meth:`CurrentJob.emit`, and with the same errors.
+
+        All chunks are stored before the step's result, and a replay does not repeat them. A further attempt begins with
+        a ``retry`` event for this step. A child has a stream of its own, and a fork starts with an empty one.
+        """
+        self._emit(chunk)
 
 
 running_step: Final = ContextVar[CurrentStep | None]("raftq_step", default=None)
@@ -117,17 +128,25 @@ class _StepState(RunState):
 
     store = add_follow_up = add_modification = _refuse
 
+    def emit(self, chunk: object) -> None:
+        current_step().emit(chunk)
+
 
 class Attempt:
     """Starts at once, and calls ``on_end`` with its outcome when the function has ended or is abandoned.
 
+    Its output is stored before that.
     A function that ignores its interruption is abandoned after ``STUCK_S``, and reported to the worker as blocked.
     """
 
     def __init__(
-        self, environment: StepEnvironment, command: Command, on_end: Callable[[wire.Event], None]
+        self,
+        environment: StepEnvironment,
+        command: Command,
+        output: Output,
+        on_end: Callable[[wire.Event], None],
     ) -> None:
-        self._environment, self._command = environment, command
+        self._environment, self._command, self._output = environment, command, output
         self._step: StepCall = command.action
         self._on_end: Callable[[wire.Event], None] | None = on_end
         self._call: InterruptibleCall | None = None  # while a thread runs the function
@@ -174,15 +193,30 @@ class Attempt:
         if self._timer is not None:
             self._timer.cancel()
         on_end, self._on_end = self._on_end, None
-        if on_end is not None:
+        if on_end is None:
+            return
+        if (flushed := self._output.close()) is None:
             on_end(event)
+        else:
+            flushed.add_done_callback(lambda _: on_end(self._unless_output_is_lost(event)))
+
+    def _unless_output_is_lost(self, event: wire.Event) -> wire.Event:
+        error = self._output.error
+        if error is None or not isinstance(event, wire.Done):
+            return event
+        return wire.Failed(event.number, store_error(error))
+
+    def _emit(self, chunk: object) -> None:
+        self._output.emit(encode_chunk(chunk))
 
     async def _run(self) -> wire.Event:
         environment, command = self._environment, self._command
         workflow_id = environment.context.task.id
         active_run.set(self)
         running_task.set(replace(environment.context.task, attempt=command.failures))  # for logs
-        running_step.set(CurrentStep(command.key, command.failures, command.row.name, workflow_id))
+        running_step.set(
+            CurrentStep(command.key, command.failures, command.row.name, workflow_id, self._emit)
+        )
         try:
             result = await (self._call_async() if self._step.is_async else self._call_in_thread())
         except BaseException as error:  # noqa: BLE001 - every failure becomes an event

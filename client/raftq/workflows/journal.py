@@ -21,7 +21,6 @@ from raftq.model.task_logs import Append, Trim
 from raftq.model.tasks import Change, Insert, Modification, Task
 from raftq.wire import workflows as wire
 from raftq.wire.task_logs import LogPage, LogRecord, LogsReply
-from raftq.worker.commits import FULL_QUEUE_LEASE_FRACTION
 from raftq.worker.completions import Completion
 from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
@@ -88,9 +87,10 @@ class Journal:
         self.unread = 0
         """How many records the inbox had at the last read, less those that entries have taken since."""
         self.last_problem: wire.StuckReason | None = None  # of the last release
+        self.has_stream = False  # whether an earlier claim has emitted
         self._services = services
         self._task = task
-        self._end = self._inbox_start = 0
+        self._start = self._end = self._inbox_start = 0
         self._deferred: tuple[Draft, Draft] | None = None
 
     async def read(self) -> tuple[list[wire.Entry], list[LogRecord]]:
@@ -104,9 +104,14 @@ class Journal:
         self.run = wire.run_of(task.id, task.created, logs.journal.start)
         self.length, self.size_bytes = len(texts), sum(map(len, texts))
         self._end, self._inbox_start = logs.journal.end, logs.inbox.start
+        self._start, self.has_stream = logs.journal.start, logs.stream.end > 0
         self.unread = logs.inbox.end - logs.inbox.start
         self.last_problem = wire.decode_waits(logs.status or b"{}").problem
         return [wire.decode_entry(text) for text in texts], logs.inbox.records
+
+    def step_in_stream(self, number: int) -> str:
+        """Return how the stream names a step. It outlives a restart, after which the numbers begin again."""
+        return f"{self._start}.{number}" if self._start else str(number)
 
     async def read_mail(self) -> list[LogRecord]:
         """Return the oldest mail: ``unread`` records, unless they exceed a page."""
@@ -172,8 +177,7 @@ class Journal:
             if not outcome.done():
                 outcome.set_result(error)
 
-        until_s = self._services.clock.monotonic() + wait_s / FULL_QUEUE_LEASE_FRACTION
-        self._services.commits.submit(parts, on_outcome, until_s)
+        self._services.commits.submit_waiting(parts, on_outcome, wait_s)
         return await outcome
 
     def _pause_for(self, error: Overloaded) -> Snooze:

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -32,6 +33,7 @@ from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
 from raftq.worker.handlers import Context
 from raftq.worker.retry_policy import SUSPECT_EXPIRED_LEASES
+from raftq.worker.streams import Output
 from raftq.worker.worker import MAX_EXPIRED_LEASES
 from raftq.workflows import children, compatibility
 from raftq.workflows.attempts import Attempt, StepEnvironment
@@ -92,6 +94,7 @@ class Runner:
         self._first_mail: list[LogRecord] | None = None  # which came with the journal
         self._worker_name = services.client.claimant  # for the first entry of this claim
         self._refusal = ""  # why children are still pending
+        self._interruption: Snooze | None = None  # ends the claim; see ``_end_attempt``
         # By the number of an open command.
         self._attempts: dict[int, Attempt] = {}
         self._alarms: dict[int, asyncio.TimerHandle] = {}
@@ -156,6 +159,11 @@ class Runner:
             await self._wakeup.wait()
 
     def _resume(self) -> None:
+        if self._journal.has_stream:  # any step that was begun and has no result may have emitted
+            commands = [*self._machine.open.values(), *self._machine.pending]
+            begun = [it.first_number for it in commands if it.kind == "step" and it.first_number]
+            steps = map(self._journal.step_in_stream, begun)
+            self._context.stream_writer().steps_with_output.update(steps)
         if self._machine.fork_point.is_passed:
             forked = wire.Forked(self._program.timeout_ms)
             self._events.append(TimedEvent(0, forked))
@@ -213,6 +221,8 @@ class Runner:
                 self._defer(now_ms, fed, mail_count)
                 return self._end_claim()
             has_appended = await self._append(now_ms, fed, mail_count)
+            if self._interruption is not None:
+                raise self._interruption
             if self._has_recovered_from_crashes():
                 raise Snooze(0)  # resets the count, so that the workflow no longer runs alone
             await self._begin_work()
@@ -512,7 +522,11 @@ class Runner:
         elif command.kind == "timer":
             self._wakeup.set()
         elif may_start and not self._context.is_worker_stopping:
-            self._attempts[number] = Attempt(self._environment, command, self._end_command)
+            step = self._journal.step_in_stream(command.first_number)
+            output = self._context.stream_writer().output(step)
+            self._attempts[number] = Attempt(
+                self._environment, command, output, partial(self._end_attempt, output)
+            )
 
     async def _follow_child(self, command: Command) -> None:
         number, child = command.number, command.row.child
@@ -526,6 +540,13 @@ class Runner:
         elif command.must_stop and command.undo is None:
             self._handled.add(number)
             await children.cancel(self._services.client, command)
+
+    def _end_attempt(self, output: Output, event: Any) -> None:
+        """If the store is full or the task is lost, the step stays open, as when its entry is refused."""
+        self._end_command(event)
+        if isinstance(output.error, Snooze):
+            self._events.pop()
+            self._interruption = output.error
 
     def _end_command(self, event: Any) -> None:
         self._attempts.pop(event.number, None)

@@ -2,7 +2,7 @@
 
     record    type 1 | log time 8 | length of the body 4 | body
     body      of an entry: value
-              of mail: the lengths of five strings, 4 each | name | id | sender | reason code | text | value
+              of any other: the lengths of five strings, 4 each | name | id | sender | reason code | text | value
 
 Numbers are little-endian, and strings are UTF-8. This format is part of snapshots and exports.
 """
@@ -17,27 +17,32 @@ from raftq_cluster.core.stored_value import Stored, UnloadedValueError
 # The logs of a task.
 JOURNAL: Final = "journal"
 INBOX: Final = "inbox"
+STREAM: Final = "stream"
 
-# The types of records. A journal has only entries, and an inbox only the others, which are called mail.
+# The types of records. Those of an inbox are called mail.
 ENTRY: Final = "entry"
 SIGNAL: Final = "signal"
 CANCEL: Final = "cancel"
 OUTCOME: Final = "outcome"
-_TYPES: Final = (ENTRY, SIGNAL, CANCEL, OUTCOME)  # a record stores the position of its type
+OUTPUT: Final = "output"
+RETRY: Final = "retry"
+LOG_OF: Final = {ENTRY: JOURNAL, SIGNAL: INBOX, CANCEL: INBOX, OUTCOME: INBOX, OUTPUT: STREAM, RETRY: STREAM}  # fmt: skip
+_TYPES: Final = tuple(LOG_OF)  # a record stores the position of its type
 
 _HEAD: Final = Struct("<BqI")
 _LENGTHS: Final = Struct("<5I")
 ENTRY_BYTES: Final = _HEAD.size
 """The size of an entry without its value."""
 MAIL_BYTES: Final = _HEAD.size + _LENGTHS.size
-"""The size of mail without its value and its strings."""
+"""The size of any other record without its value and its strings."""
 
 
 class LogRecord(NamedTuple):
     """A record of a log. ``at`` is the log time of its append, and ``value`` is JSON, or b"" if it has none.
 
-    Only mail has the strings. A signal has its ``name``, ``id`` and ``sender``. A cancellation has its ``sender``, and
+    An entry has no strings. A signal has its ``name``, ``id`` and ``sender``. A cancellation has its ``sender``, and
     the reason as ``text``. The outcome of a child has the child's ``id`` and ``reason_code``, and its error as ``text``.
+    A record of a stream has its step as ``name``.
     """
 
     type: str
@@ -101,7 +106,7 @@ def count_valid(data: bytes, log: str) -> int:
         code, _, size = _HEAD.unpack_from(data, offset)
         body = offset + _HEAD.size
         offset, count = body + size, count + 1
-        if offset > len(data) or code >= len(_TYPES) or (_TYPES[code] == ENTRY) != (log == JOURNAL):
+        if offset > len(data) or code >= len(_TYPES) or LOG_OF[_TYPES[code]] != log:
             return 0
         if log != JOURNAL and (
             size < _LENGTHS.size or sum(_LENGTHS.unpack_from(data, body)) > size - _LENGTHS.size

@@ -28,13 +28,13 @@ from raftq_cluster.core.field_types import (
     Count,
     Encoding,
     Kind,
-    LogName,
     Number,
     OptionalTuple,
     Order,
     Positive,
     Rate,
     ReasonCode,
+    TrimmedLog,
 )
 from raftq_cluster.core.request_header import UNLIMITED as UNLIMITED  # noqa: PLC0414 - re-exported
 from raftq_cluster.core.request_header import Header as Header  # noqa: PLC0414 - re-exported
@@ -358,7 +358,7 @@ class Trim(NamedTuple):
     """Drop the records before ``position`` from a log of a task that the caller holds."""
 
     id: str
-    log: LogName
+    log: TrimmedLog
     position: Count
 
 
@@ -377,6 +377,20 @@ class Post(NamedTuple):
     signal_id: str = ""
 
 
+class Emit(NamedTuple):
+    """Add the mark of a ``retry``, and then JSON ``chunks``, to the stream of a task; see ``handlers/streams``.
+
+    ``claims`` is as in :class:`Append`, and ``offset`` is how many records that claim has added before.
+    """
+
+    id: str
+    claims: Count
+    offset: Count
+    chunks: Sequence[bytes] = ()
+    step: str = ""
+    retry: bool = False
+
+
 class More(NamedTuple):
     """The parts that few modifications have. Each field is a list of parts, or a tuple of such lists."""
 
@@ -384,6 +398,7 @@ class More(NamedTuple):
     appends: Sequence[Append] = ()
     trims: Sequence[Trim] = ()
     posts: Sequence[Post] = ()
+    emits: Sequence[Emit] = ()
 
 
 class Modify(NamedTuple):

@@ -24,6 +24,7 @@ CHANGE: Final = "change"
 DELETE: Final = "delete"
 DEPEND: Final = "depend"
 APPEND: Final = "append"
+EMIT: Final = "emit"
 TRIM: Final = "trim"
 DOC_INSERT: Final = "doc_insert"
 DOC_CHANGE: Final = "doc_change"
@@ -160,6 +161,7 @@ class LogsRead(NamedTuple):
     status: bytes
     journal: LogPage
     inbox: LogPage
+    stream: LogPage
     ended_as: str
 
 

@@ -79,7 +79,7 @@ MAX_PAGE_BYTES: Final = 2**20
 
 
 class Logs(NamedTuple):
-    """The records of a task's journal and inbox from the given positions on, and its status.
+    """The records of a task's journal, inbox and stream from the given positions on, and its status.
 
     None asks for no records of that log. A position outside the log stands for its start or end. Each page has at most
     ``max_bytes``, or else one chunk: less than 4 KiB and one further record.
@@ -90,6 +90,7 @@ class Logs(NamedTuple):
     journal: int | None = None
     inbox: int | None = None
     max_bytes: int = MAX_PAGE_BYTES
+    stream: int | None = None
 
 
 class Statuses(NamedTuple):

@@ -55,7 +55,7 @@ def _modification_parts(modify: op.Modify) -> list[Part]:
     changes: Any = modify.changes
     more, inserted = op.more_of(modify), {insert[1] for insert in modify.inserts}
     appends = [append for append in more.appends if append[0] not in inserted]
-    targets = (*changes, *modify.deletes, *modify.depends, *appends, *more.trims)
+    targets = (*changes, *modify.deletes, *modify.depends, *appends, *more.trims, *more.emits)
     parts = [Part("", id_) for id_, *_ in targets]
     for id_, queue, *_ in more.posts:
         parts += [part for part in (Part("", id_), Part(queue)) if part.id or part.name]

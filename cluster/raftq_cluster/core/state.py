@@ -25,11 +25,12 @@ from raftq_cluster.core.field_types import (
     OptionalFields,
     as_inserted,
     is_suspended,
+    key_of,
     optional_bytes,
     owes_outcome,
     with_fields,
 )
-from raftq_cluster.core.log_records import CANCEL, ENTRY, OUTCOME, LogRecord, encode
+from raftq_cluster.core.log_records import CANCEL, LOG_OF, OUTCOME, RETRY, LogRecord, encode
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.patterns import prefix_of
@@ -70,10 +71,11 @@ from raftq_cluster.core.tables.task_fields import (
     Work,
     traits_of,
     traits_with,
+    work_of,
 )
 from raftq_cluster.core.tables.task_keys import TaskKeys
 from raftq_cluster.core.tables.task_lists import DELETED, WAITING
-from raftq_cluster.core.tables.task_logs import NO_LOGS, SEAL_BYTES, Log, TaskLogs
+from raftq_cluster.core.tables.task_logs import NO_LOGS, SEAL_BYTES, STREAM_KEEP_MS, Log, TaskLogs
 from raftq_cluster.core.tables.timers import Timers
 from raftq_cluster.core.tables.usage import Usage
 
@@ -341,7 +343,7 @@ class State:
             self.timers.add(task)
         return task
 
-    def lease(  # noqa: C901 - inlined for speed
+    def lease(  # noqa: C901, PLR0912 - inlined for speed
         self,
         queue: Queue,
         claimant: str,
@@ -365,9 +367,8 @@ class State:
         work = task.work
         if work is NO_WORK:
             work = task.work = Work()
-            work.modified = 0
+            work.modified = work.expired_leases = 0
             work.claims = 1
-            work.expired_leases = 0
             queue.claimed_once += 1
             self.overhead.size_bytes += WORK_BYTES
         else:
@@ -375,16 +376,17 @@ class State:
                 work.expired_leases = min(work.expired_leases + 1, HIGHEST_COUNT)
             work.claims += 1
             queue.count_claims(work.claims - 1, work.claims)
+        if self.logs and task.id in self.logs:
+            self.begin_attempt(task)
         work.claimant = claimant
         self.set_modified(task)
-        now_ms = self.now_ms
         task.version = version = task.version + 1
-        self.events.append((CLAIMED, queue.name, task.id, version, claimant, now_ms - task.at))
+        self.events.append((CLAIMED, queue.name, task.id, version, claimant, self.now_ms - task.at))
         if queue.history_ms or queue.name in self.docs.functions:
-            self.history.claimed_at[task.id] = now_ms
+            self.history.claimed_at[task.id] = self.now_ms
         if lease_ms < 0 or queue.has_lease_bounds:
             lease_ms = queue.effective.clamp_lease_ms(lease_ms)
-        task.at = now_ms + (lease_ms or queue.lease_ms)
+        task.at = self.now_ms + (lease_ms or queue.lease_ms)
         if needs_serial and not task.serial:
             task.serial = queue.take_serial()
         if task.serial:
@@ -508,18 +510,20 @@ class State:
             self.history.attach_journal(self.logs[task.id])
 
     def collect_ready_task(self, queue: Queue) -> None:
-        """Delete the next ready task of a queue whose ``gc=`` is due."""
+        """Delete the next ready task of a queue whose ``gc=`` is due, unless it is kept for the readers of its stream."""
         if self.copies is not None:
             self.save_queue(queue)
         was_blocked = queue.has_overdue_task(self.now_ms)
         task = queue.take_ready(self.prng)
         if was_blocked:
             self.notify_waiters(queue)
-        self.events.append((COLLECTED, queue.name, task.id, task.version, ""))
-        self.mark(COLLECTED, task, "")
         self.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
         if self.copies is not None:
             self.save(task)
+        if task.id in self.logs and self.keep_for_readers(task):
+            return
+        self.events.append((COLLECTED, queue.name, task.id, task.version, ""))
+        self.mark(COLLECTED, task, "")
         if not task.has_ended():
             self.announce_end(task, False, b"")
         self._remove_task(task)
@@ -722,18 +726,56 @@ class State:
         return self.logs_of(task.id).journal.end > 0
 
     def append_record(self, task: Task, record: LogRecord) -> None:
-        """Add an entry to a task's journal, or mail to its inbox. The task itself does not change."""
+        """Add a record to the log for its type. The task itself does not change."""
+        self.append_records(task, [record])
+
+    def append_records(self, task: Task, records: list[LogRecord]) -> None:
+        """Add one or more records that belong in the same log."""
         self.touched.append(task.seq)
         if not self.logged or self.logged[-1] != task.id:
             self.logged.append(task.id)
         logs = self.open_logs(task)
-        log = logs.journal if record.type == ENTRY else logs.inbox
-        logs.add(log, encode(record), 1)
-        if record.type == CANCEL:
-            logs.cancel_end = log.end
-        if len(log.tail) >= SEAL_BYTES:
-            self._seal(logs, log)
+        log = logs.open_log(LOG_OF[records[0].type])
+        for record in records:
+            logs.add(log, encode(record), 1)
+            if record.type == CANCEL:
+                logs.cancel_end = log.end
+            if len(log.tail) >= SEAL_BYTES:
+                self._seal(logs, log)
         self.count_logs(task, logs, 1)
+
+    def begin_attempt(self, task: Task) -> None:
+        """Start the output of a new claim. If a job has emitted in its last one, mark the retry, which needs no space."""
+        logs = self.logs_of(task.id)
+        if logs.stream.end > logs.attempt_start:
+            if not self.has_journal(task):
+                self.append_record(task, LogRecord(RETRY, self.now_ms))
+            save_before_change(self.copies, logs)
+            logs.attempt_start = logs.stream.end
+
+    def has_stream(self, task: Task) -> bool:
+        """Return whether a task has emitted anything."""
+        return self.logs_of(task.id).stream.end > 0
+
+    def free_key(self, task: Task) -> None:
+        """Let a new task use the key of one that has ended."""
+        if key_of(task.traits.optional):
+            self.set_fields(task, replaced=True)
+
+    def keep_for_readers(self, task: Task) -> bool:
+        """Delay the collection of a task that has a stream and has just ended, but free its key. Return whether so.
+
+        The task was taken from the ready ones. Its version and the time of its end stay the same.
+        """
+        until_ms = task.modified + STREAM_KEEP_MS
+        if not (self.has_stream(task) and task.has_ended() and until_ms > self.now_ms):
+            return False
+        self.free_key(task)
+        self.uncount_contents(task)
+        task.at, task.work = until_ms, work_of(task.row()._replace(claimant=""))
+        self.count_contents(task)
+        self.add_waiting(task)
+        return True
 
     def post(self, task: Task, record: LogRecord) -> None:
         """Add mail to a task's inbox, and make the task ready if it is suspended. Its version stays the same."""
@@ -787,7 +829,7 @@ class State:
         self.count_bytes(task, sign * logs.size_bytes)
         self.stored_bytes += sign * logs.stored_bytes
         task.queue.stored_bytes += sign * logs.stored_bytes
-        chunks = len(logs.journal.chunks) + len(logs.inbox.chunks)
+        chunks = len(logs.journal.chunks) + len(logs.inbox.chunks) + len(logs.stream.chunks)
         self.overhead.size_bytes += sign * (LOGS_BYTES + CHUNK_BYTES * chunks)
 
     def _seal(self, logs: TaskLogs, log: Log) -> None:
@@ -802,6 +844,7 @@ class State:
             logs.set_status(b"")
             self._seal(logs, logs.journal)
             self._seal(logs, logs.inbox)
+            self._seal(logs, logs.stream)
         self.count_logs(task, logs, 1)
 
     # --- values on disk --------------------------------------------------------------------------

@@ -49,7 +49,7 @@ from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, LogsRead, Outcome, TaskRow
 from raftq_cluster.service import shard_rules as rules
-from raftq_cluster.service import workflows
+from raftq_cluster.service import streams, workflows
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain
 from raftq_cluster.service.diagnostics.problems import find_problems
@@ -324,18 +324,20 @@ def _is_newer(document: wire.TaskRequest, rows: Sequence[TaskRow]) -> bool:
 
 def _has_news(query: queries.Logs, logs: LogsRead) -> bool:
     """Return whether a task has ended, or one of the logs that the query reads does not end at its position."""
-    pages = ((query.journal, logs.journal), (query.inbox, logs.inbox))
+    pages = ((query.journal, logs.journal), (query.inbox, logs.inbox), (query.stream, logs.stream))
     return bool(logs.ended_as) or any(position not in (None, page.end) for position, page in pages)
 
 
 async def _logs(service: ServiceApi, document: task_logs.LogsRequest, fmt: Format) -> Result:
     check_id(document.id)
     journal, inbox = none_if_unset(document.journal), none_if_unset(document.inbox)
-    query = queries.Logs(document.id, journal, inbox, MAX_LOG_PAGE_BYTES)
+    query = queries.Logs(
+        document.id, journal, inbox, MAX_LOG_PAGE_BYTES, none_if_unset(document.stream)
+    )
     answer = await _long_poll(service, query, document, "logs", partial(_has_news, query))
     if answer.value is None:
         raise Refusal("task_not_found", f"there is no task {document.id}", index=answer.index)
-    chunks = [*answer.value.journal.chunks, *answer.value.inbox.chunks]
+    chunks = [*answer.value.journal.chunks, *answer.value.inbox.chunks, *answer.value.stream.chunks]
     if sum(len(chunk.value) for chunk in chunks) > _QUICK_LOG_BYTES:
         await service.wait_for_slot()
     return answer.index, await responses.logs_document(answer.value, fmt)
@@ -540,6 +542,7 @@ _ALL: Final[tuple[Verb, ...]] = (
     AsyncVerb("fork_workflow", partial(workflows.fork, _call_by_name), LOCAL),
     AsyncVerb("workflows", partial(workflows.read, _call_by_name), LOCAL),
     AsyncVerb("job", _job, LOCAL),
+    AsyncVerb("stream", partial(streams.read, _call_by_name), LOCAL),
     AsyncVerb("jobs", partial(listing.jobs, _call_by_name), LOCAL),
     AsyncVerb("job_counts", partial(listing.job_counts, _call_by_name), LOCAL),
     AsyncVerb("cancel", partial(actions.cancel, _call_by_name), LOCAL),

@@ -57,6 +57,7 @@ REQUESTS: Final[dict[str, tuple[str, Callable[[int], dict[str, Any]]]]] = {
     "errors": ("modify", lambda n: by_holder(changes=[held(n, err=LARGE)])),
     "statuses": ("modify", lambda n: by_holder(changes=[held(n, status=LARGE)])),
     "entries": ("modify", lambda n: by_holder(appends=[entry(n, LARGE)])),
+    "output": ("modify", lambda n: by_holder(emits=[{"id": f"flow-{n}", "claims": 1, "offset": 0, "chunks": [LARGE]}])),
     "posts": ("modify", lambda n: {"posts": [{"id": f"flow-{n}", "name": "go", "value": LARGE}]}),
     "results": ("modify", lambda n: {"deletes": [{"id": f"child-{n}", "version": 0, "result": {"value": LARGE}}]}),
     "with a claim": ("modify_and_claim", lambda _: {"modify": inserting(value=LARGE), "claim": {"queues": ["/blog/b"]}}),

@@ -68,6 +68,10 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
             (Requirement("insert"), Requirement("change")),
         ),
         sees({"trims": [{"id": "H", "log": "inbox", "position": 0}], "claimant": "me"}, "change"),
+        sees(
+            {"emits": [{"id": "H", "claims": 1, "offset": 0, "chunks": [1]}], "claimant": "me"},
+            "change",
+        ),
         sees({"posts": [{"id": "T", "name": "n"}]}, "signal|change"),
         requires({"posts": [{"queue": "Q", "key": "k", "name": "n"}]}, "signal|change"),
         requires({"doc_inserts": [{"namespace": "Q", "key": "new"}]}, "insert"),
@@ -97,6 +101,7 @@ VERBS: Final[dict[str, tuple[Rule, ...]]] = {
     "tasks": (requires({"queue": "Q"}, "read"), sees({"id": ["T"]}), sees({"after": "T"})),
     "task": (sees({"id": "T"}),),
     "logs": (sees({"id": "T", "journal": 0, "inbox": 0}),),
+    "stream": (sees({"id": "T"}),),
     "job": (sees({"id": "T"}),),
     "jobs": (requires({"queue": "Q"}, "read"), sees({"path": "Q"}), sees({"state": "failed"})),
     "job_counts": (sees({"exact": ["Q"]}), sees({})),

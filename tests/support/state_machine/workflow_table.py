@@ -16,13 +16,13 @@ SLEEP_MS: Final = 86_400_000
 
 
 def request(*parts: Any, claimant: str = "w1", header: op.Header | tuple[()] = ()) -> op.Modify:
-    """Return a modification with these inserts, changes, deletes, appends, trims and posts."""
+    """Return a modification with these inserts, changes, deletes, appends, trims, posts and emits."""
 
     def of(kind: type) -> Sequence[Any]:
         return [part for part in parts if type(part) is kind]
 
-    more = op.More(appends=of(op.Append), trims=of(op.Trim), posts=of(op.Post))
-    rare = more if more.appends or more.trims or more.posts else ()
+    more = op.More(appends=of(op.Append), trims=of(op.Trim), posts=of(op.Post), emits=of(op.Emit))
+    rare = more if any(more[1:]) else ()
     return op.Modify(
         op.MODIFY, header, claimant, of(op.Insert), of(op.Change), of(op.Delete), (), rare
     )

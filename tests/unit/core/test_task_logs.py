@@ -290,7 +290,7 @@ def test_logs_query_tells_a_missing_task_from_one_without_logs() -> None:
     table = TaskTable()
     table.insert(QUEUE, "t")
     assert table.ask(Logs("other")) is None
-    assert table.ask(Logs("t", 0, 0)) == (QUEUE, b"", (0, 0, 0, ()), (0, 0, 0, ()), "")
+    assert table.ask(Logs("t", 0, 0)) == (QUEUE, b"", *[(0, 0, 0, ())] * 3, "")
     assert table.machine.logs == {}
 
 
@@ -432,14 +432,14 @@ def test_import_restores_logs_that_span_parts(table: TaskTable) -> None:
 
 
 ENTRY_DATA = encode(LogRecord(ENTRY, 1, b"1"))
-BEGIN = (LOGS, "t", b"", 0, 1, 0)  # the journal starts at 1
+BEGIN = (LOGS, "t", b"", 0, 1, 0, 0)  # the journal starts at 1
 FIRST = (CHUNK, "t", JOURNAL, 0, 2, ENTRY_DATA * 2)
 
 
 @pytest.mark.parametrize(
     ("records", "why"),
     [
-        ([(LOGS, "other", b"", 0, 0, 0)], "have no task"),
+        ([(LOGS, "other", b"", 0, 0, 0, 0)], "have no task"),
         ([BEGIN, BEGIN], "out of order"),
         ([(CHUNK, "t", JOURNAL, 0, 1, ENTRY_DATA)], "out of order"),
         ([BEGIN, (CHUNK, "t", JOURNAL, 0, 1, ENTRY_DATA)], "out of order"),

@@ -24,6 +24,8 @@ WAITS: Final[dict[str, dict[str, Any]]] = {
     "claim": {"queues": ["/q/empty"]},
     "task": {"id": "t", "newer_than": 0},
     "job": {"id": "t"},
+    "logs": {"id": "t", "journal": 0},
+    "stream": {"id": "t"},
     "events": {"prefix": ["/q/empty"]},
 }
 

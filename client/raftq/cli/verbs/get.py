@@ -24,23 +24,39 @@ _PROGRESS_EVENTS: Final = {"changed", "renewed"}
 
 
 @click.command(
-    "get", cls=Verb, examples=("raftq get 4x2k9f01", "raftq get 4x2k9f01 --value > photo.jpg")
+    "get",
+    cls=Verb,
+    examples=(
+        "raftq get 4x2k9f01",
+        "raftq get 4x2k9f01 --value > photo.jpg",
+        "raftq get 4x2k9f01 --follow",
+    ),
 )
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
 @click.option("--value", "value_only", is_flag=True, help="Print only the value.")
 @click.option(
     "--history", is_flag=True, help="Show only the events of the tasks, even of deleted ones."
 )
+@click.option(
+    "--follow",
+    is_flag=True,
+    help="Print the output of a job or workflow until it ends. Exit with 1 unless it finishes.",
+)
 @table_options
 @connection_options
 @click.pass_obj
 def command(
-    invocation: Invocation, ids: tuple[str, ...], *, value_only: bool, history: bool
+    invocation: Invocation, ids: tuple[str, ...], *, value_only: bool, history: bool, follow: bool
 ) -> None:
     """Show the details of tasks. The exit code is 4 if one of them does not exist, except with --history."""
     from raftq.cli.columns import TASKS
     from raftq.cli.targets import read_tasks
 
+    if follow:
+        if len(ids) > 1 or value_only or history:
+            raise click.UsageError("--follow takes one id, and neither --value nor --history")
+        _follow(invocation, ids[0])
+        return
     printer = invocation.printer
     with invocation.client() as client:
         if history:
@@ -57,6 +73,19 @@ def command(
             click.echo("\n\n".join(_describe(client, task, now_ms) for task in tasks))
         else:
             printer.rows(TASKS, tasks, now_ms=client.time() if printer.is_table else 0)
+
+
+def _follow(invocation: Invocation, id_: str) -> None:
+    from raftq.cli.follow import follow
+    from raftq.errors import JobNotFound, NotFound
+
+    with invocation.client(long_running=True) as client:
+        try:
+            has_finished = follow(invocation, client, id_)
+        except JobNotFound as error:
+            raise NotFound(error.detail) from None
+    if not has_finished:
+        raise click.exceptions.Exit(1)
 
 
 def _describe(client: "Client", task: "Task", now_ms: int) -> str:

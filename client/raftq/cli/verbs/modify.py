@@ -71,7 +71,9 @@ def _report(
     doc_changes = len(
         [*result.docs_inserted, *result.docs_changed, *result.doc_sets, *request.doc_deletes]
     )
-    log_changes = len([*request.appends, *request.trims]) + sum(it.accepted for it in result.posted)
+    log_changes = len([*request.appends, *request.trims, *request.emits]) + sum(
+        it.accepted for it in result.posted
+    )
     changes_nothing = not (tasks or doc_changes or log_changes or request.deletes)
     for count, what in ((doc_changes, "docs"), (log_changes, "logs")):
         if count:

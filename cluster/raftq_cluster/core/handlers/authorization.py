@@ -162,11 +162,12 @@ def required_permissions(
                 or change[10]
             ):
                 yield RequiredPermission(id_, MAY_CHANGE, destination, is_source=False)
-    # Deletes, depends, appends, trims and links each need one permission on the queue in which their task is.
+    # Deletes, depends, appends, trims, emits and links each need one permission on the queue in which their task is.
     others = [(deleted, MAY_DELETE) for deleted, _, _ in deletes]
     others += [(depended_on, READ) for depended_on, _, _ in depends]
     others += [(id_, MAY_CHANGE) for id_, _, _, _ in more.appends]
     others += [(id_, MAY_CHANGE) for id_, _, _ in more.trims]
+    others += [(emit[0], MAY_CHANGE) for emit in more.emits]
     others += [(awaited, READ) for awaited in _awaited_ids(modify)]
     for id_, permission in others:
         if queue := queue_of(id_):

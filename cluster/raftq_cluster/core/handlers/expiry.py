@@ -62,7 +62,9 @@ def _expire(state: State, task: Task, reason: str) -> None:
         finished_queue = companion_queue(task.queue.name, FINISHED_SUFFIX)
         change = op.Change(task.id, task.version, finished_queue, op.DELAY, keep_ms)
         modification.commit_change(state, change, claimant="")
+    elif state.has_stream(task) and not task.has_ended():
+        modification.end_with_stream(state, task, claimant="")
     else:
         state.delete(task, "", is_proxy=True)  # no holder counts as having done the task
-    # Both branches have begun with the task's event. Give it the reason, and name no client.
+    # All branches have begun with the task's event. Give it the reason, and name no client.
     state.events[event] = Event(*state.events[event])._replace(by="", error=reason)

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import optional_bytes, owes_outcome
-from raftq_cluster.core.handlers import cancellation, mail
+from raftq_cluster.core.handlers import cancellation, mail, streams
 from raftq_cluster.core.log_records import ENTRY_BYTES, MAIL_BYTES
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE, prefix_of
 from raftq_cluster.core.state import State
@@ -30,7 +30,7 @@ CHANGE_BYTES_FREE: Final = 400
 # The levels.
 NEW: Final = 0  # new tasks
 BEGIN: Final = 2  # the first entry of a journal; signals
-CONTINUE: Final = 4  # later entries, changed values, docs, and the follow-up tasks of a commit
+CONTINUE: Final = 4  # later entries, output, changed values, docs, and a commit's follow-ups
 END: Final = 6  # the last entry of a journal; the result of a child
 UNDO: Final = 7  # the entries of a cancelled workflow
 ERRORS: Final = (
@@ -92,13 +92,24 @@ def growth_of(state: State, operation: Any, duplicates: Container[int] = ()) -> 
             tally.add_insert(_new(op.Insert, fields))
     for fields_of_change in modify.changes:
         tally.add_change(_new(op.Change, fields_of_change))
+    removed = _removed_by(state, modify)
     for id_, _, options in modify.deletes:
-        tally.add_delete(id_, op.DeleteOptions(*options).result)
+        tally.add_delete(id_, op.DeleteOptions(*options).result, is_removed=id_ in removed)
     if modify.more:
-        tally.add_logs(modify)
+        tally.add_logs(modify, removed)
         tally.add_docs(op.docs_of(modify))
     tally.growth.level, tally.growth.journal_bytes = _level_of(state, modify)
     return tally.growth
+
+
+def _removed_by(state: State, modify: op.Modify) -> set[str]:
+    """Return the ids of the deleted tasks whose space is certainly freed. One that has a stream may be kept."""
+    emitting = {emit[0] for emit in op.more_of(modify).emits}
+    return {
+        id_
+        for id_, _, _ in modify.deletes
+        if id_ not in emitting and not state.logs_of(id_).stream.end
+    }
 
 
 class _Tally:
@@ -174,10 +185,11 @@ class _Tally:
         if options.status is not None:
             self._replace(name, len(self._state.logs_of(task.id).status), len(options.status))
 
-    def add_delete(self, id_: str, result: bytes) -> None:
+    def add_delete(self, id_: str, result: bytes, *, is_removed: bool) -> None:
         task = self._task(id_)
         if task is not None:
-            self.add(task.queue.name, -1, -self._size_bytes(task))
+            count = 1 if is_removed else 0
+            self.add(task.queue.name, -count, -count * self._size_bytes(task))
             self._add_result(task, result, is_error=False)
 
     def _size_bytes(self, task: Task) -> int:
@@ -195,10 +207,11 @@ class _Tally:
         if parent is not None:
             self.add(parent.queue.name, 0, len(result), len(result) if is_error else 0)
 
-    def add_logs(self, modify: op.Modify) -> None:
-        """Charge appends, trims and posts to the queue in which their task will be, unless the task is deleted."""
+    def add_logs(self, modify: op.Modify, removed: Container[str]) -> None:
+        """Charge appends, emits, trims and posts to the queue in which their task will be, unless it is ``removed``."""
         state, more = self._state, op.more_of(modify)
         amounts = [(id_, ENTRY_BYTES + len(value)) for id_, _, _, value in more.appends]
+        amounts += [(emit.id, streams.bytes_of(emit)) for emit in starmap(op.Emit, more.emits)]
         for id_, log, position in more.trims:
             amounts.append((id_, -state.logs_of(id_).log(log).bytes_before(position)))
         for post in starmap(op.Post, more.posts):
@@ -210,10 +223,9 @@ class _Tally:
                 amounts.append((task.id, MAIL_BYTES + len(post.value) + len(texts.encode())))
         queues = {insert[1]: insert[0] for insert in modify.inserts}
         queues |= {change[0]: change[2] for change in modify.changes if change[2] is not None}
-        deleted = {delete[0] for delete in modify.deletes}
         for id_, size_bytes in amounts:
             task = None if id_ in queues else self._task(id_)
-            if id_ not in deleted and (id_ in queues or task is not None):
+            if id_ not in removed and (id_ in queues or task is not None):
                 self.add(queues[id_] if task is None else task.queue.name, 0, size_bytes)
 
     def add_docs(self, parts: op.DocParts) -> None:
@@ -253,6 +265,7 @@ def _level_of(state: State, modify: op.Modify) -> tuple[int, int]:
             leaving.add(id_)
     appended = {append[0] for append in more.appends}
     ids = appended or {*leaving, *[change[0] for change in modify.changes]}
+    ids = ids or {emit[0] for emit in more.emits}
     levels = [(BEGIN, 0)] if more.posts else []
     for id_ in ids:  # the order of a set does not affect the minimum
         task, logs = state.tasks.get(id_), state.logs_of(id_)

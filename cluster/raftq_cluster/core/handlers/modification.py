@@ -61,12 +61,14 @@ from raftq_cluster.core.outcomes import (
     Refused,
     TaskRow,
 )
-from raftq_cluster.core.patterns import is_sqs_queue
+from raftq_cluster.core.patterns import FINISHED_SUFFIX, companion_queue, is_sqs_queue
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import traits_of, work_of
 from raftq_cluster.core.tables.task_lists import WAITING
+from raftq_cluster.core.tables.task_logs import STREAM_KEEP_MS
+from raftq_cluster.core.tables.task_state import work_queue_of
 
 _ABSOLUTE_ARRIVALS: Final = frozenset({op.AT, dialect.HOLD_UNTIL})
 _WITH_ERROR: Final = frozenset({FAILED, RETRIED})
@@ -129,7 +131,11 @@ def commit(state: State, operation: op.Modify) -> Modified:
     tasks = state.tasks
     for id_, _, options in deletes:
         result = op.DeleteOptions(*options).result if options else b""
-        state.delete(tasks[id_], by or claimant, by != "", result)
+        task = tasks[id_]
+        if id_ in state.logs and not by and _is_completed_with_stream(state, task, claimant):
+            end_with_stream(state, task, claimant, result)
+        else:
+            state.delete(task, by or claimant, by != "", result)
     if not inserts and not changes:
         return WITHOUT_ROWS
     changed = _NO_ROWS
@@ -151,6 +157,23 @@ def commit(state: State, operation: op.Modify) -> Modified:
 def commit_change(state: State, change: op.Change, claimant: str) -> None:
     """Apply a single change that the state machine makes by itself, without checking it."""
     commit(state, op.Modify(op.MODIFY, (), claimant, (), (change,)))
+
+
+def _is_completed_with_stream(state: State, task: Task, claimant: str) -> bool:
+    """Return whether a delete ends a run that has emitted. A delete by any other client removes the output at once."""
+    is_holder = task.version > 0 and task.work.claimant == (claimant or ANONYMOUS)
+    return is_holder and state.has_stream(task) and not task.has_ended()
+
+
+def end_with_stream(state: State, task: Task, claimant: str, result: bytes = b"") -> None:
+    """Instead of deleting a task, keep it in its done queue for the readers of its stream, and free its key."""
+    queue = companion_queue(work_queue_of(task.queue.name), FINISHED_SUFFIX)
+    options = op.ChangeOptions(result=result)
+    change = op.Change(
+        task.id, task.version, queue, op.DELAY, STREAM_KEEP_MS, err="", options=options
+    )
+    commit_change(state, change, claimant)
+    state.free_key(task)
 
 
 def end_cancelled(state: State, task: Task) -> None:

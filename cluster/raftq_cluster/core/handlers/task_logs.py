@@ -49,8 +49,7 @@ def failures(
     The tasks with the ids in ``hidden`` count as missing, and so do the inserts at the positions in ``duplicates``.
     """
     more, failed = op.more_of(operation), list[FailedPart]()
-    # A client that acts for the holder does not hold the task. No task has this claimant, because of the space.
-    caller = " " if op.header_of(operation).by else operation.claimant or op.ANONYMOUS
+    caller = caller_of(operation)
     inserted = {one[1] for at, one in enumerate(operation.inserts) if at not in duplicates}
     counts: dict[str, int] = {}  # of the earlier appends, by task id
     for index, (id_, claims, position, _) in enumerate(more.appends):
@@ -63,32 +62,39 @@ def failures(
             reason = POSITION
         counts[id_] = counts.get(id_, 0) + 1
         if reason:
-            failed.append(_failed(APPEND, index, id_, reason, task))
+            failed.append(failed_part(APPEND, index, id_, reason, task))
     for index, (id_, log, position) in enumerate(more.trims):
         task = None if id_ in hidden else state.tasks.get(id_)
         if task is None:
-            failed.append(_failed(TRIM, index, id_, MISSING, task))
-        elif not _is_holder(task, caller):
-            failed.append(_failed(TRIM, index, id_, CLAIMED, task))
+            failed.append(failed_part(TRIM, index, id_, MISSING, task))
+        elif not is_holder(task, caller):
+            failed.append(failed_part(TRIM, index, id_, CLAIMED, task))
         elif position > state.logs_of(id_).log(log).end:
-            failed.append(_failed(TRIM, index, id_, POSITION, task))
+            failed.append(failed_part(TRIM, index, id_, POSITION, task))
     return failed
 
 
 def _why_no_append(state: State, task: Task, caller: str, claims: int) -> str:
     """Return why the caller may not append to a task's journal, or ""."""
-    may_write = _is_holder(task, caller) if claims else not task.is_held()
+    may_write = is_holder(task, caller) if claims else not task.is_held()
     if not may_write or claims != task.work.claims:
         return CLAIMED
     # It was cancelled like a job, on the understanding that there is nothing to undo.
     return CANCELLED if task.is_cancelled() and not state.has_journal(task) else ""
 
 
-def _is_holder(task: Task, caller: str) -> bool:
+def caller_of(operation: op.Modify) -> str:
+    """Return the claimant that writes logs. For a client that acts for the holder, it is one that no task can have."""
+    return " " if op.header_of(operation).by else operation.claimant or op.ANONYMOUS
+
+
+def is_holder(task: Task, caller: str) -> bool:
+    """Return whether the caller has the task's last lease, which may have expired."""
     return task.work.claimant == caller and task.version > 0
 
 
-def _failed(part: str, index: int, id_: str, reason: str, task: Task | None) -> FailedPart:
+def failed_part(part: str, index: int, id_: str, reason: str, task: Task | None) -> FailedPart:
+    """Return the failure of a part that writes a log."""
     if task is None:
         return FailedPart(part, index, id_, reason)
     if reason == CLAIMED and task.is_held():

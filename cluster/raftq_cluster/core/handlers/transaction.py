@@ -7,6 +7,7 @@ This module has the order of the steps. Others do the work:
     task_keys         what inserts do if their key is in use
     job_links         which inserted or changed tasks wait for which others
     task_logs         appends and trims
+    streams           emits
     mail              posts, and what mail means for a change
     live_workflows    what a client may do to a workflow that it does not hold
     parents           inserts of children
@@ -39,6 +40,7 @@ from raftq_cluster.core.handlers import (
     modification,
     parents,
     queue_limits,
+    streams,
     task_keys,
     task_logs,
 )
@@ -104,9 +106,9 @@ def modify(state: State, operation: op.Modify) -> Outcome:  # noqa: C901, PLR091
                 holder = task.work.claimant
                 # The caller holds the task, or the task is not held: it has no claimant, is ready, or has version 0.
                 is_by_holder = holder == (claimant or ANONYMOUS)
-                # Only its holder may delete a workflow with a journal.
-                is_free = not (holder and task.pos <= WAITING and version) and id_ not in state.logs
-                if (is_by_holder and version) or is_free:
+                is_free = not (holder and task.pos <= WAITING and version)
+                # Only its holder may delete a workflow with a journal, and a task with a stream is kept.
+                if ((is_by_holder and version) or is_free) and id_ not in state.logs:
                     state.delete(task, claimant, False)
                     return WITHOUT_ROWS
     checked = _check(state, _new(op.Modify, operation))
@@ -126,6 +128,8 @@ def _commit(state: State, checked: _Checked) -> Modified:
     duplicates = task_keys.duplicate_rows(keys)
     planned = doc_modification.plan(state.docs, op.docs_of(operation), caller, state.now_ms)
     to_inserted = task_logs.write_to_existing(state, operation) if operation.more else []
+    if operation.more:
+        streams.write(state, operation)
     results = _apply_options(state, operation)
     task_keys.release_keys(state, keys)
     first_mark = len(state.history.marks)
@@ -302,6 +306,7 @@ def _refusal(state: State, checked: _Checked) -> Refused | None:
     if operation.more:
         caller = operation.claimant or ANONYMOUS
         failed += task_logs.failures(state, operation, missing, keys.duplicates)
+        failed += streams.failures(state, operation, missing)
         failed += doc_modification.failures(state.docs, docs, caller, state.now_ms)
     if not (failed or checked.is_plain):
         failed += mail.failures(state, operation)
@@ -316,6 +321,8 @@ def _refusal_of_effects(state: State, checked: _Checked) -> Refused | None:
     """Return a refusal for what the parts would do to their tasks, which have passed their checks, or to a full queue."""
     operation, keys = checked.operation, checked.keys
     refused = None if checked.is_plain else mail.refusal(state, operation.changes)
+    if refused is None and operation.more:
+        refused = streams.refusal(state, operation)
     if refused is None and state.logs:
         refused = live_workflows.refusal(state, operation, checked.cancellations)
     if refused is None and keys.replaced:

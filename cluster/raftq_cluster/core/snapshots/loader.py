@@ -181,13 +181,13 @@ class RecordLoader:
         return task
 
     def _begin_logs(self, record: Record) -> None:
-        _, id_, status, cancel_end, journal_start, inbox_start = record
+        _, id_, status, cancel_end, journal_start, inbox_start, attempt_start = record
         state, task = self._state, self._owner_of(record)
         if id_ in state.logs:
             raise MachineError(f"the logs of {id_!a} are duplicated or out of order")
         logs = state.open_logs(task)
         logs.set_status(status)
-        logs.cancel_end = cancel_end
+        logs.cancel_end, logs.attempt_start = cancel_end, attempt_start
         for log, start in ((logs.journal, journal_start), (logs.inbox, inbox_start)):
             log.start = log.tail_start = log.end = start
         state.count_logs(task, logs, 1)
@@ -204,6 +204,7 @@ class RecordLoader:
         if isinstance(value, bytes) and count_valid(value, name) != end - start:
             raise MachineError(f"the logs of {id_!a} have malformed records")
         logs = state.open_logs(task)
+        log = logs.open_log(name)
         if kind == snapshot.CHUNK:
             state.offer_value(logs.add_chunk(log, start, end, value))
         else:

@@ -106,8 +106,8 @@ RECORDS: Final[Mapping[int, Any]] = {
     LOCKED_BY: tuple[str],
     # end of the last outage, time until which leases are extended, whether a new outage was noted after the last entry
     GRACE: tuple[Count, Count, bool],
-    # the task's id, its status, ``TaskLogs.cancel_end``, the start of the journal and of the inbox
-    LOGS: tuple[str, bytes, Count, Count, Count],
+    # the task's id, its status, ``TaskLogs.cancel_end``, the starts of the journal and the inbox, ``attempt_start``
+    LOGS: tuple[str, bytes, Count, Count, Count, Count],
     # the task's id, the log, the position of the first record and after the last one, the records
     CHUNK: tuple[str, LogName, Count, Count, Value],
     TAIL: tuple[str, LogName, Count, Count, bytes],
@@ -275,8 +275,16 @@ def import_records(state: State) -> list[Record]:
 
 def records_of_logs(logs: SavedLogs) -> Iterator[Record]:
     """Yield the records of one task's logs."""
-    yield (LOGS, logs.id, logs.status, logs.cancel_end, logs.journal.start, logs.inbox.start)
-    for log in (logs.journal, logs.inbox):
+    yield (
+        LOGS,
+        logs.id,
+        logs.status,
+        logs.cancel_end,
+        logs.journal.start,
+        logs.inbox.start,
+        logs.attempt_start,
+    )
+    for log in (logs.journal, logs.inbox, logs.stream):
         for following, (start, value) in enumerate(log.chunks, 1):
             end = log.chunks[following][0] if following < len(log.chunks) else log.tail_start
             yield (CHUNK, logs.id, log.name, start, end, value)

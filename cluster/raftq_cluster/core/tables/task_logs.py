@@ -1,4 +1,4 @@
-"""The logs that a task owns: its journal and its inbox. They are charged, moved and deleted with the task.
+"""The logs that a task owns: its journal, its inbox and its stream. They are charged, moved and deleted with the task.
 
 A log has the records with the positions ``start <= position < end``. Records are added at the end and trimmed at the
 start, so a position is never used twice. ``core.log_records`` has their format.
@@ -17,12 +17,13 @@ from typing import Final, NamedTuple
 
 from raftq_cluster.core import log_records
 from raftq_cluster.core.compiler_hints import mypyc_attr
-from raftq_cluster.core.log_records import INBOX, JOURNAL
+from raftq_cluster.core.log_records import INBOX, JOURNAL, STREAM
 from raftq_cluster.core.outcomes import ChunkRow, LogPage
 from raftq_cluster.core.stored_value import Value
 
 SEAL_BYTES: Final = 4_096
 MAX_STATUS_BYTES: Final = 32 * 1024
+STREAM_KEEP_MS: Final = 300_000  # the least time for which an ended task with a stream is kept
 
 _MAX_DIGITS: Final = 20  # of a position
 _by_start: Final = attrgetter("start")
@@ -114,6 +115,9 @@ class Log:
         return SavedLog(self.name, self.start, chunks, self.tail_start, self.tail, self.end)
 
 
+_NO_STREAM: Final = Log(STREAM)
+
+
 class SavedLogs(NamedTuple):
     """A copy of ``TaskLogs``."""
 
@@ -122,30 +126,46 @@ class SavedLogs(NamedTuple):
     cancel_end: int
     journal: SavedLog
     inbox: SavedLog
+    stream: SavedLog
+    attempt_start: int
 
 
 @mypyc_attr(acyclic=True)
 class TaskLogs:
     """The logs and the status of the task ``id``."""
 
-    __slots__ = ("cancel_end", "epoch", "id", "inbox", "journal", "size_bytes", "status", "stored_bytes")  # fmt: skip
+    __slots__ = (
+        "attempt_start", "cancel_end", "epoch", "id", "inbox", "journal", "size_bytes", "status", "stored_bytes",
+        "stream", "stream_bytes",
+    )  # fmt: skip
 
     def __init__(self, id_: str, epoch: int) -> None:
         self.id = id_
         self.epoch = epoch  # see ``copy_on_write``
         self.journal, self.inbox = Log(JOURNAL), Log(INBOX)
+        self.stream = _NO_STREAM  # shared until ``open_log``, because most workflows emit nothing
+        self.attempt_start = 0  # the end of the stream at the task's last claim
+        self.stream_bytes = 0
         self.status = b""  # JSON that the holder has set; b"" if there is none
         self.cancel_end = 0  # the position after the last cancellation in the inbox
         # Of chunks, tails and status, and the part of that on disk. So moving a task does not visit its chunks.
         self.size_bytes = self.stored_bytes = 0
 
     def log(self, name: str) -> Log:
-        """Return the log ``JOURNAL`` or ``INBOX``."""
+        """Return the log ``JOURNAL``, ``INBOX`` or ``STREAM``, for reading or trimming."""
+        if name == STREAM:
+            return self.stream
         return self.journal if name == JOURNAL else self.inbox
 
+    def open_log(self, name: str) -> Log:
+        """Return a log to which records can be added."""
+        if name == STREAM and self.stream is _NO_STREAM:
+            self.stream = Log(STREAM)
+        return self.log(name)
+
     def chunks(self) -> list[Chunk]:
-        """Return the chunks of both logs."""
-        return self.journal.chunks + self.inbox.chunks
+        """Return the chunks of all logs."""
+        return self.journal.chunks + self.inbox.chunks + self.stream.chunks
 
     def has_unread_cancel(self) -> bool:
         """Return whether the inbox has a cancellation that is not trimmed yet."""
@@ -170,6 +190,7 @@ class TaskLogs:
         log.tail += data
         log.end += count
         self.size_bytes += len(data)
+        self.stream_bytes += len(data) if log is self.stream else 0
 
     def seal(self, log: Log) -> Chunk:
         """Turn a tail, which must not be empty, into a chunk."""
@@ -184,6 +205,7 @@ class TaskLogs:
         log.chunks.append(chunk)
         log.tail_start = log.end = end
         self.size_bytes += len(value)
+        self.stream_bytes += len(value) if log is self.stream else 0
         self.stored_bytes += 0 if isinstance(value, bytes) else len(value)
         return chunk
 
@@ -205,8 +227,10 @@ class TaskLogs:
 
     def saved(self) -> SavedLogs:
         """Return a copy, for a snapshot."""
-        journal, inbox = self.journal.saved(), self.inbox.saved()
-        return SavedLogs(self.id, self.status, self.cancel_end, journal, inbox)
+        journal, inbox, stream = self.journal.saved(), self.inbox.saved(), self.stream.saved()
+        return SavedLogs(
+            self.id, self.status, self.cancel_end, journal, inbox, stream, self.attempt_start
+        )
 
 
 NO_LOGS: Final = TaskLogs("", 0)

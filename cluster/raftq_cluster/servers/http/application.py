@@ -15,7 +15,6 @@ from typing import Final, NamedTuple, cast
 from aiohttp import web
 
 from raftq.wire.codes import CODES
-from raftq.wire.events import EventsRequest
 from raftq.wire.formats import Format
 from raftq.wire.verbs import VerbSpec
 from raftq_cluster.core.outcomes import Outcome
@@ -25,7 +24,7 @@ from raftq_cluster.servers.http.admission import Client, check_fetch_site, check
 from raftq_cluster.servers.http.batching import MAX_BATCHED_BODY_BYTES
 from raftq_cluster.servers.http.connection import abort_response, connection_of
 from raftq_cluster.servers.http.context import Context, Dialect, Handler, Route
-from raftq_cluster.servers.http.events import stream_events, wants_stream
+from raftq_cluster.servers.http.events import STREAMS, wants_stream
 from raftq_cluster.servers.http.listings import send_listing
 from raftq_cluster.servers.http.operator_endpoints import HANDLERS
 from raftq_cluster.servers.http.requests import (
@@ -297,13 +296,13 @@ def _query_handler(context: Context, route: VerbSpec) -> Handler:
 
     async def handle(request: web.BaseRequest, client: Client) -> web.StreamResponse:
         service = client.service
-        if route.streams and wants_stream(request):
-            events_request = read_query(request.rel_url.raw_query_string, EventsRequest, fields, {})
-            return await stream_events(context, request, service, events_request)
-        fmt = require_response_format(request, "json")
+        is_stream = route.streams and wants_stream(request)
+        fmt = "json" if is_stream else require_response_format(request, "json")
         segments = path_segments(request) if positions else []
         fixed = {name: segments[position] for name, position in positions.items()}
         document = read_query(request.rel_url.raw_query_string, verb.request, fields, fixed)
+        if is_stream:
+            return await STREAMS[route.name](context, request, service, document)
         index, reply = await call(service, verb, document, fmt)
         is_stale = getattr(document, "consistency", "") == "stale"
         return await send_listing(context, request, index, reply, fmt, is_stale=is_stale)

@@ -1,15 +1,16 @@
-"""Send events as a stream of server-sent events, which browsers read. Source: the WHATWG's HTML standard, section 9.2.
+"""Send events, or the output of a task, as server-sent events. Source: the WHATWG's HTML standard, section 9.2.
 
 A browser does not reconnect after a response with a status other than 200. So if the node cannot serve a stream at the
 moment, it closes the connection instead. The browser reconnects, to any node, and continues after the last event that
 it got.
 
-Three events carry only a cursor: ``begin`` opens the stream, ``position`` is sent after some time without events, and
+In the stream of events, three carry only a cursor: ``begin`` opens the stream, ``position`` is sent after some time without events, and
 ``missed`` says that the node no longer has the events that come next.
 """
 
 import asyncio
 import re
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
@@ -17,11 +18,13 @@ from aiohttp import web
 
 from raftq.wire.events import Event, EventsRequest
 from raftq.wire.formats import encode
+from raftq.wire.streams import StreamReply, StreamRequest, server_sent_event
 from raftq_cluster.servers.http.connection import abort_response
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.events.view import EVENTS_GONE, EventView, cursor_text
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.verbs import VERBS, call
 
 MEDIA_TYPE: Final = "text/event-stream"
 RETRY_MS: Final = 1_000  # how long a client waits before it reconnects
@@ -32,6 +35,7 @@ PING_MS: Final = 4_000
 PINGS_BEFORE_POSITION: Final = 4
 WRITE_TIMEOUT_S: Final = 10.0  # the timeout for one write; a slower client is disconnected
 _CURSOR: Final = re.compile("[0-9]{1,18}-[0-9]{1,18}")
+_POSITION: Final = re.compile("[0-9]{1,15}")
 _HEADERS: Final = {"X-Accel-Buffering": "no"}  # otherwise nginx buffers the stream
 # These kinds are not about a task. They get an ``event:`` field, so that a browser does not pass them to ``onmessage``.
 _NAMED_KINDS: Final = frozenset({"counts"})
@@ -51,9 +55,7 @@ async def stream_events(
     if last_id and _CURSOR.fullmatch(last_id) is None:
         raise Refusal("invalid", "this is not an event id", field="Last-Event-ID")
     view = service.events()
-    response = context.responses.streaming(MEDIA_TYPE)
-    response.headers.update(_HEADERS)
-    await response.prepare(request)
+    response = await _prepared(context, request)
     if request.method == "HEAD":
         return response
     stream = _Stream(response, cursor_text(view.start_cursor(last_id or document.after)))
@@ -63,13 +65,56 @@ async def stream_events(
             async with service.while_authorized():
                 text = await stream.next_text(view, document)
             view = service.events()  # with any permissions that the token has gained
-            await stream.write(text)
+            await _write(response, text)
     except Refusal:
         pass  # the client reconnects, and gets the error then
     except TimeoutError:
         raise abort_response(request) from None
     await response.write_eof()
     return response
+
+
+async def stream_output(
+    context: Context, request: web.BaseRequest, service: ServiceApi, document: StreamRequest
+) -> web.StreamResponse:
+    """Stream the output of a task until its run is over, or for as long as :func:`stream_events` would."""
+    last_id = request.headers.get("Last-Event-ID", "")
+    if last_id and _POSITION.fullmatch(last_id) is None:
+        raise Refusal("invalid", "this is not an event id", field="Last-Event-ID")
+    document = StreamRequest(id=document.id, after=int(last_id or document.after))
+    # The first read precedes the response, so that a refusal has its status.
+    text, is_over = await _next_output(service, document)
+    response = await _prepared(context, request)
+    if request.method == "HEAD":
+        return response
+    document.wait_ms = PING_MS
+    try:
+        await _write(response, f"\nretry: {RETRY_MS}\n{text}")
+        while not (is_over or context.limits.is_draining):
+            text, is_over = await _next_output(service, document)
+            await _write(response, text)
+    except Refusal:
+        pass  # the client reconnects, and gets the error then
+    except TimeoutError:
+        raise abort_response(request) from None
+    await response.write_eof()
+    return response
+
+
+async def _next_output(service: ServiceApi, document: StreamRequest) -> tuple[str, bool]:
+    """Return the text of the next events or a ping, and whether the run is over. Advance the document's cursor."""
+    _, reply = await call(service, VERBS["stream"], document, "json")
+    assert isinstance(reply, StreamReply)
+    document.after = reply.cursor
+    is_over = bool(reply.events) and reply.events[-1].type == "end"
+    return "".join(map(server_sent_event, reply.events)) or ": ping\n", is_over
+
+
+STREAMS: Final[dict[str, Callable[..., Awaitable[web.StreamResponse]]]] = {
+    "events": stream_events,
+    "stream": stream_output,
+}
+"""The handler of each verb that streams."""
 
 
 class _Stream:
@@ -85,7 +130,7 @@ class _Stream:
 
         The leading line feed is for client libraries that keep a partial line from their last connection.
         """
-        await self.write(f"\nretry: {RETRY_MS}\n{self._cursor_event('begin')}")
+        await _write(self._response, f"\nretry: {RETRY_MS}\n{self._cursor_event('begin')}")
 
     async def next_text(self, view: EventView, document: EventsRequest) -> str:
         """Wait for the next events and return their text, or a ping after ``PING_MS``.
@@ -114,14 +159,18 @@ class _Stream:
         data = encode({"cursor": self._cursor}, "json").decode()
         return f"event: {name}\nid: {self._cursor}\ndata: {data}\n\n"
 
-    async def write(self, text: str) -> None:
-        """Write a chunk of the stream.
 
-        Raises:
-            TimeoutError: the client has not read enough within ``WRITE_TIMEOUT_S``.
-        """
-        async with asyncio.timeout(WRITE_TIMEOUT_S):
-            await self._response.write(text.encode())
+async def _prepared(context: Context, request: web.BaseRequest) -> web.StreamResponse:
+    response = context.responses.streaming(MEDIA_TYPE)
+    response.headers.update(_HEADERS)
+    await response.prepare(request)
+    return response
+
+
+async def _write(response: web.StreamResponse, text: str) -> None:
+    """Raises ``TimeoutError`` if the client has not read enough within ``WRITE_TIMEOUT_S``."""
+    async with asyncio.timeout(WRITE_TIMEOUT_S):
+        await response.write(text.encode())
 
 
 def _format_event(event: Event) -> str:

@@ -251,6 +251,18 @@ EXAMPLES: Final[dict[str, Example]] = {
                     }
                 ],
             },
+            "stream": {"start": 0, "end": 0, "position": 0, "records": []},
+        },
+    ),
+    "stream": Example(
+        {"id": _ID, "after": 7, "wait_ms": 10_000},
+        {
+            "events": [
+                {"type": "retry", "cursor": 8, "at": _NOW_MS - 900},
+                {"type": "chunk", "cursor": 9, "at": _NOW_MS, "value": "Hello"},
+                {"type": "end", "cursor": 9, "state": "finished"},
+            ],
+            "cursor": 9,
         },
     ),
     "task_events": Example(

@@ -123,6 +123,14 @@ def openapi_document() -> Json:
     }
 
 
+_LAST_EVENT_ID: Final[Json] = {
+    "name": "Last-Event-ID",
+    "in": "header",
+    "description": "For server-sent events: the id of the last event that you got. It overrides `after`.",
+    "schema": {"type": "string"},
+}
+
+
 def _verb_operation(route: VerbSpec) -> Json:
     verb = VERBS[route.name]
     example = EXAMPLES[route.name]
@@ -145,6 +153,7 @@ def _verb_operation(route: VerbSpec) -> Json:
     reply = _contents(MEDIA_TYPES.values(), verb.reply.__name__, example.reply)
     if route.streams:
         reply[STREAM] = {"schema": {"type": "string"}}
+        operation["parameters"].append(_LAST_EVENT_ID)
     operation["responses"] = {
         "200": _response(_markdown(verb.reply.__doc__ or ""), reply),
         **_problems(route.errors),

@@ -325,6 +325,7 @@ def _tasks_in(request: Any) -> Sequence[str]:
                 *request.depends,
                 *more.appends,
                 *more.trims,
+                *more.emits,
             )
             awaited = [id_ for _position, after in op.links_of(request) for id_ in after]
             return (

@@ -93,6 +93,7 @@ def modify_of(service: Builder, document: wire.ModifyRequest, fmt: Format) -> op
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
     more_count = doc_part_count + len(document.appends) + len(document.trims) + len(document.posts)
+    more_count += len(document.emits)
     link_count = 0  # a link makes one task wait for another (``after``)
     for insert in document.inserts:
         link_count += len(insert.after)
@@ -187,7 +188,7 @@ def _by_of(document: wire.ModifyRequest) -> str:
     check_claimant(by, "by")
     # Inserts and docs cannot act on a task that the claimant holds.
     acts = document.changes or document.deletes or document.appends or document.trims
-    return by if acts or document.posts else ""
+    return by if acts or document.posts or document.emits else ""
 
 
 def with_ids(service: Builder, draft: op.Modify, header: HeaderTuple) -> op.Modify:

@@ -112,8 +112,9 @@ async def logs_document(logs: LogsRead, fmt: Format) -> task_logs.LogsReply:
     return task_logs.LogsReply(
         journal=await page_document(logs.journal),
         inbox=await page_document(logs.inbox),
+        stream=await page_document(logs.stream),
         status=embedded(logs.status),
-        ended_as=cast("task_logs.EndState", logs.ended_as) or UNSET,
+        ended_as=cast("task_logs.EndState", logs.ended_as) if logs.ended_as else UNSET,
     )
 
 

@@ -16,11 +16,12 @@ from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import check_id, check_queue, check_task_key
 from raftq_cluster.service.refusals import Refusal, over_limit
 
+MAX_CHUNKS: Final = 2_000  # in one modification; each takes the state machine some microseconds
 _MAX_RESULT_NESTING: Final = MAX_PAYLOAD_NESTING + 3  # a payload is at most a field of its error
 
 
 def log_parts_of(document: wire.ModifyRequest, limits: Limits, fmt: Format) -> op.More:
-    """Return the appends, trims and posts of a request.
+    """Return the appends, trims, posts and emits of a request.
 
     Raises:
         Refusal: ``invalid`` or ``too_large``.
@@ -36,7 +37,21 @@ def log_parts_of(document: wire.ModifyRequest, limits: Limits, fmt: Format) -> o
         check_id(trim.id, f"trims[{position}].id")
     trims = [op.Trim(trim.id, trim.log, trim.position) for trim in document.trims]
     posts = [_post_of(post, f"posts[{at}]", fmt) for at, post in enumerate(document.posts)]
-    return op.More(appends=appends, trims=trims, posts=posts)
+    return op.More(appends=appends, trims=trims, posts=posts, emits=_emits_of(document.emits, fmt))
+
+
+def _emits_of(documents: list[wire.Emit], fmt: Format) -> list[op.Emit]:
+    if (count := sum(len(emit.chunks) for emit in documents)) > MAX_CHUNKS:
+        raise over_limit("too_large", f"{count} chunks", "max_chunks", MAX_CHUNKS, "emits")
+    emits = []
+    for position, emit in enumerate(documents):
+        check_id(emit.id, f"emits[{position}].id")
+        field = f"emits[{position}].chunks"
+        chunks = [_json_of(chunk, fmt, field) for chunk in emit.chunks]
+        for chunk in chunks:
+            check_payload(chunk, field)
+        emits.append(op.Emit(emit.id, emit.claims, emit.offset, chunks, emit.step, emit.retry))
+    return emits
 
 
 def _post_of(document: wire.Post, path: str, fmt: Format) -> op.Post:

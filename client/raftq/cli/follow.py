@@ -1,0 +1,47 @@
+"""Print the output of a job or workflow as it is emitted, for ``raftq get --follow``."""
+
+import click
+
+from raftq import Client, StreamEvent
+from raftq.cli.invocation import Invocation
+from raftq.cli.output import json_text
+from raftq.client.sync_client import run_on
+from raftq.jobs.streams import StreamReader
+from raftq.wire.printable import printable
+
+
+def follow(invocation: Invocation, client: Client, id_: str) -> bool:
+    """Print until the run is over, and return whether it has finished. Scripts get each event as a line of JSON."""
+    reader, is_in_line = StreamReader(id_, 0), False
+    while True:
+        for event in run_on(client, reader.read):
+            if not invocation.printer.is_table:
+                click.echo(json_text(_document(event)))
+            elif text := _text(event, is_in_line=is_in_line):
+                click.echo(text, nl=False)
+                is_in_line = not text.endswith("\n")
+            if note := invocation.printer.is_table and _note(event, id_):
+                invocation.say(printable(note))
+            if event.type == "end":
+                return event.state == "finished"
+
+
+def _document(event: StreamEvent) -> object:
+    fields = {name: getattr(event, name) for name in ("type", "cursor", "at", "step", "state")}
+    document = {name: it for name, it in fields.items() if it or name == "cursor"}
+    return document | ({"value": event.value} if event.type == "chunk" else {})
+
+
+def _text(event: StreamEvent, *, is_in_line: bool) -> str:
+    """Strings are joined, because they are often the tokens of one text. Any other value gets a line."""
+    if isinstance(event.value, str):
+        return printable(event.value, keep="\n\t")
+    line = f"{printable(json_text(event.value))}\n" if event.type == "chunk" else ""
+    return "\n" * is_in_line + line
+
+
+def _note(event: StreamEvent, id_: str) -> str:
+    if event.type == "retry":
+        who = f"step {event.step}" if event.step else "the job"
+        return f"raftq: {who} runs again; disregard its earlier output"
+    return "" if event.state in {"", "finished"} else f"raftq: {id_} has ended as {event.state}"

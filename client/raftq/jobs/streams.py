@@ -1,0 +1,69 @@
+"""Encode the chunks that jobs and steps emit, and read them. :mod:`raftq.worker.streams` writes them."""
+
+import asyncio
+from math import inf
+from typing import Final
+
+from msgspec import Raw
+
+from raftq.client.async_client import AsyncClient
+from raftq.errors import InvalidRequest, JobNotFound, NotFound, RaftqError, TooLarge
+from raftq.jobs.definition import InMemory
+from raftq.jobs.serialization.arguments import encode
+from raftq.model.streams import StreamEvent
+from raftq.model.values import encode_json
+from raftq.transport.backoff import Backoff
+from raftq.wire.workflows import MAX_PAYLOAD_BYTES
+
+WAIT_S: Final = 20  # how long one request waits for an event
+RETRY: Final = Backoff(0.1, 2.0)  # between reads during an outage
+
+
+def encode_chunk(chunk: object) -> Raw:
+    """Return the JSON of a chunk, so that later changes of the object have no effect. Raises as ``CurrentJob.emit``."""
+    try:
+        return encode_json(encode(chunk, "the chunk"), MAX_PAYLOAD_BYTES)
+    except (InvalidRequest, TooLarge) as error:
+        raise ValueError(f"the chunk cannot be emitted: {error}") from None
+
+
+class StreamReader:
+    """Reads the stream of a task from a cursor on. ``in_memory`` limits the wait, so that a test fails fast."""
+
+    def __init__(self, id_: str, after: int, in_memory: InMemory | None = None) -> None:
+        self.is_over = False
+        self._id, self._after, self._in_memory = id_, after, in_memory
+
+    async def read(self, client: AsyncClient) -> list[StreamEvent]:
+        """Wait for the next events, also through an outage.
+
+        Raises:
+            JobNotFound: the task is gone.
+            TimeoutError: in a test, no worker is running.
+        """
+        max_wait_s = inf if self._in_memory is None else self._in_memory.max_wait_s
+        events = [] if max_wait_s == inf else await self._request(client, 0)
+        try:
+            async with asyncio.timeout(None if max_wait_s == inf else max_wait_s):
+                while not events:
+                    events = await self._request(client, WAIT_S)
+        except TimeoutError:
+            raise TimeoutError(
+                f"the job {self._id!r} has not ended, and no job is running"
+            ) from None
+        self._after, self.is_over = events[-1].cursor, events[-1].type == "end"
+        return events
+
+    async def _request(self, client: AsyncClient, wait_s: float) -> list[StreamEvent]:
+        tries = 0
+        while True:
+            try:
+                return await client.stream(self._id, after=self._after, wait=wait_s)
+            except NotFound:
+                reason = "it was deleted, or is no longer kept"
+                raise JobNotFound(f"there is no job {self._id!r}: {reason}") from None
+            except RaftqError as error:
+                if not error.retryable:
+                    raise
+            await asyncio.sleep(RETRY.delay_s(tries))
+            tries += 1

@@ -1,0 +1,44 @@
+"""The class ``StreamEvent``: an item in the output of a job or workflow."""
+
+from dataclasses import dataclass, field
+from typing import Any, Literal, Self
+
+from raftq.model.values import decode_json
+from raftq.wire import streams as wire
+from raftq.wire.task_logs import EndState
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class StreamEvent:
+    """An event from ``Job.stream``."""
+
+    type: wire.EventType
+    """``"chunk"``; ``"retry"``: discard all earlier chunks with the same ``step``; or ``"end"``, which is the last."""
+    cursor: int
+    """Pass it as ``after`` to resume behind this event, in any process and on any node."""
+    step: str
+    """Identifies the step of a workflow in all its attempts, such as ``"3"``; "" for a job."""
+    value: Any
+    """What was emitted, as decoded JSON; None unless this is a chunk."""
+    state: EndState | Literal[""]
+    """Of ``"end"``: ``"finished"``, ``"failed"`` or ``"cancelled"``."""
+    at: int
+    """When it was stored, in ms since the epoch; 0 for ``"end"``."""
+    _document: wire.StreamEvent = field(repr=False, compare=False)
+
+    @classmethod
+    def of(cls, document: wire.StreamEvent) -> Self:
+        """Return the event for a document from a node."""
+        return cls(
+            type=document.type,
+            cursor=document.cursor,
+            step=document.step,
+            value=decode_json(document.value) if document.value else None,
+            state=document.state or "",
+            at=document.at,
+            _document=document,
+        )
+
+    def sse(self) -> str:
+        """Return the event as a node sends it to browsers: a server-sent event with the cursor as its id."""
+        return wire.server_sent_event(self._document)

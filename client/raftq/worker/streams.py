@@ -1,0 +1,186 @@
+"""Write the output of a claim to its task's stream, in batches.
+
+An :class:`Output` is that of one attempt: of the job, or of a step. All outputs of a claim share a :class:`StreamWriter`,
+which has one request in flight, and begins one every ``BATCH_INTERVAL_S``. The first chunk, a full batch and the end of an
+attempt do not wait for that. The committer retries a request until its outcome is known.
+
+If a batch is refused, its attempts fail and their later chunks are dropped. So an attempt that has succeeded has all of its
+output stored, and any other one a prefix of it.
+
+Any thread can emit. The worker may interrupt such a thread at any point, so there is no lock: threads only append to a
+deque, and everything else runs in the event loop.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeAlias
+
+from msgspec import Raw
+
+from raftq.errors import DependencyError, MisuseError, Overloaded
+from raftq.model.task_logs import Emit
+from raftq.model.tasks import Modification, Task
+from raftq.transport.clock import Clock
+from raftq.wire.streams import EVENT_BYTES, MAX_STREAM_BYTES
+from raftq.worker.exceptions import Reject, Snooze
+
+BATCH_INTERVAL_S: Final = 0.05
+MAX_BATCH_CHUNKS: Final = 500
+MAX_BATCH_BYTES: Final = 256 * 1024  # and one more chunk
+FULL_STORE_WAIT_S: Final = (
+    10.0  # for room; then the attempt is given up, without counting a failure
+)
+FULL_STORE_PAUSE: Final = "1m"  # before the next attempt
+
+# ``Committer.submit_waiting``
+Submit: TypeAlias = Callable[[Modification, Callable[[Exception | None], None], float], None]
+
+_log = logging.getLogger("raftq.worker")
+
+
+class Output:
+    """The output of one attempt. ``error`` says why some of it was not stored; the attempt must then fail with that."""
+
+    def __init__(self, writer: "StreamWriter", step: str) -> None:
+        self.step = step
+        self.error: Exception | None = None
+        self.is_used = False
+        self.is_closed = False
+        self.flushed: asyncio.Future[None] | None = None
+        self._writer = writer
+
+    def emit(self, chunk: Raw) -> None:
+        """Queue a chunk of JSON. Thread-safe, and does not block.
+
+        Raises:
+            Reject: the stream is full.
+            Snooze: the store is full, or the worker has lost the task.
+            MisuseError: the attempt has ended.
+        """
+        if self.error is not None:
+            raise self.error.with_traceback(None)
+        if self.is_closed:
+            raise MisuseError("the job or step has ended, so it cannot emit any more")
+        self._writer.add(self, chunk)
+
+    def close(self) -> "asyncio.Future[None] | None":
+        """Refuse further chunks. The first time, return a future for the end of the writes, unless there were none."""
+        was_closed, self.is_closed = self.is_closed, True
+        return self._writer.flush(self) if self.is_used and not was_closed else None
+
+
+class StreamWriter:
+    """Writes to the stream of a task, as it was claimed. Only :meth:`add` is thread-safe."""
+
+    def __init__(
+        self, submit: Submit, clock: Clock, loop: asyncio.AbstractEventLoop, task: Task
+    ) -> None:
+        self.own = Output(self, "")
+        """The output of a job."""
+        self.steps_with_output: set[str] = set()
+        """The steps whose next attempt is marked as a retry."""
+        self._submit, self._clock, self._loop, self._task = submit, clock, loop, task
+        # A chunk, the mark of a retry (None), or the future that waits for the items before it.
+        self._items: deque[tuple[Output, Raw | asyncio.Future[None] | None]] = deque()
+        self._size_bytes = self._offset = self._flushes = 0
+        self._is_sending = self._is_busy = False
+        self._pause: asyncio.Future[None] | None = None
+
+    def output(self, step: str) -> Output:
+        """Return the output for a new attempt of a step."""
+        output = Output(self, step)
+        if step in self.steps_with_output:
+            self.add(output, None)
+        return output
+
+    def add(self, output: Output, chunk: Raw | None) -> None:
+        """Queue a chunk or a mark. The limit is checked here too, which bounds the queue."""
+        if chunk is not None:
+            size_bytes = self._size_bytes + EVENT_BYTES + len(output.step) + len(chunk)
+            if size_bytes > MAX_STREAM_BYTES:
+                raise Reject(f"the stream is full: max_stream_bytes is {MAX_STREAM_BYTES}")
+            self._size_bytes = size_bytes
+        output.is_used = True
+        self._items.append((output, chunk))
+        if not self._is_busy:
+            self._loop.call_soon_threadsafe(self._advance)
+
+    def flush(self, output: Output) -> "asyncio.Future[None]":
+        """Return a future that completes when each chunk of an output is stored or refused."""
+        flushed = output.flushed = self._loop.create_future()
+        self.steps_with_output.add(output.step)
+        self._items.append((output, flushed))
+        self._flushes += 1
+        self._advance()
+        return flushed
+
+    def _advance(self) -> None:
+        """Send the next batch if it is due."""
+        is_urgent = self._flushes or len(self._items) >= MAX_BATCH_CHUNKS
+        if self._is_sending or (self._pause is not None and not is_urgent):
+            return
+        if self._pause is not None:
+            self._pause.cancel()
+        # Before the batch is taken, so that a thread whose chunk misses it calls this method again.
+        self._pause, self._is_busy = None, False
+        if batch := self._take_batch():
+            self._is_sending = self._is_busy = True
+            self._pause = asyncio.ensure_future(self._clock.sleep(BATCH_INTERVAL_S))
+            self._pause.add_done_callback(self._end_pause)
+            self._send(batch)
+
+    def _end_pause(self, pause: "asyncio.Future[None]") -> None:
+        if pause is self._pause and not pause.cancelled():
+            self._pause = None
+            self._advance()
+
+    def _take_batch(self) -> dict[Output, list[Raw | None]]:
+        batch: dict[Output, list[Raw | None]] = {}
+        count = size_bytes = 0
+        while self._items and count < MAX_BATCH_CHUNKS and size_bytes < MAX_BATCH_BYTES:
+            output, item = self._items[0]
+            if isinstance(item, asyncio.Future):
+                if output in batch:
+                    break
+                self._flushes -= 1
+                if not item.done():
+                    item.set_result(None)
+            # A thread can outlive its attempt, and its chunk must not follow the mark of the next one.
+            elif output.error is None and not (output.flushed and output.flushed.done()):
+                batch.setdefault(output, []).append(item)
+                count, size_bytes = count + 1, size_bytes + len(item or b"")
+            self._items.popleft()
+        return batch
+
+    def _send(self, batch: dict[Output, list[Raw | None]]) -> None:
+        task, offset, emits = self._task, self._offset, []
+        for output, items in batch.items():
+            chunks = [item for item in items if item is not None]
+            is_retry = items[0] is None
+            emits.append(Emit(task.id, task.claims, offset, chunks, output.step, is_retry))
+            offset += len(items)
+        on_outcome = partial(self._on_outcome, list(batch), offset)
+        self._submit(Modification(emits=emits), on_outcome, FULL_STORE_WAIT_S)
+
+    def _on_outcome(self, outputs: list[Output], offset: int, error: Exception | None) -> None:
+        if error is None:
+            self._offset = offset
+        else:
+            text = "the output of task %s of %s was refused: %s"
+            _log.warning(text, self._task.id, self._task.queue, error)
+            for output in outputs:
+                output.error = _failure_for(error)
+        self._is_sending = False
+        self._advance()
+
+
+def _failure_for(refusal: Exception) -> Exception:
+    """Return how an attempt ends if its output was refused. A retry cannot help a full stream, which keeps everything."""
+    if isinstance(refusal, DependencyError):
+        return Snooze(0)
+    if isinstance(refusal, Overloaded):
+        return Snooze(FULL_STORE_PAUSE)
+    return Reject(f"the output cannot be stored: {refusal}")

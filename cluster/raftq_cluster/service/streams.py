@@ -1,0 +1,57 @@
+"""The verb ``stream``: a task's output as events with cursors, and the end of its run.
+
+It is built on the verb ``logs``, which finds the shard, checks the permission and waits. A cursor is the position after a
+record, so it is the same on all nodes.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from raftq.wire.documents import Document
+from raftq.wire.events import TaskEventsRequest
+from raftq.wire.formats import Format
+from raftq.wire.streams import StreamEvent, StreamReply, StreamRequest
+from raftq.wire.task_logs import LogsRequest
+from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.refusals import Refusal
+
+Call = Callable[[ServiceApi, str, Document, Format], Awaitable[tuple[int, Any]]]
+
+
+async def read(
+    call: Call, service: ServiceApi, document: StreamRequest, fmt: Format
+) -> tuple[int, StreamReply]:
+    """Return the log index and the next events.
+
+    Raises:
+        Refusal: ``task_not_found``; ``invalid``: the cursor is beyond the end.
+    """
+    request = LogsRequest(id=document.id, stream=document.after, wait_ms=document.wait_ms)
+    try:
+        index, logs = await call(service, "logs", request, fmt)
+    except Refusal as refusal:
+        if refusal.code != "task_not_found" or document.after:
+            raise
+        # A job that its worker has deleted has finished without output, or else it would have been kept.
+        index, recent = await call(service, "task_events", TaskEventsRequest(id=document.id), fmt)
+        if not recent.events or recent.events[-1].kind != "done" or recent.events[-1].to:
+            raise
+        return index, StreamReply(events=[StreamEvent("end", 0, state="finished")], cursor=0)
+    page = logs.stream
+    if document.after > page.end:
+        detail = f"the stream ends at {page.end}, so this cursor is of another task, or older than a restore"
+        raise Refusal("invalid", detail, field="after", index=index)
+    events = [
+        StreamEvent(
+            "chunk" if record.type == "output" else "retry",
+            cursor,
+            record.at,
+            record.name,
+            record.value,
+        )
+        for cursor, record in enumerate(page.records, document.after + 1)
+    ]
+    cursor = document.after + len(events)
+    if logs.ended_as and cursor == page.end:
+        events.append(StreamEvent("end", cursor, state=logs.ended_as))
+    return index, StreamReply(events=events, cursor=cursor)

@@ -1,0 +1,135 @@
+"""Draw the emits of an episode, and check streams against a model that knows nothing of offsets and chunks."""
+
+from itertools import starmap
+from random import Random
+from typing import Any, Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.log_records import OUTPUT, RETRY, STREAM, LogRecord
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.outcomes import Claimed, Modified, Outcome, Refused, TaskRow
+from raftq_cluster.core.tables.queue import Task
+from tests.swarm.binding import HOLDER
+from tests.swarm.ceilings import CeilingDrawer
+from tests.swarm.steps import Entry, require
+from tests.swarm.task_logs import read
+
+_KEEP_MS: Final = 300_000
+
+
+class StreamDrawer:
+    """It has random numbers of its own, so that episodes without streams stay as they are."""
+
+    def __init__(self, seed: int, machine: Machine) -> None:
+        self._pick: Any = Random(f"streams {seed}").choice
+        self._ceilings = CeilingDrawer(-seed, machine)
+        self._machine = machine
+
+    def entry(self) -> Entry:
+        """Act as a worker that emits and then ends or releases its task, or as the collector of done queues."""
+        pick, tasks = self._pick, self._machine.tasks.values()
+        ended = [task.queue.name for task in tasks if task.has_ended()]
+        if ended and pick((False, False, True)):
+            collect = op.Collect(op.COLLECT, pick(ended), 2)
+            return Entry([[collect]], pick((0, 2, 150_000, 299_999)))
+        claimed = [task for task in tasks if task.work.claimant]
+        if not claimed or pick((False,) * 5 + (True,)):
+            optional = OptionalFields(key=pick(("", "", "x", "y")), expires_ms=pick((0, 0, 150)))
+            insert = op.Insert("/a", "", is_new_id=True, optional=optional if any(optional) else ())
+            claim = op.Claim(op.CLAIM, (), pick(("w1", "w2")), ("/a",), pick((1, 30_000)), 2, False)
+            return Entry([[op.Modify(op.MODIFY, (), "", [insert]), claim]])
+        task = pick(claimed)
+        claims, offset = (pick((0,) * 9 + (-1, 1)) for _ in range(2))
+        chunks = pick(([], [b"1"], [b"2", b'"three"']))
+        emit = op.Emit(task.id, claims, offset, chunks, pick(("", "7")), pick((False, False, True)))
+        done = op.Change(task.id, 0, "/a/done/gc=0", op.DELAY, pick((0, 1_000, 400_000)))
+        requeue = op.ChangeOptions(reset_claims=True)
+        end = pick((
+            {}, {}, {}, {"deletes": [op.Delete(task.id, 0)]}, {"changes": [done]},
+            {"changes": [op.Change(task.id, 0, None, op.DELAY, options=pick(((), requeue)))]},
+        ))  # fmt: skip
+        header = pick(
+            ((),) * 6 + (op.Header(by="alice"), op.Header(ceilings=self._ceilings.draw()))
+        )
+        claimant = pick((HOLDER,) * 9 + ("w2",))
+        return Entry([[op.Modify(op.MODIFY, header, claimant, **end, more=op.More(emits=[emit]))]])
+
+
+class StreamChecker:
+    """Raises ``ViolationError`` if a stream of ``machine`` differs from what was emitted, or is deleted too early."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+
+    def start_over(self) -> None:
+        """Accept the streams as they are, after an import or a move."""
+        machine = self._machine
+        tasks = [machine.tasks[id_] for id_ in machine.logs if machine.find_task(id_)]
+        # By the object, because ids are reused.
+        self._expected = {task: list(read(machine, task.id, STREAM).records) for task in tasks}
+        self._in_claim = {
+            task: len(records) - machine.logs[task.id].attempt_start
+            for task, records in self._expected.items()
+        }
+        self._tasks = dict(machine.tasks)
+
+    def check(self, operation: Any, outcome: Outcome | None, before: dict[str, TaskRow]) -> None:
+        """Follow an operation, or the passing of time if it is None."""
+        machine = self._machine
+        if machine.import_progress is not None:
+            return
+        if isinstance(outcome, Modified) and operation[0] == op.MODIFY:
+            self._note_emits(op.Modify(*operation), before)
+        for task, records in list(self._expected.items()):
+            if task.id not in before or not records:
+                continue
+            if machine.tasks.get(task.id) is not task:
+                self._check_removal(operation, before[task.id])
+                del self._expected[task]
+                continue
+            is_claimed = isinstance(outcome, Claimed) and task.version > before[task.id].version
+            if is_claimed and self._in_claim.pop(task, 0) and not machine.has_journal(task):
+                records.append(LogRecord(RETRY, machine.now_ms))
+            found = list(read(machine, task.id, STREAM).records)
+            require(found == records, "a stream has other records", task.row(), found, records)
+            if not isinstance(outcome, Refused):
+                self._check_key(operation, task, before[task.id])
+        self._tasks = dict(machine.tasks)
+
+    def _note_emits(self, modify: op.Modify, before: dict[str, TaskRow]) -> None:
+        now_ms = self._machine.now_ms
+        for emit in starmap(op.Emit, op.more_of(modify).emits):
+            task, row = self._tasks[emit.id], before[emit.id]
+            is_writer = _is_by_holder(modify, row) and emit.claims == row.claims
+            require(is_writer, "a stream has a second writer", modify, row)
+            count = self._in_claim.get(task, 0)
+            require(emit.offset == count, "a stream has a gap or a duplicate", modify, count)
+            records = [LogRecord(RETRY, now_ms, name=emit.step)] * emit.retry
+            records += [LogRecord(OUTPUT, now_ms, chunk, emit.step) for chunk in emit.chunks]
+            self._expected.setdefault(task, []).extend(records)
+            self._in_claim[task] = count + len(records)
+
+    def _check_removal(self, operation: Any, row: TaskRow) -> None:
+        """Only a client that does not complete a task may remove its stream within five minutes of its end."""
+        has_ended = row.queue.endswith("gc=0")
+        if operation is None or operation[0] == op.COLLECT:
+            is_old = has_ended and row.modified + _KEEP_MS <= self._machine.now_ms
+            require(is_old or "/gc=1" in row.queue, "a stream is collected too early", row)
+        elif operation[0] == op.MODIFY:
+            is_completed = _is_by_holder(op.Modify(*operation), row) and not has_ended
+            require(not is_completed, "a stream is deleted with the end of its job", row)
+
+    def _check_key(self, operation: Any, task: Task, row: TaskRow) -> None:
+        """A task that is only kept for its stream has no key."""
+        kind = None if operation is None else operation[0]
+        is_deleted = kind == op.MODIFY and any(task.id == it[0] for it in operation[5])
+        if is_deleted or (kind == op.COLLECT and task.at != row.at):
+            fields = OptionalFields(*row.optional)
+            holder = self._machine.task_keys.latest(fields.key_queue, fields.key)
+            require(task.has_ended() and holder is not task, "a stream holds a key", task.row())
+
+
+def _is_by_holder(modify: op.Modify, row: TaskRow) -> bool:
+    caller = None if op.header_of(modify).by else modify.claimant or op.ANONYMOUS
+    return row.claimant == caller and row.version > 0

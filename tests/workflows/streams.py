@@ -1,0 +1,89 @@
+"""Let the steps and jobs of a random program emit, and check what a reader keeps, under a fault at any write."""
+
+import asyncio
+from collections import Counter, defaultdict
+from itertools import count
+from random import Random
+from typing import Any, get_args
+
+import raftq
+from raftq.jobs.streams import StreamReader
+from tests.workflows.programs import Node, Program, World, generate
+from tests.workflows.simulation import Fault, Run
+
+
+class EmittingWorld(World):
+    """Each call emits a few chunks before and after its work: its label, the number of the call, and a counter."""
+
+    def __init__(self, program: Program, seed: int) -> None:
+        super().__init__(program)
+        # By label, the output of each success.
+        self.succeeded = defaultdict[int, list[list[Any]]](list)
+        self._random, self._calls = Random(f"streams {seed}"), count()
+
+    async def call(self, node: Node, attempt: int) -> int:
+        source = raftq.current_job() if node.kind.endswith("job") else raftq.current_step()
+        number, chunks = next(self._calls), list[Any]()
+
+        def emit_some() -> None:
+            for _ in range(self._random.choice((0, 1, 3))):
+                chunks.append([node.label, number, len(chunks)])
+                source.emit(chunks[-1])
+
+        emit_some()
+        result = await super().call(node, attempt)
+        emit_some()
+        self.succeeded[node.label].append(chunks)
+        return result
+
+
+class StreamedRun(Run):
+    """Also reads the stream of each task: that of the workflow while it runs, and the others at the end."""
+
+    async def _drive(self) -> None:
+        following = asyncio.create_task(self._read("order"))
+        await super()._drive()
+        self.streams = {id_: await self._read(id_) for id_ in self._ended_ids()}
+        live = (await following)[:-1]  # a requeue continues it
+        assert live == self.streams.get("order", [])[: len(live)], live
+
+    def _ended_ids(self) -> list[str]:
+        tasks = [self.machine.tasks[id_] for id_ in self.machine.logs]
+        return [task.id for task in tasks if task.has_ended() or task.is_dead_lettered()]
+
+    async def _read(self, id_: str) -> list[raftq.StreamEvent]:
+        reader, events = StreamReader(id_, 0), []
+        while not reader.is_over:
+            events += await reader.read(self.client)
+        return events
+
+
+def kept_by_reader(events: list[raftq.StreamEvent]) -> dict[str, list[Any]]:
+    """Return the chunks of each step that no retry has discarded."""
+    assert [event.cursor for event in events[:-1]] == list(range(1, len(events))), events
+    kept = defaultdict[str, list[Any]](list)
+    for event in events[:-1]:
+        kept[event.step] = [*kept[event.step], event.value] if event.type == "chunk" else []
+    return kept
+
+
+def check_streams(seed: int, runs: int = 6) -> Counter[str]:
+    """A reader keeps one attempt of each step and job, without gaps: all of its output if its result counts."""
+    program, random, counts = generate(seed), Random(f"stream faults {seed}"), Counter[str]()
+    fault: Fault | None = None
+    position = 0
+    for _ in range(runs):
+        world = EmittingWorld(program, seed)
+        run = StreamedRun(program, fault, position, world=world, requeues=seed % 2 == 0)
+        where = f"seed {seed}: {fault} write {position}"
+        kept = {id_: kept_by_reader(events) for id_, events in run.streams.items()}
+        for chunks in [chunks for steps in kept.values() for chunks in steps.values() if chunks]:
+            assert chunks == [[*chunks[0][:2], at] for at in range(len(chunks))], (where, chunks)
+        for step in [step for step in run.reports[-1].steps if step.state == "done"]:
+            if step.kind in ("step", "job") and step.result:  # an undo has no result
+                own = kept.get(step.child or "order", {}).values()
+                chunks = [chunk for each in own for chunk in each if chunk[0] == step.result]
+                assert chunks in world.succeeded[step.result], (where, step, chunks)
+        counts.update(f"{it.type} events" for each in run.streams.values() for it in each)
+        fault, position = random.choice(get_args(Fault)), random.randint(1, run.writes)
+    return counts
