@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from sys import maxsize
 
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.field_types import OptionalFields, is_suspended
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import DeadChildren, Failures
@@ -168,6 +168,8 @@ def _check_queue(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
     _equal("blocked tasks", queue.blocked, blocked)
     retrying = {task.id for task in delayed if task.traits.err and not task.has_ended()}
     _equal("retrying tasks", queue.retrying, retrying - blocked)
+    suspended = {task.id for task in delayed if is_suspended(task.traits.optional)}
+    _equal("suspended tasks", queue.suspended, suspended - retrying - blocked)
     _equal("ready tasks", Counter(queue.ready), Counter(ready))
     _equal("waiting tasks", Counter(queue.waiting), Counter(set(tasks) - set(ready)))
     aged = tasks if queue.name == SQS_QUEUE else []

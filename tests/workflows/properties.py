@@ -10,6 +10,7 @@ from random import Random
 
 import msgspec
 
+from raftq.wire.workflow_api import WorkflowReport
 from raftq.wire.workflows import Failed, decode_entry
 from raftq.workflows.machine import Machine
 from tests.workflows.programs import Program, World, app_of, generate, with_undos
@@ -64,6 +65,7 @@ def _check_attempts_and_undos(program: Program, run: Run) -> int:
     state, _ = run.outcome
     assert state in ("finished", "cancelled"), run.reports
     assert max(run.world.starts.values(), default=1) == 1, run.world.starts
+    _check_ended_report(run.reports[-1])
     undos = {-label for label in run.world.successes if label < 0}
     assert undos <= run.world.successes.keys(), "a step was undone that has not succeeded"
     if state == "cancelled":
@@ -75,6 +77,17 @@ def _check_attempts_and_undos(program: Program, run: Run) -> int:
         } - in_children
         assert {label for label, _ in run.world.began} & undoable <= undos, "a step was not undone"
     return len(undos)
+
+
+def _check_ended_report(report: WorkflowReport) -> None:
+    """No wait outlives its workflow, the timer of each is that of a receive, and a child runs within its step."""
+    assert report.status.startswith(report.state), report.status
+    assert all(wait.started <= wait.ended for wait in report.signal_waits), report.signal_waits
+    timers = {step.number for step in report.steps if step.purpose == "signal"}
+    assert {wait.timer for wait in report.signal_waits} - {0} <= timers, report.signal_waits
+    for step in report.steps:
+        if step.child and step.state == "done":
+            assert step.started <= step.began <= step.ended, step
 
 
 def check_faults(seed: int, faults: Iterable[Fault] = FAULTS) -> Counter[str]:

@@ -116,6 +116,8 @@ def task_state(task: "Task", now_ms: int) -> str:
         return f"ready {format_duration(now_ms - task.at)}"
     if task.after:
         return "blocked"
+    if task.state == "suspended":  # its time only bounds the wait
+        return "suspended"
     if task.claimed_at:  # the node does not always know it
         return f"claimed for {format_duration(now_ms - task.claimed_at)}"
     left = format_duration(task.at - now_ms)
@@ -328,6 +330,7 @@ JOB_COUNTS: Final = TableLayout(
         _number_column("retrying", "RETRYING"),
         _number_column("blocked", "BLOCKED", spare=True),
         _number_column("running", "RUNNING"),
+        _number_column("suspended", "SUSPENDED"),
         _number_column("failed", "FAILED"),
         _number_column("finished", "FINISHED"),
         Column(

@@ -20,6 +20,7 @@ ACTIVE_STATES: Final[dict["StateFilter", str]] = {
     "retrying": "waiting for their next attempt",
     "waiting": "ready to run",
     "running": "being run by a worker",
+    "suspended": "workflows waiting for a signal, a child or a timer",
 }
 FINAL_STATES: Final[dict["StateFilter", str]] = {
     "failed": "dead-lettered after their last attempt",

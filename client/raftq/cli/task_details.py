@@ -37,8 +37,8 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     yield "queue", printable(task.queue.removesuffix(DONE_SUFFIX))
     if task.key:
         yield "key", printable(task.key) + (", which a later task has now" if task.replaced else "")
-    if task.group:
-        yield "group", printable(task.group)
+    links = {"group": task.group, "parent": task.parent}
+    yield from ((label, printable(name)) for label, name in links.items() if name)
     if task.queue.endswith(DONE_SUFFIX):
         yield from _ended_job_fields(task, header)
     elif task.cancelled:
@@ -85,8 +85,9 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
     """Yield the state: with the reason if the task is blocked or ready, with a time if it is delayed or claimed."""
     state = task_state(task, now_ms)
     is_blocked_or_ready = task.after or task.at <= now_ms
-    if is_blocked_or_ready:
-        state = f"{state}: {printable(reason.text)}"
+    is_in_progress = task.kind == "workflow" and task.claims and not is_blocked_or_ready
+    if is_blocked_or_ready or is_in_progress:
+        state = f"{task.state if is_in_progress else state}: {printable(reason.text)}"
     elif not _has_claimant(task):
         state = f"waiting, due {state}"
     yield "state", state
@@ -95,9 +96,9 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
     # A task that is blocked, or was ever claimed, has no deadline.
     if task.expires_ms and not (task.claims or task.after):
         yield "expires", local_clock(task.at + task.expires_ms)
-    if not is_blocked_or_ready:
-        label = "until" if _has_claimant(task) else "due"
-        yield label, local_clock(task.at)
+    if not is_blocked_or_ready and (reason.code != "suspended" or reason.until):
+        label = "until" if _has_claimant(task) or reason.code == "suspended" else "due"
+        yield label, local_clock(reason.until or task.at)
 
 
 def _format_value(value: object) -> str:

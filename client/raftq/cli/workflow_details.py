@@ -1,5 +1,6 @@
 """Format a workflow's timeline, and the steps that will run again."""
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
@@ -10,15 +11,16 @@ from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq.wire.workflow_api import WorkflowReport
-    from raftq.wire.workflows import TimelineStep
+    from raftq.wire.workflows import SignalWait, TimelineMap, TimelineStep
 
 _VALUE_CHARS: Final = 100  # of a result, an error or a signal's value
 _MAX_NAMED: Final = 10  # steps in one sentence
 
 
 def timeline_lines(workflow: "WorkflowReport") -> Iterator[str]:
-    """Yield a line for each step and signal in the order of their times, and then what the workflow waits for."""
-    lines = [(step.started, 1, _step_line(step)) for step in workflow.steps]
+    """Yield a line for each step, map, wait and signal, in the order of their times."""
+    lines = list(_step_lines(workflow))
+    lines += [(wait.started, 2, _wait_line(wait, workflow)) for wait in workflow.signal_waits]
     lines += [
         (it.at, 0, f"     signal {it.name} from {it.sender}: {_short(json_text(it.value))}")
         for it in workflow.signals
@@ -27,22 +29,80 @@ def timeline_lines(workflow: "WorkflowReport") -> Iterator[str]:
         yield printable(f"{local_clock(at)} {text}")
     if workflow.truncated:
         yield "the rest of the journal cannot be shown"
-    if workflow.waits is not None and workflow.waits.signals:
-        yield printable(f"waiting for the signal {' or '.join(workflow.waits.signals)}")
+
+
+def _step_lines(workflow: "WorkflowReport") -> Iterator[tuple[int, int, str]]:
+    """A map stands for its children, apart from the first that have failed. A wait stands for its timeout."""
+    maps, failed = {it.number: it for it in workflow.maps}, Counter[int]()
+    for step in workflow.steps:
+        if map_ := maps.pop(step.map, None):
+            yield step.started, 1, _map_line(map_, step.number, workflow)
+        failed[step.map] += step.state == "failed"
+        is_named = not step.map or (step.state == "failed" and failed[step.map] <= _MAX_NAMED)
+        if is_named and step.purpose != "signal":
+            yield step.started, 1, _step_line(step)
 
 
 def _step_line(step: "TimelineStep") -> str:
     last_error = step.error or (step.retries[-1].error if step.retries else "")
     outcome = "" if step.result is None else json_text(step.result)
     parts = [
-        step.name or step.kind,
-        step.state + (f" after {format_duration(step.ended - step.started)}" if step.ended else ""),
-        f"until {local_clock(step.arguments)}" if step.kind == "timer" and not step.ended else "",
+        step.purpose or step.name,
+        _state_text(step),
         f"attempt {len(step.retries) + 1}" if step.retries else "",
         f"child {step.child}" if step.child else "",
         _short(outcome if step.state == "done" else last_error.partition("\n")[0]),
     ]
     return f"{step.number:>3}  {'  '.join(filter(None, parts))}"
+
+
+def _state_text(step: "TimelineStep") -> str:
+    queue_time = format_duration(max(0, step.began - step.started))
+    queued = f", queued for {queue_time}" if step.began else ""
+    if step.ended and step.purpose == "timeout":
+        return "expired" if step.state == "done" else "not reached"
+    if step.ended:
+        took = format_duration(max(0, step.ended - (step.began or step.started)))
+        return f"{step.state} after {took}{queued}"
+    if step.kind == "timer":
+        return f"until {local_clock(step.arguments)}"
+    if step.retry_at:
+        return f"retry due {local_clock(step.retry_at)}"
+    return (step.child_state or "open") + queued
+
+
+def _map_line(map_: "TimelineMap", first: int, workflow: "WorkflowReport") -> str:
+    counts = {"open": map_.open, "failed": map_.failed, "cancelled": map_.cancelled}
+    text = f"{first:>3}  map {map_.name}  {map_.done} of {map_.items} done"
+    text += "".join(f", {count} {state}" for state, count in counts.items() if count)
+    if map_.ended:
+        text += f" after {format_duration(max(0, map_.ended - map_.started))}"
+    if map_.slowest:
+        slowest = workflow.steps[map_.slowest - 1]
+        text += f"  slowest: step {slowest.number}, {_state_text(slowest)}"
+    return text
+
+
+def _wait_line(wait: "SignalWait", workflow: "WorkflowReport") -> str:
+    names = " or ".join(wait.names)
+    if wait.ended:
+        took = format_duration(max(0, wait.ended - wait.started))
+        return f"     waited for signal {names}  {wait.state.replace('_', ' ')} after {took}"
+    until = f"  {_state_text(workflow.steps[wait.timer - 1])}" if wait.timer else ""
+    return f"     waiting for signal {names}{until}"
+
+
+def step_details(step: "TimelineStep") -> Iterator[tuple[str, list[str]]]:
+    """Yield the labels and lines that describe one step, with its whole result and errors."""
+    yield "step", [f"{step.number}  {step.purpose or step.name}"]
+    yield "state", [_state_text(step)]
+    yield "started", [local_clock(step.started)]
+    yield "child", step.child.splitlines()
+    yield "worker", [] if step.child else step.worker.splitlines()
+    yield "arguments", [] if step.kind == "timer" else [json_text(step.arguments)]
+    yield "retries", [f"{local_clock(it.at)} {it.error}" for it in step.retries]
+    yield "result", [] if step.result is None else [json_text(step.result)]
+    yield "error", step.error.splitlines()
 
 
 def _short(text: str) -> str:

@@ -68,13 +68,16 @@ class Status:
 
     state: State
     reason: str
-    """A sentence that says why the job is not running, or why it was cancelled; "" if it runs or has finished."""
+    """A sentence that says why the job is not running, or why it was cancelled; "" if it runs or has finished.
+
+    For a workflow in progress, it says what that is doing, such as "40 of 150 children done".
+    """
     attempt: int
-    """The number of failed runs since the job was enqueued or requeued."""
+    """The number of failed runs since the job was enqueued or requeued; of a workflow, those of its failing steps."""
     error: str
     """The error of the last failed run, with its traceback."""
     progress: Any
-    """The progress that the function has set with ``current_job().progress``, or None."""
+    """The progress that the function has set with ``current_job().progress`` or ``flow.progress``, or None."""
 
 
 def _hide_client(method: Any) -> None:
@@ -224,10 +227,11 @@ class Job(MigrationHints, Generic[R_co]):
             reason = "its workflow handles the failure"
         elif state == "waiting" and self.function.config.is_external:
             reason = "a person or another program has to finish it"
-        elif state not in {"running", "finished"}:
+        elif state != "finished" and (state != "running" or self.function.is_workflow):
+            silent = {"ended"} if self.function.is_workflow else {"running", "ended"}
             with suppress(NotFound):  # the job has just ended
                 waiting = await client.reason(task.id)
-                reason = "" if waiting.code in {"running", "ended"} else waiting.text
+                reason = "" if waiting.code in silent else waiting.text
         progress, err = read_header(task.value).progress, task.err
         return Status(
             state=state, reason=reason, attempt=task.attempt, error=err, progress=progress

@@ -89,8 +89,8 @@ def is_held(task: Task, queue: str, now_ms: int) -> bool:
 
 
 def has_failed(task: Task) -> bool:
-    """Return whether a job has the error of a failed run. Being incompatible does not count as a failure."""
-    return bool(task.err) and task.reason_code != "incompatible"
+    """Return whether a job has the error of a failed run. Being incompatible does not count, nor does a failed step."""
+    return bool(task.err) and task.reason_code not in ("incompatible", "step_failed")
 
 
 def keep_ms_of(task: Task, function_keep_ms: int | None) -> int | None:

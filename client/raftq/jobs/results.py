@@ -13,20 +13,32 @@ from raftq.model.values import encode_json
 from raftq.wire.workflows import MAX_PAYLOAD_BYTES, ChildResult
 
 
-def of_success(task: Task, fields: Mapping[str, Any]) -> object:
+def of_success(task: Task, fields: Mapping[str, Any], began: int = 0) -> object:
     """Return the result for these header fields, or UNSET if the task has no parent.
 
-    If the parent's journal cannot take the value, the child still succeeds, and the parent gets that error.
+    If the parent's journal cannot take the value, the child still succeeds, and the parent gets that error. ``began`` is
+    when the child began to run; by default, the time of its claim.
     """
     if not task.parent:
         return UNSET
     try:
         encode_json(fields, MAX_PAYLOAD_BYTES)
     except RaftqError as error:
-        return of_failure(task, error)
-    return ChildResult(encode_json(fields[RESULT]), fields.get(RESULT_ZONES))
+        return of_failure(task, error, began)
+    return ChildResult(
+        encode_json(fields[RESULT]), fields.get(RESULT_ZONES), began=began or _claimed_at(task)
+    )
 
 
-def of_failure(task: Task, error: BaseException, *, can_resume: bool = False) -> object:
+def of_failure(
+    task: Task, error: BaseException, began: int = 0, *, can_resume: bool = False
+) -> object:
     """Return the result for an exception, or UNSET if the task has no parent."""
-    return ChildResult(error=store_error(error), can_resume=can_resume) if task.parent else UNSET
+    if not task.parent:
+        return UNSET
+    began = began or _claimed_at(task)
+    return ChildResult(error=store_error(error), can_resume=can_resume, began=began)
+
+
+def _claimed_at(task: Task) -> int:
+    return task.claimed_at or task.modified  # the task of a claim has only the latter

@@ -186,7 +186,7 @@ ReasonCode: TypeAlias = Literal[
     "after",  # it is blocked until other tasks have ended
     "retry",  # it has failed, and its next attempt is not due yet
     "other_code",  # it is a job that needs another version of the program (``incompatible``)
-    "suspended",  # it is a workflow that waits for a signal or a child
+    "suspended",  # it is a workflow that waits for a signal, a child or a timer
     "delayed",  # its arrival time has not come
     "paused",  # its queue is paused
     "max_running",  # this and the next three: the queue's setting of that name allows no claim now

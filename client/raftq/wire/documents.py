@@ -38,7 +38,7 @@ TaskKind = Literal["task", "job", "workflow"]
 KINDS: Final[tuple[TaskKind, ...]] = get_args(TaskKind)
 ReasonCode = Literal[
     "", "cancelled", "expired", "replaced", "dependency_failed", "timed_out", "forked", "failed", "needs_fork",
-    "leases_expired", "incompatible", "undo_failed",
+    "leases_expired", "incompatible", "undo_failed", "step_failed",
 ]  # fmt: skip
 Position = Annotated[int, Meta(ge=0, le=2**53)]  # of a record in a task's log
 LogName = Literal["journal", "inbox"]
@@ -46,9 +46,11 @@ SignalName = Annotated[str, Meta(min_length=1, max_length=200)]
 MAX_STATUS_BYTES = 32 * 1024
 MAX_RESULT_BYTES = 300 * 1024
 JobState = Literal[
-    "waiting", "scheduled", "retrying", "blocked", "running", "failed", "finished", "cancelled"
+    "waiting", "scheduled", "retrying", "blocked", "running", "suspended", "failed", "finished", "cancelled"
+]  # fmt: skip
+TaskState = Literal[
+    "", "ready", "claimed", "delayed", "blocked", "retrying", "suspended", "scheduled"
 ]
-TaskState = Literal["", "ready", "claimed", "delayed", "blocked", "retrying", "scheduled"]
 Part = Literal[
     "insert", "change", "delete", "depend", "append", "trim", "emit",
     "doc_insert", "doc_change", "doc_delete", "doc_depend", "doc_lease", "doc_claim", "task",
@@ -522,8 +524,9 @@ class TasksRequest(Document):
 
     With ``id``, the tasks come in that order, without missing ones. With ``claimant``, the response has only tasks that
     this claimant holds. With ``state``, it has only tasks that are ready, claimed or delayed. A delayed task is
-    also blocked (it waits for other tasks), or else retrying (it has an error), or else scheduled. ``limit`` counts the
-    tasks that match. To read a long queue page by page, begin with ``cursor=0``, and then send ``next`` of each
+    also blocked (it waits for other tasks), or else retrying (it has an error), or else suspended (a workflow that waits),
+    or else scheduled. ``limit`` counts the tasks that match.
+    To read a long queue page by page, begin with ``cursor=0``, and then send ``next`` of each
     response as ``cursor``. With ``after``, the response has the tasks that wait for the end of the task with this id,
     in pages. With ``queue`` and ``key``, it has the latest use of that key, even if that task has failed or finished.
 
@@ -578,7 +581,7 @@ class Job(TopLevelReply, kw_only=True):
     """A task, read as a job. ``queue`` is the queue of its function, even after the job has ended.
 
     ``result`` is present if the job has finished with one. ``error`` is the error of the last failed attempt, or the
-    reason why the job was cancelled.
+    reason why the job was cancelled. ``parent`` is the id of the workflow that has started it as a child.
     """
 
     id: str
@@ -589,6 +592,7 @@ class Job(TopLevelReply, kw_only=True):
     progress: Raw | UnsetType = UNSET
     result: Raw | UnsetType = UNSET
     error: str | UnsetType = UNSET
+    parent: str | UnsetType = UNSET
 
 
 # --- idempotency keys ---------------------------------------------------------------------------

@@ -212,12 +212,28 @@ def deadline_of(entries: Sequence[Entry]) -> int | None:
     return min(times, default=None)
 
 
-def forked_journal(entries: Sequence[Entry], id_: str, step: int, seed: str) -> list[Entry]:
-    """Return the journal of a fork of the workflow ``id_``, at a step that has no :func:`obstacle`."""
+def copy_of(entries: Sequence[Entry], id_: str) -> list[Entry]:
+    """Return the journal of the workflow ``id_`` for another task, whose replay must see the same ``flow.id``."""
+
+    def named(event: Event) -> Event:
+        return replace(event, id=event.id or id_) if isinstance(event, wire.Start) else event
+
+    return [replace(entry, events=list(map(named, entry.events))) for entry in entries]
+
+
+def forked_journal(
+    entries: Sequence[Entry], id_: str, step: int, seed: str, fork_id: str
+) -> list[Entry]:
+    """Return the journal of ``fork_id``, a fork of the workflow ``id_``, at a step that has no :func:`obstacle`."""
     if not any(isinstance(event, wire.Start) for event in _events_of(entries)):
         return []
-    cut = _cut(entries, step)
+    cut = _cut(copy_of(entries, id_), step)
     forks = [event for event in _events_of(entries) if isinstance(event, wire.Redo)]
     earlier = next((redo.predecessors for redo in reversed(forks) if redo.predecessors), [])
     redo = wire.Redo([], f"forked at step {step}", [id_, *earlier][:MAX_PREDECESSORS])
-    return [*cut.head[:-1], replace(cut.head[-1], fork=seed), *cut.tail, Entry(cut.time, [redo])]
+    return [
+        *cut.head[:-1],
+        replace(cut.head[-1], fork=seed, fork_id=fork_id),
+        *cut.tail,
+        Entry(cut.time, [redo]),
+    ]

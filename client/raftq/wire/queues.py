@@ -47,6 +47,7 @@ class Queue(TopLevelReply, kw_only=True):
     rate_per_group: str | UnsetType = UNSET  # ``rate`` for each group
     blocked: int = 0  # the delayed tasks that wait for other tasks
     retrying: int = 0  # the other delayed tasks that have an error
+    suspended: int = 0  # the other delayed tasks that are workflows in progress
     role: Literal["work", "dead_letter", "done", "schedules"] = "work"
     function: str = ""  # the work queue to which this one belongs, or its own name
     kind: str | UnsetType = UNSET  # ``job`` or ``workflow``, if a worker has declared ``function``
@@ -65,6 +66,7 @@ class QueuesTotal(TopLevelReply, kw_only=True):
     paused: int  # ready, in paused queues
     claimed: int
     delayed: int
+    suspended: int = 0  # the delayed tasks that are workflows in progress
     failed: int  # in dead-letter queues: QUEUE/err
     finished: int  # results that are kept for a while, in QUEUE/done/gc=0
     oldest_ready_at: int | None  # arrival time of the oldest task that is counted in ``ready``

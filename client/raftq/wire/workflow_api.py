@@ -19,7 +19,7 @@ from raftq.wire.documents import (
     TaskKey,
     TopLevelReply,
 )
-from raftq.wire.workflows import ReceivedSignal, TimelineStep, Waits
+from raftq.wire.workflows import ReceivedSignal, SignalWait, TimelineMap, TimelineStep, Waits
 
 MAX_NAME_CHARS: Final = 200  # of a signal's name, and of its id
 MAX_WORKFLOW_BYTES: Final = 243  # leaves room for the suffixes of a function's other queues
@@ -113,7 +113,10 @@ class WorkflowsRequest(WorkflowSelection):
 
 
 class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
-    """A workflow. Its state is ``scheduled`` while it waits for a timer, a signal or a child; ``waits`` says for which.
+    """A workflow. Its state is ``suspended`` while it waits for a timer, a signal or a child; ``waits`` says for which.
+
+    ``status`` says what it is doing, such as "waiting for signal approval". ``progress`` is its ``flow.progress``.
+    ``maps`` and ``signal_waits`` are part of the timeline. Each is one row, which stands for the ``steps`` that refer to it.
 
     ``error`` says why it has failed, was cancelled, or cannot continue. ``parent`` is the id of the workflow that waits
     for it. Lists omit the timeline: ``steps`` and ``signals`` since the last restart, oldest first, and ``repeats``, the
@@ -128,6 +131,8 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     created: int
     modified: int
     arguments: dict[str, Any]
+    status: str = ""
+    progress: Any = None
     key: str = ""
     parent: str = ""
     result: Any = None
@@ -135,6 +140,8 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     waits: Waits | None = None
     steps: list[TimelineStep] = field(default_factory=list)
     signals: list[ReceivedSignal] = field(default_factory=list)
+    maps: list[TimelineMap] = field(default_factory=list)
+    signal_waits: list[SignalWait] = field(default_factory=list)
     repeats: list[int] = field(default_factory=list)
     fork_step: int = 0
     successor: str = ""

@@ -12,6 +12,7 @@ from 1 in the order of the journal, and events refer to them by that number. All
 the epoch. ``raftq/workflows/DESIGN.md`` has the invariants.
 """
 
+from collections import Counter
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Any, Final, Literal, TypeAlias
@@ -27,6 +28,7 @@ MAX_ERROR_BYTES: Final = 4_000  # of a stored error's text, of its arguments, an
 MAX_ENTRIES: Final = 50_000  # of a journal
 MAX_JOURNAL_BYTES: Final = 16 * 2**20
 MAX_ENTRY_COMMANDS: Final = 200  # the others stay pending
+MAX_LISTED: Final = 100  # signals, steps and children in ``Waits``
 SUCCESSOR: Final = "successor"  # the header field with the id of the workflow's fork
 # The header field of a fork whose journal is not complete yet: the id of its original, and its step.
 FORK_OF: Final = "fork_of"
@@ -54,6 +56,8 @@ class ChildResult(Struct, omit_defaults=True):
     omitted: str = ""
     can_resume: bool = False
     """Whether the child is a workflow that a requeue of its parent can continue."""
+    began: int = 0
+    """When a worker began the job's last attempt, or the workflow's body; 0 if unknown."""
 
 
 def failed_child_refusal(id_: str, parent: str) -> str:
@@ -76,6 +80,8 @@ class Start(_Event):
     seed: str
     timeout_ms: int = 0
     parents: dict[str, Any] = field(default_factory=dict)
+    id: str = ""
+    """In a copy of a journal, the id of the workflow that has begun it, which the body may have passed to a step."""
 
 
 class Signal(_Event):
@@ -130,6 +136,12 @@ class Forked(_Event):
     """The timeout in that worker's code, or 0 for none. It replaces the original's."""
 
 
+class Resumed(_Event):
+    """The task ``id`` continues a failed child workflow, with a copy of its journal."""
+
+    id: str
+
+
 class CommandEvent(_Event):
     """The base class of events about the command ``number``."""
 
@@ -141,6 +153,8 @@ class Done(CommandEvent):
 
     result: Raw = field(default_factory=lambda: Raw(b"null"))
     zones: Any = None
+    ran: tuple[int, int] | None = None
+    """For a child, the ``began`` of its :class:`ChildResult`, and the ms from then to its end."""
 
 
 class Failed(CommandEvent):
@@ -148,6 +162,8 @@ class Failed(CommandEvent):
 
     error: StoredError
     can_resume: bool = False
+    ran: tuple[int, int] | None = None
+    """As in :class:`Done`."""
 
 
 class Stopped(CommandEvent):
@@ -159,6 +175,10 @@ class Retry(CommandEvent):
 
     pause_ms: int
     error: str = ""
+
+
+class Requeued(CommandEvent):
+    """The step has waited for a retry. It runs at once, with its failure count reset to 0."""
 
 
 class Crashed(CommandEvent):
@@ -173,10 +193,12 @@ Event: TypeAlias = (
     | Redo
     | Full
     | Forked
+    | Resumed
     | Done
     | Failed
     | Stopped
     | Retry
+    | Requeued
     | Crashed
 )
 
@@ -200,10 +222,15 @@ class Row(Struct, array_like=True, omit_defaults=True):
     """The id of the task that the command has inserted; empty if it has none, or if its key was in use."""
     undoes: int = 0
     """For a compensation, the number with which the command that it undoes was first recorded."""
+    map: int = 0
+    """For a child of a map, which of the journal's maps that is, from 1."""
+    items: int = 0
+    """For the first child of a map, the number of the map's items."""
 
 
 # The ``digest`` of the timers of ``asyncio.timeout`` and ``wait_for``.
 ASYNCIO_TIMEOUT: Final = "timeout"
+SIGNAL_TIMEOUT: Final = "signal "  # the same for a ``receive``, followed by its first name
 
 
 def is_timeout(row: Row) -> bool:
@@ -238,6 +265,10 @@ class Entry(Struct, omit_defaults=True):
     """The worker's version of Python, such as "3.13", if the entry has several timers. Their order depends on it."""
     fork: str = ""
     """If a fork reuses the commands up to this entry's, the seed of what follows (:mod:`raftq.wire.forks`)."""
+    fork_id: str = ""
+    """The id of that fork."""
+    waiting: list[list[str]] | None = None
+    """The names of each ``receive`` that waits after this entry, if that has changed. Only the timeline reads it."""
 
 
 class StuckReason(Struct):
@@ -248,18 +279,41 @@ class StuckReason(Struct):
     since: int
 
 
+class FailingStep(Struct):
+    """A step that is retried. ``error`` is the headline of its last failure, and ``at`` the time of its next attempt."""
+
+    name: str
+    failures: int
+    error: str
+    at: int
+
+
 class Waits(Struct, omit_defaults=True):
-    """What a workflow waited for at its last release. It is stored as the task's status."""
+    """What a workflow waited for when its worker last reported. It is stored as the task's status."""
 
     signals: list[str] = field(default_factory=list)
     children: list[str] = field(default_factory=list)
     until: int = 0
     """The time of the next timer or retry, or 0."""
     problem: StuckReason | None = None
+    steps: list[str] = field(default_factory=list)
+    """The names of the steps that run, or have snoozed."""
+    failing: FailingStep | None = None
+    """Of the steps that are retried, the one with the most failures."""
+    children_total: int = 0
+    """The children since the workflow last had none, with those that a map has yet to begin."""
+    children_done: int = 0
+    children_failed: int = 0
+    phase: Literal["", "cancelling", "compensating"] = ""
 
 
 decode_entry: Final = msgspec.json.Decoder(Entry).decode
 decode_waits: Final = msgspec.json.Decoder(Waits).decode
+
+
+def short_name(name: str) -> str:
+    """Return the name of a step or a child without its module or app."""
+    return name.replace("/", ".").rpartition(".")[2]
 
 
 def run_of(task_id: str, created: int, journal_start: int) -> str:
@@ -275,10 +329,11 @@ def run_of(task_id: str, created: int, journal_start: int) -> str:
 
 
 class FailedAttempt(Struct):
-    """An attempt of a step that was retried: when it ended, and the headline of its error."""
+    """An attempt of a step that was retried: when it ended, the headline of its error, and when the next was due."""
 
     at: int
     error: str
+    retry_at: int = 0
 
 
 class TimelineStep(Struct, kw_only=True):
@@ -299,6 +354,44 @@ class TimelineStep(Struct, kw_only=True):
     retries: list[FailedAttempt] = field(default_factory=list)
     result: Any = None
     error: str = ""
+    purpose: Literal["", "sleep", "timeout", "signal"] = ""
+    """For a timer, what it is for. One for a "signal" is the timeout of a :class:`SignalWait`."""
+    map: int = 0
+    """For a child of a map, the ``number`` of that :class:`TimelineMap`."""
+    began: int = 0
+    """When a child's last attempt began, if that is known. From ``started`` until then, it has waited in its queue."""
+    retry_at: int = 0
+    """For an open step that has failed or snoozed, when its latest or next attempt is due."""
+    child_state: str = ""
+    """For an open child, the state of its task."""
+
+
+class TimelineMap(Struct, kw_only=True):
+    """A ``flow.map`` of the function ``name`` over ``items`` items. The four counts are those of the children begun so far.
+
+    ``ended`` is 0 while one is open. ``slowest`` is the number of the step that has run longest of those that have ended.
+    """
+
+    number: int
+    name: str
+    items: int = 0
+    started: int
+    ended: int = 0
+    open: int = 0
+    done: int = 0
+    failed: int = 0
+    cancelled: int = 0
+    slowest: int = 0
+
+
+class SignalWait(Struct, kw_only=True):
+    """A wait for one of the signals ``names``. ``timer`` is the number of the step that is its timeout, if it has one."""
+
+    names: list[str]
+    started: int
+    ended: int = 0
+    state: Literal["open", "received", "timed_out", "cancelled"] = "open"
+    timer: int = 0
 
 
 class ReceivedSignal(Struct, kw_only=True):
@@ -316,11 +409,14 @@ class Timeline(Struct):
 
     steps: list[TimelineStep] = field(default_factory=list)
     signals: list[ReceivedSignal] = field(default_factory=list)
+    maps: list[TimelineMap] = field(default_factory=list)
+    signal_waits: list[SignalWait] = field(default_factory=list)
 
 
 def timeline(entries: Iterable[Entry]) -> Timeline:
     """Return what a journal says about its workflow."""
     result, ids, worker = Timeline(), set[str](), ""
+    waits, maps = _SignalWaits(result), _Maps(result.steps)
     for entry in entries:
         worker = entry.worker or worker
         for event in (*entry.events, *map(Stopped, entry.cancelled)):
@@ -348,18 +444,110 @@ def timeline(entries: Iterable[Entry]) -> Timeline:
                 started=entry.time,
                 child=row.child,
                 undoes=row.undoes,
+                purpose=_purpose_of(row),
+                map=row.map,
             )
             for number, row in enumerate(entry.commands, len(result.steps) + 1)
         ]
+        waits.add(entry)
+        maps.add(entry)
+    result.maps = maps.summaries()
     return result
 
 
+def _purpose_of(row: Row) -> Literal["", "sleep", "timeout", "signal"]:
+    if row.kind != "timer":
+        return ""
+    if row.digest.startswith(SIGNAL_TIMEOUT):
+        return "signal"
+    return "timeout" if row.digest or row.name else "sleep"
+
+
+class _SignalWaits:
+    """Adds the waits for signals to a timeline that already has the steps of each entry."""
+
+    def __init__(self, result: Timeline) -> None:
+        self._steps, self._waits = result.steps, result.signal_waits
+        self._open: dict[tuple[str, ...], SignalWait] = {}
+
+    def add(self, entry: Entry) -> None:
+        if entry.read or entry.waiting is not None or (self._open and entry.commands):
+            self._update(entry)
+
+    def _update(self, entry: Entry) -> None:
+        noted = self._open if entry.waiting is None else entry.waiting[:MAX_LISTED]
+        waiting = dict.fromkeys(tuple(names) for names in noted if names)
+        read = {which.partition(" ")[2] for which, is_valid in entry.read.items() if is_valid}
+        for names, wait in list(self._open.items()):
+            if not read.isdisjoint(names):
+                wait.state = "received"
+            elif wait.timer and self._steps[wait.timer - 1].state == "done":
+                wait.state = "timed_out"
+            elif names in waiting:
+                continue
+            else:
+                wait.state = "cancelled"
+            self._open.pop(names).ended = entry.time
+        first = len(self._steps) - len(entry.commands) + 1
+        timers = {row.digest: number for number, row in enumerate(entry.commands, first)}
+        for names in waiting:
+            if names not in self._open:
+                self._waits.append(SignalWait(names=list(names), started=entry.time))
+                self._open[names] = self._waits[-1]
+            wait = self._open[names]
+            wait.timer = timers.get(SIGNAL_TIMEOUT + names[0], wait.timer)
+
+
+class _Maps:
+    """Sums up the children of each map. A child that a requeue has replaced does not count."""
+
+    def __init__(self, steps: list[TimelineStep]) -> None:
+        self._steps = steps
+        self._items: dict[int, int] = {}
+        self._replaced: set[int] = set()
+        # By the last entry. They still count, because a dead letter ends with those of a future requeue.
+        self._redone: list[int] = []
+
+    def add(self, entry: Entry) -> None:
+        self._replaced.update(self._redone)
+        self._redone = [n for it in entry.events if isinstance(it, Redo) for n in it.numbers]
+        self._items.update((row.map, row.items) for row in entry.commands if row.items)
+
+    def summaries(self) -> list[TimelineMap]:
+        children: dict[int, list[TimelineStep]] = {}
+        for step in self._steps:
+            if step.map and step.number not in self._replaced:
+                children.setdefault(step.map, []).append(step)
+        return [self._summary(number, steps) for number, steps in children.items()]
+
+    def _summary(self, number: int, steps: list[TimelineStep]) -> TimelineMap:
+        counts = Counter[str](step.state for step in steps)
+        # Without ``began``, the time in the queue cannot be told from the run.
+        durations = {it.number: it.ended - (it.began or it.started) for it in steps if it.ended}
+        return TimelineMap(
+            number=number,
+            name=steps[0].name,
+            items=max(self._items.get(number, 0), len(steps)),
+            started=steps[0].started,
+            ended=0 if counts["open"] else max(step.ended for step in steps),
+            slowest=max(durations, key=durations.__getitem__, default=0),
+            **counts,
+        )
+
+
 def _apply(step: TimelineStep, event: CommandEvent, time: int) -> None:
+    step.retry_at = time + event.pause_ms if isinstance(event, Retry) else 0
+    if isinstance(event, Done | Failed) and event.ran is not None:
+        step.began, time = event.ran[0], sum(event.ran)  # the workflow may have woken up much later
     if isinstance(event, Done):
         step.state, step.ended, step.result = "done", time, msgspec.json.decode(event.result)
     elif isinstance(event, Failed):
         step.state, step.ended, step.error = "failed", time, event.error.text
     elif isinstance(event, Stopped):
         step.state, step.ended = "cancelled", time
-    elif error := event.error if isinstance(event, Retry) else "the worker's lease expired":
-        step.retries.append(FailedAttempt(time, error))
+    elif isinstance(event, Crashed):
+        step.retries.append(FailedAttempt(time, "the worker's lease expired"))
+    elif isinstance(event, Retry) and event.error:
+        step.retries.append(FailedAttempt(time, event.error, step.retry_at))
+    elif isinstance(event, Requeued) and step.retries:
+        step.retries[-1].retry_at = time

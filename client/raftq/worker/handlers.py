@@ -8,7 +8,7 @@ handler sets new values for its task. :mod:`raftq.worker.leases` explains how th
 import asyncio
 import contextvars
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from threading import Lock
@@ -86,6 +86,7 @@ class Context:
         "_wake_writer",
         "call",
         "is_worker_stopping",
+        "latest_status",
         "latest_value",
         "lost",
         "new_stream",
@@ -113,6 +114,7 @@ class Context:
 
         # The last value passed to ``change_value``, for the write loop in :mod:`raftq.worker.leases`.
         self.latest_value: object = UNSET
+        self.latest_status: Mapping[str, Any] | None = None  # likewise for ``change_status``
         self._wake_writer = wake_writer
         self._is_writer_woken = False
 
@@ -123,6 +125,14 @@ class Context:
         be JSON. While the node is full, a value that has grown by over 400 bytes since the last write has to wait.
         """
         self.latest_value = value
+        self._wake()
+
+    def change_status(self, fields: Mapping[str, Any]) -> None:
+        """For a workflow's runner: have these arguments of ``Task.change`` written like a value, but not by the commit."""
+        self.latest_status = fields
+        self._wake()
+
+    def _wake(self) -> None:
         if self._wake_writer is not None and not self._is_writer_woken:
             self._is_writer_woken = True
             self._wake_writer()

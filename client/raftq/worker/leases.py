@@ -89,6 +89,7 @@ class Lease:
         "task",
         "written",
         "written_at",
+        "written_status",
     )
 
     def __init__(self, task: Task, now: float, wake_writer: Callable[[], object]) -> None:
@@ -108,6 +109,7 @@ class Lease:
 
         # Set by ``ValueWrites``.
         self.written: object = UNSET  # the last value from the handler that was written or refused
+        self.written_status: object = None  # likewise
         self.written_at = -math.inf
 
         # Set by the task's ``TaskRun``.
@@ -150,6 +152,11 @@ class Lease:
         """Return the handler's value that still has to be written, or UNSET if there is none."""
         value = self.context.latest_value
         return UNSET if value is self.written or self.is_replaced else value
+
+    def has_unwritten(self) -> bool:
+        """Return whether the handler has set a value or a status that still has to be written."""
+        has_status = self.context.latest_status is not self.written_status and not self.is_replaced
+        return has_status or self.unwritten_value() is not UNSET
 
 
 class LeaseRenewer:
@@ -351,7 +358,7 @@ class LeaseRenewer:
 
     async def _write(self, due: list[Lease]) -> None:
         """Write the new values of these tasks, or as many as fit into one request."""
-        batch = first_batch([lease for lease in due if lease.unwritten_value() is not UNSET])
+        batch = first_batch([lease for lease in due if lease.has_unwritten()])
         if not batch:
             return
         writes = ValueWrites(self._client, self._clock, batch)
@@ -483,7 +490,7 @@ class LeaseRenewer:
     def _extend(self, lease: Lease, task: Task, began_s: float) -> None:
         """Record a renewed version, unless the fallback thread or the event loop has already recorded a newer one."""
         if task.version > lease.task.version:
-            lease.task = task
+            lease.task = msgspec.structs.replace(task, claimed_at=lease.context.task.modified)
             lease.expires_at = began_s + _remaining_s(task)
             self._stats.renewed += 1
 
@@ -496,11 +503,16 @@ def _remaining_s(task: Task) -> float:
 class _Write(NamedTuple):
     lease: Lease
     change: Change
+    value: object  # the latest of the handler, even if an earlier change has written it
+    status: object
+
+    def mark_written(self) -> None:
+        self.lease.written, self.lease.written_status = self.value, self.status
 
 
 def write_at(lease: Lease) -> float:
     """Return when to write the value that the handler has set, or infinity if there is no new value."""
-    if lease.unwritten_value() is UNSET:
+    if not lease.has_unwritten():
         return math.inf
     return lease.written_at + max(WRITE_S, _value_bytes(lease) / WRITE_BYTES_PER_S)
 
@@ -520,7 +532,7 @@ class ValueWrites:
     def __init__(self, client: AsyncClient, clock: Clock, batch: list[Lease]) -> None:
         self._client = client
         self._clock = clock
-        self._writes = [_Write(lease, _value_change(lease)) for lease in batch]
+        self._writes = [_write_of(lease) for lease in batch]
         self.needs_splitting = False
         """Whether several values were refused together. The caller writes them one by one, to find the bad one."""
 
@@ -547,8 +559,9 @@ class ValueWrites:
             return Renewed(renewed=[], lost=[])
         finally:
             WAITS_FOR_CAPACITY.reset(token)
-        for lease, change in self._writes:
-            lease.written, lease.written_at = change.value, self._clock.monotonic()
+        for write in self._writes:
+            write.mark_written()
+            write.lease.written_at = self._clock.monotonic()
         return Renewed(renewed=modified.changed, lost=[])
 
     def _record_refusal(self, error: RaftqError) -> None:
@@ -556,17 +569,21 @@ class ValueWrites:
         if len(self._writes) > 1:  # the error does not say which value is bad
             self.needs_splitting = True
             return
-        lease, change = self._writes[0]
+        lease = self._writes[0].lease
         lease.written_at = self._clock.monotonic()
         if error.code != "store_full":
             _log.warning("the new value of task %s was refused: %s", lease.task.id, error)
-            lease.written = change.value  # so that it is not sent again
+            self._writes[0].mark_written()  # so that it is not sent again
 
 
-def _value_change(lease: Lease) -> Change:
+def _write_of(lease: Lease) -> _Write:
+    value, status = lease.context.value_to_write(), lease.context.latest_status
     # The task keeps its expired leases, because a handler that reports progress can still crash the process.
     kept = lease.task.expired_leases or None
-    return lease.task.change(value=lease.context.value_to_write(), expired_leases=kept)
+    change = lease.task.change(
+        value=UNSET if value is lease.written else value, expired_leases=kept, **status or {}
+    )
+    return _Write(lease, change, value, status)
 
 
 def _value_bytes(lease: Lease) -> int:

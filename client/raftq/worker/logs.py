@@ -30,6 +30,30 @@ def _format_delay(ms: int) -> str:
     return f"{ms / 1_000:g} s" if ms < MINUTE_MS else format_duration(ms)
 
 
+def _exc_info(error: BaseException, *, is_retried: bool) -> Any:
+    """A retry that the handler has asked for is routine, and needs no traceback. A final failure always has one."""
+    frames = frames_of(error)
+    return (
+        None if not frames or (is_retried and own_message(error)) else (type(error), error, frames)
+    )
+
+
+def log_failed_step(
+    task: Task, step: str, error: BaseException, attempt: int, pause_ms: int | None
+) -> None:
+    """Log a failed attempt of a workflow's step. It is retried after ``pause_ms``, unless that is None.
+
+    Even the last failure is only a warning, because the workflow may handle it.
+    """
+    then = "no retry follows" if pause_ms is None else f"retrying in {_format_delay(pause_ms)}"
+    _log.warning(
+        "step %s of task %s of %s failed, attempt %s; %s: %s",
+        *(printable(step), task.id, task.queue, attempt, then, printable(headline(error))),
+        exc_info=_exc_info(error, is_retried=pause_ms is not None),
+        extra={"task": task.id, "queue": task.queue, "attempt": attempt, "step": step},
+    )
+
+
 class TaskLog:
     """Logs about one task, in its handler's context, so that traces and Sentry attribute the lines to that task.
 
@@ -75,7 +99,9 @@ class TaskLog:
     def _log_release(self, name: str, change: Change, took_s: float, waits_for: str) -> None:
         due_ms = change.delay_ms or (change.at or 0) - self.task.modified - took_s * 1_000
         pause = _format_delay(max(0, round(due_ms)))
-        if change.err:  # the code does not match the task, or a workflow's children are refused
+        if change.reason_code == "step_failed":  # its attempt has logged the error
+            self(logging.INFO, "%s is waiting to retry a step", name, seconds=took_s)
+        elif change.err:  # the code does not match the task, or a workflow's children are refused
             text = "%s cannot run here; retrying in %s: %s"
             self(logging.WARNING, text, name, pause, printable(change.err))
         elif waits_for:
@@ -89,11 +115,8 @@ class TaskLog:
         error = completion.error
         is_retried = completion.kind == "retried"
         why, exc_info = printable(change.err or change.cancel), None  # as stored in the task
-        if error is not None and (frames := frames_of(error)):
-            why = printable(headline(error))
-            # A retry that the handler has asked for is routine, and needs no traceback. A final failure always has one.
-            if not (is_retried and own_message(error)):
-                exc_info = (type(error), error, frames)
+        if error is not None and frames_of(error):
+            why, exc_info = printable(headline(error)), _exc_info(error, is_retried=is_retried)
         if is_retried:
             attempt = change.attempt or self.task.attempt + 1
             text = "%s failed, attempt %s; retrying in %s: %s"

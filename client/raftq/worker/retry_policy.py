@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
+import msgspec
 from msgspec import UNSET
 
 from raftq.errors import InvalidRequest
@@ -88,6 +89,8 @@ class RetryPolicy:
 
     def retry_or_move(self, task: Task, error: BaseException) -> Completion:
         """Return what to commit after a failed run or commit: a retry, or a move to another queue."""
+        if task.reason_code == "step_failed":  # a workflow's steps have their own limits
+            task = msgspec.structs.replace(task, attempt=0)
         err = format_error(error)
         attempt = next_attempt(task)
         if isinstance(error, Reject):

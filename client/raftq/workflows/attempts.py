@@ -26,6 +26,7 @@ from raftq.worker.exceptions import RetryError, Snooze, only_error
 from raftq.worker.execution import STUCK_S, WorkerServices
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
+from raftq.worker.logs import log_failed_step
 from raftq.worker.streams import Output
 from raftq.worker.worker import MAX_RETRY_S, RETRY_S
 from raftq.workflows.machine import Command
@@ -228,7 +229,7 @@ class Attempt:
             return wire.Done(command.number, to_raw(encoded), zones or None)
         except Exception as error:  # noqa: BLE001 - a retry would repeat the work, and fail here again
             error.add_note(f"the step {command.row.name} has run, but its result cannot be stored")
-            return wire.Failed(command.number, store_error(error))
+            return self._failed(error)
 
     def state(self) -> RunState:
         """Return the workflow's job, for middlewares, and for an ``enqueue`` or ``result`` in the step."""
@@ -285,7 +286,7 @@ class Attempt:
         elif not isinstance(error, Exception):
             error = RuntimeError(f"the step raised {error!r}")
         if self._is_final(error):
-            return wire.Failed(number, store_error(error))
+            return self._failed(error)
         if isinstance(error, Snooze):
             return wire.Retry(number, error.delay_ms)
         pause_ms = error.delay_ms if isinstance(error, RetryError) else None
@@ -294,4 +295,14 @@ class Attempt:
                 RETRY_S if config.backoff_s is None else config.backoff_s, MAX_RETRY_S
             )
             pause_ms = round(backoff.delay_s(failures) * 1_000)
+        self._log_failure(error, pause_ms)
         return wire.Retry(number, pause_ms, headline(error)[:MAX_RETRY_ERROR_CHARS])
+
+    def _failed(self, error: BaseException) -> wire.Failed:
+        self._log_failure(error, None)
+        return wire.Failed(self._command.number, store_error(error))
+
+    def _log_failure(self, error: BaseException, pause_ms: int | None) -> None:
+        if self._on_end is not None:  # otherwise it was abandoned, and logged then
+            task, command = self._environment.context.task, self._command
+            log_failed_step(task, command.row.name, error, command.failures + 1, pause_ms)

@@ -66,12 +66,13 @@ def event_of(outcome: LogRecord, number: int) -> wire.Event:
     try:
         result = msgspec.json.decode(outcome.value or b"{}", type=wire.ChildResult)
         to_raw(result.error or result.zones)
+        ran = (result.began, outcome.at - result.began) if 0 < result.began <= outcome.at else None
         if result.error is not None or has_failed:
             error = result.error or store_error(RuntimeError(outcome.text))
-            return wire.Failed(number, error, result.can_resume)
+            return wire.Failed(number, error, result.can_resume, ran)
         if result.omitted:
             raise TooLarge(result.omitted)
-        return wire.Done(number, to_raw(result.value), result.zones)
+        return wire.Done(number, to_raw(result.value), result.zones, ran)
     except RaftqError as refusal:
         return wire.Failed(number, store_error(refusal))
     except (msgspec.MsgspecError, RecursionError) as reason:

@@ -163,7 +163,7 @@ class Workflow(JobFunction[P, R_co]):
     def check_journal(self, entries: list[wire.Entry], task: Task) -> None:
         """Raise CodeChanged unless a worker with this code would continue the workflow with this journal and task."""
         self._inspect_once()
-        machine = Machine(self.body)
+        machine = Machine(self.body, task.id, task.key)
         try:
             machine.replay(entries)
             if not machine.has_started():

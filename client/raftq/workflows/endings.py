@@ -6,10 +6,11 @@ from typing import Any, Final
 from msgspec import UNSET
 
 from raftq.jobs import job_state, results
+from raftq.jobs.current import MAX_PROGRESS_BYTES
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.incompatible import MAX_INCOMPATIBLE_MS, incompatible_pause_ms
 from raftq.jobs.serialization.header import ZONES
-from raftq.model.tasks import Change, Modification, Task, next_attempt
+from raftq.model.tasks import MAX_ATTEMPT, Change, Modification, Task, next_attempt
 from raftq.wire import workflows as wire
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.documents import ReasonCode
@@ -18,14 +19,14 @@ from raftq.wire.forks import fork_advice
 from raftq.wire.jobs import ON_REQUEST
 from raftq.worker.completions import Completion, Kind
 from raftq.worker.error_text import format_error, truncate
+from raftq.workflows import status
 from raftq.workflows.compatibility import CodeChanged, is_started_job
 from raftq.workflows.journal import Journal, count_fitting
-from raftq.workflows.machine import CHILD_KINDS, Machine
+from raftq.workflows.machine import Machine
 
 REFUSAL_PAUSE_MS: Final = 5_000  # before refused children are tried again
 MAX_SLEEP_MS: Final = 30 * DAY_MS  # also without a timer
 TIMED_OUT: Final = "it has reached its timeout"
-MAX_LISTED: Final = 100  # signals and children in ``Waits``
 # A child with a longer journal cannot be resumed, because its copy must fit into a request beside its parent's entry.
 MAX_RESUMED_ENTRIES: Final = 900
 MAX_RESUMED_BYTES: Final = 2**20
@@ -36,43 +37,47 @@ class Endings:
 
     def __init__(self, function: JobDefinition, task: Task, journal: Journal, keep_ms: int) -> None:
         self._function, self._task, self._journal, self._keep_ms = function, task, journal, keep_ms
+        self.progress: bytes | None = None
+        """The progress to store, as JSON, once it has differed from that of the claimed task."""
 
     def sleep(self, machine: Machine, now_ms: int, refusal: str) -> Completion:
         """Release the task until its next timer or retry. ``refusal`` says why children could not be enqueued."""
-        commands = machine.open.values()
-        times = [max(1, command.at) for command in commands if command.kind in ("timer", "step")]
-        names = dict.fromkeys(name for names in machine.receivers.values() for name in names)
-        waits = wire.Waits(
-            signals=list(names)[:MAX_LISTED],
-            children=[c.row.child for c in commands if c.kind in CHILD_KINDS][:MAX_LISTED],
-            until=min(times, default=0),
-            problem=self._problem("children_refused", refusal, now_ms) if refusal else None,
-        )
-        at = min([*times, now_ms + (REFUSAL_PAUSE_MS if refusal else MAX_SLEEP_MS)])
+        waits = status.waits_of(machine, now_ms, is_held=False)
+        waits.problem = self._problem("children_refused", refusal, now_ms) if refusal else None
+        latest = now_ms + (REFUSAL_PAUSE_MS if refusal else MAX_SLEEP_MS)
+        at = min(waits.until or latest, latest)
+        failures = sum(step.failures for step in status.failing_steps(machine))
         change = self._task.change(
             delay=None if at > now_ms else 0,
             at=at if at > now_ms else None,
-            attempt=0,
-            err=refusal,
+            attempt=min(failures, MAX_ATTEMPT),
             suspend=True,
-            status=waits,
+            **status.fields_of(waits),
         )
-        awaited = [f"the signal {' or '.join(waits.signals)}"] if waits.signals else []
+        awaited = [f"signal {' or '.join(waits.signals)}"] if waits.signals else []
         awaited += ["its children"] if waits.children else []
         return self._journal.completion(self._ending("released", change, " and ".join(awaited)))
+
+    def _value_after(self, change: Change) -> object:
+        """Return the value for a change, with the progress, and without the mark of a worker that has this as a job."""
+        value = change.value
+        is_marked = job_state.INCOMPATIBLE_SINCE in job_state.header_of(self._task)
+        if is_marked and value is UNSET and change.reason_code != "incompatible":
+            value = job_state.base_value(self._task)
+        # A cancellation must fit into a full store.
+        if self.progress is None or (change.cancel and len(self.progress) > MAX_PROGRESS_BYTES):
+            return value
+        return status.with_progress(self._task.value if value is UNSET else value, self.progress)
 
     def _ending(
         self, kind: Kind, change: Change, waits_for: str = "", error: BaseException | None = None
     ) -> Completion:
-        # A worker that has this function as a job has marked the task.
-        is_marked = job_state.INCOMPATIBLE_SINCE in job_state.header_of(self._task)
-        if is_marked and change.value is UNSET and change.reason_code != "incompatible":
-            change = replace(change, value=job_state.base_value(self._task))
-        commit = Modification(changes=[replace(change, seen=self._journal.seen)])
+        change = replace(change, value=self._value_after(change), seen=self._journal.seen)
+        commit = Modification(changes=[change])
         return Completion(kind=kind, modification=commit, waits_for=waits_for, error=error)
 
     def _problem(self, code: Any, text: str, now_ms: int) -> wire.StuckReason:
-        last = self._journal.last_problem
+        last = self._journal.last_status.problem
         since = last.since if last is not None and last.code == code else now_ms
         return wire.StuckReason(code, truncate(text), since)
 
@@ -120,7 +125,7 @@ class Endings:
         if state == "finished":
             task = self._task
             change = job_state.move_to_done(task, self._function.queue, self._keep_ms, **value)
-            change = replace(change, result=results.of_success(task, value))
+            change = replace(change, result=results.of_success(task, value, machine.started_ms))
             return self._journal.completion(self._ending("done", change))
         if machine.has_timed_out:
             return self.cancelled(TIMED_OUT, "timed_out")
@@ -133,7 +138,7 @@ class Endings:
         """
         task, failure = self._task, machine.failure(error)
         # Failures are grouped by the start of their error, so it names the step, but none of its arguments.
-        step = failure.source.replace("/", ".").rpartition(".")[2]
+        step = wire.short_name(failure.source)
         err = f"{step}: {format_error(error)}" if step else format_error(error)
         code: ReasonCode = "failed"
         if failure.has_undo_failed:
@@ -150,13 +155,16 @@ class Endings:
             err=truncate(err),
             reason_code=code,
             status=wire.Waits(),
-            result=results.of_failure(task, error, can_resume=is_short and not failure.needs_fork),
+            result=results.of_failure(
+                task, error, machine.started_ms, can_resume=is_short and not failure.needs_fork
+            ),
         )
         last = wire.Entry(now_ms, [failure.redo])
         return self._journal.completion(self._ending("moved", change, error=error), [last])
 
     def _restart(self, machine: Machine, value: dict[str, Any], now_ms: int) -> Completion:
-        of_old_run = (ZONES, job_state.JOBS, *job_state.TEMPORARY_FIELDS)
+        self.progress = None
+        of_old_run = (ZONES, job_state.JOBS, job_state.PROGRESS, *job_state.TEMPORARY_FIELDS)
         header = job_state.without_fields(job_state.header_of(self._task), *of_old_run)
         value = job_state.with_header(value, header | job_state.header_of_value(value))
         change = self._task.change(delay=0, value=value, attempt=0, err="", status=wire.Waits())

@@ -9,18 +9,31 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
 from random import Random
-from typing import Any, Final, Literal, NamedTuple, NoReturn, ParamSpec, Self, TypeVar, overload
+from typing import (
+    Any,
+    Final,
+    Literal,
+    NamedTuple,
+    NoReturn,
+    ParamSpec,
+    Self,
+    TypeVar,
+    cast,
+    overload,
+)
 from uuid import UUID
+
+import msgspec
 
 from raftq.errors import MisuseError
 from raftq.jobs.config import exceptions_of
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.job_state import with_header
-from raftq.jobs.serialization.arguments import check_hint
+from raftq.jobs.serialization.arguments import check_hint, encode
 from raftq.jobs.serialization.stored_errors import NOT_JSON, name_of, to_json_types
 from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_ms, duration_s
-from raftq.wire.workflows import Kind, Row
+from raftq.wire.workflows import SIGNAL_TIMEOUT, Kind, Row
 from raftq.worker.handlers import is_async_function
 from raftq.workflows import values
 from raftq.workflows.attempts import StepCall
@@ -35,6 +48,7 @@ T = TypeVar("T")
 LONG_ENTRIES: Final = 500  # from this length of the journal on, ``is_long`` advises a restart
 LONG_BYTES: Final = 4 * 2**20  # and from this size of its results and signals
 MAP_CONCURRENCY: Final = 100
+MAX_PROGRESS_BYTES: Final = 32 * 1024  # as JSON; enough for a draft that a person has to approve
 _SCALARS: Final = (str, int, float, bool, type(None))
 
 _log = logging.getLogger("raftq.worker")
@@ -45,6 +59,21 @@ class ChildCall(NamedTuple):
 
     function: JobFunction[..., Any]
     insert: Insert
+
+
+class _ReplaySilentLogger(logging.LoggerAdapter[logging.Logger]):
+    """Also silent while ``finally`` blocks run because the workflow leaves its worker."""
+
+    def __init__(self, name: str, machine: Machine) -> None:
+        super().__init__(logging.getLogger(name))
+        self._machine = machine
+
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802 - overrides
+        is_silent = self._machine.is_replaying or self._machine.loop.is_closed()
+        return not is_silent and self.logger.isEnabledFor(level)
+
+    def process(self, msg: Any, kwargs: Any) -> tuple[Any, Any]:
+        return msg, kwargs  # the base class would drop the caller's ``extra``
 
 
 class BaseFlow:
@@ -92,6 +121,59 @@ class BaseFlow:
         other._name, other._undo = name or self._name, undo or self._undo  # noqa: SLF001 - a copy
         other._retry_if = retry_if or self._retry_if  # noqa: SLF001 - a copy
         return other
+
+    @property
+    def id(self) -> str:
+        """The id of the workflow. A restart keeps it.
+
+        A fork has its own id from its first new step on. Before that, this is the original's, which the reused steps have
+        seen. For a link that should survive a fork, use :attr:`key`.
+        """
+        return self._machine.id
+
+    @property
+    def key(self) -> str:
+        """The key with which the workflow was enqueued, or "". Forks and restarts keep it."""
+        return self._machine.key
+
+    @property
+    def log(self) -> "logging.LoggerAdapter[logging.Logger]":
+        """The logger of the workflow's module, but silent during replay.
+
+        Like a step, a line is repeated if the worker dies before the next journal entry is stored.
+        """
+        return _ReplaySilentLogger(self._workflow.function.__module__, self._machine)
+
+    @property
+    def progress(self) -> Any:
+        """The last value that the body has assigned, as JSON types, or None. A restart resets it.
+
+        It is stored within two seconds, and appears in ``handle.status().progress``, ``raftq get`` and the dashboard. The
+        journal does not record it, so you can add and change assignments while workflows are in progress.
+
+        Raises:
+            TypeError: the progress is not JSON-serializable.
+            ValueError: the progress has more than 32 KiB.
+        """
+        return msgspec.json.decode(self._machine.progress)
+
+    @progress.setter
+    def progress(self, progress: object) -> None:
+        encoded = encode(progress, "progress")
+        text = msgspec.json.encode(encoded)
+        if len(text) > MAX_PROGRESS_BYTES:
+            raise ValueError(
+                f"the progress has {len(text)} bytes; the limit is {MAX_PROGRESS_BYTES}"
+            )
+        values.to_raw(encoded)  # refuses nesting that the task's value could not have
+        self._check_caller()
+        self._machine.progress = text
+
+    def _check_caller(self) -> None:
+        if not self._machine.loop.is_running():
+            raise MisuseError("only the body of a workflow can use its flow; a step cannot")
+        if self._machine.loop.is_closed():
+            raise GeneratorExit  # a ``finally`` block runs because the workflow leaves this worker
 
     @property
     def random(self) -> Random:
@@ -238,12 +320,6 @@ class AsyncFlow(BaseFlow):
             command.undo = partial(plain.step, self._undo)  # type: ignore[assignment] # it returns a Command
         return command
 
-    def _check_caller(self) -> None:
-        if not self._machine.loop.is_running():
-            raise MisuseError("only the body of a workflow can use its flow; a step cannot")
-        if self._machine.loop.is_closed():
-            raise GeneratorExit  # a ``finally`` block runs because the workflow leaves this worker
-
     @overload
     def map(
         self,
@@ -298,23 +374,29 @@ class AsyncFlow(BaseFlow):
         self._check_caller()
         concurrency = self._machine.concurrency_of(f"{function.queue} {len(results)}", concurrency)
         remaining, errors = iter(enumerate(results)), list[Exception]()
-        budget = MapBudget(self._machine, len(results))
+        budget, counts = MapBudget(self._machine, len(results)), self._machine.children
+        number = counts.begin_map(len(results))
 
         async def run_children() -> None:
             for index, item in remaining:
+                counts.unstarted -= 1
                 if errors:
                     return
                 try:
-                    child = self.child(function, item)
+                    child = cast(Command, self.child(function, item))
+                    child.row.map, child.row.items = number, 0 if index else len(results)
                     results[index] = await child
                     errors.extend(budget.errors_after(child))
                 except Exception as error:  # noqa: BLE001 - it is returned or raised below
                     results[index] = error
                     errors.extend([] if return_exceptions else [error])
 
-        async with asyncio.TaskGroup() as group:
-            for _ in range(min(concurrency, len(results))):
-                group.create_task(run_children())
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(min(concurrency, len(results))):
+                    group.create_task(run_children())
+        finally:
+            counts.end_map(sum(1 for _ in remaining))
         if errors:
             raise errors[0]
         return results
@@ -401,7 +483,7 @@ class AsyncFlow(BaseFlow):
         return name, value
 
     def _timeout_of(self, names: tuple[str, ...], timeout: Duration | None) -> Command | None:
-        machine, purpose = self._machine, f"signal {names[0]}"
+        machine, purpose = self._machine, SIGNAL_TIMEOUT + names[0]
         if timeout is not None:
             return machine.timer(self._time_after(timeout), purpose)
         # An earlier release may have had a timeout, which may have expired.

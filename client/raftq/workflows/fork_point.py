@@ -13,14 +13,16 @@ from raftq.workflows.matching import C, is_optional
 
 
 class ForkPoint(Generic[C]):
-    """Calls ``reseed`` with the fork's own seed at the fork point. ``pending`` returns the commands not yet recorded."""
+    """At the fork point, calls ``on_pass`` with its entry. ``pending`` returns the commands not yet recorded."""
 
-    def __init__(self, reseed: Callable[[str], None], pending: Callable[[], Iterable[C]]) -> None:
+    def __init__(
+        self, on_pass: Callable[[Entry], None], pending: Callable[[], Iterable[C]]
+    ) -> None:
         self.is_passed = False
         """Whether the body is between the fork point and ``Forked``."""
         self.asked: list[C] = []
         """The commands that were pending at the fork point, if that is in the current entry."""
-        self._reseed, self._pending = reseed, pending
+        self._on_pass, self._pending = on_pass, pending
         self._entries: Sequence[
             Entry
         ] = ()  # the rest of the journal, while the fork point is ahead
@@ -53,7 +55,7 @@ class ForkPoint(Generic[C]):
             forked = (it for it in entries[1:] if any(isinstance(e, Forked) for e in it.events))
             self._recorded_patches = next((entry.patches for entry in forked), None)
             self._entries, self.is_passed, self.asked = (), True, list(self._pending())
-            self._reseed(entries[0].fork)
+            self._on_pass(entries[0])
 
     def patched(self, name: str) -> bool:
         """Return whether the code of the fork's first worker has this patch."""

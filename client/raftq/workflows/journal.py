@@ -86,8 +86,8 @@ class Journal:
         self.length = self.size_bytes = 0
         self.unread = 0
         """How many records the inbox had at the last read, less those that entries have taken since."""
-        self.last_problem: wire.StuckReason | None = None  # of the last release
         self.has_stream = False  # whether an earlier claim has emitted
+        self.last_status = wire.Waits()  # at the claim
         self._services = services
         self._task = task
         self._start = self._end = self._inbox_start = 0
@@ -106,7 +106,7 @@ class Journal:
         self._end, self._inbox_start = logs.journal.end, logs.inbox.start
         self._start, self.has_stream = logs.journal.start, logs.stream.end > 0
         self.unread = logs.inbox.end - logs.inbox.start
-        self.last_problem = wire.decode_waits(logs.status or b"{}").problem
+        self.last_status = wire.decode_waits(logs.status or b"{}")
         return [wire.decode_entry(text) for text in texts], logs.inbox.records
 
     def step_in_stream(self, number: int) -> str:

@@ -16,6 +16,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from copy import deepcopy
+from itertools import chain, islice
 from random import Random
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
@@ -29,6 +30,7 @@ from raftq.wire.workflows import Entry, Event, Row
 from raftq.worker.error_text import headline
 from raftq.worker.exceptions import Reject, only_error
 from raftq.workflows import matching
+from raftq.workflows.child_counts import ChildCounts
 from raftq.workflows.compatibility import CodeChanged, difference, for_replay
 from raftq.workflows.fork_point import ForkPoint
 from raftq.workflows.loop import BodyLoop, OrderedFuture, OrderedTask
@@ -37,6 +39,8 @@ from raftq.workflows.matching import describe, is_optional
 MAX_CARRIED_IDS: Final = 1_000  # a restart remembers the ids of so many signals
 _IDS_PER_EVENT: Final = 100  # which keeps it smaller than the largest signal
 _MAX_AWAITED: Final = 100  # signals that an entry notes
+_MAX_NOTED_RECEIVES: Final = 20  # in ``Entry.waiting``, which each change repeats
+_MAX_NOTED_NAMES: Final = 10  # of each
 CHILD_KINDS: Final = ("job", "workflow")  # commands that another task completes
 
 Decode: TypeAlias = Callable[[Any, Any], Any]  # takes a result as JSON types, and its time zones
@@ -77,6 +81,7 @@ class Command(OrderedFuture):
     result_bytes = 0
     at = 0  # when the timer fires, or the next attempt begins
     failures = 0
+    last_error = ""
     crashes = 0
     must_stop = False
     can_resume = False  # whether it is a failed child workflow that a requeue can continue
@@ -115,7 +120,15 @@ class Command(OrderedFuture):
 class Machine:
     """The state of one workflow. Close it after use."""
 
-    def __init__(self, body: Body) -> None:
+    started_ms = 0  # when this task began the body
+    progress = b"null"  # as JSON
+    outcome: Outcome | None = None
+    is_cancel_requested = has_timed_out = is_replaying = False
+    cancel_reason = ""
+
+    def __init__(self, body: Body, id_: str = "", key: str = "") -> None:
+        self.id, self.key = id_, key  # a copied journal overrides the id, up to its end
+        self.children = ChildCounts(self._unfinished_children)
         self.loop = BodyLoop(self.timer)
         self.pending: dict[Command, None] = {}
         self.open: dict[int, Command] = {}
@@ -128,10 +141,8 @@ class Machine:
         self._new_patches: list[str] = []
         self._new_receivers: list[asyncio.Future[Any]] = []
         self._new_maps: dict[str, int] = {}
-        self.outcome: Outcome | None = None
-        self.is_cancel_requested = self.has_timed_out = False
-        self.cancel_reason = ""
-        self.fork_point = ForkPoint[Command](self._reseed, lambda: self.pending)
+        self._noted_waiting: list[list[str]] = []  # the last ``Entry.waiting``
+        self.fork_point = ForkPoint[Command](self._become_fork, lambda: self.pending)
         self.predecessors: list[str] = []  # if it is a fork
         self.undos: dict[Command, Any] = {}  # the results of the steps that may need their undo
         self.entry_count = self.event_count = self.command_count = 0
@@ -142,7 +153,6 @@ class Machine:
         self._timeout_ms = self._redone_ms = 0
         self._deadline: Command | None = None
         self._main: asyncio.Task[None] | None = None
-        self.is_replaying = False
         self._recorded_patches: list[str] | None = None  # of the replayed entry, if it is decided
         self._patches: dict[str, bool] = {}
         self._retired: set[str] = set()
@@ -174,6 +184,7 @@ class Machine:
         for entry in entries:
             self._recorded_signals |= entry.read
             self._recorded_maps |= entry.maps
+            self._noted_waiting = self._noted_waiting if entry.waiting is None else entry.waiting
         for index, entry in enumerate(entries):
             self._recorded_patches = None if index in undecided else entry.patches
             self.fork_point.look_in(entries, index)
@@ -273,15 +284,22 @@ class Machine:
         entry.cancelled = self.cancelled_timers
         if not self.is_replaying:
             del entry.awaited[_MAX_AWAITED:]
+            receiving = self._receiving()
+            entry.waiting = None if receiving == self._noted_waiting else receiving
         if sum(row.kind == "timer" for row in entry.commands) > 1:
             entry.python = matching.PYTHON
         return entry
+
+    def _receiving(self) -> list[list[str]]:
+        distinct = islice(dict.fromkeys(map(tuple, self.receivers.values())), _MAX_NOTED_RECEIVES)
+        return [list(names[:_MAX_NOTED_NAMES]) for names in distinct]
 
     def record(self, commands: Sequence[Command], rows: Sequence[Row]) -> None:
         """Open the commands of an entry that has just been stored with these rows."""
         for command, row in zip(commands, rows, strict=True):
             self._open(command, row)
         self.entry_count, self.cancelled_timers = self.entry_count + 1, []
+        self._noted_waiting = self._receiving()
         self._clear_notes()
 
     def _open(self, command: Command, row: Row) -> None:
@@ -308,6 +326,9 @@ class Machine:
             return "the code ends"
         names = [name for names in self.receivers.values() for name in names]
         return f"the code waits for {f'the signal {names[0]}' if names else 'something else'}"
+
+    def _unfinished_children(self) -> Iterator[Command]:
+        return (it for it in chain(self.open.values(), self.pending) if it.kind in CHILD_KINDS)
 
     def has_started(self) -> bool:
         return self._main is not None
@@ -376,10 +397,10 @@ class Machine:
             self._random = Random(self._seed)  # noqa: S311 - it has to be repeatable
         return self._random
 
-    def _reseed(self, seed: str) -> None:
-        self._seed = seed
+    def _become_fork(self, entry: Entry) -> None:
+        self._seed, self.id = entry.fork, entry.fork_id
         if self._random is not None:  # the body may hold on to it
-            self._random.seed(seed)
+            self._random.seed(self._seed)
 
     def blame(self, command: Command, error: Exception) -> Exception:
         """Record that a command is the cause of an error, and return the error."""
@@ -479,7 +500,9 @@ class Machine:
 
     def _on_start(self, start: wire.Start) -> None:
         self._run_name, self._timeout_ms = start.seed, start.timeout_ms
-        self._seed = self._seed or start.seed
+        if not self._seed:  # otherwise this is a fork at the first step
+            self._seed, self.id = start.seed, start.id or self.id
+        self.started_ms = self.loop.now_ms
         begin = self._body(self, start)
         self._main = self.loop.create_task(self._run(begin))
 
@@ -543,7 +566,15 @@ class Machine:
     def _on_retry(self, retry: wire.Retry) -> None:
         command = self.open[retry.number]
         command.failures += bool(retry.error)
+        command.last_error = retry.error or command.last_error
         command.at = self.loop.now_ms + retry.pause_ms
+
+    def _on_requeued(self, requeued: wire.Requeued) -> None:
+        command = self.open[requeued.number]
+        command.failures, command.at = 0, self.loop.now_ms
+
+    def _on_resumed(self, resumed: wire.Resumed) -> None:
+        self.id, self.started_ms = resumed.id, self.loop.now_ms
 
     def _on_crashed(self, crashed: wire.Crashed) -> None:
         self.open[crashed.number].crashes += 1
@@ -559,6 +590,8 @@ class Machine:
         result, command.result_bytes = None, len(done.result)
         if command.kind == "timer":
             self._last_timer = command
+        elif command.kind in CHILD_KINDS:
+            self.children.add_end(has_succeeded=True)
         if command.decode is not None:
             try:
                 result = command.decode(msgspec.json.decode(done.result), done.zones)
@@ -593,6 +626,8 @@ class Machine:
 
     def _close_unsuccessful(self, number: int) -> Command:
         command = self.open.pop(number)
+        if command.kind in CHILD_KINDS:
+            self.children.add_end(has_succeeded=False)
         self._failures.append((command.cancelled_at or self.event_count, command))
         return command
 

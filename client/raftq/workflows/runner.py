@@ -24,18 +24,19 @@ from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.task_logs import Append
 from raftq.model.tasks import Change, Insert, Task
 from raftq.wire import workflows as wire
-from raftq.wire.forks import fork_advice, has_failed
+from raftq.wire.forks import copy_of, fork_advice, has_failed
 from raftq.wire.jobs import ON_REQUEST
 from raftq.wire.task_logs import LogRecord
 from raftq.wire.workflows import MAX_ENTRIES, MAX_ENTRY_COMMANDS, MAX_JOURNAL_BYTES
 from raftq.worker.completions import Completion
+from raftq.worker.contexts import running_task
 from raftq.worker.exceptions import Reject, Snooze
 from raftq.worker.execution import WorkerServices
 from raftq.worker.handlers import Context
 from raftq.worker.retry_policy import SUSPECT_EXPIRED_LEASES
 from raftq.worker.streams import Output
 from raftq.worker.worker import MAX_EXPIRED_LEASES
-from raftq.workflows import children, compatibility
+from raftq.workflows import children, compatibility, status
 from raftq.workflows.attempts import Attempt, StepEnvironment
 from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.endings import Endings
@@ -43,7 +44,7 @@ from raftq.workflows.journal import Draft, Journal, count_fitting, read_journal
 from raftq.workflows.machine import CHILD_KINDS, Body, Command, Machine
 from raftq.workflows.values import to_raw
 
-POLL_S: Final = 1.0  # how often the inbox is read while a step runs
+POLL_S: Final = 1.0  # how often the inbox is read, and the status is reported, while a step runs
 # Expired leases in one step. Fewer than a worker's ``max_expired_leases``, so that the body can still compensate.
 MAX_CRASHES: Final = 5
 # Of both limits, for a cancellation and its undos.
@@ -82,7 +83,7 @@ class Runner:
         self._program, self._services, self._task, self._context = program, services, task, context
         self._header = read_header(task.value)
         keep_ms = job_state.keep_ms_of(task, program.function.config.keep_ms) or 0
-        self._machine = Machine(program.body)
+        self._machine = Machine(program.body, task.id, task.key)
         self._journal = Journal(services, task)
         self._endings = Endings(program.function, task, self._journal, keep_ms)
         self._environment = StepEnvironment(
@@ -95,12 +96,14 @@ class Runner:
         self._worker_name = services.client.claimant  # for the first entry of this claim
         self._refusal = ""  # why children are still pending
         self._interruption: Snooze | None = None  # ends the claim; see ``_end_attempt``
+        self._reported: wire.Waits | None = None  # during this claim
+        self._progress = status.progress_of(task)  # the last that was claimed or reported
         # By the number of an open command.
         self._attempts: dict[int, Attempt] = {}
         self._alarms: dict[int, asyncio.TimerHandle] = {}
         self._handled: set[int] = set()  # it has an outcome in ``_events``, or was told to stop
         # Times.
-        self._poll_at_s = 0.0
+        self._poll_at_s = self._report_at_s = 0.0
         self._min_now_ms = task.modified
         self._clock_offset_ms = task.modified - services.client.clock.monotonic() * 1_000
 
@@ -117,7 +120,10 @@ class Runner:
     async def run(self) -> Completion:
         """Run until the workflow has ended or only waits, and return the commit."""
         self._refuse_incomplete_fork()
-        self._poll_at_s = self._loop.time() + POLL_S
+        if self._task.reason_code == "step_failed":
+            # The body's log records do not count the attempts of its steps.
+            running_task.set(msgspec.structs.replace(self._task, attempt=0))
+        self._poll_at_s = self._report_at_s = self._loop.time() + POLL_S
         entries, self._first_mail = await self._journal.read()
         if successor := self._header.successor:  # someone has moved it back
             return self._endings.cancelled(f"it was forked as {successor}", "forked")
@@ -167,6 +173,10 @@ class Runner:
         if self._machine.fork_point.is_passed:
             forked = wire.Forked(self._program.timeout_ms)
             self._events.append(TimedEvent(0, forked))
+        elif self._machine.id != self._task.id:
+            self._events.append(TimedEvent(0, wire.Resumed(self._task.id)))
+        for step in status.requeued_steps(self._machine, self._task, self._journal.last_status):
+            self._events.append(TimedEvent(0, wire.Requeued(step.number)))
         if self._task.expired_leases:
             self._record_crash()
 
@@ -226,6 +236,7 @@ class Runner:
             if self._has_recovered_from_crashes():
                 raise Snooze(0)  # resets the count, so that the workflow no longer runs alone
             await self._begin_work()
+            self._report()
             if expects_mail and not context.is_worker_stopping:
                 self._poll_at_s = 0.0
             elif self._events or (has_appended and not self._refusal and machine.recordable()):
@@ -266,7 +277,27 @@ class Runner:
         must_cancel = command.must_stop and command.undo is None
         return bool(command.row.child) and (not must_cancel or command.number in self._handled)
 
+    def _report(self) -> None:
+        """Have the status and the progress stored during a long claim. A short one leaves them to its commit."""
+        if self._loop.time() < self._report_at_s:
+            return
+        self._report_at_s = self._loop.time() + POLL_S / 2  # so that no poll comes just too early
+        waits = status.waits_of(self._machine, self._now_ms(), is_held=True)
+        if waits != self._reported and not self._refusal:
+            self._reported = waits
+            self._context.change_status(status.fields_of(waits))
+        if self._note_progress():
+            self._context.change_value(status.with_progress(self._task.value, self._progress))
+
+    def _note_progress(self) -> bool:
+        """Pass the progress on to the commit, and return whether it has changed."""
+        has_changed = self._machine.progress != self._progress
+        if has_changed:
+            self._progress = self._endings.progress = self._machine.progress
+        return has_changed
+
     def _end_claim(self) -> Completion:
+        self._note_progress()
         if not self._machine.is_over():
             return self._endings.sleep(self._machine, self._now_ms(), self._refusal)
         self._warn_about_unread_signals()
@@ -413,6 +444,7 @@ class Runner:
         for command in [command for command in inserts if command.resumes]:
             entries = await read_journal(self._services.client, command.resumes)
             if has_failed(entries) and (id_ := inserts[command].id):
+                entries = copy_of(entries, command.resumes)
                 copies += [Append(id_, 0, position, it) for position, it in enumerate(entries)]
             else:
                 del inserts[command]

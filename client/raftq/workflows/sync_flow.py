@@ -63,12 +63,16 @@ class BodyThread:
         except BaseException as error:  # noqa: BLE001 - raised on the loop
             self._requests.put((None, None, error))
 
-    def call(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Await ``request()`` on the workflow's loop, and return its result."""
+    def check_caller(self) -> None:
+        """Raise ``MisuseError`` unless the body is the caller."""
         if threading.current_thread() is not self._thread:
             raise MisuseError(
                 "only the body of a workflow can use its flow; a step or thread cannot"
             )
+
+    def call(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Await ``request()`` on the workflow's loop, and return its result."""
+        self.check_caller()
         self._requests.put((request, None, None))
         result: T = _unwrap(*self._responses.get())
         return result
@@ -99,6 +103,9 @@ class Flow(BaseFlow):
 
     def _await(self, request: Callable[[Any], Awaitable[Any]]) -> Any:
         return self._body.call(lambda: request(AsyncFlow.like(self)))
+
+    def _check_caller(self) -> None:
+        self._body.check_caller()
 
     @overload
     def step(

@@ -39,7 +39,7 @@ AfterNeeds: TypeAlias = Annotated[str, ("", "success", NEEDS_RESULT)]  # "" is a
 ReasonCode: TypeAlias = Annotated[
     str,
     ("", "cancelled", "expired", "replaced", "dependency_failed", "timed_out", "forked", "failed", "needs_fork",
-     "leases_expired", "incompatible", "undo_failed"),
+     "leases_expired", "incompatible", "undo_failed", "step_failed"),
 ]  # fmt: skip
 
 

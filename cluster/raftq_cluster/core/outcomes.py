@@ -369,10 +369,11 @@ class QueueStats(NamedTuple):
     # What ``max_running`` limits: the claimed tasks and the admitted workflows. None if that equals ``claimed``.
     running: int | None = None
     woken: int | None = None  # the ready tasks that are admitted workflows; None if there are none
+    suspended: int = 0  # another part of ``delayed``
 
 
 class QueueTotals(NamedTuple):
-    """Task counts, summed over many queues. Each task is counted once.
+    """Task counts, summed over many queues. Each task is counted once, but ``suspended`` is a part of ``delayed``.
 
     ``ready`` and ``oldest_ready_at`` cover the queues that are not paused; ``paused`` counts the ready tasks of paused
     queues. ``failed`` counts the tasks in dead-letter queues, and ``finished`` the tasks that keep the results of jobs.
@@ -386,11 +387,14 @@ class QueueTotals(NamedTuple):
     failed: int = 0
     finished: int = 0
     oldest_ready_at: int | None = None
+    suspended: int = 0
 
-    def plus(self, counts: Iterable[tuple[Role, int, int, int, int | None, bool]]) -> "QueueTotals":
+    def plus(
+        self, counts: Iterable[tuple[Role, int, int, int, int | None, bool, int]]
+    ) -> "QueueTotals":
         """Return these totals plus the counts of more queues, each in the form that ``Queue.counts`` returns."""
-        queues, ready, paused, claimed, delayed, failed, finished, oldest = self
-        for role, tasks, ready_here, claimed_here, oldest_here, is_paused in counts:
+        queues, ready, paused, claimed, delayed, failed, finished, oldest, suspended = self
+        for role, tasks, ready_here, claimed_here, oldest_here, is_paused, suspended_here in counts:
             queues += 1
             if role == "dead_letter":
                 failed += tasks
@@ -399,6 +403,7 @@ class QueueTotals(NamedTuple):
                 finished += tasks
                 continue
             claimed += claimed_here
+            suspended += suspended_here
             delayed += tasks - ready_here - claimed_here
             if is_paused:
                 paused += ready_here
@@ -406,7 +411,9 @@ class QueueTotals(NamedTuple):
             ready += ready_here
             if oldest_here is not None and (oldest is None or oldest_here < oldest):
                 oldest = oldest_here
-        return QueueTotals(queues, ready, paused, claimed, delayed, failed, finished, oldest)
+        return QueueTotals(
+            queues, ready, paused, claimed, delayed, failed, finished, oldest, suspended
+        )
 
 
 class Failure(NamedTuple):

@@ -5,8 +5,10 @@ the client's permission on the workflow function, and then work on its queues wi
 other verbs, which makes it the same on each backend and through shards.
 """
 
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from hashlib import blake2b
+from itertools import islice
 from typing import Any, Final, TypeAlias
 
 from msgspec import UNSET, MsgspecError, Raw, json
@@ -23,7 +25,7 @@ from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Modified, Outcome
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
-from raftq_cluster.core.queries import Statuses
+from raftq_cluster.core.queries import Statuses, Time
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.api import ServiceApi
@@ -54,6 +56,8 @@ MAX_PAGES: Final = 20  # of tasks that one list request examines
 MAX_QUEUES: Final = 100_000  # in which a list looks for workflow functions
 _MAX_PREFIXES: Final = 100  # in one listing of queues
 _ID_BYTES: Final = 10
+_MAX_OPEN_CHILDREN: Final = 1_000  # whose tasks a timeline reads
+_CHILD_ID: Final = re.compile(r"[0-9a-f.]{1,64}")
 _SCAN_TASKS: Final = 500  # in one page, when a filter drops most of them
 _SUFFIXES: Final = ("", DEAD_LETTER_SUFFIX, FINISHED_SUFFIX)  # the queues of a function
 _QUEUE_OF_STATE: Final = {"failed": (1, 2), "finished": (2,), "cancelled": (2,), "": (0, 1, 2)}
@@ -278,7 +282,7 @@ async def _successor(store: _Store, request: api.ForkWorkflowRequest, id_: str) 
     for newer in (await store.ask("tasks", latest)).tasks if old.key else ():
         if newer.id != old.id and not successor_of(await store.by_id(old.id) or old):
             raise Refusal("invalid", f"the newer workflow {newer.id} has the key {old.key!r}")
-    journal = fork_journal(old, entries, step)
+    journal = fork_journal(old, entries, step, id_)
     modification = succession(old, ForkOf(old.id, step), id_, journal, store.client.limits)
     modification.dry_run = request.dry_run
     await store.ask("modify", modification)
@@ -334,7 +338,7 @@ async def _complete(store: _Store, id_: str) -> None:
     ):
         raise Refusal("invalid", f"the original of the incomplete fork {id_} is gone")
     entries = await _whole_journal(store, old.id)
-    journal = fork_journal(old, entries, fork_step(old, entries, origin.step))
+    journal = fork_journal(old, entries, fork_step(old, entries, origin.step), id_)
     copied = (await store.ask("logs", LogsRequest(id=id_))).journal.end
     for modification in fork_parts(task, journal, copied, store.client.limits):
         await store.ask("modify", modification)
@@ -360,7 +364,20 @@ async def _one(store: _Store, request: api.WorkflowsRequest) -> api.WorkflowsRep
     if task is not None:
         now_ms = (await store.ask("time", wire.TimeRequest())).now
         add_timeline(found[0], *await store.journal(task.id), now_ms)
+        await _add_open_children(store, found[0])
     return api.WorkflowsReply(workflows=found)
+
+
+async def _add_open_children(store: _Store, workflow: api.WorkflowReport) -> None:
+    """Tell the children that run from those that wait in their queues, which the journal cannot."""
+    children = (it for it in workflow.steps if it.state == "open" and _CHILD_ID.fullmatch(it.child))
+    if by_id := {it.child: it for it in islice(children, _MAX_OPEN_CHILDREN)}:
+        request = wire.TasksRequest(id=list(by_id), limit=len(by_id), omit_values=True)
+        for child in (await store.ask("tasks", request)).tasks:
+            if child.parent == workflow.id:  # any client can write a journal
+                step = by_id[child.id]
+                step.child_state = child.state
+                step.began = (child.claimed_at or 0) if step.kind == "job" else 0
 
 
 async def _documents(store: _Store, tasks: Sequence[wire.Task]) -> list[api.WorkflowReport]:
@@ -368,7 +385,8 @@ async def _documents(store: _Store, tasks: Sequence[wire.Task]) -> list[api.Work
     if not tasks:
         return []
     waits = await store.waits(tasks)
-    return [workflow_document(task, waits.get(task.id)) for task in tasks]
+    now_ms = (await store.client.read(Time(), stale=True)).value
+    return [workflow_document(task, waits.get(task.id), now_ms) for task in tasks]
 
 
 async def _functions(store: _Store, name: str) -> list[str]:

@@ -34,7 +34,7 @@ def test_command_cannot_end_workflow_without_its_undo(line, code, undone):
         jobs.advance()
         ran = run(jobs, line.replace("ID", handle.id))
         jobs.advance()
-        state = "cancelled" if undone else "scheduled"
+        state = "cancelled" if undone else "suspended"
         assert (ran.code, log, handle.status().state) == (code, undone, state)
 
 

@@ -337,6 +337,7 @@ def test_jobs_counts_by_function_and_state():
         "retrying": 2,
         "blocked": 3,
         "running": 1,
+        "suspended": 5,
         "failed": 4,
         "finished": 7,
     }
@@ -348,8 +349,8 @@ def test_jobs_counts_by_function_and_state():
     client = RecordingClient(job_counts=counts)
     ran = invoke(client, "jobs", "/shop", "-o", "csv")
     assert ran.out.splitlines()[1:] == [
-        "/shop/mail,3,1,2,3,1,4,7,true",
-        "/shop/report,0,0,0,0,0,1,0,false",
+        "/shop/mail,3,1,2,3,1,5,4,7,true",
+        "/shop/report,0,0,0,0,0,0,1,0,false",
     ]
     assert client.asked("job_counts")[0]["prefix"] == ["/shop"]
     invoke(client, "jobs", "shop")

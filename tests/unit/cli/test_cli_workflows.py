@@ -148,9 +148,10 @@ def test_get_shows_timeline_of_workflow(shop):
     jobs.advance()
     shown = invoke(Opened(jobs.queue), "get", handle.id, "-o", "table").out
     assert re.search(
-        r'1 +\S*str +done after \S+ +"refund"\n.* signal approved from \S+: "yes"', shown
+        r'1 +\S*str +done after \S+ +"refund"\n.*received after 1s\n.* signal approved from \S+: "yes"',
+        shown,
     )
-    assert "waiting for the signal approved" in shown
+    assert "waiting for signal approved" in shown
 
 
 def test_fork_names_steps_and_needs_confirmation(shop):

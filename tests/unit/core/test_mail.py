@@ -46,6 +46,16 @@ def test_post_wakes_suspended_workflow_and_its_waiting_claims(table):
     assert table.events == [events.Event(events.ARRIVED, QUEUE, "flow", row.version, "")]
 
 
+def test_suspended_workflow_is_counted_and_listed_until_it_wakes(table):
+    def found(state):
+        return len(table.ask(queries.Tasks(QUEUE, "", (), 9, omit_values=True, state=state)))
+
+    table.suspended()
+    assert (table.stats(QUEUE).suspended, found("suspended"), found("scheduled")) == (1, 1, 0)
+    table.accepted(POST)
+    assert (table.stats(QUEUE).suspended, found("suspended")) == (0, 0)
+
+
 def test_post_wakes_workflow_that_was_restored_from_a_snapshot(table):
     table.suspended()
     table.machine = restore(table.machine.snapshot())

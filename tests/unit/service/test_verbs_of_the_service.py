@@ -151,10 +151,10 @@ async def test_queues_returns_statistics(caller):
     assert START_MS - 1_024 < oldest <= START_MS
     assert listed == [
         {"name": "/a", "tasks": 1, "ready": 0, "claimed": 0, "delayed": 1, "max_claims": 0,
-         "oldest_ready_at": None, "order": "random", "paused": False, "blocked": 0, "retrying": 0,
+         "oldest_ready_at": None, "order": "random", "paused": False, "blocked": 0, "retrying": 0, "suspended": 0,
          "role": "work", "function": "/a"},
         {"name": "/b", "tasks": 1, "ready": 1, "claimed": 0, "delayed": 0, "max_claims": 0,
-         "order": "fifo", "paused": True, "blocked": 0, "retrying": 0, "role": "work", "function": "/b"},
+         "order": "fifo", "paused": True, "blocked": 0, "retrying": 0, "suspended": 0, "role": "work", "function": "/b"},
     ]  # fmt: skip
     assert len((await caller("queues", limit=1))["queues"]) == 1
 

@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec import Raw
+from msgspec.structs import replace
 
 from raftq.wire import forks
 from raftq.wire.workflows import (
@@ -101,7 +102,7 @@ def test_unfinished_undo_is_the_step_whose_undo_a_requeue_retries():
 
 
 def test_has_failed_only_if_the_journal_ends_with_the_failure():
-    fork = forks.forked_journal(COMPENSATED, "a", 1, "new")
+    fork = forks.forked_journal(COMPENSATED, "a", 1, "new", "")
     assert list(map(forks.has_failed, [COMPENSATED, COMPENSATED[:4], fork])) == [True, False, False]
 
 
@@ -122,8 +123,8 @@ def test_deadline_of_counts_only_timeouts_that_ran_when_the_step_failed():
 def test_forked_journal_keeps_only_events_after_the_fork_point():
     entries = journal([START, STEP], [Done(1)], [SIGNAL, Cancel(), STEP], [SIGNAL, Done(2)])
     entries[1].patches = ["old"]
-    assert forks.forked_journal(entries, "a", 2, "new") == [
-        Entry(0, [START], [STEP], fork="new"),
+    assert forks.forked_journal(entries, "a", 2, "new", "b") == [
+        Entry(0, [replace(START, id="a")], [STEP], fork="new", fork_id="b"),
         Entry(1, [Done(1)]),
         Entry(2, [SIGNAL]),
         Entry(2, [Redo([], "forked at step 2", ["a"])]),
@@ -132,19 +133,20 @@ def test_forked_journal_keeps_only_events_after_the_fork_point():
 
 def test_forked_journal_has_late_results_and_the_timers_before_them():
     entries = journal([START, TIMER, STEP, TIMER, STEP], [Done(1), Done(4), Done(2), Done(3)])
-    head, *tail, _ = forks.forked_journal(entries, "a", 4, "new")
+    head, *tail, _ = forks.forked_journal(entries, "a", 4, "new", "")
     assert (head.commands, tail) == ([TIMER, STEP, TIMER], [Entry(0, [Done(n)]) for n in (1, 2)])
 
 
 def test_forked_journal_of_a_fork_names_all_predecessors():
-    first = forks.forked_journal(COMPENSATED, "a", 1, "one")
-    second = forks.forked_journal([*first, Entry(5, [Forked(False)], [STEP])], "b", 1, "two")
+    first = forks.forked_journal(COMPENSATED, "a", 1, "one", "b")
+    second = forks.forked_journal([*first, Entry(5, [Forked(False)], [STEP])], "b", 1, "two", "c")
     redo = Redo([], "forked at step 1", ["b", "a"])
-    assert second == [Entry(0, fork="two"), Entry(0, [START]), Entry(0, [redo])]
+    start = replace(START, id="a")
+    assert second == [Entry(0, fork="two", fork_id="c"), Entry(0, [start]), Entry(0, [redo])]
 
 
 def test_forked_journal_is_empty_if_the_workflow_never_started():
-    assert forks.forked_journal(journal([Cancel()]), "a", 1, "new") == []
+    assert forks.forked_journal(journal([Cancel()]), "a", 1, "new", "") == []
 
 
 def test_fork_advice_names_the_workflow_to_fork():

@@ -33,6 +33,12 @@ def test_timeline_has_times_attempts_and_outcomes():
     )
 
 
+def test_timeline_ends_the_backoff_of_a_step_at_its_requeue():
+    requeue = wire.Entry(4, [wire.Requeued(1)])
+    for entries, due in [(ENTRIES[:2], 7), ([*ENTRIES[:2], requeue], 4)]:
+        assert wire.timeline(entries).steps[0].retries[0].retry_at == due
+
+
 def test_timeline_has_each_signal_id_once():
     signals = wire.timeline(ENTRIES).signals
     assert [(each.value, each.sender, each.at) for each in signals] == [

@@ -347,7 +347,7 @@ def test_child_whose_undo_has_failed_keeps_its_parent_waiting_for_a_requeue(app,
     handle = order.enqueue()
     jobs.advance("1h")
     (child,) = app.client.tasks(payment.dead_letter_queue)
-    assert (child.reason_code, handle.status().state) == ("undo_failed", "scheduled")
+    assert (child.reason_code, handle.status().state) == ("undo_failed", "suspended")
     payment.job(id=child.id).requeue()
     jobs.advance()
     assert (log, handle.status().state) == (["refund"] * 2, "finished")

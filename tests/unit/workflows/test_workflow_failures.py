@@ -400,7 +400,7 @@ def test_fork_times_out_from_its_own_start(app, jobs):
     jobs.advance("3h")
     fork = handle.fork(step=2)
     jobs.advance("59m")
-    assert fork.status().state == "scheduled"
+    assert fork.status().state == "suspended"
     jobs.advance("2m")
     assert fork.status().state == "cancelled"
 
@@ -417,7 +417,7 @@ def test_fork_gives_timers_the_time_that_they_had_left(app, jobs):
     jobs.advance("1d")
     fork = handle.fork(step=3)
     jobs.advance("59m")
-    assert fork.status().state == "scheduled"
+    assert fork.status().state == "suspended"
     jobs.advance("2m")
     assert fork.status().state == "finished"
 

@@ -116,7 +116,7 @@ def test_requeue_is_refused_after_the_timeout_unless_it_retries_an_undo(app, job
     assert shop.names == [broken]
 
 
-@pytest.mark.parametrize("parent", ["failed", "scheduled", "finished"])
+@pytest.mark.parametrize("parent", ["failed", "suspended", "finished"])
 def test_failed_child_is_neither_requeued_nor_forked_without_its_parent(app, jobs, shop, parent):
     @app.workflow(attempts=1)
     def shipment(flow) -> None:
@@ -131,7 +131,7 @@ def test_failed_child_is_neither_requeued_nor_forked_without_its_parent(app, job
             if parent == "failed":
                 raise
             flow.compensate()
-        if parent == "scheduled":
+        if parent == "suspended":
             flow.sleep("1d")
 
     shop.broken = {"ship"}

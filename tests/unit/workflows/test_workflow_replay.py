@@ -180,7 +180,7 @@ def test_replay_accepts_new_fields_and_other_sleeps(app, jobs):
 
     redeploy(app, order)
     jobs.advance("7h30m")
-    assert handle.status().state == "scheduled"
+    assert handle.status().state == "suspended"
     jobs.advance("1h")
     assert handle.status().state == "finished"
 

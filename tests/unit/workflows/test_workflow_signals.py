@@ -23,7 +23,7 @@ def test_signal_wakes_its_branch_while_another_sleeps(app, jobs, log):
     assert handle.read().waits.signals == ["paid"]
     handle.send("paid")
     jobs.advance()
-    assert (log, handle.status().state) == (["ship"], "scheduled")
+    assert (log, handle.status().state) == (["ship"], "suspended")
 
 
 @pytest.mark.parametrize(("signal", "winner"), [("b", "b"), ("other", "short")])
@@ -98,7 +98,7 @@ def test_worker_logs_what_a_workflow_waits_for_but_no_chores(app, jobs, caplog):
     jobs.advance()
     handle.send("paid")
     jobs.advance()
-    assert f"{handle.id} of /shop/order is waiting for the signal paid or refused" in caplog.text
+    assert f"{handle.id} of /shop/order is waiting for signal paid or refused" in caplog.text
     assert f"{handle.id} of /shop/order is waiting for its children" in caplog.text
 
 

@@ -42,19 +42,30 @@ _PROGRESS_EVENTS: Final = {"changed", "renewed"}
     is_flag=True,
     help="Print the output of a job or workflow until it ends. Exit with 1 unless it finishes.",
 )
+@click.option(
+    "--step",
+    type=click.IntRange(1),
+    metavar="NUMBER",
+    help="Show only this step of a workflow, with its whole result and errors.",
+)
 @table_options
 @connection_options
 @click.pass_obj
 def command(
-    invocation: Invocation, ids: tuple[str, ...], *, value_only: bool, history: bool, follow: bool
+    invocation: Invocation,
+    ids: tuple[str, ...],
+    step: int | None,
+    *,
+    value_only: bool,
+    history: bool,
+    follow: bool,
 ) -> None:
     """Show the details of tasks. The exit code is 4 if one of them does not exist, except with --history."""
     from raftq.cli.columns import TASKS
     from raftq.cli.targets import read_tasks
 
+    _check_options(ids, value=value_only, history=history, follow=follow, step=step is not None)
     if follow:
-        if len(ids) > 1 or value_only or history:
-            raise click.UsageError("--follow takes one id, and neither --value nor --history")
         _follow(invocation, ids[0])
         return
     printer = invocation.printer
@@ -65,7 +76,9 @@ def command(
                     click.echo(event_text(event, for_people=printer.is_table))
             return
         tasks = read_tasks(client, ids, omit_values=False)
-        if value_only:
+        if step is not None:
+            _print_step(invocation, client, tasks[0].id, step)
+        elif value_only:
             for task in tasks:
                 _write_value(task.value)
         elif printer.fmt == "table" and not printer.columns:  # -o wide and --columns give rows
@@ -73,6 +86,14 @@ def command(
             click.echo("\n\n".join(_describe(client, task, now_ms) for task in tasks))
         else:
             printer.rows(TASKS, tasks, now_ms=client.time() if printer.is_table else 0)
+
+
+def _check_options(ids: tuple[str, ...], **options: bool) -> None:
+    given = [f"--{name}" for name, is_given in options.items() if is_given]
+    if len(given) > 1:
+        raise click.UsageError(f"{' and '.join(given)} cannot be combined")
+    if len(ids) > 1 and given in (["--follow"], ["--step"]):
+        raise click.UsageError(f"{given[0]} takes one id")
 
 
 def _follow(invocation: Invocation, id_: str) -> None:
@@ -102,7 +123,7 @@ def _describe(client: "Client", task: "Task", now_ms: int) -> str:
 
 
 def _timeline(client: "Client", task: "Task") -> str:
-    """Return the lines with a workflow's parent, steps and signals; "" for any other task."""
+    """Return the lines with a workflow's successor, steps and signals; "" for any other task."""
     from raftq.cli.workflow_details import timeline_lines
     from raftq.wire.command_line import command_line
     from raftq.wire.printable import printable
@@ -110,12 +131,29 @@ def _timeline(client: "Client", task: "Task") -> str:
     found = client.workflows(id=task.id) if isinstance(task.value, dict) else []
     fork = printable(command_line("raftq fork", task.id))
     return "".join(
-        _labelled("parent", [printable(workflow.parent)] if workflow.parent else [])
-        + _labelled("successor", [printable(workflow.successor)] if workflow.successor else [])
+        _labelled("successor", [printable(workflow.successor)] if workflow.successor else [])
         + _labelled("timeline", list(timeline_lines(workflow)))
         + _labelled("again", [fork] if workflow.fork_step and task.cancelled else [])
         for workflow in found
     )
+
+
+def _print_step(invocation: Invocation, client: "Client", id_: str, number: int) -> None:
+    from msgspec import to_builtins
+
+    from raftq.cli.workflow_details import step_details
+    from raftq.wire.printable import printable
+
+    steps = [step for workflow in client.workflows(id=id_) for step in workflow.steps]
+    if number > len(steps):
+        raise click.UsageError(f"{id_} has no step {number}: it has {len(steps) or 'none'}.")
+    if invocation.printer.is_table:
+        fields = step_details(steps[number - 1])
+        click.echo(
+            "".join(_labelled(name, list(map(printable, it))) for name, it in fields).lstrip()
+        )
+    else:
+        invocation.printer.document(to_builtins(steps[number - 1]))
 
 
 def _reason(client: "Client", id_: str) -> "Reason":

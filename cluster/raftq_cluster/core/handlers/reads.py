@@ -220,8 +220,10 @@ def _candidate_tasks(state: State, query: queries.Tasks) -> Iterator[Task | None
     if query.claimant or query.state == "claimed":
         return iter(queue.waiting.view() if queue.held else [])
     if query.state not in ("", "ready"):
-        indexed = {"blocked": len(queue.blocked), "retrying": len(queue.retrying)}
-        at_most = indexed.get(query.state, len(queue.waiting) - queue.held)
+        is_indexed = query.state not in ("delayed", "scheduled")
+        at_most = (
+            len(queue.delayed_by(query.state)) if is_indexed else len(queue.waiting) - queue.held
+        )
         return iter(queue.waiting.view() if at_most else [])
     # With groups, copy the first tasks, because a view for each of many groups would cost too much. ``limit`` tasks are
     # enough, because every ready task matches the query.

@@ -16,7 +16,7 @@ from sys import maxsize
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.compiler_hints import mypyc_attr
-from raftq_cluster.core.field_types import OptionalFields, moved_at_of
+from raftq_cluster.core.field_types import OptionalFields, is_suspended, moved_at_of
 from raftq_cluster.core.outcomes import QueueStats, Role, TaskRow
 from raftq_cluster.core.patterns import is_sqs_queue
 from raftq_cluster.core.stored_value import Value
@@ -136,10 +136,12 @@ class Task(Item):
         return state == own or (own == "delayed" and state == self.cause_of_delay())
 
     def cause_of_delay(self) -> str:
-        """Return whether a delayed task is ``blocked`` by other tasks, ``retrying`` after an error, or ``scheduled``."""
+        """Return whether a delayed task is ``blocked``, ``retrying`` after an error, ``suspended`` or ``scheduled``."""
         if self.traits.after:
             return "blocked"
-        return "retrying" if self.traits.err and not self.has_ended() else "scheduled"
+        if self.traits.err and not self.has_ended():
+            return "retrying"
+        return "suspended" if is_suspended(self.traits.optional) else "scheduled"
 
 
 def _entry_order(task: Task) -> tuple[int, str]:
@@ -224,6 +226,7 @@ class Queue(Owner):
         "size",
         "size_bytes",
         "stored_bytes",
+        "suspended",
         "usage",
         "waiting",
     )
@@ -276,9 +279,9 @@ class Queue(Owner):
         self.usage, self.overhead = Usage(), Overhead()  # ``State.queue_for`` sets shared ones
         self.held = 0  # under a live lease
         self.admitted_unheld = 0  # the admitted workflows that ``held`` does not count
-        # The ids of the delayed tasks with this ``cause_of_delay``. ``Timers`` keeps them.
-        self.blocked: set[str] = set()
+        self.blocked: set[str] = set()  # ``Timers`` keeps these three sets; see ``delayed_by``
         self.retrying: set[str] = set()
+        self.suspended: set[str] = set()
         self.ages: dict[int, int] = {}  # arrival time >> BUCKET_SHIFT -> ready tasks
         self.claimed_once = 0  # a field of its own, because one claim is the common case
         self._claim_counts: dict[int, int] = {}  # claims (2 or more) -> tasks
@@ -324,15 +327,22 @@ class Queue(Owner):
         return self.held + self.admitted_unheld
 
     def index_delayed(self, task: Task) -> None:
-        """Put a waiting task that has dependencies or an error into ``blocked`` or ``retrying``, unless it is held."""
+        """Put a waiting task into the set for the cause of its delay, if there is one, unless it is held."""
         self.unindex_delayed(task)
         cause = task.cause_of_delay()
         if cause != "scheduled" and not task.is_held():
-            (self.blocked if cause == "blocked" else self.retrying).add(task.id)
+            self.delayed_by(cause).add(task.id)
+
+    def delayed_by(self, cause: str) -> set[str]:
+        """Return the ids of the tasks that are ``blocked``, ``retrying`` or ``suspended``."""
+        if cause == "blocked":
+            return self.blocked
+        return self.retrying if cause == "retrying" else self.suspended
 
     def unindex_delayed(self, task: Task) -> None:
         self.blocked.discard(task.id)
         self.retrying.discard(task.id)
+        self.suspended.discard(task.id)
 
     def set_retrying(self, task: Task, is_retrying: bool) -> None:
         """Note whether a task that has a group waits for a retry: it is delayed, and was claimed before."""
@@ -585,10 +595,18 @@ class Queue(Owner):
         """Return the arrival time of the oldest ready task, to about a second, or None if no task is ready."""
         return min(self.ages) << BUCKET_SHIFT if self.ages else None
 
-    def counts(self) -> tuple[Role, int, int, int, int | None, bool]:
+    def counts(self) -> tuple[Role, int, int, int, int | None, bool, int]:
         """Return the subset of the statistics that ``QueueTotals.plus`` adds up."""
         oldest_at = self.oldest_ready_at()
-        return self.role, self.size, len(self.ready), self.held, oldest_at, self.paused
+        return (
+            self.role,
+            self.size,
+            len(self.ready),
+            self.held,
+            oldest_at,
+            self.paused,
+            len(self.suspended),
+        )
 
     def stats(self) -> QueueStats:
         ready = len(self.ready)
@@ -613,6 +631,7 @@ class Queue(Owner):
             rate_per_group=self.effective.rate_per_group,
             blocked=len(self.blocked),
             retrying=len(self.retrying),
+            suspended=len(self.suspended),
             running=self.running() if self.admitted_unheld else None,
             woken=self.woken() or None,
         )

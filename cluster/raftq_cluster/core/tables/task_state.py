@@ -9,14 +9,14 @@ Roles follow from names, because EntroQ's clients address these queues directly.
 
 from typing import Final, Literal, TypeAlias
 
-from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.field_types import OptionalFields, is_suspended
 from raftq_cluster.core.outcomes import Role, TaskRow
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX, SCHEDULES_SUFFIX
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 
 JobState: TypeAlias = Literal[
-    "waiting", "scheduled", "retrying", "blocked", "running", "failed", "finished", "cancelled"
-]
+    "waiting", "scheduled", "retrying", "blocked", "running", "suspended", "failed", "finished", "cancelled"
+]  # fmt: skip
 # A failed child of a workflow ends like a cancelled task, with one of these reason codes.
 _FAILURE_CODES: Final = ("failed", "leases_expired", "needs_fork", "undo_failed")
 
@@ -66,4 +66,6 @@ def _pending_state(row: TaskRow, is_due: bool) -> JobState:
         return "blocked"
     if is_due:
         return "waiting"
-    return "retrying" if row.err else "scheduled"
+    if row.err:
+        return "retrying"
+    return "suspended" if is_suspended(row.optional) else "scheduled"

@@ -14,6 +14,7 @@ from operator import attrgetter
 from sys import maxsize
 from typing import Final
 
+from raftq_cluster.core.field_types import is_suspended
 from raftq_cluster.core.tables.queue import BUCKET_SHIFT, Task
 from raftq_cluster.core.tables.sorted_list import SortedList
 
@@ -41,7 +42,8 @@ class Timers:
     def add(self, task: Task) -> None:
         """Add a task to its queue's waiting list and to its bucket."""
         task.queue.waiting.add(task)
-        if task.traits.err or task.traits.after:
+        traits = task.traits
+        if traits.err or traits.after or (traits.optional and is_suspended(traits.optional)):
             task.queue.index_delayed(task)
         number = task.at >> BUCKET_SHIFT
         tasks = self._unsorted.get(number)
@@ -66,7 +68,7 @@ class Timers:
         """Remove a waiting task. Its ``pos`` is stale until the caller adds it to a list again, or deletes it."""
         queue = task.queue
         queue.waiting.remove(task.pos)
-        if queue.blocked or queue.retrying:
+        if queue.blocked or queue.retrying or queue.suspended:
             queue.unindex_delayed(task)
         number = task.at >> BUCKET_SHIFT
         tasks = self._unsorted.get(number)

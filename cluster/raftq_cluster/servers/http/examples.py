@@ -188,6 +188,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                 "paused": 0,
                 "claimed": 1,
                 "delayed": 1,
+                "suspended": 0,
                 "failed": 0,
                 "finished": 0,
                 "oldest_ready_at": _NOW_MS,
@@ -205,6 +206,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "paused": False,
                     "blocked": 0,
                     "retrying": 0,
+                    "suspended": 0,
                     "role": "work",
                     "function": "/mail/out",
                 }
@@ -316,6 +318,7 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "retrying": 0,
                     "blocked": 0,
                     "running": 1,
+                    "suspended": 0,
                     "failed": 2,
                     "finished": 7,
                 }
@@ -337,7 +340,8 @@ EXAMPLES: Final[dict[str, Example]] = {
                 {
                     "id": _ID,
                     "workflow": "/shop/order",
-                    "state": "scheduled",
+                    "state": "suspended",
+                    "status": "waiting for signal approved",
                     "created": _NOW_MS,
                     "modified": _NOW_MS,
                     "arguments": {"number": 7},

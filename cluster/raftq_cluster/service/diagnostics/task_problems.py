@@ -12,7 +12,7 @@ better: it has worked on the queue, and the queue was not failing yet when the n
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from raftq.wire.command_line import command_line, quoted
@@ -117,9 +117,11 @@ async def task_problems(
         for failure in _current(dead_lettered, failing, now_ms)
     ]
     reported = {(problem.queue, problem.error) for problem in problems}
-    retried_problems = _retried_problems(failing, retried, deployments)
+    retried_problems = _retried_problems(service, failing, retried, deployments)
     return problems + [
-        problem for problem in retried_problems if (problem.queue, problem.error) not in reported
+        problem
+        async for problem in retried_problems
+        if (problem.queue, problem.error) not in reported
     ]
 
 
@@ -211,30 +213,40 @@ async def _failed_problem(
     )
 
 
-def _retried_problems(
-    failing: Sequence[FailingQueue], retried: Sequence[Failure], deployments: _Deployments
-) -> Iterator[Problem]:
+async def _retried_problems(
+    service: ServiceApi,
+    failing: Sequence[FailingQueue],
+    retried: Sequence[Failure],
+    deployments: _Deployments,
+) -> AsyncIterator[Problem]:
     """Report the failing queues in which tasks wait for a retry."""
     retried_in = defaultdict[str, list[Failure]](list)
     for failure in retried:
         retried_in[failure.queue].append(failure)
     for queue in failing[:MAX_PROBLEMS_PER_KIND]:
         if queue.name in retried_in:
-            yield _retried_problem(queue, retried_in[queue.name], deployments)
+            failures = retried_in[queue.name]
+            query = Tasks(queue.name, "", failures[0].examples[:1], 1, omit_values=True)
+            examples = (await service.read(query, stale=True)).value if query.ids else ()
+            is_step = any(reason_code_of(task.optional) == "step_failed" for task in examples)
+            yield _retried_problem(queue, failures, deployments, is_step=is_step)
 
 
 def _retried_problem(
-    queue: FailingQueue, retried: Sequence[Failure], deployments: _Deployments
+    queue: FailingQueue, retried: Sequence[Failure], deployments: _Deployments, *, is_step: bool
 ) -> Problem:
     error = retried[0].error  # the most frequent one
     tasks_to_retry = sum(failure.tasks for failure in retried)
     subject = _fraction_text(tasks_to_retry + queue.dead_lettered, queue.done)
+    succeeded = f" Succeeded since the first failure: {queue.done or 'none'}."
+    if is_step:  # the node does not count the steps that succeed
+        subject, succeeded = "Steps of workflows", ""
     # With the start of the second, a worker that started just before the first failure could seem to have come after it.
     cause = deployments.cause_of(queue.name, queue.since + _REST_OF_SECOND_MS)
     return Problem(
         kind="tasks_retrying",
         what=f"{subject} in {queue.name} are failing",
-        why=f"{error or 'Their error has no message'}. They will be retried. Succeeded since the first failure: {queue.done or 'none'}.",
+        why=f"{error or 'Their error has no message'}. They will be retried.{succeeded}",
         before=cause.text,
         do=_remedy(cause, queue.name, error),
         since=queue.since,

@@ -1,7 +1,8 @@
 """Explain why a task is not running. The clients and the dashboard show these texts unchanged.
 
-A reason's ``text`` is the second half of a line such as "ready for 10 s: it has failed permanently". Its ``do`` is the
-advice for an operator. All reads use this node's own state, without asking the leader.
+A reason's ``text`` is the second half of a line such as "ready for 10 s: it has failed permanently". For a workflow in
+progress, it is the status (``protocol.workflow_status``). Its ``do`` is the advice for an operator.
+All reads use this node's own state, without asking the leader.
 
 A queue is *unserved* if all of this is true:
 
@@ -25,6 +26,8 @@ from raftq_cluster.core.queries import GroupUse, Queues, Statuses, Tasks
 from raftq_cluster.core.tables.task_state import is_dead_lettered, role_of, state_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.workflow_problems import CODE_MISMATCH_ADVICE
+from raftq_cluster.service.protocol.responses import task_document
+from raftq_cluster.service.protocol.workflow_status import status_text
 from raftq_cluster.service.protocol.workflows import waits_of
 from raftq_cluster.service.workers import host_of
 
@@ -43,9 +46,9 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     if _has_ended(task, now_ms):
         return Reason(code="ended", text="it has ended, and its result is retained", until=task.at)
     if task.at > now_ms and state_of(task, now_ms) != "failed":
-        return await _suspension_reason(service, task) or _not_due_reason(
-            task, format_duration(task.at - now_ms)
-        )
+        reason = _not_due_reason(task, format_duration(task.at - now_ms))
+        is_in_progress = task.kind == WORKFLOW and task.claims and reason.code != "other_code"
+        return await _workflow_reason(service, task, reason, now_ms) if is_in_progress else reason
     if _is_dead_lettered(task):
         do = f"fix the cause; then: {_retry_command(task)}"
         return Reason(code="failed", text="it has failed permanently", do=do)
@@ -80,27 +83,27 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow) -> Reason:
     return Reason(code="after", text=text, do=do, task=shown_id)
 
 
-async def _suspension_reason(service: ServiceApi, task: TaskRow) -> Reason | None:
-    """Return the reason for a workflow that waits for mail. It names a child that needs a person's action."""
-    if task.err or not is_suspended(task.optional):
-        return None
+async def _workflow_reason(
+    service: ServiceApi, task: TaskRow, plain: Reason, now_ms: int
+) -> Reason:
+    """Return the reason for a workflow in progress, given that of a job. It names a child that needs a person's action."""
     rows = (await service.read(Statuses(task.queue, (task.id,)), stale=True)).value
     waits = waits_of(rows[0].status) if rows else None
-    if waits is None or not (waits.signals or waits.children):
-        return None
-    awaited = [f"the signal {' or '.join(waits.signals)}"] if waits.signals else []
-    reason = Reason(code="suspended", text="", until=max(0, min(waits.until, task.at)))
+    document = task_document(task, "json", with_value=False, now_ms=now_ms)
+    reason = Reason(code=plain.code, text=status_text(document, waits, now_ms), until=plain.until)
+    if waits is None or not is_suspended(task.optional):
+        return reason
+    if document.reason_code == "step_failed":
+        reason.do = f"to retry it now: {_retry_command(task)}"
+    elif not task.err:
+        reason.code, reason.until = "suspended", max(0, min(waits.until, task.at))
     if ids := tuple(waits.children[:MAX_AWAITED]):
         query = Tasks(queue="", claimant="", ids=ids, limit=len(ids), omit_values=True)
-        failed = next(
-            filter(_is_dead_lettered, (await service.read(query, stale=True)).value), None
-        )
-        reason.task = ids[0] if failed is None else failed.id
-        reason.do = "" if failed is None else f"fix the cause; then: {_retry_command(failed)}"
-        state = "" if failed is None else " (dead-lettered)"
-        others = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
-        awaited.append(f"its child {reason.task}{state}{others}")
-    reason.text = f"it is waiting for {', and for '.join(awaited)}"
+        children = (await service.read(query, stale=True)).value
+        reason.task = ids[0]
+        if failed := next(filter(_is_dead_lettered, children), None):
+            reason.task, reason.do = failed.id, f"fix the cause; then: {_retry_command(failed)}"
+            reason.text += f"; child {failed.id} is dead-lettered"
     return reason
 
 

@@ -32,7 +32,7 @@ MAX_PAGES: Final = 20  # of tasks that one request examines
 _ENOUGH_BYTES: Final = 2**20  # of values; a reply that has them gets no further page of tasks
 _MAX_FAILURES: Final = 1_000  # the most groups that a node lists
 
-ACTIVE: Final[States] = ("waiting", "scheduled", "retrying", "blocked", "running")
+ACTIVE: Final[States] = ("waiting", "scheduled", "retrying", "blocked", "running", "suspended")
 _ALL_STATES: Final[States] = (*ACTIVE, "failed", "finished", "cancelled")
 # The states by which a list of tasks can be filtered.
 _TASK_STATES: Final[dict[str, wire.TaskState]] = {
@@ -41,6 +41,7 @@ _TASK_STATES: Final[dict[str, wire.TaskState]] = {
     "retrying": "retrying",
     "blocked": "blocked",
     "running": "claimed",
+    "suspended": "suspended",
 }
 
 
@@ -195,7 +196,9 @@ def _states_in(queue: Queue, *, has_failures: bool) -> States:
     if queue.role == "done":
         return ("failed", "finished", "cancelled")  # a failed child has ended
     states = [
-        state for state in ACTIVE if state not in ("blocked", "retrying") or getattr(queue, state)
+        state
+        for state in ACTIVE
+        if state not in ("blocked", "retrying", "suspended") or getattr(queue, state)
     ]
     states += ["cancelled"] if queue.claimed else []  # until its worker has stopped
     return [*states, "failed"] if has_failures else states
@@ -237,7 +240,8 @@ async def job_counts(
         else:
             counts.queue, counts.waiting, counts.running = queue, queue.ready, queue.claimed
             counts.retrying, counts.blocked = queue.retrying, queue.blocked
-            counts.scheduled = queue.delayed - queue.retrying - queue.blocked
+            counts.suspended = queue.suspended
+            counts.scheduled = queue.delayed - queue.retrying - queue.blocked - queue.suspended
 
     await convert_rows(reply.queues, add)
     by_name = [functions[name] for name in sorted(functions)]

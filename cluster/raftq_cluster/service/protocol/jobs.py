@@ -78,6 +78,7 @@ def job_document(task: wire.Task, fmt: Format) -> wire.Job:
         progress=embedded(header.get("progress")),
         result=embedded(header.get("result")) if task.state == "finished" else UNSET,
         error=task.cancelled or task.err or UNSET,
+        parent=task.parent,
     )
 
 

@@ -19,10 +19,12 @@ from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.patterns import FINISHED_SUFFIX
 from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.protocol.workflow_status import status_text
 from raftq_cluster.service.refusals import Refusal
 
 _HEADER: Final = "#"
-_JSON_FIELDS: Final = ("arguments", "result", "value")  # of a workflow, a step and a signal
+# Of a workflow, a step and a signal.
+_JSON_FIELDS: Final = ("arguments", "progress", "result", "value")
 _FORK_MS: Final = 60_000  # for the copy of a journal; then a worker reports the fork as interrupted
 _FORK_BYTES: Final = 2 * 2**20  # of the entries in one modification
 _FORKED_FIELDS: Final = ("zones", "jobs")  # of the header
@@ -131,11 +133,11 @@ def _is_interrupted(entries: Sequence[workflows.Entry]) -> bool:
 
 
 def fork_journal(
-    old: wire.Task, entries: Sequence[workflows.Entry], step: int
+    old: wire.Task, entries: Sequence[workflows.Entry], step: int, id_: str
 ) -> list[workflows.Entry]:
-    """Return the journal of a fork. Its seed comes from its only original, because the fork's own id can recur."""
+    """Return the journal of the fork ``id_``. Its seed comes from its only original, because its own id can recur."""
     seed = workflows.run_of(old.id, old.created, 0) + "f"
-    return forks.forked_journal(entries, old.id, step, seed)
+    return forks.forked_journal(entries, old.id, step, seed, id_)
 
 
 def succession(
@@ -247,7 +249,9 @@ def requeue_refusal(task: wire.Task) -> str:
     return forks.fork_advice(task.id, "it was cancelled")
 
 
-def workflow_document(task: wire.Task, waits: workflows.Waits | None) -> WorkflowReport:
+def workflow_document(
+    task: wire.Task, waits: workflows.Waits | None, now_ms: int
+) -> WorkflowReport:
     """Return the document of a workflow, without its timeline."""
     arguments, header = _split(task)
     state = task.state
@@ -260,6 +264,8 @@ def workflow_document(task: wire.Task, waits: workflows.Waits | None) -> Workflo
         created=task.created,
         modified=task.modified,
         arguments=arguments,
+        status=status_text(task, waits, now_ms),
+        progress=header.get("progress"),
         parent=task.parent or "",
         result=header.get("result") if state == "finished" else None,
         error=(task.err if state == "failed" else "") or task.cancelled or task.err,
@@ -310,6 +316,7 @@ def add_timeline(
         workflow.truncated = True
         return
     workflow.steps, workflow.signals = timeline.steps, timeline.signals
+    workflow.maps, workflow.signal_waits = timeline.maps, timeline.signal_waits
     workflow.truncated = not is_whole
     if workflow.state == "failed" and not workflow.parent and entries:
         redone = [it for it in entries[-1].events if isinstance(it, workflows.Redo)]

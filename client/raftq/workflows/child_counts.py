@@ -1,0 +1,39 @@
+"""Count the children of a workflow for its status, as in "40 of 150 children done". Pure."""
+
+from collections.abc import Callable, Iterator
+
+
+class ChildCounts:
+    """Counts from the last moment at which the workflow had no child. ``unfinished`` yields the children it has now."""
+
+    def __init__(self, unfinished: Callable[[], Iterator[object]]) -> None:
+        self.done = self.failed = 0
+        self.maps = 0
+        """How many maps have begun."""
+        self.unstarted = 0
+        """The items of running maps that have no child yet."""
+        self._unfinished = unfinished
+
+    def total(self) -> int:
+        """Return the number of children that have ended, have not, or are yet to begin."""
+        return self.done + self.failed + self.unstarted + sum(1 for _ in self._unfinished())
+
+    def add_end(self, *, has_succeeded: bool) -> None:
+        """Count a child that is no longer among the unfinished ones."""
+        self.done += has_succeeded
+        self.failed += not has_succeeded
+        self._reset_if_idle()
+
+    def begin_map(self, items: int) -> int:
+        """Count the items of a map, and return its number."""
+        self.maps, self.unstarted = self.maps + 1, self.unstarted + items
+        return self.maps
+
+    def end_map(self, unstarted: int) -> None:
+        """Forget the items that a map will never begin."""
+        self.unstarted -= unstarted
+        self._reset_if_idle()
+
+    def _reset_if_idle(self) -> None:
+        if not self.unstarted and next(self._unfinished(), None) is None:
+            self.done = self.failed = 0

@@ -1,0 +1,82 @@
+"""What a worker stores on a workflow's task for those who watch it: its status, a failing step, and its progress. Pure.
+
+Replay derives all of it, and reads none of it. The node turns the status into a sentence. A failing step becomes the
+task's error, so that whatever reports, counts or requeues a retrying job does the same for the workflow.
+"""
+
+from typing import Any, Final
+
+import msgspec
+
+from raftq.jobs import job_state
+from raftq.model.tasks import Task
+from raftq.wire import workflows as wire
+from raftq.wire.workflows import MAX_LISTED
+from raftq.workflows.machine import CHILD_KINDS, Command, Machine
+
+_MAX_STEPS: Final = 10  # distinct names in a status
+_MAX_NAME_CHARS: Final = 200  # of each
+
+
+def failing_steps(machine: Machine) -> list[Command]:
+    """Return the open steps that have failed at least once."""
+    return [command for command in machine.open.values() if command.failures]
+
+
+def waits_of(machine: Machine, now_ms: int, *, is_held: bool) -> wire.Waits:
+    """Return the status of a workflow. ``is_held`` says that its worker keeps it, and runs the steps that are due."""
+    commands, counts = machine.open.values(), machine.children
+    steps = [it for it in commands if it.kind == "step" and not it.failures]
+    running = (it.row.name[-_MAX_NAME_CHARS:] for it in steps if not is_held or it.at <= now_ms)
+    names = dict.fromkeys(name for names in machine.receivers.values() for name in names)
+    waits = wire.Waits(
+        signals=list(names)[:MAX_LISTED],
+        children=[it.row.child for it in commands if it.kind in CHILD_KINDS][:MAX_LISTED],
+        until=min((max(1, it.at) for it in commands if it.kind in ("timer", "step")), default=0),
+        steps=list(dict.fromkeys(running))[:_MAX_STEPS],
+    )
+    if (total := counts.total()) > 1:
+        waits.children_total = total
+        waits.children_done, waits.children_failed = counts.done, counts.failed
+    if step := max(failing_steps(machine), key=lambda step: step.failures, default=None):
+        name = step.row.name[-_MAX_NAME_CHARS:]
+        waits.failing = wire.FailingStep(name, step.failures, step.last_error, step.at)
+    if any(command.row.undoes for command in commands):
+        waits.phase = "compensating"
+    elif machine.is_cancel_requested:
+        waits.phase = "cancelling"
+    return waits
+
+
+def fields_of(waits: wire.Waits) -> dict[str, Any]:
+    """Return the arguments of ``Task.change`` that store a status. The error begins like that of a failed workflow."""
+    if waits.problem is not None:
+        return {"status": waits, "err": waits.problem.text}
+    if waits.failing is None:
+        return {"status": waits, "err": ""}
+    err = f"{wire.short_name(waits.failing.name)}: {waits.failing.error}"
+    return {"status": waits, "err": err, "reason_code": "step_failed"}
+
+
+def requeued_steps(machine: Machine, task: Task, last: wire.Waits) -> list[Command]:
+    """Return the failing steps if an operator has requeued the task since its status ``last`` was stored.
+
+    Only a requeue clears both the error and the count. If the step has run since, it has another time.
+    """
+    if last.failing is None or task.err or task.attempt:
+        return []
+    steps = failing_steps(machine)
+    return steps if any(step.at == last.failing.at for step in steps) else []
+
+
+def progress_of(task: Task) -> bytes:
+    """Return the progress that a task has, as JSON."""
+    return msgspec.json.encode(job_state.header_of(task).get(job_state.PROGRESS))
+
+
+def with_progress(value: object, progress: bytes) -> dict[str, Any]:
+    """Return a task's value with this progress, given as JSON."""
+    header = job_state.without_fields(job_state.header_of_value(value), job_state.PROGRESS)
+    if progress != b"null":
+        header[job_state.PROGRESS] = msgspec.json.decode(progress)
+    return job_state.with_header(value, header)
