@@ -1,6 +1,6 @@
 """Compare what a backlog costs one node: this version, the last one with all values in memory, and RabbitMQ.
 
-usage: backlog.py TASKS VALUE_BYTES [--scale FRACTION]
+usage: backlog.py TASKS VALUE_BYTES [--scale FRACTION] [--alone]
 
 Each server is filled, killed with SIGKILL, and started again. The figures are its peak anonymous memory over all that
 time, and its CPU time from the second start until it has acknowledged one more task. RabbitMQ has a quorum queue with
@@ -14,7 +14,7 @@ import socket
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -139,13 +139,8 @@ def figures(case: str, costs: dict[str, Cost]) -> Iterator[dict[str, Any]]:
             yield {"name": name, "value": cost[position], "unit": unit, "better": "lower", "note": ratio}  # fmt: skip
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("tasks", type=int)
-    parser.add_argument("value_bytes", type=int)
-    parser.add_argument("--scale", type=float, default=1.0, help="the fraction of TASKS to insert")
-    given = parser.parse_args()
-    tasks, costs = round(given.tasks * given.scale), {}
+@contextmanager
+def all_servers() -> Iterator[dict[str, Callable[[Path], Server]]]:
     with (
         built(None, is_compiled=False) as current,
         built(IN_MEMORY_COMMIT, is_compiled=False) as earlier,
@@ -154,8 +149,19 @@ def main() -> None:
             "raftq": partial(raftq, environment=current),
             IN_MEMORY_COMMIT: lambda folder: raftq(folder, earlier, "--bytes-held-max", "16GiB"),
         }
-        if rabbitmq.COMMAND:
-            servers["RabbitMQ"] = quorum_queue
+        yield servers | ({"RabbitMQ": quorum_queue} if rabbitmq.COMMAND else {})
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("tasks", type=int)
+    parser.add_argument("value_bytes", type=int)
+    parser.add_argument("--scale", type=float, default=1.0, help="the fraction of TASKS to insert")
+    parser.add_argument("--alone", action="store_true", help="only the raftq that Python imports")
+    given = parser.parse_args()
+    tasks, costs = round(given.tasks * given.scale), {}
+    alone = nullcontext({"raftq": partial(raftq, environment={})})
+    with alone if given.alone else all_servers() as servers:
         for system, make in servers.items():
             with tempfile.TemporaryDirectory(prefix="raftq-bench-") as folder:
                 costs[system] = measure(make(Path(folder) / "data"), tasks, given.value_bytes)

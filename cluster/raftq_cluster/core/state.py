@@ -679,7 +679,7 @@ class State:
         self.count_bytes(task, len(task.value) + len(task.traits.err))
         self.overhead.size_bytes += _overhead_bytes(task)
         if not isinstance(task.value, bytes):
-            self._count_stored(task, 1)
+            self._count_stored(task.queue, len(task.value), 1)
         if task.traits.optional:
             self.count_bytes(task, optional_bytes(task.traits.optional))
             self.task_keys.add(task)
@@ -691,7 +691,7 @@ class State:
         self.count_bytes(task, -len(task.value) - len(task.traits.err))
         self.overhead.size_bytes -= _overhead_bytes(task)
         if not isinstance(task.value, bytes):
-            self._count_stored(task, -1)
+            self._count_stored(task.queue, len(task.value), -1)
         if task.traits.optional:
             self.count_bytes(task, -optional_bytes(task.traits.optional))
             self.task_keys.remove(task)
@@ -886,7 +886,7 @@ class State:
         sign = 1 if isinstance(new, Stored) else -1
         if isinstance(holder, Task):
             save_before_change(self.copies, holder)
-            self._count_stored(holder, sign)
+            self._count_stored(holder.queue, len(old), sign)
         else:
             logs = self.logs[holder.task_id]
             save_before_change(self.copies, logs)
@@ -896,10 +896,10 @@ class State:
         holder.value = new
         self.offer_value(holder)
 
-    def _count_stored(self, task: Task, sign: int) -> None:
+    def _count_stored(self, queue: Queue, size_bytes: int, sign: int) -> None:
         """Count a task's value as being on disk; with a ``sign`` of -1, undo that."""
-        self.stored_bytes += sign * len(task.value)
-        task.queue.stored_bytes += sign * len(task.value)
+        self.stored_bytes += sign * size_bytes
+        queue.stored_bytes += sign * size_bytes
         self.overhead.size_bytes += sign * REFERENCE_BYTES
 
     # --- queues ----------------------------------------------------------------------------------
@@ -945,6 +945,22 @@ class State:
         if task.work.claims:
             queue.count_claims(0, task.work.claims)
         queue.start_retention(task)
+
+    def add_plain(self, task: Task) -> None:
+        """Add a restored task with ``PLAIN`` traits and ``NO_WORK``: ``enter_queue`` and ``count_contents``, inlined."""
+        queue, size_bytes = task.queue, len(task.value)
+        self.tasks[task.id] = task
+        queue.size += 1
+        queue.usage.tasks += 1
+        queue.usage.size_bytes += size_bytes
+        queue.size_bytes += size_bytes
+        self.value_bytes += size_bytes
+        if queue.can_expire:
+            queue.start_retention(task)
+        if not isinstance(task.value, bytes):
+            self._count_stored(queue, size_bytes, 1)
+        elif size_bytes >= self.offered.min_bytes:
+            self.offered.add(task, task.value)
 
     def leave_queue(self, task: Task) -> None:
         """Remove a task that was taken out from its queue's counts, and delete the queue if it is now empty."""

@@ -46,9 +46,6 @@ class Log:
         self.store = Store.open(disk, DIRECTORY, b"n1", segment_bytes=segment_bytes)
         recovered = recover(self.store, ME)
         self.applier = recovered.applier
-        journal = self.store.journal
-        for index in range(self.applier.index + 1, journal.memory.last_index + 1):
-            self.applier.apply(index, journal.memory.entry(index)[1])
         self.upkeep = Compactor(
             self.store,
             self.applier,
@@ -58,6 +55,9 @@ class Log:
             in_thread=run_soon,
             needed_from=lambda: self.needed,
         )
+        journal = self.store.journal
+        for index in range(self.applier.index + 1, journal.memory.last_index + 1):
+            self.applier.apply(index, journal.memory.entry(index)[1])
 
     def add(self, value_bytes=1_000):
         index = self.store.journal.memory.last_index + 1
@@ -117,6 +117,22 @@ async def test_snapshot_threshold_ignores_covered_entries_after_restart():
     assert log.store.journal.memory.first_index == 1  # the segment still holds them
     await log.snapshot()
     assert log.applier.index >= 20
+
+
+async def test_snapshot_of_state_without_values_is_not_written_again_after_restart():
+    disk = VirtualDisk()
+    log = Log(disk)
+    log.do(*[put(f"t{number}", value=b"") for number in range(1_000)])
+    log.upkeep.consider()
+    await log.upkeep_done()
+    taken = log.snapshots()
+    disk.kill()
+    log = Log(disk)
+    assert log.upkeep.last_bytes > 2 * BOUNDS.min_bytes_between
+    log.add()
+    log.upkeep.consider()
+    await log.upkeep_done()
+    assert log.snapshots() == taken
 
 
 async def test_snapshot_of_long_log_waits_until_start_has_replayed_it():

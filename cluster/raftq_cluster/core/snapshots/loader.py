@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 
 from raftq_cluster.core.field_types import is_suspended
 from raftq_cluster.core.log_records import count_valid
-from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.outcomes import OPTIONAL_POSITION, TaskRow
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.snapshot import Record
@@ -26,6 +26,7 @@ from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
 from raftq_cluster.core.tables.prefixes import PrefixRow
 from raftq_cluster.core.tables.queue import Queue, Task, make_task
 from raftq_cluster.core.tables.settings import SettingsRow
+from raftq_cluster.core.tables.task_fields import NO_WORK, PLAIN
 
 MALFORMED = (KeyError, IndexError, TypeError, ValueError, AttributeError)
 """The exceptions that loading a malformed record can raise."""
@@ -115,7 +116,7 @@ class RecordLoader:
         return queue.next_serial, queue.made_by_taskq
 
     def _load_ready(self, record: Record) -> None:
-        task = self._create_task(record)
+        task = self._create_plain_task(record) or self._create_task(record)
         task.queue.add_ready(task)
         # Waiting claims must be woken at the next rate token.
         if self._is_import and task.queue.empty_at_us:
@@ -157,6 +158,29 @@ class RecordLoader:
             raise MachineError(f"task {row.id!a} has an invalid integer id")
         task = make_task(row, queue, seq, state.epoch)
         self._add_to_tables(task, row)
+        return task
+
+    def _create_plain_task(self, record: Record) -> Task | None:
+        """Do what ``_create_task`` does for a valid task with no history and no options; return None for any other.
+
+        Most tasks of a backlog are such tasks, and this takes a third of the time (``scripts/bench restart``).
+        """
+        state, queue, fields = self._state, self._queue, record[2]
+        if queue is None or self._is_import or len(fields) != OPTIONAL_POSITION:
+            return None
+        id_, version, name, at, value, encoding, claimant, claims, attempt, priority, err, created, modified, serial, origin, expired_leases, after, group, kind = fields  # fmt: skip
+        has_history = claimant or claims or attempt or err or origin or expired_leases
+        if has_history or priority or after or group or modified != created:
+            return None
+        is_serial_valid = serial < queue.next_serial and serial not in queue.serials
+        if name != queue.name or id_ in state.tasks or not is_serial_valid or state.import_progress:
+            return None
+        task = Task()
+        task.id, task.version, task.queue, task.value = id_, version, queue, value
+        task.created, task.serial, task.seq = created, serial, record[1]
+        task.at = created if at == created else at
+        task.traits, task.work, task.epoch = PLAIN[kind][encoding], NO_WORK, state.epoch
+        state.add_plain(task)
         return task
 
     def _add_to_tables(self, task: Task, row: TaskRow) -> None:

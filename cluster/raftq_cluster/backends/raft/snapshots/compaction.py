@@ -38,8 +38,8 @@ MAX_ENTRIES_LAGGING: Final = 500_000
 MIN_OPERATIONS_BETWEEN: Final = 50_000
 SNAPSHOT_BYTES_PER_OPERATION: Final = 200
 # A snapshot that only names values takes as much CPU time as one that holds them. So the log may grow to this multiple
-# of it, but not beyond the size of those values.
-MAX_LOG_RATIO: Final = 8
+# of it, but not beyond the size of those values. A log of 1 KiB values then replays about as fast as the snapshot loads.
+MAX_LOG_RATIO: Final = 4
 # A snapshot is due when it might free one part in this many of the value files.
 RECLAIM_RATIO: Final = 4
 # The number of entries between two checks whether a snapshot is due. An entry normally has at most 1 MiB, so the log
@@ -95,7 +95,7 @@ class Compactor:
     """Takes the snapshots of one node, one at a time, and compacts its log.
 
     Calls ``fail`` with an error message if the disk fails or the state cannot be written; the node must then stop.
-    ``last_bytes`` is the size of the snapshot from which the node has started.
+    ``last_bytes`` is the size of the snapshot from which the node has started, and whose state ``applier`` still has.
     ``needed_from`` returns the lowest log index that a follower may still need, None if there is none.
     """
 
@@ -122,8 +122,7 @@ class Compactor:
         self._last_index = applier.index
         self._last_operations = applier.operations
         self._last_bytes = last_bytes  # the size of its file
-        # The bytes of task values that it holds. After a restart they are unknown, so assume the whole size.
-        self._last_value_bytes = last_bytes
+        self._last_value_bytes = self._value_bytes()  # the bytes of task values that it holds
         self._last_estimate_bytes = sys.maxsize  # its ``_transfer_bytes``; unknown after a restart
         # The size of the entries that it covers and that are still in the log.
         log = store.journal.memory
