@@ -18,7 +18,7 @@ import raftq
 from raftq.testing.memory import MemoryQueue, _MemoryTransport
 from raftq.wire import workflows as wire
 from raftq.worker import worker
-from raftq.workflows import WorkflowReport, definition, runner
+from raftq.workflows import WorkflowReport, definition, replay_cache, runner
 from raftq.workflows.journal import read_journal
 from raftq_cluster.core.machine import Machine
 from tests.workflows.programs import PlainFlow, Program, World, app_of, interpret, signal_value
@@ -187,9 +187,15 @@ class Run:
         self._inbox_ends: dict[str, int] = {}  # that the runners were told of
         self._cancelled: set[str] = set()  # the jobs whose workers were told
         self._takeovers: list[asyncio.Task[None]] = []
+        is_cached = (
+            len(repr(program)) + position
+        ) % 2  # half of the runs cache even short workflows
         with (
             mock.patch.object(definition, "Runner", self._new_runner),
             mock.patch.object(runner, "POLL_S", MAX_S),
+            mock.patch.object(
+                replay_cache, "MIN_EVENTS", 1 if is_cached else replay_cache.MIN_EVENTS
+            ),
             mock.patch.object(worker, "PROBE_INTERVAL_S", MAX_S),
         ):
             _simulate(self._main())

@@ -14,9 +14,9 @@ import asyncio
 import logging
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, Literal, NoReturn, TypeVar
 
 from raftq.client.async_client import AsyncClient
@@ -256,6 +256,11 @@ class Worker:
         self.stop()
         self._from_any_thread(self._drain_over.set)
 
+    @cached_property
+    def cleanups(self) -> ExitStack:
+        """For raftq's own handlers: callbacks that run when the worker has stopped."""
+        return ExitStack()
+
     @property
     def active_runs(self) -> list[TaskRun]:
         """The runs of the tasks that the worker has claimed and not finished. Thread-safe."""
@@ -277,6 +282,7 @@ class Worker:
                 client = source
             else:
                 client = await stack.enter_async_context(_open_client(source))
+            stack.enter_context(self.cleanups)
             threads = DaemonThreads()
             stack.callback(threads.stop)
             services = self.services = self._create_services(client, threads)

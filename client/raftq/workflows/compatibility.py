@@ -46,6 +46,11 @@ def _redos_in(entry: Entry) -> list[wire.Redo]:
     return [event for event in entry.events if isinstance(event, wire.Redo)]
 
 
+def supersedes(entries: Sequence[Entry]) -> bool:
+    """Return whether these entries may change how earlier ones are replayed."""
+    return any(entry.fork or _redos_in(entry) for entry in entries)
+
+
 def for_replay(entries: Sequence[Entry]) -> Replay:
     """Return the entries as the body is to see them."""
     redos = {index: found for index, entry in enumerate(entries) if (found := _redos_in(entry))}

@@ -27,6 +27,7 @@ from raftq.workflows.determinism import warn_about_nondeterminism
 from raftq.workflows.flow import AsyncFlow
 from raftq.workflows.handles import WorkflowHandle
 from raftq.workflows.machine import Machine
+from raftq.workflows.replay_cache import ReplayCache
 from raftq.workflows.runner import Program, Runner
 from raftq.workflows.sync_flow import BodyThread, Flow
 from raftq.workflows.values import to_raw
@@ -105,7 +106,9 @@ class Workflow(JobFunction[P, R_co]):
             body=self.body,
             middlewares=middlewares,
             timeout_ms=self._timeout_ms,
+            cache=ReplayCache(),
         )
+        worker.cleanups.callback(program.cache.clear)
 
         async def run(task: Task, context: Context) -> Any:
             return await Runner(program, worker.services, task, context).run()

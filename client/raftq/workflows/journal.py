@@ -74,6 +74,15 @@ class Draft(NamedTuple):
     appends: Sequence[Append] = ()
 
 
+class Bookmark(NamedTuple):
+    """The last entry of the journal ``run``, with its position, and the size of the journal up to its end."""
+
+    run: str
+    position: int
+    text: bytes
+    size_bytes: int
+
+
 class Journal:
     """Reads and writes the logs of one workflow during one claim.
 
@@ -92,22 +101,44 @@ class Journal:
         self._task = task
         self._start = self._end = self._inbox_start = 0
         self._deferred: tuple[Draft, Draft] | None = None
+        self._last_text = b""  # of the last entry that this claim has appended
 
     async def read(self) -> tuple[list[wire.Entry], list[LogRecord]]:
         """Return the entries, and the oldest mail."""
+        texts, mail = await self._read_from(0)
+        self.size_bytes = sum(map(len, texts))
+        return [wire.decode_entry(text) for text in texts], mail
+
+    async def read_since(self, mark: Bookmark) -> tuple[list[wire.Entry], list[LogRecord]] | None:
+        """Like :meth:`read`, but begin with the marked entry. Return None if the journal does not have that one."""
+        texts, mail = await self._read_from(mark.position)
+        if self.run != mark.run or not texts or bytes(texts[0]) != mark.text:
+            return None
+        self.size_bytes = mark.size_bytes + sum(map(len, texts[1:]))
+        return [wire.decode_entry(text) for text in texts], mail
+
+    def bookmark(self) -> Bookmark | None:
+        """Return the last entry that this claim has appended or deferred, if there is one."""
+        if self._deferred is not None:
+            text = msgspec.json.encode(self._deferred[0].entry)
+            return Bookmark(self.run, self._end, text, self.size_bytes + len(text))
+        text = self._last_text
+        return Bookmark(self.run, self._end - 1, text, self.size_bytes) if text else None
+
+    async def _read_from(self, position: int) -> tuple[list[Raw], list[LogRecord]]:
         client, task = self._services.client, self._task
         try:
-            logs = await client.logs(task.id, journal=0, inbox=0)
+            logs = await client.logs(task.id, journal=position, inbox=0)
             texts = await _texts_from(client, task.id, logs.journal)
         except NotFound:
             raise Snooze(0) from None
         self.run = wire.run_of(task.id, task.created, logs.journal.start)
-        self.length, self.size_bytes = len(texts), sum(map(len, texts))
+        self.length = logs.journal.position - logs.journal.start + len(texts)
         self._end, self._inbox_start = logs.journal.end, logs.inbox.start
         self._start, self.has_stream = logs.journal.start, logs.stream.end > 0
         self.unread = logs.inbox.end - logs.inbox.start
         self.last_status = wire.decode_waits(logs.status or b"{}")
-        return [wire.decode_entry(text) for text in texts], logs.inbox.records
+        return texts, logs.inbox.records
 
     def step_in_stream(self, number: int) -> str:
         """Return how the stream names a step. It outlives a restart, after which the numbers begin again."""
@@ -159,6 +190,7 @@ class Journal:
         self._inbox_start += draft.mail_count
         self.unread -= draft.mail_count
         self.size_bytes += len(text)
+        self._last_text = bytes(text)
 
     def _parts(self, draft: Draft, text: Raw | None = None) -> Modification:
         task = self._task

@@ -178,7 +178,7 @@ class Machine:
     # --- for the runner -------------------------------------------------------------------------
 
     def replay(self, entries: Sequence[Entry]) -> None:
-        """Rebuild the state from a journal. Raises CodeChanged."""
+        """Rebuild the state from a journal, or from the rest after this machine's own last entry. Raises CodeChanged."""
         entries, superseded, undecided = for_replay(entries)
         self.is_replaying = True
         for entry in entries:

@@ -42,6 +42,7 @@ from raftq.workflows.compatibility import CodeChanged
 from raftq.workflows.endings import Endings
 from raftq.workflows.journal import Draft, Journal, count_fitting, read_journal
 from raftq.workflows.machine import CHILD_KINDS, Body, Command, Machine
+from raftq.workflows.replay_cache import ReplayCache
 from raftq.workflows.values import to_raw
 
 POLL_S: Final = 1.0  # how often the inbox is read, and the status is reported, while a step runs
@@ -64,6 +65,7 @@ class Program:
     body: Body
     middlewares: Sequence[Middleware]
     timeout_ms: int
+    cache: ReplayCache
 
 
 class TimedEvent(NamedTuple):
@@ -94,6 +96,7 @@ class Runner:
         self._events: list[TimedEvent] = []  # of this worker, which no entry has yet
         self._first_mail: list[LogRecord] | None = None  # which came with the journal
         self._worker_name = services.client.claimant  # for the first entry of this claim
+        self._is_cached = False  # whether the machine outlives this claim
         self._refusal = ""  # why children are still pending
         self._interruption: Snooze | None = None  # ends the claim; see ``_end_attempt``
         self._reported: wire.Waits | None = None  # during this claim
@@ -124,11 +127,11 @@ class Runner:
             # The body's log records do not count the attempts of its steps.
             running_task.set(msgspec.structs.replace(self._task, attempt=0))
         self._poll_at_s = self._report_at_s = self._loop.time() + POLL_S
-        entries, self._first_mail = await self._journal.read()
-        if successor := self._header.successor:  # someone has moved it back
-            return self._endings.cancelled(f"it was forked as {successor}", "forked")
+        entries, self._first_mail = await self._use_cache() or await self._journal.read()
         try:
-            self._machine.replay(entries)
+            if successor := self._header.successor:  # someone has moved it back
+                return self._endings.cancelled(f"it was forked as {successor}", "forked")
+            self._machine.replay(entries[1:] if self._machine.has_started() else entries)
             if self._machine.has_started():
                 self._resume()
             else:
@@ -145,8 +148,23 @@ class Runner:
             progress_ms = entries[-1].time if entries else 0
             return self._endings.code_changed(error, self._now_ms(), progress_ms)
         finally:
-            self._machine.close()
+            if not self._is_cached:
+                self._machine.close()
             await self._abort_work()
+
+    async def _use_cache(self) -> tuple[list[wire.Entry], list[LogRecord]] | None:
+        """Take over the machine of an earlier claim if possible. Return its last entry, the later ones, and the mail."""
+        if (cached := self._program.cache.take(self._task.id)) is None:
+            return None
+        try:
+            read = await self._journal.read_since(cached.bookmark)
+            if read is None or compatibility.supersedes(read[0]):
+                return None
+            self._machine = cached.machine
+            return read
+        finally:
+            if self._machine is not cached.machine:
+                cached.machine.close()
 
     def _refuse_incomplete_fork(self) -> None:
         if origin := self._header.fork_of:
@@ -299,7 +317,10 @@ class Runner:
     def _end_claim(self) -> Completion:
         self._note_progress()
         if not self._machine.is_over():
-            return self._endings.sleep(self._machine, self._now_ms(), self._refusal)
+            completion = self._endings.sleep(self._machine, self._now_ms(), self._refusal)
+            if bookmark := self._journal.bookmark():
+                self._is_cached = self._program.cache.put(self._task.id, self._machine, bookmark)
+            return completion
         self._warn_about_unread_signals()
         return self._endings.end(self._machine, self._now_ms())
 

@@ -116,5 +116,6 @@ PROGRAMS = (
     Program("compare", "job_libraries.py", is_long=True, takes_scale=True),
     Program("compare", "rabbitmq.py", is_long=True, takes_scale=True),
     Program("workflows", "workflows.py", is_long=True),
+    Program("map", "workflow_map.py", is_long=True, takes_scale=True, is_portable=True),
     Program("workflow-costs", "workflow_costs.py", is_long=True, takes_scale=True),
 )
