@@ -145,6 +145,12 @@ class JobNotFound(RaftqError):  # noqa: N818 - public name
     """From ``job.status()`` and ``app.find()``: when a worker ended the job, in log time, if the node remembers that."""
 
 
+class SignalDropped(RaftqError):  # noqa: N818 - public name
+    """The workflow will never receive the signal. The message says why."""
+
+    code = "signal_dropped"
+
+
 # --- temporary errors: try again later -----------------------------------------------------------
 
 

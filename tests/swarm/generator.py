@@ -490,6 +490,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "Post.key": lambda g, earlier: "" if earlier["id"] else g._pick("xxy"),
     "name": _one_of("paid"),
     "signal_id": _one_of("", "s1"),
+    "Post.by": _one_of("", "ada"),
     "InsertOptions.parent": lambda g, _: g._task_id() if g._rarely(0.02) else "",
     "seen": lambda g, _: g._pick((0, 0, 0, 0, -1, 1)) if g._rarely(0.6) else None,
     "suspend": lambda g, _: g._rarely(0.05),

@@ -121,10 +121,14 @@ class MailChecker:
     ) -> None:
         posts = zip(starmap(op.Post, op.more_of(modify).posts), posted, strict=True)
         accepted = [
-            (one.id, post.name, post.signal_id, post.value) for post, one in posts if one.accepted
+            (one.id, post.name, post.signal_id, post.value, post.by)
+            for post, one in posts
+            if one.accepted
         ]
         stored = [
-            (task.id, one.name, one.id, one.value) for task, one in mail if one.type == SIGNAL
+            (task.id, one.name, one.id, one.value, one.text)
+            for task, one in mail
+            if one.type == SIGNAL
         ]
         require(sorted(accepted) == sorted(stored), "a signal is lost or made up", accepted, stored)
 

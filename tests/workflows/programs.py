@@ -97,6 +97,7 @@ class World:
         self.began: dict[tuple[int, int], float] = {}  # by label and attempt; an undo has -label
         self.starts: Counter[tuple[int, int]] = Counter()
         self.successes: Counter[int] = Counter()
+        self.received: set[object] = set()  # the values that ``receive`` has returned to the body
 
     def interpreter(self, flow: Any) -> "Interpreter":
         return Interpreter(flow, self)
@@ -197,7 +198,9 @@ class Interpreter:
         await asyncio.sleep(node.seconds)
 
     async def _signal(self, node: Node) -> Any:
-        return await self._flow.receive(SIGNALS[node.label % 2], int, timeout=3 * node.seconds)
+        value = await self._flow.receive(SIGNALS[node.label % 2], int, timeout=3 * node.seconds)
+        self._world.received.add(value)
+        return value
 
     async def _sequence(self, node: Node) -> Any:
         return [await self.run(part) for part in node.parts]

@@ -13,7 +13,7 @@ import msgspec
 from raftq.wire.workflow_api import WorkflowReport
 from raftq.wire.workflows import Failed, decode_entry
 from raftq.workflows.machine import Machine
-from tests.workflows.programs import Program, World, app_of, generate, with_undos
+from tests.workflows.programs import Program, World, app_of, generate, signal_value, with_undos
 from tests.workflows.releases import Deploys
 from tests.workflows.simulation import FAULTS, Fault, Run, run_plain
 
@@ -39,7 +39,9 @@ def check_uninterrupted(seed: int) -> Counter[str]:
     undos = _check_attempts_and_undos(program, run)
     if program.is_plain():
         assert result == run_plain(program), (result, run_plain(program))
-    return Counter({state: 1, "compared with asyncio": program.is_plain(), "undos": undos})
+    return Counter(
+        {state: 1, "compared with asyncio": program.is_plain(), "undos": undos}
+    ) + _check_signals(run)
 
 
 def check_shutdowns(seed: int) -> Counter[str]:
@@ -47,7 +49,8 @@ def check_shutdowns(seed: int) -> Counter[str]:
     program = program_of(seed)
     writes = Run(program).writes
     for position in range(1, writes + 1):
-        _check_attempts_and_undos(program, Run(program, "drains", position))
+        _check_attempts_and_undos(program, run := Run(program, "drains", position))
+        _check_signals(run)
     return Counter({"runs with a shutdown": writes})
 
 
@@ -90,6 +93,18 @@ def _check_ended_report(report: WorkflowReport) -> None:
             assert step.started <= step.began <= step.ended, step
 
 
+def _check_signals(run: Run) -> Counter[str]:
+    """A signal is reported as consumed exactly if the body has received it, to its sender and in the timeline."""
+    states, counts = {it.id: it.state for it in run.reports[0].signals}, Counter[str]()
+    for number, (reply, was_received) in run.deliveries.items():
+        state = "consumed" if signal_value(number) in run.world.received else "dropped"
+        assert states.get(str(number), "dropped") == state, (number, state, states)
+        assert reply.state in (state, "unread"), (number, state, reply)
+        assert (reply.state == "consumed") == was_received, (number, reply)
+        counts[f"signals {reply.state}"] += 1
+    return counts
+
+
 def check_faults(seed: int, faults: Iterable[Fault] = FAULTS) -> Counter[str]:
     """A fault at any write changes neither the outcome, nor its times, nor which work is done."""
     program, counts = program_of(seed), Counter[str]()
@@ -101,6 +116,7 @@ def check_faults(seed: int, faults: Iterable[Fault] = FAULTS) -> Counter[str]:
             assert run.world.began.keys() == expected.world.began.keys(), where
             max_starts = 1 if fault == "loses the response" else 2
             assert max(run.world.starts.values(), default=1) <= max_starts, where
+            _check_signals(run)
             counts["runs with a fault"] += 1
     return counts
 

@@ -80,7 +80,9 @@ class _Edits(Interpreter):
     async def _signal(self, node: Node) -> Any:
         if self._release.has_timeouts or node.label % 2:
             return await super()._signal(node)
-        return await self._flow.receive(SIGNALS[0], int)
+        value = await self._flow.receive(SIGNALS[0], int)
+        self._world.received.add(value)
+        return value
 
     async def _approval(self, node: Node) -> Any:
         timeout = 100 + node.seconds if self._release.has_timeouts else None

@@ -17,6 +17,7 @@ from unittest import mock
 import raftq
 from raftq.testing.memory import MemoryQueue, _MemoryTransport
 from raftq.wire import workflows as wire
+from raftq.wire.workflow_api import DeliveryReply
 from raftq.worker import worker
 from raftq.workflows import WorkflowReport, definition, replay_cache, runner
 from raftq.workflows.journal import read_journal
@@ -36,6 +37,7 @@ FAULTS: Final[tuple[Fault, ...]] = (
 START_MS: Final = 1_700_000_000_000
 MAX_S: Final = 1_500  # no program takes longer
 MAX_TURNS: Final = 200_000  # of the event loop, likewise
+SIGNAL_WAIT_S: Final = 45
 LEASE_S: Final = 10_000
 QUEUE: Final = "/shop/order"
 _WRITES: Final = ("modify", "cancel", "cancel_workflow")  # the verbs of a worker that get faults
@@ -180,6 +182,8 @@ class Run:
             WorkflowReport
         ] = []  # at its end, and again after the requeue or the fork
         self.journal: list[wire.Entry] = []
+        # By the number of a signal: what its sender was told, and whether the body had received it by then.
+        self.deliveries: dict[int, tuple[DeliveryReply, bool]] = {}
         self.program, self._fault, self._position = program, fault, position
         self._requeues, self._fork_at = requeues, fork_at
         self._connections: list[_Connection] = []
@@ -341,14 +345,17 @@ class Run:
             signals.cancel()
 
     async def _drive(self) -> None:
-        client = self.client
+        client, senders = self.client, list[asyncio.Task[None]]()
         for number, (at, what) in enumerate(self.program.mail):
             await self.clock.sleep_until(at)
             if what == "cancel":
                 await self.cancel("order")
             else:
-                await self.signal(what, signal_value(number), id="order")
+                senders.append(asyncio.create_task(self._send_and_wait(number, what)))
+                await asyncio.sleep(1e-6)
+                await self.announce()
         await self._until_end()
+        await asyncio.gather(*senders)
         with suppress(raftq.InvalidRequest):  # it needs a fork
             if self._requeues and await client.requeue("/shop/order/err"):
                 self.world.is_repaired = True
@@ -358,6 +365,13 @@ class Run:
             step = 1 + int(self._fork_at * len(steps))
             with suppress(ValueError):  # an earlier step was undone
                 await self._until_end(await client.fork_workflow("order", step))
+
+    async def _send_and_wait(self, number: int, name: str) -> None:
+        value = signal_value(number)
+        reply = await self.client.signal_workflow(
+            name, value, id="order", signal_id=str(number), wait=SIGNAL_WAIT_S
+        )
+        self.deliveries[number] = reply, value in self.world.received
 
     async def _stop(self) -> None:
         self._position, writes = 0, self.writes

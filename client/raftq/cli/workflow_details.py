@@ -10,6 +10,8 @@ from raftq.wire.durations import format_duration
 from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
+    from raftq.wire import history
+    from raftq.wire.signals import ReceivedSignal
     from raftq.wire.workflow_api import WorkflowReport
     from raftq.wire.workflows import SignalWait, TimelineMap, TimelineStep
 
@@ -22,7 +24,7 @@ def timeline_lines(workflow: "WorkflowReport") -> Iterator[str]:
     lines = list(_step_lines(workflow))
     lines += [(wait.started, 2, _wait_line(wait, workflow)) for wait in workflow.signal_waits]
     lines += [
-        (it.at, 0, f"     signal {it.name} from {it.sender}: {_short(json_text(it.value))}")
+        (it.at, 0, f"     signal {it.name}  {signal_summary(it)}  {_short(json_text(it.value))}")
         for it in workflow.signals
     ]
     for at, _, text in sorted(lines, key=lambda line: line[:2]):
@@ -41,6 +43,12 @@ def _step_lines(workflow: "WorkflowReport") -> Iterator[tuple[int, int, str]]:
         is_named = not step.map or (step.state == "failed" and failed[step.map] <= _MAX_NAMED)
         if is_named and step.purpose != "signal":
             yield step.started, 1, _step_line(step)
+
+
+def signal_summary(signal: "ReceivedSignal | history.Signal") -> str:
+    """Return who has sent a signal, and what became of it."""
+    sender = f"{signal.by} via {signal.sender}" if signal.by else signal.sender
+    return f"from {sender}  {signal.state}" + (f" ({signal.reason})" if signal.reason else "")
 
 
 def _step_line(step: "TimelineStep") -> str:

@@ -712,7 +712,7 @@ class AsyncClient:
             request.cursor = page.next
         return found
 
-    async def signal_workflow(
+    async def signal_workflow(  # noqa: PLR0913 - the fields of the request
         self,
         name: str,
         value: object = None,
@@ -721,10 +721,13 @@ class AsyncClient:
         key: str = "",
         id: str = "",  # noqa: A002 - the field's name
         signal_id: str = "",
+        by: str = "",
+        wait: Duration = 0,
     ) -> workflow_api.DeliveryReply:
         """Send a signal to the workflow with ``id``, or with ``workflow`` and ``key``. Its value must be JSON.
 
-        Of signals with the same name and ``signal_id``, only the first counts.
+        Of signals with the same name and ``signal_id``, only the first counts. ``by`` records the person for whom you
+        act. With ``wait``, at most 4 minutes, the reply's ``state`` says whether the workflow has consumed the signal.
 
         Raises:
             NotFound: there is no such workflow.
@@ -736,10 +739,11 @@ class AsyncClient:
             name=name,
             value=encode_value(value, MAX_PAYLOAD_BYTES)[0] or None,
             signal_id=signal_id,
+            by=by,
             claimant=self.claimant,
             idempotency_key=self._calls.new_key(),
         )
-        return await self._calls.reply("signal_workflow", request, workflow_api.DeliveryReply)
+        return await self._calls.signal(request, duration_ms(wait))
 
     async def fork_workflow(
         self,

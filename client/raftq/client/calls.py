@@ -39,11 +39,14 @@ from raftq.wire.jobs import ActionRequest
 from raftq.wire.queue_settings import ConfigureRequest
 from raftq.wire.streams import StreamRequest
 from raftq.wire.task_logs import LogsRequest
+from raftq.wire.workflow_api import DeliveryReply, SignalWorkflowRequest
 
 R = TypeVar("R")
 
 # The longest wait in one request. Longer waits are split, so that the client notices a lost node within this time.
 MAX_REQUEST_WAIT_MS: Final = 20_000
+# The requests of such a wait share an idempotency key, which the cluster remembers for five minutes.
+MAX_SIGNAL_WAIT_MS: Final = 240_000
 # How long close() waits for the tasks of cancelled claims to be released. After that, their leases simply expire.
 CLOSE_S: Final = 2.0
 
@@ -143,6 +146,27 @@ class Calls:
             reply = await self.reply(verb, document, reply_type, document.wait_ms / 1_000)
             wait_ms = max(0, round((deadline - self._clock.monotonic()) * 1_000))
             if is_wanted(reply) or not wait_ms:
+                return reply
+
+    async def signal(self, request: SignalWorkflowRequest, wait_ms: int) -> DeliveryReply:
+        """Send a signal. A long wait repeats the request, whose idempotency key keeps it from being applied again."""
+        if wait_ms > MAX_SIGNAL_WAIT_MS:
+            raise InvalidRequest(f"wait= can be at most {MAX_SIGNAL_WAIT_MS // 60_000} minutes")
+        deadline, is_stored = self._clock.monotonic() + wait_ms / 1_000, False
+        while True:
+            request.wait_ms = min(wait_ms, MAX_REQUEST_WAIT_MS)
+            try:
+                wait_s = request.wait_ms / 1_000
+                reply = await self.reply("signal_workflow", request, DeliveryReply, wait_s)
+            except RaftqError as error:
+                if not is_stored:
+                    raise
+                detail = f"the signal was sent, but it is not known what became of it: {error}"
+                raise OutcomeUnknown(detail, idempotency_key=request.idempotency_key) from error
+            left_ms = round((deadline - self._clock.monotonic()) * 1_000)
+            # A test's clock may stand still.
+            wait_ms, is_stored = min(left_ms, wait_ms - request.wait_ms), True
+            if reply.state != "unread" or wait_ms <= 0:
                 return reply
 
     async def change(

@@ -34,6 +34,7 @@ class InMemory:
 
     client: Client
     max_wait_s: float  # caps the timeout of ``Job.result``, so that a test fails fast
+    run_ready: Callable[[], None]  # runs the jobs that are due, unless a worker is running
     inline_runner: InlineRunner | None = None
 
 

@@ -49,6 +49,7 @@ class Post:
     queue: str = ""
     key: str = ""
     signal_id: str = ""
+    by: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,5 +114,6 @@ def add_log_parts(
             key=post.key,
             value=UNSET if post.value is UNSET else encode_json(post.value, max_value_bytes),
             signal_id=post.signal_id,
+            by=post.by,
         )
         request.posts.append(document)

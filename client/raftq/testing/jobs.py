@@ -1,6 +1,7 @@
 """Run the jobs of an app in a test, on a clock that the test controls."""
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from datetime import datetime
@@ -56,12 +57,13 @@ class InMemoryApp:
         self._apps = list(dict.fromkeys([app, *others]))  # without duplicates
         self._jobs_timeout_s: float | None = JOBS_TIMEOUT_S
         self._exit_stack = ExitStack()
+        self._is_advancing_for_sender = threading.Lock()
         self._runner: asyncio.Runner
         self._in_memory: InMemory
 
     def __enter__(self) -> Self:
         client = self._exit_stack.enter_context(self.queue.client())
-        self._in_memory = InMemory(client, self._idle_wait_s)
+        self._in_memory = InMemory(client, self._idle_wait_s, self._advance_if_idle)
         for app in self._apps:
             self._exit_stack.enter_context(self._attached(app))
         self._runner = asyncio.Runner()
@@ -83,7 +85,7 @@ class InMemoryApp:
     def advance(self, duration: Duration = 0) -> None:
         """Move the clock forward, and run all jobs that become due, including those that they enqueue.
 
-        Schedules start at the first call.
+        Schedules start at the first call. A ``send`` with ``wait`` calls this too, so that its workflow runs.
 
         Raises:
             ValueError: ``duration`` is not a duration such as ``"3d"``.
@@ -92,6 +94,12 @@ class InMemoryApp:
         if running_loop() is not None:
             raise MisuseError("an event loop is running: await aadvance(…) instead of advance(…)")
         self._runner.run(self.aadvance(duration))
+
+    def _advance_if_idle(self) -> None:
+        if self._in_memory.max_wait_s == inf:  # such as for a sender within a job
+            return
+        with self._is_advancing_for_sender:
+            self.advance()
 
     async def aadvance(self, duration: Duration = 0) -> None:
         """Like :meth:`advance`, for tests that run in an event loop."""

@@ -306,7 +306,8 @@ class Trim(Document):
 class Post(Document):
     """A signal for the inbox of the workflow with ``id``, or with ``queue`` and ``key``. It wakes a suspended workflow.
 
-    Of the signals with the same ``name`` and ``signal_id``, a workflow uses only the first.
+    Of the signals with the same ``name`` and ``signal_id``, a workflow uses only the first. ``by`` records the person
+    for whom you act.
     """
 
     name: SignalName
@@ -315,10 +316,11 @@ class Post(Document):
     key: TaskKey = ""
     value: Raw | UnsetType = UNSET
     signal_id: Annotated[str, Meta(max_length=200)] = ""
+    by: Annotated[str, Meta(max_length=200)] = ""
 
 
 class Posted(Reply):
-    """The workflow that a post has reached. ``accepted`` is false if it had ended, and so got nothing."""
+    """The workflow that a post has reached. ``accepted`` is false if it had ended or failed, and so got nothing."""
 
     id: str
     accepted: bool

@@ -8,6 +8,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from raftq.wire.documents import Document, Reply, TimeMs, TopLevelReply
+from raftq.wire.signals import SignalState
 
 DEFAULT_HISTORY_MS: Final = 7 * 86_400_000
 """The retention for a function's queue without the setting ``history_ms``."""
@@ -91,12 +92,18 @@ class Step(Reply, kw_only=True, omit_defaults=True):
 
 
 class Signal(Reply, kw_only=True):
-    """A signal that a workflow has received. ``value`` is JSON text, truncated to 500 characters."""
+    """A signal that a workflow has received. ``value`` is JSON text, truncated to 500 characters.
+
+    The other fields are those of a signal in a workflow's timeline.
+    """
 
     name: str
     value: str
     sender: str
     at: int
+    by: str = ""
+    state: SignalState = "unread"
+    reason: str = ""
 
 
 class RecordFields(Reply, kw_only=True):

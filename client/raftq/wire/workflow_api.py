@@ -18,14 +18,17 @@ from raftq.wire.documents import (
     Reply,
     TaskKey,
     TopLevelReply,
+    WaitMs,
 )
-from raftq.wire.workflows import ReceivedSignal, SignalWait, TimelineMap, TimelineStep, Waits
+from raftq.wire.signals import ReceivedSignal, SignalState
+from raftq.wire.workflows import SignalWait, TimelineMap, TimelineStep, Waits
 
-MAX_NAME_CHARS: Final = 200  # of a signal's name, and of its id
+MAX_NAME_CHARS: Final = 200  # of a signal's name, its id and its ``by``
 MAX_WORKFLOW_BYTES: Final = 243  # leaves room for the suffixes of a function's other queues
 ANY_SIGNAL: Final = "*"
 
 WorkflowState: TypeAlias = JobState
+DeliveryState: TypeAlias = Literal[SignalState, "unknown"]
 
 
 class StartWorkflowRequest(Document):
@@ -64,20 +67,37 @@ class SignalWorkflowRequest(WorkflowSelection, kw_only=True):
     ``value`` has at most 256 KiB as JSON. Of signals with the same ``name`` and ``signal_id``, only the first counts. The
     default of ``signal_id`` is the idempotency key. The sender is the token's name, or ``claimant`` without tokens.
     For five minutes, a retry by ``key`` gets the first response, even if another workflow has the key by then.
+
+    ``by`` records the person for whom you act, beside the sender. With ``wait_ms``, the node responds when the workflow
+    has consumed or dropped the signal, or after that time. To wait longer, repeat the request with the same ``signal_id``.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=MAX_NAME_CHARS)]
     value: Any = None
     signal_id: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
+    by: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
+    wait_ms: WaitMs = 0
     claimant: Claimant = ANONYMOUS
     idempotency_key: IdempotencyKey = ""
 
 
 class DeliveryReply(TopLevelReply, kw_only=True):
-    """The id of the workflow. ``accepted`` is false if it has ended without the signal."""
+    """The id of the workflow. ``accepted`` is false if it will never receive the signal, and ``reason`` says why.
+
+    A workflow that has ended or failed accepts none. Otherwise ``accepted`` says only that the signal is stored. With
+    ``wait_ms``, the response has the ``signal_id`` and a ``state``:
+
+    - ``consumed``: the workflow has received the value. Only this is a success.
+    - ``dropped``: it has the wrong type, or the workflow has ended without reading it.
+    - ``unread``: the time has passed. The signal is still buffered, and can be consumed or dropped later.
+    - ``unknown``: the signal was stored, but the node cannot find out what became of it.
+    """
 
     id: str
     accepted: bool
+    reason: str | UnsetType = UNSET
+    state: DeliveryState | UnsetType = UNSET
+    signal_id: str | UnsetType = UNSET
 
 
 class ForkWorkflowRequest(WorkflowSelection, kw_only=True):

@@ -27,6 +27,7 @@ MAX_PAYLOAD_NESTING: Final = 100  # leaves room for the levels that a journal's 
 MAX_ERROR_BYTES: Final = 4_000  # of a stored error's text, of its arguments, and of each field
 MAX_ENTRIES: Final = 50_000  # of a journal
 MAX_JOURNAL_BYTES: Final = 16 * 2**20
+MAX_CARRIED_IDS: Final = 1_000  # a restart remembers the ids of so many signals
 MAX_ENTRY_COMMANDS: Final = 200  # the others stay pending
 MAX_LISTED: Final = 100  # signals, steps and children in ``Waits``
 SUCCESSOR: Final = "successor"  # the header field with the id of the workflow's fork
@@ -91,6 +92,7 @@ class Signal(_Event):
     value: Raw
     id: str = ""
     sender: str = ""
+    by: str = ""
 
     def identity(self) -> str:
         """Return what its duplicates share, or "". It has the name, so that no sender can suppress other signals."""
@@ -107,9 +109,10 @@ class Cancel(_Event):
 
 
 class Seen(_Event):
-    """Identities of signals that an earlier journal has received."""
+    """Identities of signals that an earlier journal has received, and of those among them that it has ``dropped``."""
 
     ids: list[str]
+    dropped: list[str] = field(default_factory=list)
 
 
 class Redo(_Event):
@@ -251,6 +254,10 @@ class Entry(Struct, omit_defaults=True):
     """The numbers of the timers that the body has cancelled."""
     read: dict[str, bool] = field(default_factory=dict)
     """Whether each signal that the body has read had the type it asked for. "2 paid" is the second with that name."""
+    dropped: dict[str, str] = field(default_factory=dict)
+    """For the first few signals in ``read`` that had another type, the error."""
+    held: dict[str, bool] = field(default_factory=dict)
+    """True if a signal in ``read`` went to a receive that the body has not waited for; False once it has."""
     is_partial: bool = False
     """Whether the body has asked for further commands, which a later entry records."""
     retired: list[str] = field(default_factory=list)
@@ -288,10 +295,19 @@ class FailingStep(Struct):
     at: int
 
 
+class SignalType(Struct, omit_defaults=True):
+    """The type that a signal's value must have: its name in Python, and its JSON Schema (2020-12) if that is short."""
+
+    name: str
+    schema: dict[str, Any] | None = None
+
+
 class Waits(Struct, omit_defaults=True):
     """What a workflow waited for when its worker last reported. It is stored as the task's status."""
 
     signals: list[str] = field(default_factory=list)
+    types: dict[str, SignalType] = field(default_factory=dict)
+    """By name, for those of ``signals`` that do not accept every value."""
     children: list[str] = field(default_factory=list)
     until: int = 0
     """The time of the next timer or retry, or 0."""
@@ -394,28 +410,17 @@ class SignalWait(Struct, kw_only=True):
     timer: int = 0
 
 
-class ReceivedSignal(Struct, kw_only=True):
-    """A signal, with the time at which it entered the journal."""
-
-    name: str
-    value: Any
-    id: str
-    sender: str
-    at: int
-
-
 class Timeline(Struct):
-    """The steps and signals of a journal, each oldest first. A signal with a repeated id is left out."""
+    """The steps of a journal, oldest first. :mod:`raftq.wire.signals` has its signals."""
 
     steps: list[TimelineStep] = field(default_factory=list)
-    signals: list[ReceivedSignal] = field(default_factory=list)
     maps: list[TimelineMap] = field(default_factory=list)
     signal_waits: list[SignalWait] = field(default_factory=list)
 
 
 def timeline(entries: Iterable[Entry]) -> Timeline:
     """Return what a journal says about its workflow."""
-    result, ids, worker = Timeline(), set[str](), ""
+    result, worker = Timeline(), ""
     waits, maps = _SignalWaits(result), _Maps(result.steps)
     for entry in entries:
         worker = entry.worker or worker
@@ -423,18 +428,6 @@ def timeline(entries: Iterable[Entry]) -> Timeline:
             if isinstance(event, CommandEvent):
                 _apply(result.steps[event.number - 1], event, entry.time)
                 result.steps[event.number - 1].worker = worker
-            elif isinstance(event, Signal) and (not event.id or event.identity() not in ids):
-                ids.add(event.identity())
-                value = msgspec.json.decode(event.value)
-                result.signals.append(
-                    ReceivedSignal(
-                        name=event.name,
-                        value=value,
-                        id=event.id,
-                        sender=event.sender,
-                        at=entry.time,
-                    )
-                )
         result.steps += [
             TimelineStep(
                 number=number,

@@ -466,21 +466,21 @@ class AsyncFlow(BaseFlow):
                 deadline = deadline or self._timeout_of(names, timeout)
                 if deadline is not None and deadline.done():
                     raise TimeoutError(f"no signal {' or '.join(names)} within {timeout}")
-                receiver = machine.receiver(names)
+                receiver = machine.receiver(names, type_)
                 if deadline is not None:
                     deadline.add_done_callback(partial(_wake, receiver))
                 try:
                     await receiver
                 finally:
-                    del machine.receivers[receiver]
+                    del machine.receivers[receiver], machine.receiver_types[receiver]
         finally:
             if deadline is not None:
                 deadline.cancel()
-        (arrival, name, value), task = received, asyncio.current_task()
+        task = asyncio.current_task()
         if isinstance(task, OrderedTask) and getattr(task.get_coro(), "cr_code", None) in _RECEIVES:
             # In a race, a buffered signal counts from its arrival.
-            machine.receiving_tasks[task], task.ended_in = name, arrival
-        return name, value
+            machine.receiving_tasks[task], task.ended_in = received, received.arrival
+        return received.signal.name, received.value
 
     def _timeout_of(self, names: tuple[str, ...], timeout: Duration | None) -> Command | None:
         machine, purpose = self._machine, SIGNAL_TIMEOUT + names[0]

@@ -1,18 +1,23 @@
 """The class ``WorkflowHandle``: signal, cancel, read, requeue, fork and check a workflow."""
 
-from collections.abc import Awaitable
-from typing import Any, Protocol, TypeVar, cast
+import asyncio
+from functools import partial
+from math import inf
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import MisuseError, NotFound
+from raftq.errors import MisuseError, NotFound, OutcomeUnknown, SignalDropped
 from raftq.jobs.handles import Job, awaitable_method, blocking_method
 from raftq.jobs.serialization.arguments import encode
 from raftq.model.tasks import Task
 from raftq.wire import workflows as wire
+from raftq.wire.durations import Duration, duration_s
 from raftq.wire.workflow_api import MAX_NAME_CHARS, DeliveryReply, WorkflowReport
 from raftq.workflows.journal import read_journal
 
 R_co = TypeVar("R_co", covariant=True)
+
+_MIN_WAIT_S: Final = 0.001  # so that wait=0 also finds out the state of a signal
 
 
 class _Replayable(Protocol):
@@ -27,41 +32,60 @@ class WorkflowHandle(Job[R_co]):
         which = {"key": self.key} if self.is_by_key else {"id": self.known_id}
         return {"workflow": self.function.queue, **which}
 
-    async def _deliver(self, delivery: Awaitable[DeliveryReply]) -> bool:
-        try:
-            reply = await delivery
-        except NotFound:
-            return False
-        self.known_id, self._has_id = reply.id, True
-        return reply.accepted
-
-    async def _send(
+    async def _send(  # noqa: D417 - users do not see ``client``
         self,
         client: AsyncClient,
         name: str,
         value: object = None,
         *,
         id: str = "",  # noqa: A002 - the field's name
+        by: str = "",
+        wait: Duration | None = None,
     ) -> bool:
-        """Send a signal. Return False if the workflow has ended, or does not exist.
+        """Send a signal. Return False if the workflow has ended or failed, or does not exist.
 
-        Signals are buffered until the body receives them, in the order in which they were sent. One with the name and
-        the ``id`` of an earlier signal is ignored, so pass an id to make a retry safe.
+        Signals are buffered until the body receives them, in the order in which they were sent. So without ``wait``, True
+        means only that the signal is stored.
+
+        Args:
+            name: the name that the body passes to ``flow.receive``.
+            value: JSON-serializable, and at most 256 KiB.
+            id: a signal with the name and the id of an earlier one is ignored, which makes a retry safe.
+            by: the person for whom you act. The timeline shows it beside your token's name.
+            wait: return True only when the body has received the value, and otherwise raise. At most 4 minutes.
 
         Raises:
+            SignalDropped: with ``wait``, if the value has the wrong type, or the workflow has ended without reading
+                it, had already failed, or does not exist.
+            TimeoutError: ``wait`` has passed. The signal is still buffered; send it with the same ``id`` to wait longer.
+            OutcomeUnknown: it is not known what became of the signal, for example because the workflow was deleted.
             TypeError: the value is not JSON-serializable.
-            ValueError: the value is larger than 256 KiB, or the name or the id has more than 200 characters.
+            ValueError: the value is too large, or the name, the id or ``by`` has more than 200 characters.
         """
-        if not (isinstance(name, str) and isinstance(id, str)):
-            raise TypeError("the name and the id of a signal are strings")
-        if not 0 < len(name) <= MAX_NAME_CHARS or len(id) > MAX_NAME_CHARS:
+        if not all(isinstance(text, str) for text in (name, id, by)):
+            raise TypeError("the name of a signal, its id and by= are strings")
+        if not name or max(len(name), len(id), len(by)) > MAX_NAME_CHARS:
             raise ValueError(
-                f"the name and the id of a signal have 1 to {MAX_NAME_CHARS} characters"
+                f"the name of a signal, its id and by= have 1 to {MAX_NAME_CHARS} characters"
             )
         encoded = encode(value, "the signal")
-        return await self._deliver(
-            client.signal_workflow(name, encoded, signal_id=id, **self._selection())
-        )
+        wait_s = 0 if wait is None else max(duration_s(wait), _MIN_WAIT_S)
+        send = partial(client.signal_workflow, name, encoded, by=by, **self._selection())
+        try:
+            if wait_s and (in_memory := self.function.app.in_memory) is not None:
+                # In a test, neither a worker nor the clock runs while the sender waits.
+                id = (await send(signal_id=id, wait=_MIN_WAIT_S)).signal_id or ""  # noqa: A001
+                await asyncio.to_thread(in_memory.run_ready)
+                wait_s = wait_s if in_memory.max_wait_s == inf else _MIN_WAIT_S
+            reply = await send(signal_id=id, wait=wait_s)
+        except NotFound as error:
+            if wait is None:
+                return False
+            raise SignalDropped(f"the signal {name} was dropped: {error.detail}") from None
+        self.known_id, self._has_id = reply.id, True
+        if wait is not None:
+            _require_consumed(name, reply)
+        return reply.accepted
 
     async def _cancel(self, client: AsyncClient) -> bool:
         """Request the cancellation of the workflow. Return False if it had already ended.
@@ -145,3 +169,14 @@ class WorkflowHandle(Job[R_co]):
     fork = blocking_method(_fork)
     acheck = awaitable_method(_check)
     check = blocking_method(_check)
+
+
+def _require_consumed(name: str, reply: DeliveryReply) -> None:
+    why = f": {reply.reason}" if reply.reason else ""
+    if reply.state == "dropped":
+        raise SignalDropped(f"the signal {name} was dropped{why}")
+    if reply.state == "unread":
+        again = f"To wait longer, send it with id={reply.signal_id!r}"
+        raise TimeoutError(f"the signal {name} is stored, but still unread{why}. {again}")
+    if reply.state != "consumed":
+        raise OutcomeUnknown(f"it is not known whether the signal {name} was consumed{why}")

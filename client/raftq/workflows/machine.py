@@ -35,12 +35,14 @@ from raftq.workflows.compatibility import CodeChanged, difference, for_replay
 from raftq.workflows.fork_point import ForkPoint
 from raftq.workflows.loop import BodyLoop, OrderedFuture, OrderedTask
 from raftq.workflows.matching import describe, is_optional
+from raftq.workflows.signal_types import name_of_type
 
-MAX_CARRIED_IDS: Final = 1_000  # a restart remembers the ids of so many signals
 _IDS_PER_EVENT: Final = 100  # which keeps it smaller than the largest signal
 _MAX_AWAITED: Final = 100  # signals that an entry notes
 _MAX_NOTED_RECEIVES: Final = 20  # in ``Entry.waiting``, which each change repeats
 _MAX_NOTED_NAMES: Final = 10  # of each
+_MAX_DROPPED: Final = 20  # signals whose errors an entry notes
+_MAX_REASON_CHARS: Final = 300  # of such an error
 CHILD_KINDS: Final = ("job", "workflow")  # commands that another task completes
 
 Decode: TypeAlias = Callable[[Any, Any], Any]  # takes a result as JSON types, and its time zones
@@ -70,6 +72,15 @@ class Failure(NamedTuple):
     source: str  # the name of the step or child that has raised its error, or ""
     needs_fork: bool  # whether a requeue would run nothing
     has_undo_failed: bool
+
+
+class TakenSignal(NamedTuple):
+    """A signal that a receive has taken. ``number`` names it in the notes, and ``arrival`` is a ``loop.runs``."""
+
+    signal: wire.Signal
+    number: str
+    arrival: int
+    value: Any
 
 
 class Command(OrderedFuture):
@@ -132,9 +143,6 @@ class Machine:
         self.loop = BodyLoop(self.timer)
         self.pending: dict[Command, None] = {}
         self.open: dict[int, Command] = {}
-        self._signals: dict[int, wire.Signal] = {}  # unread, by the ``loop.runs`` of their arrival
-        self.receivers: dict[asyncio.Future[Any], Sequence[str]] = {}  # the names that each wants
-        self.receiving_tasks: dict[OrderedTask, str] = {}  # whose result is a signal, with its name
         self.cancelled_timers: list[int] = []  # since the last entry
         # For the notes of the next entry.
         self.read_signals: dict[str, str] = {}  # why each was dropped, or ""
@@ -158,9 +166,6 @@ class Machine:
         self._retired: set[str] = set()
         self._maps_begun = Counter[str]()
         self._recorded_maps: dict[str, int] = {}
-        self._signal_ids: dict[str, None] = {}
-        self._signals_taken = Counter[str]()  # by name
-        self._recorded_signals: dict[str, bool] = {}  # ``Entry.read`` of the replayed journal
         self._mismatch = ""  # found while the body ran, in which CodeChanged must not be raised
         self._is_cancel_delivered = self._was_dead_lettered = False
         self._stopped: list[Command] = []  # children that the held cancellation has stopped
@@ -174,6 +179,18 @@ class Machine:
         self._last_recorded: Command | None = None
         self._last_timer: Command | None = None  # that has fired
         self._commands_before_cancel = 0
+        self._init_signals()
+
+    def _init_signals(self) -> None:
+        self._signals: dict[int, wire.Signal] = {}  # unread, by the ``loop.runs`` of their arrival
+        self.receivers: dict[asyncio.Future[Any], Sequence[str]] = {}  # the names that each wants
+        self.receiver_types: dict[asyncio.Future[Any], Any] = {}
+        self.receiving_tasks: dict[OrderedTask, TakenSignal] = {}  # whose result is a signal
+        self._signal_ids: dict[str, None] = {}
+        self._signals_taken = Counter[str]()  # by name
+        self._recorded_signals: dict[str, bool] = {}  # ``Entry.read`` of the replayed journal
+        self._recorded_held: dict[str, bool] = {}  # the signals that the journal says are held
+        self._dropped_ids: set[str] = set()
 
     # --- for the runner -------------------------------------------------------------------------
 
@@ -185,6 +202,7 @@ class Machine:
             self._recorded_signals |= entry.read
             self._recorded_maps |= entry.maps
             self._noted_waiting = self._noted_waiting if entry.waiting is None else entry.waiting
+            self._note_held(entry.held)
         for index, entry in enumerate(entries):
             self._recorded_patches = None if index in undecided else entry.patches
             self.fork_point.look_in(entries, index)
@@ -286,6 +304,8 @@ class Machine:
             del entry.awaited[_MAX_AWAITED:]
             receiving = self._receiving()
             entry.waiting = None if receiving == self._noted_waiting else receiving
+            dropped = [item for item in self.read_signals.items() if item[1]]
+            entry.dropped, entry.held = dict(dropped[:_MAX_DROPPED]), self._changes_of_held()
         if sum(row.kind == "timer" for row in entry.commands) > 1:
             entry.python = matching.PYTHON
         return entry
@@ -300,7 +320,38 @@ class Machine:
             self._open(command, row)
         self.entry_count, self.cancelled_timers = self.entry_count + 1, []
         self._noted_waiting = self._receiving()
+        self._note_held(self._changes_of_held())
         self._clear_notes()
+
+    def held_signals(self) -> dict[str, wire.Signal]:
+        """Return the signals, by number, that went to a task for which nothing has waited, as after a lost race."""
+        tasks = self.receiving_tasks
+        self.receiving_tasks = {task: it for task, it in tasks.items() if not task.is_observed()}
+        return {taken.number: taken.signal for taken in self.receiving_tasks.values()}
+
+    def _changes_of_held(self) -> dict[str, bool]:
+        if not (self.receiving_tasks or self._recorded_held):
+            return {}
+        held = self.held_signals()
+        changes = {number: True for number in held if number not in self._recorded_held}
+        for number in self._recorded_held:
+            count, _, name = number.partition(" ")
+            # After a requeue, the body may not have come to that receive again.
+            if number not in held and int(count) <= self._signals_taken[name]:
+                changes[number] = False
+        return changes
+
+    def _note_held(self, changes: dict[str, bool]) -> None:
+        if changes:
+            self._recorded_held = {k: v for k, v in (self._recorded_held | changes).items() if v}
+
+    def awaited_types(self) -> dict[str, Any]:
+        """Return the type of each awaited signal. Of several receives, the oldest gets the next signal."""
+        types: dict[str, Any] = {}
+        for receiver, names in self.receivers.items():
+            for name in names:
+                types.setdefault(name, self.receiver_types[receiver])
+        return types
 
     def _open(self, command: Command, row: Row) -> None:
         """A recorded timer keeps its time, whatever the code asks for now."""
@@ -380,9 +431,10 @@ class Machine:
 
     def carried(self) -> list[Event]:
         """Return the events with which the next journal begins, after a restart."""
-        ids = list(self._signal_ids)[-MAX_CARRIED_IDS:]
-        starts = range(0, len(ids), _IDS_PER_EVENT)
-        seen = [wire.Seen(ids[start : start + _IDS_PER_EVENT]) for start in starts]
+        ids = list(self._signal_ids)[-wire.MAX_CARRIED_IDS :]
+        dropped = self._dropped_ids | {it.identity() for it in self.held_signals().values()}
+        parts = [ids[at : at + _IDS_PER_EVENT] for at in range(0, len(ids), _IDS_PER_EVENT)]
+        seen = [wire.Seen(part, [it for it in part if it in dropped]) for part in parts]
         return [*self._signals.values(), *seen]
 
     def close(self) -> None:
@@ -436,29 +488,40 @@ class Machine:
             self._waiters[waiter] = is_met
             await waiter
 
-    def take_signal(self, names: Sequence[str], type_: Any) -> tuple[int, str, Any] | None:
-        """Return the arrival, name and value of the oldest unread signal with one of these names. Drop other types."""
+    def take_signal(self, names: Sequence[str], type_: Any) -> TakenSignal | None:
+        """Return the oldest unread signal with one of these names. Drop other types."""
         while arrival := next((at for at, it in self._signals.items() if it.name in names), 0):
             signal = self._signals.pop(arrival)
             self._signals_taken[signal.name] += 1
             which = f"{self._signals_taken[signal.name]} {signal.name}"
             was_accepted = self._recorded_signals.get(which)
             if was_accepted is False:
+                self._dropped_ids.add(signal.identity())
                 continue
             try:
-                value = decode(msgspec.json.decode(signal.value), type_, "its value")
+                value = decode(
+                    msgspec.json.decode(signal.value),
+                    type_,
+                    f"its value does not have the type {name_of_type(type_)}",
+                )
             except Exception as error:  # noqa: BLE001 - the checks of a type can raise anything
-                self.read_signals[which] = reason = f"the signal {signal.name}: {headline(error)}"
-                self._mismatch = self._mismatch or (reason if was_accepted else "")
+                self._dropped_ids.add(signal.identity())
+                reason = headline(error).removeprefix("TypeError: ")[:_MAX_REASON_CHARS]
+                self.read_signals[which] = reason
+                if was_accepted:
+                    self._mismatch = self._mismatch or f"the signal {signal.name}: {reason}"
             else:
                 self.read_signals[which] = ""
-                return arrival, signal.name, value
+                return TakenSignal(signal, which, arrival, value)
         return None
 
-    def receiver(self, names: Sequence[str]) -> asyncio.Future[Any]:
-        """Return a future that the next signal with one of these names completes. Remove it from ``receivers`` after use."""
+    def receiver(self, names: Sequence[str], type_: Any) -> asyncio.Future[Any]:
+        """Return a future that the next signal with one of these names completes.
+
+        After use, remove it from ``receivers`` and ``receiver_types``.
+        """
         receiver = self.loop.create_future()
-        self.receivers[receiver] = names
+        self.receivers[receiver], self.receiver_types[receiver] = names, type_
         self._new_receivers.append(receiver)
         return receiver
 
@@ -562,6 +625,7 @@ class Machine:
 
     def _on_seen(self, seen: wire.Seen) -> None:
         self._signal_ids |= dict.fromkeys(seen.ids)
+        self._dropped_ids.update(seen.dropped)
 
     def _on_retry(self, retry: wire.Retry) -> None:
         command = self.open[retry.number]

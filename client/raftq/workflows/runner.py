@@ -23,6 +23,7 @@ from raftq.jobs.serialization.header import InvalidHeader, read_header
 from raftq.jobs.serialization.stored_errors import store_error
 from raftq.model.task_logs import Append
 from raftq.model.tasks import Change, Insert, Task
+from raftq.wire import signals
 from raftq.wire import workflows as wire
 from raftq.wire.forks import copy_of, fork_advice, has_failed
 from raftq.wire.jobs import ON_REQUEST
@@ -325,8 +326,7 @@ class Runner:
         return self._endings.end(self._machine, self._now_ms())
 
     def _warn_about_unread_signals(self) -> None:
-        receivers = self._machine.receiving_tasks.items()
-        for name in dict.fromkeys(name for task, name in receivers if not task.is_observed()):
+        for name in dict.fromkeys(signal.name for signal in self._machine.held_signals().values()):
             _log.warning(
                 "task %s of %s has never read the signal %s, which went to a receive that nothing waited for:"
                 " cancel a receive that has lost a race",
@@ -399,8 +399,7 @@ class Runner:
                 is_idle = not (self._attempts or self._events)
                 event = wire.Cancel(record.sender, record.text, record.at if is_idle else 0)
             else:
-                value = record.value or msgspec.Raw(b"null")
-                event = wire.Signal(record.name, value, record.id, record.sender)
+                event = signals.event_of(record)
             events.append(TimedEvent(at, event, is_mail=True))
         return events
 
@@ -541,8 +540,10 @@ class Runner:
         return self._machine.with_notes(entry)
 
     def _record(self, commands: Sequence[Command], entry: wire.Entry) -> None:
-        for reason in filter(None, self._machine.read_signals.values()):
-            _log.warning("task %s of %s has dropped %s", self._task.id, self._task.queue, reason)
+        for number, reason in self._machine.read_signals.items():
+            if reason:
+                text, name = "task %s of %s has dropped the signal %s: %s", number.partition(" ")[2]
+                _log.warning(text, self._task.id, self._task.queue, name, reason)
         self._worker_name = ""
         self._machine.record(commands, entry.commands)
 

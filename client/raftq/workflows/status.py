@@ -13,6 +13,7 @@ from raftq.model.tasks import Task
 from raftq.wire import workflows as wire
 from raftq.wire.workflows import MAX_LISTED
 from raftq.workflows.machine import CHILD_KINDS, Command, Machine
+from raftq.workflows.signal_types import describe_types
 
 _MAX_STEPS: Final = 10  # distinct names in a status
 _MAX_NAME_CHARS: Final = 200  # of each
@@ -31,6 +32,7 @@ def waits_of(machine: Machine, now_ms: int, *, is_held: bool) -> wire.Waits:
     names = dict.fromkeys(name for names in machine.receivers.values() for name in names)
     waits = wire.Waits(
         signals=list(names)[:MAX_LISTED],
+        types=describe_types(machine.awaited_types()),
         children=[it.row.child for it in commands if it.kind in CHILD_KINDS][:MAX_LISTED],
         until=min((max(1, it.at) for it in commands if it.kind in ("timer", "step")), default=0),
         steps=list(dict.fromkeys(running))[:_MAX_STEPS],

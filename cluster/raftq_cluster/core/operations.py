@@ -366,7 +366,7 @@ class Post(NamedTuple):
     """Add a signal with the JSON ``value`` (b"" for none) to a workflow's inbox; see ``handlers/mail``.
 
     The workflow has this ``id``, or else is the running use of ``key`` in ``queue``. With both ``id`` and ``queue``, it
-    must be a workflow of that queue.
+    must be a workflow of that queue. ``by`` is the person for whom the sender acts.
     """
 
     id: str = ""
@@ -375,6 +375,7 @@ class Post(NamedTuple):
     name: str = ""
     value: bytes = b""
     signal_id: str = ""
+    by: str = ""
 
 
 class Emit(NamedTuple):

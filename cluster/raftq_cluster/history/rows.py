@@ -152,7 +152,11 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[str, 
         result = _json_field(bytes(header.result or header.value), "result", details)
     if mark.journal is not None:
         details.is_workflow = True
-        details.steps, details.signals, is_complete = steps_and_signals(mark.journal)
+        is_dead_letter = outcome == FAILED and role_of(task.queue) != "done"
+        needs_fork = OptionalFields(*task.optional).reason_code == "needs_fork"
+        details.steps, details.signals, is_complete = steps_and_signals(
+            mark.journal, OUTCOMES[outcome], can_requeue=is_dead_letter and not needs_fork
+        )
         details.truncated += [] if is_complete else ["steps"]
     text = _json_field(value, "value", details)
     details_text = "" if details == _NO_DETAILS else json.encode(details).decode()

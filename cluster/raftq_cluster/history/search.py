@@ -128,7 +128,7 @@ def _has_text(row: Row, text: str) -> bool:
         plain += [step.name, step.error, *[retry.error for retry in step.retries]]
         encoded += [step.arguments, step.result]
     for signal in details.signals:
-        plain += [signal.name, signal.sender]
+        plain += [signal.name, signal.sender, signal.by]
         encoded.append(signal.value)
     # No text contains NUL, so none matches across two contents. Bytes ignore the case of ASCII letters only.
     return any(

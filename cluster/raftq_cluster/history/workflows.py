@@ -10,6 +10,7 @@ from msgspec import MsgspecError, json
 
 from raftq.wire import workflows
 from raftq.wire.history import Retry, Signal, Step
+from raftq.wire.signals import ReceivedSignal, SignalLog, settle
 from raftq_cluster.core.log_records import records_of
 from raftq_cluster.core.outcomes import LogPage
 
@@ -19,24 +20,27 @@ MAX_TEXT_CHARS: Final = 500  # of a step's arguments, result or error, and of a 
 MAX_RETRIES: Final = 10  # that a step lists; the last ones
 
 
-def steps_and_signals(journal: LogPage) -> tuple[list[Step], list[Signal], bool]:
+def steps_and_signals(
+    journal: LogPage, state: str, *, can_requeue: bool
+) -> tuple[list[Step], list[Signal], bool]:
     """Return the steps and the signals in the journal of a mark, and whether these are all.
 
     They end before a chunk that is still on disk, because it could not be loaded.
     """
     chunks = takewhile(lambda chunk: isinstance(chunk.value, bytes), journal.chunks)
     entries = records_of(journal._replace(chunks=tuple(chunks)))[:MAX_ENTRIES]
+    is_whole = len(entries) == journal.end - journal.start
     try:
-        timeline = workflows.timeline(workflows.decode_entry(entry.value) for entry in entries)
+        decoded = [workflows.decode_entry(entry.value) for entry in entries]
+        timeline, received = workflows.timeline(decoded), SignalLog(decoded).signals
         steps = list(map(_step, timeline.steps[:MAX_ITEMS]))
-        signals = [
-            Signal(name=_cut(it.name), value=_text(it.value), sender=_cut(it.sender), at=it.at)
-            for it in timeline.signals[:MAX_ITEMS]
-        ]
+        if is_whole:
+            settle(received, state, can_requeue=can_requeue)
+        signals = list(map(_signal, received[:MAX_ITEMS]))
     except (MsgspecError, IndexError, ValueError, RecursionError):
         return [], [], False
-    is_short = max(len(timeline.steps), len(timeline.signals)) <= MAX_ITEMS
-    return steps, signals, is_short and len(entries) == journal.end - journal.start
+    is_short = max(len(timeline.steps), len(received)) <= MAX_ITEMS
+    return steps, signals, is_short and is_whole
 
 
 def _step(step: workflows.TimelineStep) -> Step:
@@ -53,6 +57,18 @@ def _step(step: workflows.TimelineStep) -> Step:
         error=_cut(step.error),
         attempts=len(step.retries) + 1,
         retries=[Retry(at=it.at, error=_cut(it.error)) for it in step.retries[-MAX_RETRIES:]],
+    )
+
+
+def _signal(signal: ReceivedSignal) -> Signal:
+    return Signal(
+        name=_cut(signal.name),
+        value=_text(signal.value),
+        sender=_cut(signal.sender),
+        at=signal.at,
+        by=_cut(signal.by),
+        state=signal.state,
+        reason=_cut(signal.reason),
     )
 
 

@@ -49,7 +49,7 @@ from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, LogsRead, Outcome, TaskRow
 from raftq_cluster.service import shard_rules as rules
-from raftq_cluster.service import streams, workflows
+from raftq_cluster.service import signal_waits, streams, workflows
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain
 from raftq_cluster.service.diagnostics.problems import find_problems
@@ -95,10 +95,12 @@ class OperationVerb(_Verb):
     """Turns the request into an operation. Raises ``Refusal`` with ``invalid`` or ``too_large``."""
     render: Callable[[int, Outcome, Format], wire.Reply]
     """Turns the log index and the outcome into a reply. Raises ``Refusal`` if the outcome is not a success."""
+    run_and_wait: Callable[[ServiceApi, Any, Format], Awaitable[Result]] | None = None
+    """Runs a request with a ``wait_ms`` on the node that has received it, if the wait follows the operation."""
 
     def is_operation(self, document: Any) -> bool:
-        """Return whether the request goes into the log. A dry run does not, and must be passed to :func:`call`."""
-        return not getattr(document, "dry_run", False)
+        """Return whether the request is just an operation. Pass any other, such as a dry run, to :func:`call`."""
+        return not (getattr(document, "dry_run", False) or (self.run_and_wait and document.wait_ms))
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +139,8 @@ async def call(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> R
     if isinstance(verb, CompoundVerb):
         index, outcomes = await service.run(verb.build(service, document, fmt))
         return index, verb.render(index, outcomes, fmt)
+    if isinstance(verb, OperationVerb) and verb.run_and_wait and verb.wait_ms(document):
+        return await verb.run_and_wait(service, document, fmt)
     if isinstance(verb, AsyncVerb) or not verb.is_operation(document):
         if not verb.wait_ms(document):
             return await _query(service, verb, document, fmt)
@@ -300,16 +304,17 @@ async def _long_poll(
     if not document.wait_ms:
         return await service.read(query, stale=is_stale)
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + document.wait_ms / 1_000
+    deadline, is_over = loop.time() + document.wait_ms / 1_000, False
     while True:
         # Subscribe before the read, so that no change is missed between the read and the wait.
         change = service.next_change(document.id, watch=watch)
         try:
             answer = await service.read(query, stale=is_stale)
             left_s = deadline - loop.time()
-            if not answer.value or is_wanted(answer.value) or left_s <= 0:
+            if not answer.value or is_wanted(answer.value) or left_s <= 0 or is_over:
                 return answer
             await asyncio.wait({change}, timeout=left_s)
+            is_over = not change.done()  # a timer can fire just before a test's clock gets there
             # The result of ``change`` is True if an event woke it. A local read is then enough, because this node's
             # state is newer than the last result. Otherwise this node may have missed events, so ask the leader.
             is_stale = wants_stale or (change.done() and change.result())
@@ -537,7 +542,12 @@ _ALL: Final[tuple[Verb, ...]] = (
     OperationVerb("forget", requests.forget_of, responses.render_forget),
     OperationVerb("claim_docs", requests.claim_docs_of, responses.render_claim_docs),
     OperationVerb("start_workflow", workflows.start_of, workflows.render_start),
-    OperationVerb("signal_workflow", workflows.signal_of, workflows.render_signal),
+    OperationVerb(
+        "signal_workflow",
+        workflows.signal_of,
+        workflows.render_signal,
+        partial(signal_waits.send_and_wait, _call_by_name),
+    ),
     # Built on other verbs, each of which finds its own shard.
     AsyncVerb("fork_workflow", partial(workflows.fork, _call_by_name), LOCAL),
     AsyncVerb("workflows", partial(workflows.read, _call_by_name), LOCAL),

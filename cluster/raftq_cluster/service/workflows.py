@@ -19,7 +19,7 @@ from raftq.wire import workflows
 from raftq.wire.command_line import command_line
 from raftq.wire.formats import Format
 from raftq.wire.queues import QueuesRequest
-from raftq.wire.task_logs import LogsRequest
+from raftq.wire.task_logs import LogRecord, LogsRequest
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Operation
@@ -27,13 +27,14 @@ from raftq_cluster.core.outcomes import Modified, Outcome
 from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
 from raftq_cluster.core.queries import Statuses, Time
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
-from raftq_cluster.core.tables.task_state import work_queue_of
+from raftq_cluster.core.tables.task_state import role_of, work_queue_of
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
 from raftq_cluster.service.protocol.task_logs import check_payload
 from raftq_cluster.service.protocol.workflows import (
     ForkOf,
+    add_signals,
     add_timeline,
     for_msgpack,
     fork_journal,
@@ -63,7 +64,7 @@ _SUFFIXES: Final = ("", DEAD_LETTER_SUFFIX, FINISHED_SUFFIX)  # the queues of a 
 _QUEUE_OF_STATE: Final = {"failed": (1, 2), "finished": (2,), "cancelled": (2,), "": (0, 1, 2)}
 
 
-class _Store:
+class Store:
     """The tasks and logs of workflows, with the node's permissions and the client's quotas."""
 
     def __init__(self, call: Call, client: ServiceApi) -> None:
@@ -138,6 +139,11 @@ class _Store:
             size_bytes += sum(map(len, values))
             await self.client.wait_for_slot()
         return entries, False
+
+    async def mail(self, id_: str) -> list[LogRecord]:
+        """Return the first page of a workflow's inbox. Read the journal first, so that no record is seen in both."""
+        logs = await self._unless_missing("logs", LogsRequest(id=id_, inbox=0))
+        return [] if logs is None else logs.inbox.records
 
 
 def _not_found(selection: api.WorkflowSelection) -> Refusal:
@@ -214,6 +220,7 @@ def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest, _: Forma
         name=document.name,
         value=_json(document.value, "value"),
         signal_id=document.signal_id or document.idempotency_key,
+        by=document.by,
     )
     modify = wire.ModifyRequest(
         posts=[post], claimant=document.claimant, idempotency_key=document.idempotency_key
@@ -224,7 +231,10 @@ def signal_of(service: ServiceApi, document: api.SignalWorkflowRequest, _: Forma
 def render_signal(index: int, outcome: Outcome, _: Format) -> api.DeliveryReply:
     """Return the reply to a signal. Raises as :func:`render_start`."""
     (posted,) = responses.checked(outcome, index, Modified).posted
-    return api.DeliveryReply(id=posted.id, accepted=posted.accepted)
+    if posted.accepted:
+        return api.DeliveryReply(id=posted.id, accepted=True)
+    how = "failed" if role_of(posted.queue) == "dead_letter" else "ended"
+    return api.DeliveryReply(id=posted.id, accepted=False, reason=f"the workflow has {how}")
 
 
 # --- fork -----------------------------------------------------------------------------------------
@@ -240,7 +250,7 @@ async def fork(
 
     The fork's id is a hash of the request and its idempotency key. That is how a retry finds it.
     """
-    store = _Store(call, client)
+    store = Store(call, client)
     names = [document.id, document.workflow, document.key, document.step, client.tenant]
     names.append(document.idempotency_key or client.new_id())
     new_id = blake2b(json.encode(names), digest_size=_ID_BYTES).hexdigest()
@@ -262,7 +272,7 @@ async def fork(
     raise Refusal(code, f"the workflow has changed during each of {MAX_TRIES} tries")
 
 
-async def _successor(store: _Store, request: api.ForkWorkflowRequest, id_: str) -> str:
+async def _successor(store: Store, request: api.ForkWorkflowRequest, id_: str) -> str:
     """Return the id of the fork for a request. Insert it as ``id_``, unless an earlier request has."""
     old = await store.find(request, permissions.CHANGE)
     if function := request.workflow if old is None else work_queue_of(old.queue):
@@ -289,7 +299,7 @@ async def _successor(store: _Store, request: api.ForkWorkflowRequest, id_: str) 
     return id_
 
 
-async def _is_retry(store: _Store, function: str, id_: str) -> bool:
+async def _is_retry(store: Store, function: str, id_: str) -> bool:
     """Return whether a request by key has made the fork ``id_``. The key then leads to that, or to a later use."""
     earlier = await store.by_id(id_)
     if earlier is None or work_queue_of(earlier.queue) != function:
@@ -300,7 +310,7 @@ async def _is_retry(store: _Store, function: str, id_: str) -> bool:
     return True
 
 
-async def _interrupted_fork(store: _Store, old: wire.Task, step: int) -> str:
+async def _interrupted_fork(store: Store, old: wire.Task, step: int) -> str:
     """Return the id of a workflow's successor if its journal is incomplete. Otherwise, refuse a second fork."""
     id_ = successor_of(old)
     task = await store.by_id(id_)
@@ -314,7 +324,7 @@ async def _interrupted_fork(store: _Store, old: wire.Task, step: int) -> str:
     raise Refusal("invalid", f"{old.id} was forked as {id_}. To try again, fork that: {again}")
 
 
-async def _whole_journal(store: _Store, id_: str) -> list[workflows.Entry]:
+async def _whole_journal(store: Store, id_: str) -> list[workflows.Entry]:
     entries, is_whole = await store.journal(id_)
     try:
         workflows.timeline(entries)
@@ -325,7 +335,7 @@ async def _whole_journal(store: _Store, id_: str) -> list[workflows.Entry]:
     return entries
 
 
-async def _complete(store: _Store, id_: str) -> None:
+async def _complete(store: Store, id_: str) -> None:
     """Copy the rest of a fork's journal and start the fork, unless it is complete."""
     task = await store.by_id(id_)  # it may have ended and be deleted before a retry
     if task is None or (origin := fork_of(task)) is None:
@@ -351,24 +361,26 @@ async def read(
     call: Call, client: ServiceApi, document: api.WorkflowsRequest, fmt: Format
 ) -> tuple[int, api.WorkflowsReply]:
     """Return one workflow with its timeline, or a page of a list."""
-    store = _Store(call, client)
+    store = Store(call, client)
     reply = await (_one if document.id or document.key else _list)(store, document)
     return store.index, for_msgpack(reply) if fmt == "msgpack" else reply
 
 
-async def _one(store: _Store, request: api.WorkflowsRequest) -> api.WorkflowsReply:
+async def _one(store: Store, request: api.WorkflowsRequest) -> api.WorkflowsReply:
     if request.state or request.signal or request.cursor:
         raise Refusal("invalid", "id and key cannot be combined with state, signal or cursor")
     task = await store.find(request, permissions.READ)
     found = [] if task is None else await _documents(store, [task])
     if task is not None:
         now_ms = (await store.ask("time", wire.TimeRequest())).now
-        add_timeline(found[0], *await store.journal(task.id), now_ms)
+        entries, is_whole = await store.journal(task.id)
+        add_timeline(found[0], entries, is_whole, now_ms)
+        add_signals(found[0], entries, await store.mail(task.id) if is_whole else [])
         await _add_open_children(store, found[0])
     return api.WorkflowsReply(workflows=found)
 
 
-async def _add_open_children(store: _Store, workflow: api.WorkflowReport) -> None:
+async def _add_open_children(store: Store, workflow: api.WorkflowReport) -> None:
     """Tell the children that run from those that wait in their queues, which the journal cannot."""
     children = (it for it in workflow.steps if it.state == "open" and _CHILD_ID.fullmatch(it.child))
     if by_id := {it.child: it for it in islice(children, _MAX_OPEN_CHILDREN)}:
@@ -380,7 +392,7 @@ async def _add_open_children(store: _Store, workflow: api.WorkflowReport) -> Non
                 step.began = (child.claimed_at or 0) if step.kind == "job" else 0
 
 
-async def _documents(store: _Store, tasks: Sequence[wire.Task]) -> list[api.WorkflowReport]:
+async def _documents(store: Store, tasks: Sequence[wire.Task]) -> list[api.WorkflowReport]:
     """Return the documents of some tasks of one queue, without timelines."""
     if not tasks:
         return []
@@ -389,7 +401,7 @@ async def _documents(store: _Store, tasks: Sequence[wire.Task]) -> list[api.Work
     return [workflow_document(task, waits.get(task.id), now_ms) for task in tasks]
 
 
-async def _functions(store: _Store, name: str) -> list[str]:
+async def _functions(store: Store, name: str) -> list[str]:
     if name:
         _check_function(name)
         await store.require(permissions.READ, name)
@@ -403,7 +415,7 @@ async def _functions(store: _Store, name: str) -> list[str]:
     return [name for name in names if await store.client.allows(permissions.READ, name)]
 
 
-async def _has_workflows(store: _Store, queue: str) -> bool:
+async def _has_workflows(store: Store, queue: str) -> bool:
     """Return whether workers have declared the function of a queue as a workflow."""
     listed = (await store.ask("queues", QueuesRequest(exact=[queue]))).queues
     return any(it.kind == "workflow" for it in listed)
@@ -415,7 +427,7 @@ def _readable_prefixes(client: ServiceApi) -> list[str]:
     return prefixes if all(prefixes) and len(prefixes) <= _MAX_PREFIXES else []
 
 
-async def _list(store: _Store, request: api.WorkflowsRequest) -> api.WorkflowsReply:
+async def _list(store: Store, request: api.WorkflowsRequest) -> api.WorkflowsReply:
     """List queue by queue, in the order of their names. A cursor is ``POSITION:QUEUE``."""
     places = (0,) if request.signal else _QUEUE_OF_STATE.get(request.state, (0,))
     position, _, first = (request.cursor or "0:").partition(":")
@@ -438,7 +450,7 @@ async def _list(store: _Store, request: api.WorkflowsRequest) -> api.WorkflowsRe
 
 
 async def _page_of(
-    store: _Store, queue: str, cursor: str, signal_name: str, limit: int
+    store: Store, queue: str, cursor: str, signal_name: str, limit: int
 ) -> tuple[list[wire.Task], str]:
     """Return up to ``limit`` tasks of a queue, and the next cursor or ""."""
     request = wire.TasksRequest(queue=queue, cursor=cursor, limit=limit)

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
 import pytest
@@ -95,6 +96,38 @@ def shop(refunds: list[str]) -> raftq.App:
         return await flow.receive("approved" if number % 2 else "paid")
 
     return app
+
+
+@pytest.mark.parametrize("site", [raft, postgres, other_shard])
+async def test_signal_workflow_waits_with_only_the_permission_to_signal(site):
+    app, may_end = raftq.App("/mail"), asyncio.Event()
+
+    @app.workflow
+    async def order(flow) -> None:
+        await flow.receive("approved", bool)
+        await flow.step(may_end.wait)  # so the task does not change when it consumes the signal
+
+    async with site() as node, client_of(token(node, "w", "all:/mail/*")) as client:
+        started = await ask(node, "start_workflow", workflow=ORDER)
+        signal = {"id": started.id, "name": "approved", "by": "ada", "wait_ms": 60_000}
+        send = partial(ask, token(node, "web", f"signal:{ORDER}:approved"), "signal_workflow")
+        async with serving(app.worker(client=client)):
+            wrong, first = [await send(**signal, value=value) for value in ("yes", True)]
+            second = asyncio.create_task(send(**signal, value=False))
+            await ask(node, "logs", id=started.id, inbox=2, wait_ms=60_000)
+            may_end.set()
+            replies = [(it.accepted, it.state) for it in (wrong, first, await second)]
+        assert replies == [(False, "dropped"), (True, "consumed"), (False, "dropped")]
+        (done,) = (await ask(node, "workflows", id=started.id)).workflows
+        assert {(it.sender, it.by) for it in done.signals} == {("web", "ada")}
+
+
+async def test_signal_workflow_does_not_know_the_state_after_a_deletion(service):
+    id_ = (await ask(service, "start_workflow", workflow=ORDER)).id
+    sending = asyncio.create_task(ask(service, "signal_workflow", id=id_, name="a", wait_ms=60_000))
+    await ask(service, "logs", id=id_, inbox=0, wait_ms=60_000)
+    await ask(service, "modify", deletes=[{"id": id_, "version": 0}])
+    assert (await sending).state == "unknown"
 
 
 @pytest.mark.parametrize("site", [raft, postgres, other_shard])

@@ -37,13 +37,25 @@ def test_send_delivers_signals_until_workflow_has_ended(shop):
     assert send("").code == 2
     jobs.advance()
     assert handle.result() == [True, {"by": "ada"}]
-    assert (send("approved").code, send("approved").err) == (4, "the workflow has ended\n")
+    assert (send("approved").code, send("approved").err) == (4, "dropped: the workflow has ended\n")
 
 
 def test_send_warns_if_workflow_waits_for_another_signal(shop):
     jobs, handle, _ = shop
     ran = invoke(Opened(jobs.queue), "send", handle.id, "aproved")
-    assert (ran.code, ran.err) == (0, "sent, but the workflow is waiting for approved\n")
+    assert (ran.code, ran.err) == (0, "the workflow is waiting for approved\nsent\n")
+
+
+def test_send_with_wait_tells_unread_from_consumed(shop):
+    jobs, handle, _ = shop
+    words = ("send", handle.id, "approved", "--id", "a", "--by", "ada", "--wait", "1ms")
+    ran = invoke(Opened(jobs.queue), *words)
+    assert (ran.code, "is unread" in ran.err, "--id a" in ran.err) == (7, True, True)
+    jobs.advance()
+    ran = invoke(Opened(jobs.queue), *words)
+    assert (ran.code, ran.err) == (0, "consumed\n")
+    shown = invoke(Opened(jobs.queue), "get", handle.id, "-o", "table").out
+    assert re.search(r"signal approved  from ada via \S+  consumed", shown)
 
 
 @pytest.mark.parametrize("is_by_path", [False, True])
@@ -148,7 +160,7 @@ def test_get_shows_timeline_of_workflow(shop):
     jobs.advance()
     shown = invoke(Opened(jobs.queue), "get", handle.id, "-o", "table").out
     assert re.search(
-        r'1 +\S*str +done after \S+ +"refund"\n.*received after 1s\n.* signal approved from \S+: "yes"',
+        r'1 +\S*str +done after \S+ +"refund"\n.*received after 1s\n.* signal approved  from \S+  consumed  "yes"',
         shown,
     )
     assert "waiting for signal approved" in shown

@@ -26,6 +26,7 @@ WAITS: Final[dict[str, dict[str, Any]]] = {
     "job": {"id": "t"},
     "logs": {"id": "t", "journal": 0},
     "stream": {"id": "t"},
+    "signal_workflow": {"id": "t", "name": "paid"},
     "events": {"prefix": ["/q/empty"]},
 }
 
@@ -59,7 +60,8 @@ async def test_wait_ends_with_its_permission(
                 restricted = partial(PolicyService, agent=DenyingAgent(""))
                 authenticator = Authenticator(node.service, tokens.store, restricted=restricted)
             service = authenticator.admit(secret_of("team")).service
-            await ask(service, "modify", inserts=[{"queue": "/q/a", "id": "t"}])
+            insert = {"queue": "/q/a", "id": "t", "kind": "workflow"}
+            await ask(service, "modify", inserts=[insert])
             waiting = asyncio.create_task(ask(service, verb, **WAITS[verb], wait_ms=300_000))
             await settle()
             tokens.write(team=["all:/q/*", "read:/more"])  # it loses nothing
@@ -69,7 +71,9 @@ async def test_wait_ends_with_its_permission(
             with pytest.raises(Refusal) as refused:
                 await waiting
     lost = "forbidden" if verb == "claim" else "unavailable"
-    assert refused.value.code == ("unauthenticated" if is_removed else lost)
+    code = "unauthenticated" if is_removed else lost
+    # The signal has been stored by then.
+    assert refused.value.code == ("outcome_unknown" if verb == "signal_workflow" else code)
 
 
 async def test_admitted_request_uses_current_permissions(tmp_path: Path) -> None:

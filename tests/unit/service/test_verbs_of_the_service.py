@@ -269,11 +269,12 @@ async def test_verbs_table_has_a_handler_for_every_declared_verb():
 
 
 @pytest.mark.parametrize("verb", VERBS.values(), ids=VERBS)
-async def test_verbs_other_than_claim_do_not_wait(verb):
+async def test_operation_verbs_have_wait_ms_only_if_they_can_wait(verb):
     if isinstance(verb, AsyncVerb):
         assert inspect.iscoroutinefunction(verb.run)
     else:
-        assert ("wait_ms" in verb.request.__struct_fields__) == (verb.name == "claim")
+        can_wait = verb.name == "claim" or getattr(verb, "run_and_wait", None) is not None
+        assert ("wait_ms" in verb.request.__struct_fields__) == can_wait
 
 
 async def test_tasks_rejects_listing_over_byte_limit():

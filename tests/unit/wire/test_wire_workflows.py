@@ -3,6 +3,7 @@
 import msgspec
 
 from raftq.wire import workflows as wire
+from raftq.wire.signals import SignalLog
 
 JOURNAL = [
     '{"t":1,"in":[["start",{},"seed"]],"out":[["step","shop.pay",{"0":7},"ab"],["timer","",50],["timer","",90]],"worker":"w1"}',
@@ -39,8 +40,8 @@ def test_timeline_ends_the_backoff_of_a_step_at_its_requeue():
         assert wire.timeline(entries).steps[0].retries[0].retry_at == due
 
 
-def test_timeline_has_each_signal_id_once():
-    signals = wire.timeline(ENTRIES).signals
+def test_signal_log_has_each_signal_id_once():
+    signals = SignalLog(ENTRIES).signals
     assert [(each.value, each.sender, each.at) for each in signals] == [
         (True, "ada", 2),
         (1, "", 2),

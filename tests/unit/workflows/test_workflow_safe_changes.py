@@ -166,7 +166,8 @@ def test_unsafe_change_has_no_effect_until_the_rollback(app, jobs, log, old, new
             changed.job(id=handle.id).check()
     assert handle.send("go")
     jobs.advance("1m")
-    assert (handle.read().steps, handle.read().signals, log) == (steps, [], effects)
+    assert (handle.read().steps, log) == (steps, effects)
+    assert [signal.state for signal in handle.read().signals] == ["unread"]
     assert [problem.kind for problem in app.client.problems()] == ["code_mismatch"]
     deploy(app, log, old)
     handle.send("signed")

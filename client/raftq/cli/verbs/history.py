@@ -18,6 +18,7 @@ from raftq.cli.invocation import (
 from raftq.cli.option_types import PAST_MOMENT
 from raftq.cli.suggestions import warn_if_unknown_queue
 from raftq.cli.times import local_clock
+from raftq.cli.workflow_details import signal_summary
 from raftq.wire.durations import SECOND_MS, format_duration
 from raftq.wire.printable import printable
 
@@ -253,7 +254,7 @@ def _details(record: "HistoryRecord") -> "Iterator[str]":
         )
     for signal in record.signals:
         yield _line(
-            "signal", local_clock(signal.at), signal.name, f"from {signal.sender}", signal.value
+            "signal", local_clock(signal.at), signal.name, signal_summary(signal), signal.value
         )
     for attempt in record.attempts:
         start = local_clock(attempt.started) if attempt.started else "?"

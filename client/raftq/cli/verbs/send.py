@@ -5,8 +5,10 @@ from typing import TYPE_CHECKING
 import click
 
 from raftq.cli.commands import Verb
-from raftq.cli.error_messages import NOTHING, OK
+from raftq.cli.error_messages import NOTHING, OK, OUTCOME_UNKNOWN
 from raftq.cli.invocation import Invocation, connection_options
+from raftq.cli.option_types import DURATION
+from raftq.wire.command_line import command_line
 from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
@@ -17,7 +19,7 @@ if TYPE_CHECKING:
     "send",
     cls=Verb,
     examples=(
-        "raftq send 4x2k9f01 approval true",
+        "raftq send 4x2k9f01 approval true --by ada --wait 10s",
         """raftq send 4x2k9f01 decision '{"refund": 20}'""",
     ),
 )
@@ -27,14 +29,28 @@ if TYPE_CHECKING:
 @click.option(
     "--id", "signal_id", default="", help="Of signals with this name and id, only the first counts."
 )
+@click.option("--by", default="", help="The person for whom you send it, shown in the timeline.")
+@click.option(
+    "--wait", type=DURATION, help="Wait up to this long until the workflow has consumed it."
+)
 @connection_options
 @click.pass_obj
-def command(invocation: Invocation, id_: str, name: str, value: str, signal_id: str) -> int:
+def command(
+    invocation: Invocation,
+    id_: str,
+    name: str,
+    value: str,
+    signal_id: str,
+    by: str,
+    wait: float | None,
+) -> int:
     """Send the signal NAME to a workflow, even before it waits for it.
 
-    VALUE is JSON or plain text, by default true. The exit code is 4 if the workflow has ended.
+    VALUE is JSON or plain text, by default true. The exit code is 4 if the signal is dropped, as when the
+    workflow has ended or failed, and 7 if it is still unread after --wait.
     """
     from raftq.cli.verbs.put import parse_value
+    from raftq.errors import OutcomeUnknown
 
     answer = parse_value(value.encode())
     is_plain_text = answer == value  # it is not JSON, such as no or False
@@ -44,14 +60,28 @@ def command(invocation: Invocation, id_: str, name: str, value: str, signal_id: 
         )
     with invocation.client() as client:
         awaited = _awaited_signals(client, id_)
-        if not client.signal_workflow(name, answer, id=id_, signal_id=signal_id).accepted:
-            click.echo("the workflow has ended", err=True)
-            return NOTHING
-    if awaited and name not in awaited:
-        invocation.say(f"sent, but the workflow is waiting for {printable(' or '.join(awaited))}")
-    else:
-        click.echo("sent", err=True)
+        try:
+            reply = client.signal_workflow(
+                name, answer, id=id_, signal_id=signal_id, by=by, wait=wait or 0
+            )
+        except OutcomeUnknown as error:
+            return _undecided(error.detail, signal_id or error.idempotency_key)
+    why = f": {printable(reply.reason)}" if reply.reason else ""
+    if not reply.accepted:
+        click.echo(f"dropped{why}", err=True)
+        return NOTHING
+    if awaited and name not in awaited and reply.state != "consumed":
+        invocation.say(f"the workflow is waiting for {printable(' or '.join(awaited))}")
+    if reply.state in ("unread", "unknown"):
+        return _undecided(f"sent, but its state is {reply.state}{why}", reply.signal_id or "")
+    click.echo(reply.state or "sent", err=True)
     return OK
+
+
+def _undecided(what: str, signal_id: str) -> int:
+    again = command_line("run the command again with --id", signal_id)
+    click.echo(f"{what}\n  next: {again}", err=True)
+    return OUTCOME_UNKNOWN
 
 
 def _awaited_signals(client: "Client", id_: str) -> list[str]:

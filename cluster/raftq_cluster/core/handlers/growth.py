@@ -219,7 +219,7 @@ class _Tally:
             if task is None:
                 self.growth.is_complete = False
             elif mail.receipt(task).accepted:
-                texts = post.name + post.signal_id + mail.sender_of(modify)
+                texts = post.name + post.signal_id + post.by + mail.sender_of(modify)
                 amounts.append((task.id, MAIL_BYTES + len(post.value) + len(texts.encode())))
         queues = {insert[1]: insert[0] for insert in modify.inserts}
         queues |= {change[0]: change[2] for change in modify.changes if change[2] is not None}

@@ -89,9 +89,12 @@ def _function_of(task: Task) -> str:
 
 
 def receipt(task: Task) -> Posted:
-    """Return the outcome of a post to a task. One that was cancelled before it began will never read it."""
+    """Return the outcome of a post to a task. One that was cancelled before it began will never read it.
+
+    A dead letter accepts none either: it would read the signal only if an operator requeued it.
+    """
     is_over = task.pos == DELETED or task.has_ended() or task.is_cancelled()
-    return Posted(task.id, not is_over, task.queue.name)
+    return Posted(task.id, not (is_over or task.is_dead_lettered()), task.queue.name)
 
 
 def deliver(state: State, operation: op.Modify, tasks: Sequence[Task]) -> tuple[Posted, ...]:
@@ -102,7 +105,9 @@ def deliver(state: State, operation: op.Modify, tasks: Sequence[Task]) -> tuple[
         starmap(op.Post, op.more_of(operation).posts), tasks, receipts, strict=True
     ):
         if posted.accepted:
-            record = LogRecord(SIGNAL, state.now_ms, post.value, post.name, post.signal_id, sender)
+            record = LogRecord(
+                SIGNAL, state.now_ms, post.value, post.name, post.signal_id, sender, text=post.by
+            )
             state.post(task, record)
     return receipts
 

@@ -67,7 +67,7 @@ def _post_of(document: wire.Post, path: str, fmt: Format) -> op.Post:
     if not isinstance(document.value, UnsetType):
         value = _json_of(document.value, fmt, f"{path}.value")
         check_payload(value, f"{path}.value")
-    return op.Post(id_, queue, document.key, document.name, value, document.signal_id)
+    return op.Post(id_, queue, document.key, document.name, value, document.signal_id, document.by)
 
 
 def check_payload(text: bytes, field: str) -> None:

@@ -10,10 +10,11 @@ from msgspec import UNSET, MsgspecError, Raw, Struct, convert, json
 from msgspec.structs import replace
 
 from raftq.wire import documents as wire
-from raftq.wire import forks, workflows
+from raftq.wire import forks, signals, workflows
 from raftq.wire.command_line import command_line
 from raftq.wire.durations import DAY_MS
 from raftq.wire.formats import value_from_json
+from raftq.wire.task_logs import LogRecord
 from raftq.wire.workflow_api import WorkflowReport
 from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.patterns import FINISHED_SUFFIX
@@ -315,7 +316,7 @@ def add_timeline(
     except (MsgspecError, IndexError, TypeError, RecursionError):  # no worker has written this
         workflow.truncated = True
         return
-    workflow.steps, workflow.signals = timeline.steps, timeline.signals
+    workflow.steps = timeline.steps
     workflow.maps, workflow.signal_waits = timeline.maps, timeline.signal_waits
     workflow.truncated = not is_whole
     if workflow.state == "failed" and not workflow.parent and entries:
@@ -324,3 +325,20 @@ def add_timeline(
             it.number for it in timeline.steps if it.state == "open" and it.kind == "step"
         ]
         workflow.repeats = sorted({*unfinished, *(n for it in redone for n in it.numbers)})
+
+
+def add_signals(
+    workflow: WorkflowReport, entries: Sequence[workflows.Entry], mail: Sequence[LogRecord]
+) -> None:
+    """Add the signals in the journal and the inbox to a workflow's document, after :func:`add_timeline`."""
+    try:
+        log = signals.SignalLog(entries)
+        for record in mail:
+            if record.type == "signal":
+                log.add_signal(signals.event_of(record), record.at)
+    except (MsgspecError, RecursionError):  # no worker has written this
+        workflow.truncated = True
+        return
+    workflow.signals = log.signals
+    if not workflow.truncated:
+        signals.settle(log.signals, workflow.state, can_requeue=not workflow.requeue_refusal)

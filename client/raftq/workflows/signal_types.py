@@ -1,0 +1,55 @@
+"""Describe the types of awaited signals for senders, such as the dashboard's approval dialog. Pure."""
+
+import re
+from collections.abc import Mapping
+from functools import lru_cache
+from pathlib import PurePath
+from typing import Any, Final
+
+import msgspec
+
+from raftq.wire.workflows import SignalType
+
+MAX_TYPES: Final = 10  # in one status
+MAX_SCHEMA_BYTES: Final = 4_096  # of all schemas in one status, which each waiting workflow stores
+_MAX_NAME_CHARS: Final = 100
+_QUALIFIER: Final = re.compile(r"""('[^']*'|"[^"]*")|[\w<>.]+\.(?=[A-Za-z_])""")
+
+
+def name_of_type(type_: Any) -> str:
+    """Return a type as it is written in Python, without modules: ``list[Decision] | None``."""
+    text = type_.__name__ if isinstance(type_, type) else _QUALIFIER.sub(r"\1", repr(type_))
+    return text[:_MAX_NAME_CHARS]
+
+
+def describe_types(types: Mapping[str, Any]) -> dict[str, SignalType]:
+    """Describe the first types that restrict a value. A schema that does not fit is left out."""
+    described, room_bytes = dict[str, SignalType](), MAX_SCHEMA_BYTES
+    for name, type_ in [it for it in types.items() if it[1] not in (Any, object)][:MAX_TYPES]:
+        try:
+            schema = _schema_of(type_)
+        except Exception:  # noqa: BLE001 - a type's own code can raise anything, and a schema is only a hint
+            schema = b"null"
+        fits = len(schema) <= room_bytes
+        room_bytes -= len(schema) if fits else 0
+        described[name] = SignalType(
+            name_of_type(type_), msgspec.json.decode(schema) if fits else None
+        )
+    return described
+
+
+@lru_cache(256)
+def _schema_of(type_: Any) -> bytes:
+    definitions: dict[str, Any] = {}
+
+    def schema_of_custom(custom: Any) -> dict[str, Any]:
+        if issubclass(custom, PurePath):
+            return {"type": "string"}
+        own: dict[str, Any] = custom.model_json_schema()
+        definitions.update(own.pop("$defs", {}))  # references are relative to the root
+        return own
+
+    schema = msgspec.json.schema(type_, schema_hook=schema_of_custom)
+    if definitions:
+        schema["$defs"] = schema.get("$defs", {}) | definitions
+    return msgspec.json.encode(schema)

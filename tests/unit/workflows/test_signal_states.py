@@ -1,0 +1,212 @@
+"""What senders and timelines are told about a signal: consumed, unread or dropped."""
+
+import asyncio
+from dataclasses import dataclass
+from typing import Literal
+
+import pydantic
+import pytest
+
+import raftq
+from raftq.client import calls
+from raftq.wire import workflows as wire
+from raftq.workflows.signal_types import MAX_TYPES, describe_types
+from raftq_cluster.service import signal_waits
+
+
+@dataclass
+class Decision:
+    approved: bool
+
+
+def states(handle):
+    return [(it.state, it.reason) for it in handle.read().signals]
+
+
+@pytest.fixture
+def order(app):
+    @app.workflow
+    async def order(flow) -> bool:
+        decision = await flow.receive("approval", Decision, timeout="1d")
+        await flow.sleep("1h")
+        return decision.approved
+
+    return order
+
+
+def test_send_with_wait_returns_when_consumed_and_records_the_person(app, jobs, order):
+    handle = order.enqueue()
+    assert handle.send("approval", Decision(approved=True), by="ada", wait="5s")
+    jobs.advance("1h")
+    (signal,), (record,) = handle.read().signals, app.client.search_history(id=handle.id).records
+    for shown in (signal, *record.signals):
+        assert (shown.state, shown.by, shown.sender) == ("consumed", "ada", app.client.claimant)
+
+
+def test_send_with_wait_raises_for_wrong_type(jobs, order):
+    handle = order.enqueue()
+    reason = "its value does not have the type Decision: Expected `object`, got `bool`"
+    with pytest.raises(raftq.SignalDropped, match=reason):
+        handle.send("approval", True, wait="5s")
+    assert states(handle) == [("dropped", reason)]
+    assert handle.read().waits.types["approval"].name == "Decision"
+
+
+def test_second_decision_is_unread_until_the_end_drops_it(jobs, order):
+    handle = order.enqueue()
+    handle.send("approval", Decision(approved=True), id="1", wait="5s")
+    with pytest.raises(TimeoutError, match=r"still unread.*id='2'"):
+        handle.send("approval", Decision(approved=False), id="2", wait=0)
+    assert states(handle) == [("consumed", ""), ("unread", "")]
+    jobs.advance("1h")
+    assert states(handle)[1] == ("dropped", "the workflow has ended without reading it")
+    # A sender that has timed out can ask again, even after the end.
+    assert handle.send("approval", Decision(approved=True), id="1", wait=0)
+    with pytest.raises(raftq.SignalDropped, match="ended without reading"):
+        handle.send("approval", Decision(approved=False), id="2", wait=0)
+    with pytest.raises(raftq.SignalDropped, match="another value"):
+        handle.send("approval", Decision(approved=False), id="1", wait=0)
+
+
+def test_send_reports_no_success_for_failed_or_missing_workflow(jobs, order):
+    handle = order.enqueue()
+    jobs.advance("2d")
+    assert (handle.status().state, handle.send("approval", True)) == ("failed", False)
+    with pytest.raises(raftq.SignalDropped, match="has failed"):
+        handle.send("approval", True, wait="5s")
+    with pytest.raises(raftq.SignalDropped, match="there is no workflow"):
+        order.job("unknown").send("approval", True, wait="5s")
+    assert states(handle) == []
+
+
+def test_signal_of_dead_letter_stays_unread_if_a_requeue_can_read_it(app, jobs, log):
+    @app.workflow(attempts=1)
+    def order(flow) -> int:
+        flow.step(lambda: log[0])
+        return flow.receive("amount")
+
+    handle = order.enqueue()
+    with pytest.raises(TimeoutError, match="only after a requeue"):
+        handle.send("amount", 7, wait="5s")
+    assert [it.state for it in app.client.search_history(id=handle.id).records[0].signals] == [
+        "unread"
+    ]
+    log.append("repaired")
+    handle.requeue()
+    jobs.advance()
+    assert (handle.result(), states(handle)) == (7, [("consumed", "")])
+
+
+def test_signal_of_dead_letter_is_dropped_if_it_needs_a_fork(app, jobs, order):
+    handle = order.enqueue()
+    handle.send("aproval", True)
+    jobs.advance("2d")
+    assert states(handle) == [("dropped", "the workflow has failed without reading it")]
+    assert [it.state for it in app.client.search_history(id=handle.id).records[0].signals] == [
+        "dropped"
+    ]
+
+
+def test_read_lists_signals_that_are_still_in_the_inbox(jobs, order):
+    handle = order.enqueue()
+    handle.send("approval", True, by="ada")
+    assert [(it.state, it.by) for it in handle.read().signals] == [("unread", "ada")]
+    handle.cancel()
+    jobs.advance()
+    assert states(handle) == [("dropped", "the workflow has ended without reading it")]
+
+
+@pytest.mark.parametrize(("is_awaited", "state"), [(True, "consumed"), (False, "dropped")])
+def test_signal_to_receive_that_has_lost_a_race_counts_only_once_awaited(
+    app, jobs, is_awaited, state
+):
+    @app.workflow
+    async def order(flow) -> None:
+        approval = asyncio.create_task(flow.receive("approval"))
+        await asyncio.wait([approval, flow.sleep("1m")], return_when=asyncio.FIRST_COMPLETED)
+        await flow.sleep("1h")
+        if is_awaited:
+            await approval
+
+    handle = order.enqueue()
+    jobs.advance("2m")
+    with pytest.raises(TimeoutError, match="has not waited for"):
+        handle.send("approval", True, wait=0)
+    jobs.advance("1h")
+    assert states(handle)[0][0] == state
+
+
+@pytest.fixture
+def counter(app):
+    @app.workflow
+    def counter(flow) -> None:
+        if flow.receive("add", int):
+            flow.restart()
+
+    return counter
+
+
+def test_send_with_wait_knows_the_state_after_a_restart(jobs, counter):
+    handle = counter.enqueue()
+    handle.send("add", "text", id="wrong")
+    for _ in range(2):
+        assert handle.send("add", 1, wait="5s")
+    with pytest.raises(raftq.SignalDropped, match="restarted"):
+        handle.send("add", "text", id="wrong", wait="5s")
+    assert states(handle) == []
+
+
+def test_send_with_wait_does_not_guess_about_a_forgotten_signal(app, jobs, counter, monkeypatch):
+    for module in (wire, signal_waits):
+        monkeypatch.setattr(module, "MAX_CARRIED_IDS", 1)
+    handle = counter.enqueue()
+    signal = {"id": handle.id, "wait": 0.001}
+    monkeypatch.setattr(app.client._client._calls, "new_key", lambda: "first")
+    assert app.client.signal_workflow("add", 1, **signal).state == "unread"
+    with jobs.queue.client() as other:
+        for amount in (1, 0):
+            other.signal_workflow("add", amount, id=handle.id)
+            jobs.advance()
+    assert app.client.signal_workflow("add", 1, **signal).state == "unknown"
+
+
+def test_signal_workflow_splits_a_long_wait_and_sends_the_signal_once(
+    app, jobs, order, monkeypatch
+):
+    monkeypatch.setattr(calls, "MAX_REQUEST_WAIT_MS", 1)
+    handle = order.enqueue()
+    assert app.client.signal_workflow("approval", id=handle.id, wait=0.003).state == "unread"
+    assert app.client.logs(handle.id).inbox.end == 1
+    with pytest.raises(ValueError, match="at most 4 minutes"):
+        app.client.signal_workflow("approval", id=handle.id, wait="5m")
+
+
+class Address(pydantic.BaseModel):
+    city: str
+
+
+class Customer(pydantic.BaseModel):
+    address: Address
+
+
+def test_describe_types_gives_names_and_schemas():
+    types = describe_types({"a": list[Decision] | None, "b": Customer, "c": Literal["x.y"]})
+    assert [it.name for it in types.values()] == [
+        "list[Decision] | None",
+        "Customer",
+        "Literal['x.y']",
+    ]
+    assert types["a"].schema["$defs"]["Decision"]["required"] == ["approved"]
+    assert types["b"].schema["properties"]["address"] == {"$ref": "#/$defs/Address"}
+    assert "city" in types["b"].schema["$defs"]["Address"]["properties"]
+
+
+def test_describe_types_is_bounded_and_survives_types_without_schema():
+    types = {"any": object, "long": Literal["x" * 5_000], "custom": complex}
+    described = describe_types(types | {str(number): bool for number in range(50)})
+    assert (len(described), "any" in described) == (MAX_TYPES, False)
+    assert [described[name].schema for name in ("long", "custom", "0")] == [
+        None,
+        None,
+        {"type": "boolean"},
+    ]
