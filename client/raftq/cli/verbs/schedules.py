@@ -1,4 +1,4 @@
-"""``raftq schedules``: list the schedules of jobs. Its subcommands add, pause, resume and delete them."""
+"""``raftq schedules``: list the schedules of jobs. Its subcommands add, run, pause, resume and delete them."""
 
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -27,6 +27,7 @@ MAX_NAMES_SHOWN: Final = 10  # the most function names to list in the warning ab
 _VERBS: Final = {
     "Change": {
         "add": Entry("schedules:add", "Run a job periodically"),
+        "run": Entry("schedules:run_now", "Enqueue the job of a schedule now"),
         "pause": Entry("schedules:pause", "Skip the runs of schedules until you resume them"),
         "resume": Entry("schedules:resume", "Resume paused schedules"),
         "rm": Entry("schedules:remove", "Delete schedules"),
@@ -156,6 +157,44 @@ def _warn_if_unknown(invocation: Invocation, client: "Client", job: str) -> None
     if job not in known:
         others = f"; known are {', '.join(sorted(known)[:MAX_NAMES_SHOWN])}" if known else ""
         invocation.say(f"is the name correct? {job} has no jobs and no known worker{others}")
+
+
+@click.command("run", cls=Verb, examples=("raftq schedules run /shop/report",))
+@click.argument("name", metavar="ID|JOB")
+@dry_run_option
+@table_options
+@connection_options
+@click.pass_obj
+def run_now(invocation: Invocation, name: str) -> None:
+    """Enqueue the job of a schedule now, even if it is paused. The next run keeps its time.
+
+    JOB is /APP/FUNCTION, if it has one schedule. A schedule without overlap refuses while its last job is unfinished.
+    """
+    from msgspec.structs import replace
+
+    from raftq.cli import columns
+    from raftq.jobs.scheduling.scheduler import check_destination, read_schedule
+
+    with invocation.client() as client:
+        tasks = _read_schedules(invocation, client, "")
+        tasks = [task for task in tasks if name in (task.id, read_schedule(task).queue)]
+        _refuse_unknown(set() if tasks else {name})
+        if len(tasks) > 1:
+            raise click.UsageError(f"{name} has {len(tasks)} schedules: give the id of one.")
+        task, schedule, now_ms = tasks[0], read_schedule(tasks[0]), client.time()
+        check_destination(task, schedule)
+        job, changes = replace(schedule, due=now_ms).job(now_ms), []
+        assert job is not None  # a run that is due now has not expired
+        if not schedule.overlap:
+            last = client.tasks(id=schedule.last_job) if schedule.last_job else []
+            if any(it.queue == schedule.queue for it in last):
+                raise click.UsageError(f"The last run, {schedule.last_job}, has not ended.")
+            updated = replace(schedule, last_job=job.id or "")
+            changes.append(task.change(value=updated.value(), at=task.at))
+        result = client.modify(inserts=[job], changes=changes, dry_run=invocation.dry_run)
+        invocation.printer.rows(columns.TASKS, result.inserted, now_ms=now_ms)
+        if invocation.dry_run:
+            invocation.say("dry run, nothing was changed")
 
 
 @click.command("pause", cls=Verb, examples=("raftq schedules pause /shop/report",))

@@ -132,6 +132,15 @@ def read_schedule(task: Task) -> ScheduleTask:
     return schedule
 
 
+def check_destination(task: Task, schedule: ScheduleTask) -> None:
+    """Raise InvalidRequest if a schedule enqueues outside its app's path, where its author may not be allowed to."""
+    path = task.queue.removesuffix(SCHEDULES)
+    if not schedule.queue.startswith(f"{path}/"):
+        raise InvalidRequest(
+            f"a schedule in {task.queue} enqueues only below {path}/, not in {schedule.queue}"
+        )
+
+
 def schedules_queue(path: str) -> str:
     """Return the name of the queue with an app's schedules."""
     return f"{path}{SCHEDULES}"
@@ -175,14 +184,9 @@ class ScheduleRunner:
         """
         try:
             schedule = read_schedule(task)
+            check_destination(task, schedule)
         except InvalidRequest as error:
             raise Reject(str(error)) from error
-        path = task.queue.removesuffix(SCHEDULES)
-        # The author of the schedule may not be allowed to insert outside the app's path.
-        if not schedule.queue.startswith(f"{path}/"):
-            raise Reject(
-                f"a schedule in {task.queue} enqueues only below {path}/, not in {schedule.queue}"
-            )
         is_orphaned = schedule.in_code and schedule.paused and schedule.queue not in self._defined
         orphaned_since = (schedule.orphaned_since or task.modified) if is_orphaned else None
         schedule = replace(schedule, orphaned_since=orphaned_since)
