@@ -11,5 +11,6 @@
 from raftq.testing.clock import ManualClock
 from raftq.testing.jobs import InMemoryApp
 from raftq.testing.memory import MemoryQueue
+from raftq.testing.steps import step
 
-__all__ = ["InMemoryApp", "ManualClock", "MemoryQueue"]
+__all__ = ["InMemoryApp", "ManualClock", "MemoryQueue", "step"]

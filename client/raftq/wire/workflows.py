@@ -46,6 +46,8 @@ class StoredError(Struct, omit_defaults=True):
     """The message, followed by the traceback."""
     args: list[Any] = field(default_factory=list)
     fields: dict[str, Any] = field(default_factory=dict)
+    response: tuple[int, str] | None = None
+    """The status code and the beginning of the body, if its field ``response`` is an HTTP response."""
 
 
 class ChildResult(Struct, omit_defaults=True):

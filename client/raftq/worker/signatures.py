@@ -25,7 +25,7 @@ if sys.version_info >= (3, 14):
     def annotations_of(function: Callable[..., Any]) -> dict[str, Any]:
         """Return the annotations of a function. Names that are not defined yet become forward references."""
         if not hasattr(function, "__annotate__"):  # such as a partial or a callable object
-            return getattr(function, "__annotations__", {})
+            return getattr(function, "__annotations__", None) or {}
         return annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
 else:
 
@@ -36,5 +36,5 @@ else:
         return inspect.signature(function, follow_wrapped=follow_wrapped)
 
     def annotations_of(function: Callable[..., Any]) -> dict[str, Any]:
-        """Return the annotations of a function."""
-        return getattr(function, "__annotations__", {})
+        """Return the annotations of a function. Those of an ``AsyncMock`` are None."""
+        return getattr(function, "__annotations__", None) or {}

@@ -64,7 +64,8 @@ class StepCall(NamedTuple):
             return True
 
 
-@dataclass(frozen=True, slots=True)
+# With slots, Python 3.11 reports an assignment to an unknown attribute as a TypeError about super().
+@dataclass(frozen=True)
 class CurrentStep:
     """The running step, from :func:`current_step`."""
 

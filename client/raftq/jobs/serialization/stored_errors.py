@@ -1,5 +1,6 @@
 """Store an exception as JSON, and rebuild it in another process, without pickle. Pure."""
 
+import json
 from asyncio import CancelledError
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -18,6 +19,7 @@ from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker
 
 NOT_JSON: Final = object()
 MAX_ERROR_FIELDS: Final = 20
+MAX_RESPONSE_BYTES: Final = 1_000
 # Raised in a workflow's body, these would steer the interpreter or the worker instead of reporting a failure.
 _CONTROL_FLOW: Final = (
     StopIteration,
@@ -47,8 +49,26 @@ def to_json_types(value: object) -> Any:
         return NOT_JSON
 
 
-class StoredTraceback(Exception):  # noqa: N818 - it only carries a text
+class OriginalError(Exception):
     """The ``__cause__`` of an exception that was rebuilt from the journal. Its message is the original traceback."""
+
+    __module__ = "builtins"  # so that tracebacks print the name alone
+
+
+class StoredResponse:
+    """Stands in for the ``response`` of an HTTP client's exception. ``text`` has the first 1,000 bytes of the body."""
+
+    def __init__(self, status_code: int, text: str) -> None:
+        self.status_code, self.text = status_code, text
+
+    def json(self) -> Any:
+        """Return the decoded body. Raise ValueError if it is not JSON, or was truncated."""
+        return json.loads(self.text)
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(
+            f"a stored response has only status_code, text and json(): read {name} in the step"
+        )
 
 
 def store_error(error: BaseException) -> StoredError:
@@ -63,7 +83,18 @@ def store_error(error: BaseException) -> StoredError:
         text=text,
         args=[text.partition("\n")[0].partition(": ")[2]] if args is NOT_JSON else args,
         fields=dict([field for field in fields if field[1] is not NOT_JSON][:MAX_ERROR_FIELDS]),
+        response=_status_and_body(vars(error).get("response")),
     )
+
+
+def _status_and_body(response: object) -> tuple[int, str] | None:
+    """Read a response of httpx or requests. Their public ``text`` could raise, or block to download the body."""
+    fields = getattr(response, "__dict__", {})
+    status, content = fields.get("status_code"), fields.get("_content")
+    if not (isinstance(status, int) and status in range(1_000)):
+        return None
+    body = content[:MAX_RESPONSE_BYTES] if isinstance(content, bytes) else b""
+    return int(status), body.decode(errors="replace")
 
 
 def _small_json(value: object) -> Any:
@@ -93,7 +124,9 @@ def load_error(stored: StoredError) -> Exception:
     for name, value in deepcopy(stored.fields).items():
         if _holds_data(type(error), name, value):
             vars(error)[name] = value
-    error.__cause__ = StoredTraceback(stored.text)
+    if stored.response and _holds_data(type(error), "response", None):
+        vars(error).setdefault("response", StoredResponse(*stored.response))
+    error.__cause__ = OriginalError(stored.text)
     return error
 
 
