@@ -65,7 +65,7 @@ def measure(workers: int, items: int) -> float:
         _, total = application(cluster.text_url())
         total.enqueue(1).result()
         before_s = sum(map(cpu_s, pids))
-        if total.enqueue(items).result() != items * (items - 1):
+        if total.enqueue(items).result(timeout="1h") != items * (items - 1):
             raise SystemExit("the result is wrong")
         return sum(map(cpu_s, pids)) - before_s
 
