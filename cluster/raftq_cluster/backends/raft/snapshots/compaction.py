@@ -38,8 +38,8 @@ MAX_ENTRIES_LAGGING: Final = 500_000
 MIN_OPERATIONS_BETWEEN: Final = 50_000
 SNAPSHOT_BYTES_PER_OPERATION: Final = 200
 # A snapshot that only names values takes as much CPU time as one that holds them. So the log may grow to this multiple
-# of it, but not beyond the size of those values. A log of 1 KiB values then replays about as fast as the snapshot loads.
-MAX_LOG_RATIO: Final = 4
+# of it, but not beyond the size of those values.
+MAX_LOG_RATIO: Final = 8
 # A snapshot is due when it might free one part in this many of the value files.
 RECLAIM_RATIO: Final = 4
 # The number of entries between two checks whether a snapshot is due. An entry normally has at most 1 MiB, so the log
