@@ -1,6 +1,7 @@
 """Documents in which one field has an extreme value, derived from the documents' types."""
 
 from collections.abc import Iterator, Mapping
+from itertools import product
 from typing import Any, Final
 
 from msgspec import Raw, inspect
@@ -70,6 +71,8 @@ def extremes(
         elif isinstance(one, inspect.ListType):
             first = usual[0] if usual else None
             yield from ((path, [it]) for path, it in extremes(one.item_type, known, first))
+        elif isinstance(one, inspect.TupleType):
+            yield from (((), it) for it in product(*(_scalars(t, None) for t in one.item_types)))
         elif isinstance(one, inspect.DictType):
             yield from ((path, {"a": it}) for path, it in extremes(one.value_type, known))
             yield from (((), {text: "a"}) for text in _ODD_TEXTS)
