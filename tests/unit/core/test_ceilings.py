@@ -186,6 +186,17 @@ def test_workflows_that_fill_their_level_finish_one_after_the_other() -> None:
         entries = {row: count for row, count in entries.items() if count <= 5}
 
 
+def test_workflows_cannot_exceed_their_level_together() -> None:
+    table = WorkflowTable()
+    rows = [table.started(f"flow-{number}") for number in range(9)]
+    parts = [table.appending(row)._replace(value=LARGE) for row in rows]
+    headroom = 40 * len(LARGE)
+    full_at = stored(table) + len(LARGE) - headroom // 2
+    header = op.Header(ceilings=Ceilings(limits=[StoreLimit("bytes", 1, "", full_at, headroom)]))
+    assert code_of(table.send(*parts, header=header)) == "store_full"
+    assert code_of(table.send(parts[0], header=header)) == "ok"
+
+
 @pytest.mark.parametrize(("size_bytes", "code"), [(1_100, "ok"), (1_101, "store_full")])
 def test_one_request_takes_the_store_only_a_little_beyond_its_limit(
     size_bytes: int, code: str

@@ -261,7 +261,7 @@ def backlog(app, jobs, backend, log, no_wait):
     """Start workflows whose journals need much more space than the store has."""
 
     async def refund(_page: str) -> None:
-        log.append("refund")
+        log.append(raftq.current_step().workflow_id)
 
     @app.workflow(keep="1s")
     async def order(flow) -> None:
@@ -295,4 +295,5 @@ def test_backlog_of_workflows_that_fills_the_store_is_cancelled_with_its_undos(
     assert len(stuck) > BACKLOG // 2
     app.client.modify(changes=[task.change(cancel="no space") for task in stuck])
     jobs.advance("5m")
-    assert (app.client.tasks(backlog.queue), len(log)) == ([], len(stuck))
+    # Like any step, an undo runs again if the store refuses its result.
+    assert (app.client.tasks(backlog.queue), set(log)) == ([], {task.id for task in stuck})

@@ -17,7 +17,8 @@ headroom, so that the store does become full.
 
 A journal's final size is unknown, so started workflows can use up their level before any of them ends. To prevent that
 deadlock, twice the size of a workflow's own logs does not count against it, up to the level ``END``. The workflow that
-has appended last can then always append again. So one workflow can finish, and its space goes to the next one.
+has appended last can then always append again. So one workflow can finish, and its space goes to the next one. A
+modification for several workflows has no such allowance, because it could leave each of them too far behind.
 """
 
 from collections.abc import Container

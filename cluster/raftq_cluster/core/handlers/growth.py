@@ -59,7 +59,7 @@ class Growth:
     Attributes:
         by_prefix: has each prefix that the operation writes, even if it does not grow.
         is_complete: False if the operation names a task that does not exist, so that its prefix is unknown.
-        journal_bytes: the size of the logs of the workflow that the operation continues; 0 if there is none.
+        journal_bytes: the size of the logs of the workflow that the operation continues; 0 unless there is one.
         level: how much headroom the operation may use.
         store_bytes: the logical size of the store before the operation.
     """
@@ -277,5 +277,5 @@ def _level_of(state: State, modify: op.Modify) -> tuple[int, int]:
         elif appended and not logs.journal.end:
             levels.append((BEGIN, 0))
         else:
-            levels.append((CONTINUE, logs.size_bytes))
+            levels.append((CONTINUE, logs.size_bytes if len(ids) == 1 else 0))
     return min(levels, default=(CONTINUE, 0))
