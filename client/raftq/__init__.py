@@ -43,7 +43,7 @@ if TYPE_CHECKING:
         current_job,
     )
     from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget
-    from raftq.model.history import HistoryPage, HistoryRecord
+    from raftq.model.history import HistoryPage, HistoryRecord, WorkflowPage
     from raftq.model.streams import StreamEvent
     from raftq.model.task_logs import Append, Emit, Post, Trim
     from raftq.model.tasks import (
@@ -83,7 +83,7 @@ _EXPORTS: "Final" = {
     "raftq.client.async_client": ("AsyncClient",),
     "raftq.transport.credentials": ("Credentials",),
     "raftq.model.docs": ("Doc", "DocChange", "DocInsert", "DocSet", "DocTarget"),
-    "raftq.model.history": ("HistoryPage", "HistoryRecord"),
+    "raftq.model.history": ("HistoryPage", "HistoryRecord", "WorkflowPage"),
     "raftq.model.streams": ("StreamEvent",),
     "raftq.model.task_logs": ("Append", "Emit", "Post", "Trim"),
     "raftq.errors": (
@@ -208,6 +208,7 @@ __all__ = [
     "UntrustedCertificate",
     "Worker",
     "WorkflowHandle",
+    "WorkflowPage",
     "current_job",
     "current_step",
 ]

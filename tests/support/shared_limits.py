@@ -33,7 +33,6 @@ WITH_SHARE: Final = {
     "service.events.window.MAX_TRACKED_PREFIXES": "test_event_window_keeps_events_of_quiet_prefix_beside_busy_one",
     "service.workers.MAX_WORKERS": "test_workers_keeps_other_team_beside_many_names",
     "service.workers.MAX_NAMES": "test_workers_lists_other_team_beside_claims_with_many_queues",
-    "service.workflows.MAX_QUEUES": "test_workflow_list_ignores_queues_of_other_teams",
 }
 # Limits that all teams share, without a share for each -> words from their known limitation in SECURITY.md.
 WITHOUT_SHARE: Final = {
@@ -49,6 +48,7 @@ WITHOUT_SHARE: Final = {
     "core.tables.docs.MAX_EMPTY_SETS_KEPT": "empty doc sets",
     "core.tables.numbered_queues.MAX_KEPT": "queues with integer ids",
     "servers.http.operator_endpoints.MAX_QUEUES_READ": "Metrics and the operator's list of problems",
+    "service.diagnostics.error_groups.MAX_ERRORS": "Metrics and the operator's list of problems",
     "service.diagnostics.problems.MAX_QUEUES": "Metrics and the operator's list of problems",
     "service.diagnostics.task_problems.MAX_FAILURES": "Metrics and the operator's list of problems",
     "service.diagnostics.task_problems.MAX_PROBLEMS_PER_KIND": "Metrics and the operator's list of problems",
@@ -87,6 +87,7 @@ _NOT_SHARED: Final = """
     core.handlers.prefix_moves MAX_DROPPED
     core.handlers.reads MAX_SCANNED MAX_ROWS MAX_TASK_BATCH
     core.handlers.renumbering MAX_COST
+    core.handlers.workflow_list MAX_SCANNED
     core.patterns MAX_QUEUE_BYTES
     core.queries MAX_PAGE_BYTES
     core.snapshots.export MAX_PART_RECORDS MAX_PART_BYTES
@@ -162,7 +163,7 @@ _NOT_SHARED: Final = """
     service.storage_quotas MAX_CAPS_SENT
     service.verbs MAX_LOG_PAGE_BYTES
     service.workers MAX_CLAIMS
-    service.workflows MAX_OPEN_CHILDREN MAX_TRIES MAX_PAGES MAX_PREFIXES
+    service.workflows MAX_OPEN_CHILDREN MAX_TRIES
     shards.connection MAX_SILENT_CHECKS
     shards.mover MAX_NAMES
     shards.shard_file MAX_FILE_BYTES MAX_SHARDS MAX_PORT

@@ -494,7 +494,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "InsertOptions.parent": lambda g, _: g._task_id() if g._rarely(0.02) else "",
     "seen": lambda g, _: g._pick((0, 0, 0, 0, -1, 1)) if g._rarely(0.6) else None,
     "suspend": lambda g, _: g._rarely(0.05),
-    "status": lambda g, _: g._pick((b"", b"1", b"[22]")) if g._rarely(0.3) else None,
+    "status": lambda g, _: g._pick((b"", b"1", b'{"signals":[]}')) if g._rarely(0.3) else None,
     "force": lambda g, _: g._rarely(0.15),
     "Insert.options": lambda g, _: g._group(op.InsertOptions),
     "Change.options": lambda g, _: g._group(op.ChangeOptions),

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from sys import maxsize
 
 from raftq_cluster.core.events import first_line
-from raftq_cluster.core.field_types import OptionalFields, is_suspended
+from raftq_cluster.core.field_types import WORKFLOW, OptionalFields, is_suspended
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.patterns import prefix_of
 from raftq_cluster.core.queries import DeadChildren, Failures
@@ -19,6 +19,8 @@ from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
 from raftq_cluster.core.tables.queue import BUCKET_SHIFT, Queue, Task
 from raftq_cluster.core.tables.task_fields import NO_WORK
 from raftq_cluster.core.tables.task_lists import WAITING
+from raftq_cluster.core.tables.task_state import work_queue_of
+from raftq_cluster.core.tables.workflow_index import AWAITS_SIGNAL
 from tests.swarm.admission import goes_on, is_admitted
 from tests.swarm.guarantees import SQS_QUEUE, deadline_ms, retention_end_ms
 from tests.swarm.steps import require
@@ -39,6 +41,7 @@ def check_invariants(machine: Machine) -> None:
         _check_groups(machine, queue, own)
     _check_links(machine, tasks)
     _check_task_keys(machine, tasks)
+    _check_workflow_index(machine, tasks)
     _check_failures(machine, tasks)
     _check_dead_children(machine, tasks)
     _check_idempotency_keys(machine)
@@ -58,6 +61,8 @@ def _check_overhead(machine: Machine, tasks: list[Task]) -> None:
     )
     for logs in machine.logs.values():
         recounted += overhead.LOGS_BYTES + overhead.CHUNK_BYTES * len(logs.chunks())
+    recounted += overhead.WORKFLOW_BYTES * sum(task.traits.kind == WORKFLOW for task in tasks)
+    recounted += overhead.SECTION_BYTES * sum(map(len, machine.workflows.functions.values()))
     _equal("overhead", machine.overhead.size_bytes, recounted)
     for queue in machine.queues.values():
         own = [task for task in tasks if task.queue is queue]
@@ -219,6 +224,20 @@ def _check_links(machine: Machine, tasks: list[Task]) -> None:
     _equal("blocked tasks", blocked, [task.id for task in tasks if task.traits.after])
     per_entry = (machine.events, machine.claims_to_wake, machine.touched, machine.logged)
     require(not any(per_entry), "work is left over that no snapshot stores", *per_entry)
+
+
+def _check_workflow_index(machine: Machine, tasks: list[Task]) -> None:
+    expected: dict[str, dict[str, list[Task]]] = {}
+    for task in sorted(tasks, key=lambda task: (task.created, task.id)):
+        if task.traits.kind == WORKFLOW:
+            awaits = task.queue.role == "work" and b"signals" in machine.logs_of(task.id).status
+            sections = expected.setdefault(work_queue_of(task.queue.name), {})
+            sections.setdefault(AWAITS_SIGNAL if awaits else task.queue.role, []).append(task)
+    indexed = {
+        function: {name: list(section) for name, section in sections.items()}
+        for function, sections in machine.workflows.functions.items()
+    }
+    require(indexed == expected, "the index of workflows differs from the tasks", indexed)
 
 
 def _check_task_keys(machine: Machine, tasks: list[Task]) -> None:

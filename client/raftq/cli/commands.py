@@ -41,6 +41,7 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "get": Entry("get", "Show the details of a task"),
         "tasks": Entry("tasks", "List tasks"),
         "jobs": Entry("jobs", "Count waiting, running and failed jobs"),
+        "workflows": Entry("workflows", "List live and ended workflows"),
         "history": Entry("history", "Search the jobs that have ended"),
         "schedules": Entry("schedules", "List, add and pause the schedules of jobs"),
         "queues": Entry("queues", "List, pause and configure queues"),
@@ -92,6 +93,7 @@ _SYNONYMS: Final = {
         "import": "load restore",
         "check": "health ping",
         "work": "consume worker",
+        "workflows": "executions runs",
         "schedules": "beat cron scheduler",
     }.items()
     for name in names.split()

@@ -5,11 +5,13 @@ That fails if, for example, the function is gone. This module reads the unfinish
 and tries the new code on each: it decodes a job's arguments, and replays a workflow's journal.
 """
 
+import asyncio
+import time
 from collections.abc import Iterator
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from raftq import Client, Task
+from raftq import AsyncClient, Client, Task
 from raftq.app import adopt_client
 from raftq.cli.invocation import Invocation
 from raftq.cli.job_search import functions_under
@@ -20,8 +22,12 @@ from raftq.jobs.dependencies import is_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.incompatible import refuse_workflow
 from raftq.jobs.serialization.arguments import decode_custom
+from raftq.wire.workflows import Entry
 from raftq.workflows import CodeChanged, Workflow
 from raftq.workflows.journal import read_journal
+
+READS_IN_FLIGHT: Final = 32  # of journals; one at a time, each workflow would cost a round trip
+PROGRESS_S: Final = 2.0
 
 
 class QueueReplay(NamedTuple):
@@ -44,33 +50,61 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
         # Ask the cluster, because it may have jobs of functions that the new code lacks. A nested app, such
         # as /shop/admin, counts as a part of /shop, so ``modules`` must include it.
         queues = {queue for app in apps for queue in functions_under(client, app.path)}
-        return [_replay_queue(client, queue, functions.get(queue)) for queue in sorted(queues)]
+        total = sum(it.tasks for queue in queues for it in client.queues(exact=queue))
+        progress = _Progress(invocation, total)
+        return [_replay_queue(client, it, functions.get(it), progress) for it in sorted(queues)]
+
+
+class _Progress:
+    """Says on stderr how many jobs are checked, every ``PROGRESS_S`` seconds. So a quick check says nothing."""
+
+    def __init__(self, invocation: Invocation, total: int) -> None:
+        self._invocation, self._total = invocation, total
+        self._checked, self._said_s = 0, time.monotonic()
+
+    def add(self, count: int) -> None:
+        self._checked += count
+        if time.monotonic() - self._said_s >= PROGRESS_S:
+            self._said_s = time.monotonic()
+            total = max(self._total, self._checked)  # jobs can arrive meanwhile
+            self._invocation.say(f"checked {self._checked:,} of {total:,} unfinished jobs")
 
 
 def _replay_queue(
-    client: Client, queue: str, function: JobFunction[Any, Any] | None
+    client: Client, queue: str, function: JobFunction[Any, Any] | None, progress: _Progress
 ) -> QueueReplay:
     """Replay the jobs in a queue. ``function`` is None if the new code has no function for this queue."""
     jobs = 0
     cannot_continue = {}
-    for task in _unfinished(client, queue):
-        jobs += 1
-        if function is None:
-            cannot_continue[task.id] = "the code has no such function"
-        elif why := _mismatch(client, function, task):
-            cannot_continue[task.id] = why
+    for tasks in _unfinished(client, queue):
+        has_journals = isinstance(function, Workflow)
+        journals = run_on(client, partial(_journals, tasks)) if has_journals else {}
+        for task in tasks:
+            if function is None:
+                cannot_continue[task.id] = "the code has no such function"
+            elif why := _mismatch(function, task, journals.get(task.id, [])):
+                cannot_continue[task.id] = why
+        jobs += len(tasks)
+        progress.add(len(tasks))
     return QueueReplay(queue, jobs, cannot_continue)
 
 
-def _unfinished(client: Client, queue: str) -> Iterator[Task]:
+def _unfinished(client: Client, queue: str) -> Iterator[list[Task]]:
+    """Yield the tasks of a queue, in batches of up to ``READS_IN_FLIGHT``."""
     cursor = FIRST
     while cursor:
         page = client.page(queue, cursor)
-        yield from page.tasks
+        for start in range(0, len(page.tasks), READS_IN_FLIGHT):
+            yield page.tasks[start : start + READS_IN_FLIGHT]
         cursor = page.next
 
 
-def _mismatch(client: Client, function: JobFunction[Any, Any], task: Task) -> str:
+async def _journals(tasks: list[Task], client: AsyncClient) -> dict[str, list[Entry]]:
+    journals = await asyncio.gather(*[read_journal(client, task.id) for task in tasks])
+    return {task.id: journal for task, journal in zip(tasks, journals, strict=True)}
+
+
+def _mismatch(function: JobFunction[Any, Any], task: Task, journal: list[Entry]) -> str:
     """Return why the code could not continue a job or workflow, or ""."""
 
     def decode(type_: Any, value: Any) -> Any:
@@ -79,7 +113,7 @@ def _mismatch(client: Client, function: JobFunction[Any, Any], task: Task) -> st
 
     try:
         if isinstance(function, Workflow):
-            function.check_journal(run_on(client, partial(read_journal, id_=task.id)), task)
+            function.check_journal(journal, task)
         else:
             refuse_workflow(function, task)
             function.arguments.decode(task.value, decode)

@@ -24,7 +24,7 @@ from raftq.client.calls import (
 from raftq.client.history import Moment, moment_ms, search
 from raftq.errors import DependencyError, InvalidRequest, NotFound, ProtocolError, TooLarge
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, add_docs
-from raftq.model.history import HistoryPage, HistoryRecord
+from raftq.model.history import HistoryPage, HistoryRecord, WorkflowPage
 from raftq.model.streams import StreamEvent
 from raftq.model.task_logs import Append, Emit, Post, Trim, add_emits, add_log_parts
 from raftq.model.tasks import (
@@ -684,33 +684,46 @@ class AsyncClient:
             await self._calls.reply("delete_history", request, history_wire.DeleteReply)
         ).deleted
 
-    async def workflows(
+    async def workflows(  # noqa: PLR0913 - the fields of the request
         self,
         workflow: str = "",
         *,
         key: str = "",
         id: str = "",  # noqa: A002 - the field's name
         state: Literal["", workflow_api.WorkflowState] = "",
+        group: str = "",
+        key_prefix: str = "",
         signal: str = "",
         limit: int = 100,
-    ) -> list[workflow_api.WorkflowReport]:
-        """List the workflows of the function ``workflow``, such as ``/shop/order``, or of all functions.
+        cursor: str = "",
+    ) -> WorkflowPage:
+        """List up to ``limit`` live and ended workflows that match all given filters, the newest first.
 
-        ``signal`` selects those that wait for a signal of this name, or with ``*`` for any. With ``id``, or ``workflow``
-        and ``key``, the list has at most one workflow, which includes its steps and signals.
+        ``workflow`` is a function, such as ``/shop/order``; the default is all that you may read. ``signal`` selects those
+        that wait for a signal of this name, or with ``*`` for any. For more, pass ``next`` of the result as ``cursor``.
+
+        With ``id``, or ``workflow`` and ``key``, the list has at most one workflow, which includes its steps and signals.
+        That does not look in the job history.
         """
         request = workflow_api.WorkflowsRequest(
-            workflow=workflow, key=key, id=id, state=state, signal=signal
+            workflow=workflow,
+            key=key,
+            id=id,
+            state=state,
+            group=group,
+            key_prefix=key_prefix,
+            signal=signal,
+            cursor=cursor,
         )
-        found: list[workflow_api.WorkflowReport] = []
-        while len(found) < limit:
+        found = WorkflowPage()
+        while True:
             request.limit = min(limit - len(found), 100)
             page = await self._calls.reply("workflows", request, workflow_api.WorkflowsReply)
             found += page.workflows
-            if not page.next:
-                break
-            request.cursor = page.next
-        return found
+            found.gaps += [gap for gap in page.gaps if gap not in found.gaps]
+            found.next = request.cursor = page.next or ""
+            if len(found) >= limit or not found.next:
+                return found
 
     async def signal_workflow(  # noqa: PLR0913 - the fields of the request
         self,

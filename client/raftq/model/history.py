@@ -10,6 +10,7 @@ from raftq.errors import InvalidRequest
 from raftq.model.tasks import Insert
 from raftq.model.values import decode_json
 from raftq.wire.history import Attempt, Gap, RecordFields, Signal, Step
+from raftq.wire.workflow_api import WorkflowReport
 
 
 class HistoryRecord(RecordFields, frozen=True, kw_only=True):  # type: ignore[misc] # msgspec can freeze a subclass
@@ -74,3 +75,17 @@ class HistoryPage(Struct, frozen=True, kw_only=True):
     records: list[HistoryRecord]
     next: str
     gaps: list[Gap]
+
+
+class WorkflowPage(list[WorkflowReport]):
+    """A list of workflows, the newest first.
+
+    Attributes:
+        next: the cursor for the following workflows, or "" if there are none.
+        gaps: the periods from which the job history may lack ended workflows.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.next = ""
+        self.gaps: list[Gap] = []

@@ -131,17 +131,18 @@ class ProblemsRequest(Document):
     queue: ExactNames = field(default_factory=list)
 
 
+# In the order of urgency. Stuck workflows precede failures, because they will be dead-lettered unless someone acts.
 ProblemKind: TypeAlias = Literal[
     "no_leader",  # the node reaches no leader, or no PostgreSQL
     "cannot_commit",  # there is a leader, but it cannot commit
     "node_lost",  # a node is unreachable
+    "code_mismatch",  # no worker's code matches some workflows or jobs
     "node_lagging",  # a node has many entries left to apply
     "node_warning",  # another problem of a node, such as a full disk or a wrong clock
     "no_worker",  # a queue has ready tasks, and its last worker has ended
-    "tasks_failed",  # tasks have failed permanently
-    "tasks_retrying",  # tasks keep failing, and will be retried
-    "code_mismatch",  # no worker's code matches some workflows or jobs
     "workflows_blocked",  # workflows wait for dead-lettered children, or their children are refused
+    "tasks_retrying",  # tasks keep failing, and will be retried
+    "tasks_failed",  # tasks have failed permanently
     "queue_backlog",  # ready tasks wait too long, or soon will because their queue grows
     "queue_paused",  # ready tasks have waited long in a paused queue
 ]
@@ -154,7 +155,8 @@ class Problem(Reply, kw_only=True, omit_defaults=True):
     Everything else is a ``warning``.
 
     ``before`` says what happened just before, if anything did. ``do`` is a command if there is one. ``node`` or ``queue``
-    names what the problem is about. ``error`` is what failed tasks have in common, as in a ``Failure``.
+    names what the problem is about. ``error`` is what failed tasks have in common, as in a ``Failure``. It is missing
+    if the problem stands for several errors that one line of code has raised.
     """
 
     kind: ProblemKind
@@ -172,7 +174,7 @@ class Problem(Reply, kw_only=True, omit_defaults=True):
 
 
 class ProblemsReply(TopLevelReply, kw_only=True):
-    """The problems, the worst first. The list is empty if everything is healthy."""
+    """The problems, by severity and then by urgency. The list is empty if everything is healthy."""
 
     problems: list[Problem]
 

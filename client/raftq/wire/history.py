@@ -18,9 +18,9 @@ RecordState: TypeAlias = Literal["finished", "failed", "cancelled"]
 AttemptOutcome: TypeAlias = Literal[
     "finished", "failed", "cancelled", "retried", "expired", "released"
 ]
-_WITHOUT_NUL: Final = r"^[^\x00]*$"
-_Name = Annotated[str, Meta(max_length=257, pattern=_WITHOUT_NUL)]
-_Text = Annotated[str, Meta(max_length=1_024, pattern=_WITHOUT_NUL)]
+WITHOUT_NUL: Final = r"^[^\x00]*$"
+_Name = Annotated[str, Meta(max_length=257, pattern=WITHOUT_NUL)]
+_Text = Annotated[str, Meta(max_length=1_024, pattern=WITHOUT_NUL)]
 
 
 class Selection(Document):

@@ -318,7 +318,7 @@ _ALL: Final = (
         "/v1/workflows",
         workflow_api.WorkflowsRequest,
         workflow_api.WorkflowsReply,
-        "List workflows, or get one with its timeline",
+        "List live and ended workflows, or get one with its timeline",
     ),
     VerbSpec(
         "start_workflow",

@@ -20,6 +20,7 @@ from raftq.wire.documents import (
     TopLevelReply,
     WaitMs,
 )
+from raftq.wire.history import WITHOUT_NUL, Gap
 from raftq.wire.signals import ReceivedSignal, SignalState
 from raftq.wire.workflows import SignalWait, TimelineMap, TimelineStep, Waits
 
@@ -122,14 +123,20 @@ class ForkWorkflowReply(TopLevelReply, kw_only=True):
 class WorkflowsRequest(WorkflowSelection):
     """Read one workflow with its timeline: by ``id``, or by ``workflow`` and ``key``. Otherwise, list workflows.
 
-    A list has those of the function ``workflow``, or of all that you may read. ``signal`` selects those that wait for a
-    signal of this name, or with ``*`` for any. Send ``next`` of a response as ``cursor``; a page can be empty.
+    The list has each live and each ended workflow once, the newest first, also those that only the job history still
+    has. They must match all filters that you give: the function ``workflow`` (default: all that you may read), ``state``,
+    ``group``, ``key_prefix``, and the ``signal`` that they wait for (``*`` for any).
+
+    Send ``next`` of a response as ``cursor``, with the same filters. A workflow keeps its position when its state changes,
+    so none is skipped or repeated. A page can be short or empty without being the last one.
     """
 
     state: Literal["", WorkflowState] = ""
+    group: Annotated[str, Meta(max_length=64, pattern=WITHOUT_NUL)] = ""
+    key_prefix: TaskKey = ""
     signal: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
     limit: Annotated[int, Meta(ge=1, le=100)] = 50
-    cursor: Annotated[str, Meta(pattern=r"^([0-9][0-9-]{0,60}:[^\x00-\x20]{1,256})?$")] = ""
+    cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,16}:[^\x00-\x20]{0,64})?$")] = ""
 
 
 class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
@@ -143,6 +150,9 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     numbers of the steps that a requeue runs again. ``truncated`` says that the timeline is incomplete. ``fork_step``
     is the default step of a fork, if there is one, and ``successor`` the id of its fork. If it has ended or
     failed and cannot be requeued, ``requeue_refusal`` says why, and what to run instead.
+
+    ``ended`` is when it last changed, if it has finished, failed or was cancelled. ``archived`` says that only the job
+    history has it: it can no longer be requeued or forked, and large arguments and results are omitted.
     """
 
     id: str
@@ -154,6 +164,9 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
     status: str = ""
     progress: Any = None
     key: str = ""
+    group: str = ""
+    ended: int = 0
+    archived: bool = False
     parent: str = ""
     result: Any = None
     error: str = ""
@@ -170,7 +183,11 @@ class WorkflowReport(Reply, kw_only=True, omit_defaults=True):
 
 
 class WorkflowsReply(TopLevelReply, kw_only=True):
-    """The workflows that match. If there is another page, ``next`` is its cursor."""
+    """The workflows that match. If there is another page, ``next`` is its cursor.
+
+    ``gaps`` has the periods from which the job history may lack ended workflows.
+    """
 
     workflows: list[WorkflowReport]
     next: str | UnsetType = UNSET
+    gaps: list[Gap] = field(default_factory=list)

@@ -1,13 +1,15 @@
 """The functions that ``@app.workflow`` returns: how they are enqueued, and how a worker runs them."""
 
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, TypeVar
 
 import msgspec
 
+from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import arun_on, run_on
 from raftq.errors import MisuseError, RaftqError
 from raftq.jobs import held_jobs, job_state, results
 from raftq.jobs.config import JobConfig
@@ -17,8 +19,10 @@ from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import Middleware
 from raftq.jobs.handles import Job
 from raftq.jobs.serialization.arguments import decode_custom
+from raftq.model.history import WorkflowPage
 from raftq.model.tasks import Insert, Task
 from raftq.wire import workflows as wire
+from raftq.wire.workflow_api import WorkflowState
 from raftq.worker.handlers import Context, is_async_function
 from raftq.worker.signatures import annotations_of, signature_of
 from raftq.worker.worker import Worker
@@ -97,6 +101,40 @@ class Workflow(JobFunction[P, R_co]):
         to_raw(insert.value)  # refuses arguments that the journal could not store
         return job, insert if job.is_rerun else replace(insert, if_key_exists="keep")
 
+    async def alist(
+        self,
+        *,
+        state: Literal["", WorkflowState] = "",
+        group: str = "",
+        key_prefix: str = "",
+        signal: str = "",
+        limit: int = 100,
+        cursor: str = "",
+    ) -> WorkflowPage:
+        """The same as :meth:`list`, for ``async`` programs."""
+        filters = {"state": state, "group": group, "key_prefix": key_prefix, "signal": signal}
+        return await arun_on(self.app.client, self._listing(limit=limit, cursor=cursor, **filters))
+
+    def list(
+        self,
+        *,
+        state: Literal["", WorkflowState] = "",
+        group: str = "",
+        key_prefix: str = "",
+        signal: str = "",
+        limit: int = 100,
+        cursor: str = "",
+    ) -> WorkflowPage:
+        """List the live and ended workflows of this function, the newest first; see :meth:`AsyncClient.workflows`.
+
+        ``job(id=…)`` returns the handle of one that is not ``archived``.
+        """
+        filters = {"state": state, "group": group, "key_prefix": key_prefix, "signal": signal}
+        return run_on(self.app.client, self._listing(limit=limit, cursor=cursor, **filters))
+
+    def _listing(self, **fields: Any) -> Callable[[AsyncClient], Coroutine[Any, Any, WorkflowPage]]:
+        return lambda client: client.workflows(self.queue, **fields)
+
     # --- running --------------------------------------------------------------------------------
 
     def register(self, worker: Worker, middlewares: Sequence[Middleware]) -> None:
@@ -163,7 +201,7 @@ class Workflow(JobFunction[P, R_co]):
             raise
         return fields
 
-    def check_journal(self, entries: list[wire.Entry], task: Task) -> None:
+    def check_journal(self, entries: Sequence[wire.Entry], task: Task) -> None:
         """Raise CodeChanged unless a worker with this code would continue the workflow with this journal and task."""
         self._inspect_once()
         machine = Machine(self.body, task.id, task.key)

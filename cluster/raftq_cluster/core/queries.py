@@ -100,6 +100,29 @@ class Statuses(NamedTuple):
     ids: tuple[str, ...]
 
 
+class WorkflowFunctions(NamedTuple):
+    """The functions that have workflows in this shard, in no particular order. Result: ``list[str]``."""
+
+
+class Workflows(NamedTuple):
+    """The newest workflows of some functions that precede the position ``before``, a ``created`` and an ``id``.
+
+    An empty filter matches all. ``state`` is a ``JobState``. With ``status_part``, only workflows match that are delayed
+    and may wait for a signal, and whose status contains these bytes.
+    Result: ``list[tuple[TaskRow, bytes]]``, up to ``limit`` tasks with their statuses, the newest first. The list also
+    ends with the task at which values and statuses reach ``max_bytes``.
+    """
+
+    functions: tuple[str, ...]
+    before: tuple[int, str]
+    limit: int
+    state: str = ""
+    group: str = ""
+    key_prefix: str = ""
+    status_part: bytes = b""
+    max_bytes: int = MAX_PAGE_BYTES
+
+
 class GroupUse(NamedTuple):
     """How much of its limits one group of a queue is using.
 
@@ -239,6 +262,8 @@ Query: TypeAlias = (
     | Failures
     | OneFailure
     | Statuses
+    | WorkflowFunctions
+    | Workflows
     | DeadChildren
     | Collectable
     | Digest

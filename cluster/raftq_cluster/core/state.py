@@ -78,6 +78,7 @@ from raftq_cluster.core.tables.task_lists import DELETED, WAITING
 from raftq_cluster.core.tables.task_logs import NO_LOGS, SEAL_BYTES, STREAM_KEEP_MS, Log, TaskLogs
 from raftq_cluster.core.tables.timers import Timers
 from raftq_cluster.core.tables.usage import Usage
+from raftq_cluster.core.tables.workflow_index import WorkflowIndex
 
 MAX_ARRIVALS: Final = 5_000  # tasks that one entry makes ready at most (about 8 ms of work)
 # Replaces MAX_ARRIVALS if a queue has ``max_expired_leases``, because dead-lettering a task is slower.
@@ -151,6 +152,7 @@ class State:
         "usage_by_prefix",
         "value_bytes",
         "wants_digest",
+        "workflows",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -198,6 +200,7 @@ class State:
         self.copies: CopyOnWrite | None = None  # for the newest snapshot in progress
 
         self._init_transient()
+        self.workflows = WorkflowIndex(self.overhead)  # for their list
 
     def _init_transient(self) -> None:
         """Set the fields that are in no snapshot, and are not derived from the tasks either."""
@@ -287,7 +290,7 @@ class State:
 
     # --- tasks -----------------------------------------------------------------------------------
 
-    def insert(self, insert: Insert, claimant: str) -> Task:  # noqa: C901 - inlined for speed
+    def insert(self, insert: Insert, claimant: str) -> Task:  # noqa: C901, PLR0912 - inlined for speed
         """Create a task and add it to its queue. The caller has checked that the id and the key are unused.
 
         ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
@@ -304,13 +307,11 @@ class State:
             self.save_queue(queue)
         self.tasks[id_] = task = Task()
         self.seq = task.seq = self.seq + 1
-        task.id = id_
+        task.id, task.queue = id_, queue
         task.version = version = 0 if is_new_id else self.first_versions.of(id_)
-        task.queue = queue
         task.at = at = now_ms if arrival == KEEP else arrival_ms(arrival, ms, now_ms)
-        task.value = value
+        task.value, task.epoch = value, self.epoch
         task.created, task.work = now_ms, NO_WORK
-        task.epoch = self.epoch
         task.serial = queue.take_serial() if needs_serial else 0
         queue.size += 1
         queue.usage.tasks += 1
@@ -333,6 +334,8 @@ class State:
                 self._add_failure(task)
         else:
             task.traits = PLAIN[kind][encoding]
+        if kind == WORKFLOW:
+            self.workflows.add(task, b"")
         if queue.can_expire:
             queue.start_retention(task)
         if at <= now_ms:
@@ -811,8 +814,14 @@ class State:
         if status != self.logs_of(task.id).status:
             self.touched.append(task.seq)
             logs = self.open_logs(task)
-            logs.set_status(status)
+            self.write_status(task, logs, status)
             self.count_logs(task, logs, 1)
+
+    def write_status(self, task: Task, logs: TaskLogs, status: bytes) -> None:
+        """Set the status in the logs that ``open_logs`` has returned, and keep the index of workflows up to date."""
+        if task.traits.kind == WORKFLOW:
+            self.workflows.change_status(task, logs.status, status)
+        logs.set_status(status)
 
     def open_logs(self, task: Task) -> TaskLogs:
         """Return a task's logs for a change, creating them if needed. Call ``count_logs`` after the change."""
@@ -940,6 +949,8 @@ class State:
         if task.id in self.logs:
             self._move_logs(task, queue)
         task.queue = queue
+        if task.traits.kind == WORKFLOW:
+            self.workflows.add(task, self.logs_of(task.id).status)
         if task.traits.admitted:  # only in a restore or an import, because a move clears it
             queue.count_admitted(task, 1)
         if task.work.claims:
@@ -970,8 +981,10 @@ class State:
             queue.claimed_once -= 1
         elif claims:
             queue.count_claims(claims, 0)
-        if task.traits.admitted:
-            queue.count_admitted(task, -1)
+        if task.traits.kind == WORKFLOW:
+            self.workflows.remove(task)
+            if task.traits.admitted:
+                queue.count_admitted(task, -1)
         if task.serial:
             queue.serials.pop(task.serial, None)
         queue.size -= 1
@@ -1047,6 +1060,7 @@ class State:
             pass  # other threads can run between the steps
         self.offered = OfferedValues()
         self.links, self.task_keys = JobLinks(), TaskKeys()
+        self.workflows.functions.clear()
         self.failures, self.retried_failures = FailureTable(), FailureTable()
         keys, self.keys = self.keys, IdempotencyTable()
         keys.free_memory()

@@ -17,7 +17,7 @@ from msgspec import DecodeError, Raw, Struct, field, json
 
 from raftq.wire.history import MAX_FIELD_BYTES, Signal, Step
 from raftq_cluster.core import events
-from raftq_cluster.core.field_types import OptionalFields
+from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
 from raftq_cluster.core.operations import BYTES
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.stored_value import Stored
@@ -65,6 +65,8 @@ class Row(NamedTuple):
     value: str = ""
     result: str = ""
     details: str = ""
+    task_group: str = ""
+    is_workflow: int = 0  # 1 in the record of a workflow
 
 
 class Details(Struct, omit_defaults=True):
@@ -72,14 +74,12 @@ class Details(Struct, omit_defaults=True):
 
     by: str = ""
     reason: str = ""
-    group: str = ""
     priority: int = 0
     headers: dict[str, str] = field(default_factory=dict)
     encoding: Literal["", "utf-8", "base64"] = ""  # of bytes, as a string in ``Row.value``
     result_omitted: str = ""
     truncated: list[str] = field(default_factory=list)
     parents: list[str] = field(default_factory=list)
-    is_workflow: bool = False
     steps: list[Step] = field(default_factory=list)
     signals: list[Signal] = field(default_factory=list)
 
@@ -95,7 +95,7 @@ class _Header(Struct):
     zones: Raw = Raw()
 
 
-_NO_CONTENTS: Final = ("", "", "", "")  # of an attempt
+_NO_CONTENTS: Final = ("", "", "", "", "", 0)  # of an attempt
 _NO_DETAILS: Final = Details()
 _NO_HEADER: Final = _Header()
 _decode_header: Final = json.Decoder(_Header).decode
@@ -128,10 +128,10 @@ def rows_of(index: int, now_ms: int, marks: Sequence[Mark]) -> list[Row]:
     return rows
 
 
-def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[str, str, str, str]]:
-    """Return a record's state and error, which the task can correct, and its key, value, result and details."""
+def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[Any, ...]]:
+    """Return a record's state and error, which the task can correct, and its columns from ``key`` on."""
     task = mark.after or mark.before
-    details = Details(group=task.group, priority=task.priority)
+    details = Details(priority=task.priority)
     value, header = _value_and_header(task, details)
     if mark.result and not header.result:  # a child has both
         header = _header_in(mark.result)
@@ -151,7 +151,6 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[str, 
         details.truncated += ["result"] if header.truncated else []
         result = _json_field(bytes(header.result or header.value), "result", details)
     if mark.journal is not None:
-        details.is_workflow = True
         is_dead_letter = outcome == FAILED and role_of(task.queue) != "done"
         needs_fork = OptionalFields(*task.optional).reason_code == "needs_fork"
         details.steps, details.signals, is_complete = steps_and_signals(
@@ -160,7 +159,8 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[str, 
         details.truncated += [] if is_complete else ["steps"]
     text = _json_field(value, "value", details)
     details_text = "" if details == _NO_DETAILS else json.encode(details).decode()
-    return outcome, error, (key.replace("\0", " "), text, result, details_text)
+    key, group = key.replace("\0", " "), task.group.replace("\0", " ")
+    return outcome, error, (key, text, result, details_text, group, int(task.kind == WORKFLOW))
 
 
 def _headers(text: bytes, details: Details) -> dict[str, str]:

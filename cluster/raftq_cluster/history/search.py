@@ -94,7 +94,7 @@ def _in_json(text: str) -> str:
 
 def _may_have_text(text: str) -> Condition:
     """Return a condition that some rows without the text meet too. :func:`_has_text` decides."""
-    tests = [(column, text) for column in ("error", "key")]
+    tests = [(column, text) for column in ("error", "key", "task_group")]
     tests += [(column, _in_json(text)) for column in ("value", "result", "details")]
     if _in_json(text) != text:
         tests.append(("details", _in_json(_in_json(text))))  # a step's arguments are JSON in JSON
@@ -120,7 +120,7 @@ def _has_text(row: Row, text: str) -> bool:
         row.key,
         details.by,
         details.reason,
-        details.group,
+        row.task_group,
         *details.headers.values(),
     ]
     encoded = [row.result, "" if details.encoding == "base64" else row.value]
@@ -137,7 +137,8 @@ def _has_text(row: Row, text: str) -> bool:
     )
 
 
-def _select(columns: str, conditions: Sequence[Condition], rest: str) -> Condition:
+def select(columns: str, conditions: Sequence[Condition], rest: str) -> Condition:
+    """Return the statement that selects the rows that meet all conditions. ``rest`` follows its ``WHERE`` clause."""
     where = " AND ".join(sql for sql, _ in conditions) or "1 = 1"
     parameters = [parameter for _, parameters in conditions for parameter in parameters]
     return f"SELECT {columns} FROM raftq.history WHERE {where} {rest}", parameters  # noqa: S608 - no client's text
@@ -151,9 +152,7 @@ def portion(
     An index must serve ``order``, an ``ORDER BY`` clause. ``max_chars`` defaults to ``MAX_PAGE_CHARS``.
     """
     totals = f"ended, position, count(*) OVER w AS number, sum({ROW_CHARS}) OVER w AS chars"
-    rows, parameters = _select(
-        totals, conditions, f"WINDOW w AS ({order} ROWS UNBOUNDED PRECEDING)"
-    )
+    rows, parameters = select(totals, conditions, f"WINDOW w AS ({order} ROWS UNBOUNDED PRECEDING)")
     sql = f"SELECT number, ended, position FROM ({rows}) AS totals WHERE number >= ? OR chars >= ? LIMIT 1"  # noqa: S608
     for number, ended, position in (
         yield sql, [*parameters, max_rows, max_chars or MAX_PAGE_CHARS]
@@ -174,7 +173,7 @@ def find(
         indexed.append(("ended <= ? AND (ended < ? OR position < ?)", (before[0], *before)))
     last = yield from _last_examined(indexed)
     conditions = [*indexed, *_down_to(last), *filter_.others, *always]
-    found = yield _select(COLUMNS, conditions, f"{_NEWEST_FIRST} LIMIT {limit + 1}")
+    found = yield select(COLUMNS, conditions, f"{_NEWEST_FIRST} LIMIT {limit + 1}")
     rows = list(map(Row._make, found[:limit]))
     cursor = _cursor_of(rows[-1]) if len(found) > limit else last
     return [row for row in rows if _has_text(row, filter_.text)], cursor
@@ -183,7 +182,7 @@ def find(
 def _last_examined(indexed: Sequence[Condition]) -> Program[Cursor | None]:
     """Return the oldest row that one statement may examine; None if it may examine all."""
     rest = f"{_NEWEST_FIRST} LIMIT 1 OFFSET {MAX_EXAMINED_ROWS - 1}"
-    rows = yield _select("ended, position", indexed, rest)
+    rows = yield select("ended, position", indexed, rest)
     last = (rows[0][0], rows[0][1]) if rows else None
     large = [*indexed, *_down_to(last), (f"{ROW_CHARS} > {_SMALL_ROW_CHARS}", ())]
     full = yield from portion(large, _NEWEST_FIRST, MAX_EXAMINED_ROWS)
@@ -258,5 +257,5 @@ def statistics(
     if readable is not None:
         conditions.append(in_queue_ranges(readable))
     columns = f"hour - hour % {period_ms}, outcome, ran_ms, CAST(sum(tasks) AS BIGINT)"
-    sql, parameters = _select(columns, conditions, "GROUP BY 1, 2, 3")
+    sql, parameters = select(columns, conditions, "GROUP BY 1, 2, 3")
     return (yield sql.replace("raftq.history", "raftq.history_stats"), parameters)

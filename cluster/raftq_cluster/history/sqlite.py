@@ -37,7 +37,7 @@ BEGIN;
 CREATE TABLE IF NOT EXISTS history (
     position INTEGER PRIMARY KEY, ended INTEGER, expires INTEGER, queue TEXT, id TEXT, created INTEGER,
     outcome INTEGER, claims INTEGER, started INTEGER, worker TEXT, error TEXT, key TEXT, value TEXT, result TEXT,
-    details TEXT
+    details TEXT, task_group TEXT, is_workflow INTEGER
 );
 CREATE INDEX IF NOT EXISTS history_ended ON history (ended);
 CREATE INDEX IF NOT EXISTS history_expires ON history (expires);
@@ -45,6 +45,7 @@ CREATE INDEX IF NOT EXISTS history_queue ON history (queue, ended);
 CREATE INDEX IF NOT EXISTS history_id ON history (id, ended);
 CREATE INDEX IF NOT EXISTS history_key ON history (key, ended) WHERE key <> '';
 CREATE INDEX IF NOT EXISTS history_outcome ON history (outcome, ended) WHERE outcome > 0;
+CREATE INDEX IF NOT EXISTS history_workflows ON history (created, id) WHERE is_workflow = 1;
 CREATE TABLE IF NOT EXISTS history_stats (
     queue TEXT, hour INTEGER, outcome INTEGER, ran_ms INTEGER, tasks INTEGER, expires INTEGER,
     PRIMARY KEY (queue, hour, outcome, ran_ms)

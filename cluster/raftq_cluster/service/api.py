@@ -113,10 +113,6 @@ class ServiceApi(Protocol):
         """Return whether the client has at least one of the permissions in a bit mask on a queue."""
         ...
 
-    def readable_patterns(self) -> list[str]:
-        """Return patterns that cover everything that the client may read. They can cover more."""
-        ...
-
     def with_permissions(self, permissions: int, /, *queues: str) -> "ServiceApi":
         """Return a service for the same tenant that has exactly these permissions, whatever its token has.
 

@@ -11,11 +11,12 @@ from msgspec import UNSET, Raw, UnsetType, json
 from raftq.wire import history as wire
 from raftq.wire.durations import HOUR_MS
 from raftq.wire.formats import Format, value_from_json
+from raftq.wire.workflow_api import WorkflowsRequest
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.permissions import EVERYWHERE, Grants, covers
-from raftq_cluster.history import search, store
+from raftq_cluster.history import search, store, workflow_list
 from raftq_cluster.history.coverage import Coverage
 from raftq_cluster.history.database import Program
 from raftq_cluster.history.deletions import Space
@@ -66,6 +67,18 @@ class HistoryView:
             next="" if cursor is None else _cursor_text(*cursor),
             gaps=_gaps(coverage, request.queue, readable, request.since, request.until),
         )
+
+    async def workflows(
+        self, request: WorkflowsRequest, since: int, before: workflow_list.Position
+    ) -> tuple[list[wire.Record], workflow_list.Position | None, list[wire.Gap]]:
+        """Return records with values in JSON, the next position and the gaps; see ``history.workflow_list``."""
+        readable = self._readable(request.workflow)
+        program = workflow_list.records(request, readable, (since, before), self._backend.now_ms())
+        (rows, position), coverage = await self._read(
+            program, readable or [request.workflow or EVERYWHERE]
+        )
+        records = [_record([row], "json", with_steps=False) for row in rows]
+        return records, position, _gaps(coverage, request.workflow, readable, since, 0)
 
     async def statistics(self, request: wire.StatsRequest) -> wire.StatsReply:
         """Return counts and run times by period."""
@@ -141,7 +154,7 @@ def _record(rows: Sequence[Row], fmt: Format, *, with_steps: bool) -> wire.Recor
         by=details.by,
         reason=details.reason,
         error=row.error,
-        group=details.group,
+        group=row.task_group,
         priority=details.priority,
         headers=details.headers,
         value=UNSET if details.encoding else _embedded(row.value, fmt),
@@ -151,7 +164,7 @@ def _record(rows: Sequence[Row], fmt: Format, *, with_steps: bool) -> wire.Recor
         truncated=details.truncated,
         attempts=[_attempt(each) for each in rows if each.worker],
         parents=details.parents,
-        is_workflow=details.is_workflow,
+        is_workflow=bool(row.is_workflow),
         steps=details.steps if with_steps else [],
         signals=details.signals if with_steps else [],
     )

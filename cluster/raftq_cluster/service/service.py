@@ -183,10 +183,6 @@ class Service:
         """Return True, because this service has all permissions."""
         return True
 
-    def readable_patterns(self) -> list[str]:
-        """Return the pattern for all names."""
-        return ["*"]
-
     def with_permissions(self, _permissions: int, /, *_queues: str) -> "Service":
         """Return this service, because a node without tokens has nothing to restrict."""
         return self

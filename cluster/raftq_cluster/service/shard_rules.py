@@ -19,6 +19,7 @@ from raftq.wire.events import SeriesReply
 from raftq.wire.history import DeleteReply, SearchReply, SearchRequest, StatsReply
 from raftq.wire.queue_settings import SettingsReply
 from raftq.wire.queues import QueuesReply, QueuesRequest
+from raftq_cluster.service.diagnostics.problems import urgency
 from raftq_cluster.service.history import add_periods
 
 Merge: TypeAlias = Callable[[Any, Sequence[Any]], Any]
@@ -44,6 +45,8 @@ class Forward:
     those that the request's fields ``exact`` and ``prefix`` select.
     """
 
+    local_with: tuple[str, ...] = ()
+    """The fields of the request with any of which the verb is ``LOCAL`` instead."""
     by_queue: str = ""
     """The field of the request that names a queue or a namespace."""
     by_id: str = ""
@@ -52,6 +55,8 @@ class Forward:
     """None for a verb about one item: the shard that has the item responds alone."""
     lists_data: bool = False
     """Whether a merged reply must be complete, which it may not be if a prefix has moved meanwhile."""
+    reads_history: bool = False
+    """Whether ``by_queue`` does not apply to a prefix that has moved, because records stay where they were written."""
     may_be_partial: bool = False
     """Whether the reply omits unreachable shards. A program would mistake most partial results for complete ones."""
     writes: bool = False
@@ -72,7 +77,7 @@ _by_name: Final = attrgetter("name")
 namespaces: Final = _joined("namespaces", _by_name)
 durations: Final = _joined("queues", _by_name)
 failures: Final = _joined("failures", lambda failure: -failure.tasks)
-problems: Final = _joined("problems", lambda it: ("critical", "warning", "note").index(it.severity))
+problems: Final = _joined("problems", urgency)
 workers: Final = _joined("workers", lambda worker: -worker.last_seen_at)
 
 

@@ -49,7 +49,7 @@ from raftq_cluster.core.field_types import headers_of
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, LogsRead, Outcome, TaskRow
 from raftq_cluster.service import shard_rules as rules
-from raftq_cluster.service import signal_waits, streams, workflows
+from raftq_cluster.service import signal_waits, streams, workflow_list, workflows
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.failure_causes import explain
 from raftq_cluster.service.diagnostics.problems import find_problems
@@ -550,7 +550,6 @@ _ALL: Final[tuple[Verb, ...]] = (
     ),
     # Built on other verbs, each of which finds its own shard.
     AsyncVerb("fork_workflow", partial(workflows.fork, _call_by_name), LOCAL),
-    AsyncVerb("workflows", partial(workflows.read, _call_by_name), LOCAL),
     AsyncVerb("job", _job, LOCAL),
     AsyncVerb("stream", partial(streams.read, _call_by_name), LOCAL),
     AsyncVerb("jobs", partial(listing.jobs, _call_by_name), LOCAL),
@@ -568,6 +567,17 @@ _ALL: Final[tuple[Verb, ...]] = (
     ),
     AsyncVerb("task", _task, Forward(by_id="id")),
     AsyncVerb("logs", _logs, Forward(by_id="id")),
+    AsyncVerb(
+        "workflows",
+        partial(workflows.read, _call_by_name),
+        Forward(
+            local_with=("id", "key"),
+            by_queue="workflow",
+            merge=workflow_list.merge,
+            lists_data=True,
+            reads_history=True,
+        ),
+    ),
     AsyncVerb("settings", _settings, Forward(merge=rules.settings, lists_data=True)),
     # Events, statistics and problems.
     AsyncVerb("events", _events, Forward(follows_log=True)),

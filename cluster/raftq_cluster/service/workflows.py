@@ -6,7 +6,7 @@ other verbs, which makes it the same on each backend and through shards.
 """
 
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from hashlib import blake2b
 from itertools import islice
 from typing import Any, Final, TypeAlias
@@ -18,16 +18,15 @@ from raftq.wire import workflow_api as api
 from raftq.wire import workflows
 from raftq.wire.command_line import command_line
 from raftq.wire.formats import Format
-from raftq.wire.queues import QueuesRequest
 from raftq.wire.task_logs import LogRecord, LogsRequest
 from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Modified, Outcome
-from raftq_cluster.core.patterns import DEAD_LETTER_SUFFIX, FINISHED_SUFFIX
-from raftq_cluster.core.queries import Statuses, Time
+from raftq_cluster.core.queries import Statuses
 from raftq_cluster.core.tables.idempotency import WINDOW_MS
 from raftq_cluster.core.tables.task_state import role_of, work_queue_of
+from raftq_cluster.service import workflow_list
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol import requests, responses
@@ -53,15 +52,9 @@ Call: TypeAlias = Callable[[ServiceApi, str, wire.Document], Awaitable[tuple[int
 """Executes the verb with this name, with values in JSON."""
 
 MAX_TRIES: Final = 20  # of a fork of a workflow that keeps changing
-MAX_PAGES: Final = 20  # of tasks that one list request examines
-MAX_QUEUES: Final = 100_000  # in which a list looks for workflow functions
-_MAX_PREFIXES: Final = 100  # in one listing of queues
 _ID_BYTES: Final = 10
 _MAX_OPEN_CHILDREN: Final = 1_000  # whose tasks a timeline reads
 _CHILD_ID: Final = re.compile(r"[0-9a-f.]{1,64}")
-_SCAN_TASKS: Final = 500  # in one page, when a filter drops most of them
-_SUFFIXES: Final = ("", DEAD_LETTER_SUFFIX, FINISHED_SUFFIX)  # the queues of a function
-_QUEUE_OF_STATE: Final = {"failed": (1, 2), "finished": (2,), "cancelled": (2,), "": (0, 1, 2)}
 
 
 class Store:
@@ -113,12 +106,10 @@ class Store:
                 raise
             return None
 
-    async def waits(self, tasks: Sequence[wire.Task]) -> dict[str, workflows.Waits | None]:
-        """Return what some tasks of one queue wait for, by their ids. Those without a status are left out."""
-        if not tasks:
-            return {}
-        query = Statuses(tasks[0].queue, tuple(task.id for task in tasks))
-        return {row.id: waits_of(row.status) for row in (await self._service.read(query)).value}
+    async def waits(self, task: wire.Task) -> workflows.Waits | None:
+        """Return what a workflow waits for, or None if it has no status."""
+        rows = (await self._service.read(Statuses(task.queue, (task.id,)))).value
+        return waits_of(rows[0].status) if rows else None
 
     async def journal(self, id_: str) -> tuple[list[workflows.Entry], bool]:
         """Return the entries of a workflow's journal, and whether these are all."""
@@ -361,23 +352,31 @@ async def read(
     call: Call, client: ServiceApi, document: api.WorkflowsRequest, fmt: Format
 ) -> tuple[int, api.WorkflowsReply]:
     """Return one workflow with its timeline, or a page of a list."""
-    store = Store(call, client)
-    reply = await (_one if document.id or document.key else _list)(store, document)
-    return store.index, for_msgpack(reply) if fmt == "msgpack" else reply
+    if document.id or document.key:
+        store = Store(call, client)
+        reply = await _one(store, document)
+        index = store.index
+    else:
+        if document.workflow:
+            _check_function(document.workflow)
+        index, reply = await workflow_list.page(client, document)
+    return index, for_msgpack(reply) if fmt == "msgpack" else reply
 
 
 async def _one(store: Store, request: api.WorkflowsRequest) -> api.WorkflowsReply:
-    if request.state or request.signal or request.cursor:
-        raise Refusal("invalid", "id and key cannot be combined with state, signal or cursor")
+    if request.state or request.group or request.key_prefix or request.signal or request.cursor:
+        raise Refusal("invalid", "id and key cannot be combined with a list's filters or cursor")
     task = await store.find(request, permissions.READ)
-    found = [] if task is None else await _documents(store, [task])
-    if task is not None:
-        now_ms = (await store.ask("time", wire.TimeRequest())).now
-        entries, is_whole = await store.journal(task.id)
-        add_timeline(found[0], entries, is_whole, now_ms)
-        add_signals(found[0], entries, await store.mail(task.id) if is_whole else [])
-        await _add_open_children(store, found[0])
-    return api.WorkflowsReply(workflows=found)
+    if task is None:
+        return api.WorkflowsReply(workflows=[])
+    waits = await store.waits(task)
+    now_ms = (await store.ask("time", wire.TimeRequest())).now
+    workflow = workflow_document(task, waits, now_ms)
+    entries, is_whole = await store.journal(task.id)
+    add_timeline(workflow, entries, is_whole, now_ms)
+    add_signals(workflow, entries, await store.mail(task.id) if is_whole else [])
+    await _add_open_children(store, workflow)
+    return api.WorkflowsReply(workflows=[workflow])
 
 
 async def _add_open_children(store: Store, workflow: api.WorkflowReport) -> None:
@@ -390,88 +389,3 @@ async def _add_open_children(store: Store, workflow: api.WorkflowReport) -> None
                 step = by_id[child.id]
                 step.child_state = child.state
                 step.began = (child.claimed_at or 0) if step.kind == "job" else 0
-
-
-async def _documents(store: Store, tasks: Sequence[wire.Task]) -> list[api.WorkflowReport]:
-    """Return the documents of some tasks of one queue, without timelines."""
-    if not tasks:
-        return []
-    waits = await store.waits(tasks)
-    now_ms = (await store.client.read(Time(), stale=True)).value
-    return [workflow_document(task, waits.get(task.id), now_ms) for task in tasks]
-
-
-async def _functions(store: Store, name: str) -> list[str]:
-    if name:
-        _check_function(name)
-        await store.require(permissions.READ, name)
-        return [name]
-    request = QueuesRequest(prefix=_readable_prefixes(store.client), limit=MAX_QUEUES)
-    listed = (await store.ask("queues", request)).queues
-    if len(listed) == MAX_QUEUES:
-        detail = f"there are {MAX_QUEUES:,} queues or more: name a workflow function"
-        raise Refusal("too_large", detail, field="workflow")
-    names = {work_queue_of(queue.name) for queue in listed if queue.kind == "workflow"}
-    return [name for name in names if await store.client.allows(permissions.READ, name)]
-
-
-async def _has_workflows(store: Store, queue: str) -> bool:
-    """Return whether workers have declared the function of a queue as a workflow."""
-    listed = (await store.ask("queues", QueuesRequest(exact=[queue]))).queues
-    return any(it.kind == "workflow" for it in listed)
-
-
-def _readable_prefixes(client: ServiceApi) -> list[str]:
-    """Return prefixes of all functions that a client may read, so that other teams' queues do not count; [] for all."""
-    prefixes = [pattern.removesuffix("*") for pattern in client.readable_patterns()]
-    return prefixes if all(prefixes) and len(prefixes) <= _MAX_PREFIXES else []
-
-
-async def _list(store: Store, request: api.WorkflowsRequest) -> api.WorkflowsReply:
-    """List queue by queue, in the order of their names. A cursor is ``POSITION:QUEUE``."""
-    places = (0,) if request.signal else _QUEUE_OF_STATE.get(request.state, (0,))
-    position, _, first = (request.cursor or "0:").partition(":")
-    functions = await _functions(store, request.workflow)
-    names = sorted(function + _SUFFIXES[place] for function in functions for place in places)
-    queues = [name for name in names if name >= first]
-    position = position if queues[:1] == [first] else "0"
-    found: list[api.WorkflowReport] = []
-    for _page in range(MAX_PAGES):
-        if not queues or len(found) >= request.limit:
-            break
-        limit = request.limit - len(found)
-        tasks, position = await _page_of(store, queues[0], position, request.signal, limit)
-        if tasks and not (tasks := [task for task in tasks if task.kind == "workflow"]):
-            position = position if await _has_workflows(store, queues[0]) else ""  # it may be long
-        found += [it for it in await _documents(store, tasks) if request.state in ("", it.state)]
-        if not position:
-            queues, position = queues[1:], "0"
-    return api.WorkflowsReply(workflows=found, next=f"{position}:{queues[0]}" if queues else UNSET)
-
-
-async def _page_of(
-    store: Store, queue: str, cursor: str, signal_name: str, limit: int
-) -> tuple[list[wire.Task], str]:
-    """Return up to ``limit`` tasks of a queue, and the next cursor or ""."""
-    request = wire.TasksRequest(queue=queue, cursor=cursor, limit=limit)
-    if not signal_name:
-        page = await store.ask("tasks", request)
-        return page.tasks, page.next or ""
-    # Few workflows may wait for the signal, so examine many without their values.
-    request.state, request.omit_values, request.limit = "delayed", True, _SCAN_TASKS
-    while True:
-        page = await store.ask("tasks", request)
-        all_waits = await store.waits(page.tasks)
-        matches = {
-            task.id: count
-            for count, task in enumerate(page.tasks, 1)
-            if (waits := all_waits.get(task.id)) is not None
-            and any(signal_name in (api.ANY_SIGNAL, name) for name in waits.signals)
-        }
-        if len(matches) <= limit:
-            break
-        request.limit = list(matches.values())[limit - 1]  # for a cursor after the last that fits
-    if not matches:
-        return [], page.next or ""
-    values = wire.TasksRequest(queue=queue, id=list(matches), limit=limit)
-    return (await store.ask("tasks", values)).tasks, page.next or ""

@@ -44,7 +44,7 @@ class VerbSpecr:
 
     async def ask(self, client: ServiceApi, verb: Verb, document: Any, fmt: Format) -> Result:
         """Run an async verb or a dry run for a client of this node. Raises as ``verbs.call``."""
-        if isinstance(verb, AsyncVerb) and not isinstance(verb.shards, Forward):
+        if isinstance(verb, AsyncVerb) and _is_local(verb, document):
             return await verb.run(client, document, fmt)
         rule = _rule_of(verb)
         if rule.follows_log and document.prefix and not document.id:
@@ -118,7 +118,8 @@ class VerbSpecr:
             named = [locator.shard_to_read(id_, grants) for id_ in document.id]
             return [next(filter(None, [*named, *map(owners.of, document.prefix)]), owners.own)]
         if queue := getattr(document, rule.by_queue, ""):
-            return [owners.of(queue)]
+            has_moved = rule.reads_history and prefix_of(queue) in owners.latest
+            return owners.file.shards if has_moved else [owners.of(queue)]
         if id_ := getattr(document, rule.by_id, ""):
             shard = locator.shard_to_read(id_, grants)
             return [shard] if shard else owners.file.shards
@@ -151,6 +152,11 @@ class VerbSpecr:
         return indexes[0], rule.merge(document, replies)
 
 
+def _is_local(verb: AsyncVerb, document: Any) -> bool:
+    rule = verb.shards
+    return not isinstance(rule, Forward) or any(getattr(document, it) for it in rule.local_with)
+
+
 def _rule_of(verb: Verb) -> Forward:
     rule = getattr(verb, "shards", _DRY_RUN)
     assert isinstance(rule, Forward)
@@ -163,7 +169,8 @@ def _is_stale(document: Any) -> bool:
 
 def _can_miss_moved_data(rule: Forward, document: Any) -> bool:
     """Return whether a listing must be complete, and may not be. A former owner refuses to read a named queue."""
-    return rule.lists_data and not getattr(document, rule.by_queue, "") and not _is_stale(document)
+    is_named = getattr(document, rule.by_queue, "") and not rule.reads_history
+    return rule.lists_data and not is_named and not _is_stale(document)
 
 
 async def _first_found(requests: Mapping[str, Awaitable[Result]]) -> Result:

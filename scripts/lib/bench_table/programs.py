@@ -117,5 +117,6 @@ PROGRAMS = (
     Program("compare", "rabbitmq.py", is_long=True, takes_scale=True),
     Program("workflows", "workflows.py", is_long=True),
     Program("map", "workflow_map.py", is_long=True, takes_scale=True, is_portable=True),
+    Program("workflow-list", "workflow_list.py", is_long=True, takes_scale=True),
     Program("workflow-costs", "workflow_costs.py", is_long=True, takes_scale=True),
 )

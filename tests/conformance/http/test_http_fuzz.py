@@ -157,7 +157,8 @@ def has_invalid_selection(case: schemathesis.Case) -> bool:
         case "/v1/history/delete":
             return not given & {"queue", "id", "key", "text"}
         case "/v1/workflows" if given & {"id", "key"}:
-            return not names_one_workflow or bool(given & {"state", "signal", "cursor"})
+            of_list = {"state", "group", "key_prefix", "signal", "cursor"}
+            return not names_one_workflow or bool(given & of_list)
         case "/v1/workflows/fork" | "/v1/workflows/signal":
             return not names_one_workflow
         case "/v1/modify" | "/v1/modify-and-claim":

@@ -8,6 +8,7 @@ import pytest
 from tests.support.client.raftq_command import Opened, Ran, invoke
 
 from raftq import App
+from raftq.cli import replay_check
 from raftq.testing import InMemoryApp
 
 app = App("/shop")
@@ -123,3 +124,9 @@ def test_check_against_is_critical_for_incompatible_code(check, old, new, says):
     ran = check((old, new))
     assert ran.code == 2
     assert says in ran.out
+
+
+def test_check_against_shows_progress_on_stderr(check, monkeypatch):
+    monkeypatch.setattr(replay_check, "PROGRESS_S", 0)
+    monkeypatch.setattr(replay_check, "READS_IN_FLIGHT", 1)
+    assert check().err.splitlines() == [f"checked {n} of 4 unfinished jobs" for n in (1, 2, 3, 4)]

@@ -108,3 +108,9 @@ def test_check_with_queue_ignores_the_problems_of_other_queues() -> None:
     told = invoke(opened, "check", "--queue", "mails").out
     assert "The latency of mails is high" in told
     assert "reports" not in told
+
+
+def test_check_counts_problems_that_differ_only_in_their_cause() -> None:
+    problems = [Problem(kind="tasks_failed", what="Tasks failed", why=why, do="") for why in "ab"]
+    ran = invoke(RecordingClient(cluster=cluster(leader=""), problems=problems), "check")
+    assert ran.out.startswith("WARNING: 2 problems.")

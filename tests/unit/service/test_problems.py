@@ -9,8 +9,8 @@ from tests.support.state_machine.task_table import change, claim, configure, mod
 
 from raftq_cluster.backends.api import MemberStatus
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.events import MAX_ERROR_CHARS
 from raftq_cluster.core.queries import Tasks
+from raftq_cluster.service.diagnostics.error_groups import MAX_LINE_CHARS
 from raftq_cluster.service.diagnostics.node_problems import node_problems
 from raftq_cluster.service.diagnostics.problems import LATE_MS, UNSERVED_MS, find_problems
 from raftq_cluster.service.diagnostics.task_problems import NEW_MS
@@ -143,7 +143,7 @@ async def test_problems_report_failing_third_within_a_minute_without_blaming_fir
         to_errors = change(row, queue="a/err", arrival=op.DELAY, err=f"gave up {row.id}")
         await service.run([modify(changes=[to_errors])])
     backend.clock_ms += 1_000  # only whole seconds are counted
-    problem = (await find_problems(service))[1][-1]
+    problem = (await find_problems(service))[1][0]  # before those of the dead-lettered tasks
     assert (problem.what, problem.tasks) == (
         "38 % of the tasks in a are failing",
         MIN_FAILED - len(gone),
@@ -330,7 +330,7 @@ async def test_problems_truncate_long_error() -> None:
         await service.run([modify(changes=[retried])])
         backend.clock_ms += 1_000
     (problem,) = (await find_problems(service))[1]
-    assert problem.why.partition(".")[0] == "x" * MAX_ERROR_CHARS
+    assert problem.why.partition(".")[0] == "…".join(["x" * (MAX_LINE_CHARS // 2)] * 2)
     await service.stop()
 
 
@@ -348,8 +348,8 @@ async def test_problems_rank_missing_leader_and_lost_or_lagging_nodes_first(
     _, problems = await find_problems(service)
     assert [(problem.kind, problem.node) for problem in problems] == [
         ("no_leader", ""),
-        ("node_lagging", "n1"),
         ("node_lost", "n2"),
+        ("node_lagging", "n1"),
         ("node_warning", status.node),
     ]
     await service.stop()

@@ -21,6 +21,9 @@ MINUTE_MS = 60_000
         ([("1", 0), ("2", 5_000, "fails")], "2"),
         ([("1", 0), ("2", 5_000, "fails"), ("1", 5_000)], "2"),  # a roll-back
         ([("1", 0), ("2", 5_000), ("1", 5_000), ("1", MINUTE_MS, "fails")], ""),
+        # Release 1 returns after a pause. Going back to 2 would undo the rollback.
+        ([("1", 0), *[("2", MINUTE_MS)] * 3, ("1", 5_000, "fails")], ""),
+        ([("1", 0), ("2", 5_000), *[("1", MINUTE_MS)] * 3, ("2", 5_000, "fails")], "2"),
         ([("1", 0), *[("2", MINUTE_MS)] * 3, ("2", MINUTE_MS, "fails")], ""),
         ([("1", 0), ("2", 2 * MAX_IDLE_MS, "fails")], ""),  # much else has changed, too
         ([("2", 0, "fails")], ""),

@@ -56,13 +56,14 @@ async def test_errors_do_not_reveal_hidden_task_in_another_shard(dry_run):
 
 
 @pytest.mark.parametrize("grant", ["read:/mail/*", "read:/mail/letter"])
-async def test_workflow_list_ignores_queues_of_other_teams(monkeypatch, grant):
-    monkeypatch.setattr("raftq_cluster.service.workflows.MAX_QUEUES", 2)
+async def test_workflow_list_omits_workflows_of_other_teams(grant):
     async with joined_shards(mail="mail") as shards:
         operator = client_of(shards["main"])
         record = raftq.DocInsert("/mail" + FUNCTIONS_SUFFIX, "letter", {"kind": "workflow"})
         await operator.modify(doc_inserts=[record])
-        await operator.put_many([raftq.Insert("/blog/a"), raftq.Insert("/blog/b")])
+        await operator.put_many(
+            [raftq.Insert(it, kind="workflow") for it in ("/blog/a", "/mail2/b")]
+        )
         task = await operator.put("/mail/letter", {})
         listed = await client_of(with_token(shards["main"], grant)).workflows()
         assert [workflow.id for workflow in listed] == [task.id]

@@ -150,9 +150,10 @@ def command(
 
 def _print_report(report: Report) -> int:
     """Print a status line with the worst finding or the summary, then a block for each finding. Return the exit code."""
-    unique: dict[str, Finding] = {}  # several nodes may report the same problem
+    unique: dict[tuple[str, ...], Finding] = {}  # several nodes may report the same problem
     for finding in report.findings:
-        unique.setdefault(finding.message.casefold(), finding)
+        unique.setdefault((finding.message.casefold(), *finding.details), finding)
+    # The sort is stable, so the node's order of urgency remains.
     worst = sorted(unique.values(), key=lambda finding: -finding.severity)[:MAX_FINDINGS]
     if not worst:
         click.echo(f"OK: {report.summary}")

@@ -25,7 +25,7 @@ from raftq.wire.printable import printable
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftq import Client, HistoryPage, HistoryRecord
+    from raftq import Client, HistoryPage, HistoryRecord, WorkflowPage
     from raftq.wire.history import Attempt
 
 _STATES: Final = ("finished", "failed", "cancelled")
@@ -154,7 +154,7 @@ def command(
             click.echo("\n\n".join("\n".join(_details(record)) for record in page.records))
         else:
             invocation.printer.rows(_RECORDS, page.records)
-        _say_what_is_missing(invocation, page)
+        say_what_is_missing(invocation, page)
         queue = filters.get("queue", "*")
         if not page.records and not queue.endswith("*"):
             _suggest_queue(invocation, client, queue)
@@ -169,7 +169,8 @@ def _suggest_queue(invocation: Invocation, client: "Client", queue: str) -> None
         warn_if_unknown_queue(invocation, client, queue)
 
 
-def _say_what_is_missing(invocation: Invocation, page: "HistoryPage") -> None:
+def say_what_is_missing(invocation: Invocation, page: "HistoryPage | WorkflowPage") -> None:
+    """Say how to continue a list, and from which periods records may be missing."""
     if page.next:
         invocation.say(f"there may be more: --cursor {page.next}")
     for gap in page.gaps:
@@ -212,7 +213,7 @@ def _delete(invocation: Invocation, client: "Client", filters: dict[str, Any]) -
     if invocation.dry_run:
         page = client.search_history(**filters)
         invocation.printer.rows(_RECORDS, page.records)
-        _say_what_is_missing(invocation, page)
+        say_what_is_missing(invocation, page)
         others = ", and those with the text in an earlier attempt" if "text" in selection else ""
         invocation.say(f"dry run, nothing was changed: these records would be deleted{others}")
     else:

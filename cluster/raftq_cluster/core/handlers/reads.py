@@ -16,6 +16,7 @@ from raftq_cluster.core.handlers import (
     fencing,
     group_rates,
     transaction,
+    workflow_list,
 )
 from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.handlers.queue_gc import collectable
@@ -417,6 +418,8 @@ _HANDLERS: Final[dict[type, Callable[[State, Any, int], Any]]] = {
     queries.Failures: _failures,
     queries.OneFailure: _one_failure,
     queries.Statuses: _statuses,
+    queries.WorkflowFunctions: workflow_list.functions,
+    queries.Workflows: workflow_list.workflows,
     queries.DeadChildren: _dead_children,
     queries.Digest: _digest,
 }

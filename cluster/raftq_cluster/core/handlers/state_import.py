@@ -40,6 +40,7 @@ from raftq_cluster.core.tables.settings import MAX_PATTERNS, SettingsTable
 from raftq_cluster.core.tables.sorted_list import Deadlines
 from raftq_cluster.core.tables.task_keys import TaskKeys
 from raftq_cluster.core.tables.timers import Timers
+from raftq_cluster.core.tables.workflow_index import WorkflowIndex
 
 BEGIN: Final = "begin"
 REPLACE: Final = "replace"
@@ -215,6 +216,7 @@ def discard(state: State) -> None:
         state.failures.tasks,
         state.retried_failures.tasks,
         state.task_keys.latest_by_key,
+        state.workflows.functions,
         state.queues,
         state.logs,
         state.tasks,
@@ -248,6 +250,7 @@ def discard(state: State) -> None:
     state.docs = docs
     state.value_bytes = state.stored_bytes = 0
     state.overhead = Overhead()
+    state.workflows = WorkflowIndex(state.overhead)
     state.usage_by_prefix = {}
     state.claims_to_wake = {}
 

@@ -121,5 +121,6 @@ def append_all(state: State, appends: Sequence[op.Append]) -> None:
             state.uncount_contents(task)
             task.traits = traits_of(task.row()._replace(kind=WORKFLOW))
             state.count_contents(task)
+            state.workflows.add(task, state.logs_of(id_).status)
         state.append_record(task, LogRecord(ENTRY, state.now_ms, value))
         state.admit(task)

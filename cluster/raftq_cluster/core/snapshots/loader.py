@@ -210,7 +210,7 @@ class RecordLoader:
         if id_ in state.logs:
             raise MachineError(f"the logs of {id_!a} are duplicated or out of order")
         logs = state.open_logs(task)
-        logs.set_status(status)
+        state.write_status(task, logs, status)
         logs.cancel_end, logs.attempt_start = cancel_end, attempt_start
         for log, start in ((logs.journal, journal_start), (logs.inbox, inbox_start)):
             log.start = log.tail_start = log.end = start

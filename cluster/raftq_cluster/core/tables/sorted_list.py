@@ -62,6 +62,17 @@ class SortedList(Generic[T]):
         part = self._parts[number]
         self._delete(number, bisect_left(part, key, key=self._key))
 
+    def discard(self, item: T) -> bool:
+        """Remove an item if it is a member, and return whether it was."""
+        key = self._key(item)
+        number = bisect(self._bounds, key)
+        part = self._parts[number]
+        position = bisect_left(part, key, key=self._key)
+        if position == len(part) or part[position] is not item:
+            return False
+        self._delete(number, position)
+        return True
+
     def first(self) -> T:
         """Return the member with the lowest key. The collection must not be empty."""
         return self._parts[0][0]
@@ -85,6 +96,15 @@ class SortedList(Generic[T]):
         part = self._parts[number]
         yield from islice(part, bisect_left(part, key, key=self._key), None)
         yield from chain.from_iterable(islice(self._parts, number + 1, None))
+
+    def before(self, key: Any) -> Iterator[T]:
+        """Yield the members below ``key``, the highest first. Do not change the collection during the iteration."""
+        number = bisect(self._bounds, key)
+        part = self._parts[number]
+        end = bisect_left(part, key, key=self._key)
+        yield from islice(reversed(part), len(part) - end, None)
+        for earlier in range(number - 1, -1, -1):
+            yield from reversed(self._parts[earlier])
 
     def take_below(self, key: Any, limit: int) -> list[T]:
         """Remove and return up to ``limit`` members with keys below ``key``, the lowest first.

@@ -334,7 +334,7 @@ EXAMPLES: Final[dict[str, Example]] = {
     ),
     "fork_workflow": Example({"workflow": "/shop/order", "key": "7", "step": 3}, {"id": _ID}),
     "workflows": Example(
-        {"workflow": "/shop/order", "signal": "approved"},
+        {"workflow": "/shop/order", "key_prefix": "7", "signal": "approved"},
         {
             "workflows": [
                 {
@@ -348,7 +348,8 @@ EXAMPLES: Final[dict[str, Example]] = {
                     "key": "7",
                     "waits": {"signals": ["approved"]},
                 }
-            ]
+            ],
+            "gaps": [],
         },
     ),
     "history_stats": Example(

@@ -216,9 +216,6 @@ class AuthorizedService:
         self.check_token()
         return allows(self._grants, wanted, queue)
 
-    def readable_patterns(self) -> list[str]:
-        return [pattern for pattern, granted in self._grants if granted & permissions.READ]
-
     def with_permissions(self, granted: int, /, *queues: str) -> "AuthorizedService":
         self.check_token()
         grants = tuple([(queue, granted) for queue in queues])
@@ -338,7 +335,7 @@ class AuthorizedService:
                 self._require(permissions.READ, query.namespace)
             case queries.GroupUse() | queries.QueueSettings() | queries.Statuses():
                 self._require(permissions.READ, query.queue)
-            case queries.DeadChildren():
+            case queries.DeadChildren() | queries.WorkflowFunctions() | queries.Workflows():
                 self._require(permissions.READ, EVERYWHERE)
             case queries.Time():
                 pass  # needs no permission

@@ -142,10 +142,6 @@ class PolicyService(AuthorizedService):
         self._last_reader = reader
         return answer
 
-    def readable_patterns(self) -> list[str]:
-        """Return the pattern for all names, because the agent may grant any of them."""
-        return ["*"]
-
     async def allows(self, wanted: int, queue: str, /) -> bool:
         if await super().allows(wanted, queue):
             return True

@@ -11,9 +11,9 @@ this module finds the problems of queues.
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, get_args
 
-from raftq.wire.diagnosis import Problem
+from raftq.wire.diagnosis import Problem, ProblemKind
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import StuckQueues, Tasks, Time
@@ -45,7 +45,7 @@ SEVERITIES: Final = ("critical", "warning", "note")
 async def find_problems(
     service: ServiceApi, only: Collection[str] = ()
 ) -> tuple[int, list[Problem]]:
-    """Return the log index and the current problems, the most severe first.
+    """Return the log index and the current problems, the most urgent first.
 
     If ``only`` names queues, the problems of other queues are left out.
 
@@ -88,7 +88,12 @@ async def find_problems(
         *await _late_queue_problems(service, maybe_late, now_ms),
         *_paused_queue_problems(queues, now_ms),
     ]
-    return answer.index, sorted(problems, key=lambda problem: SEVERITIES.index(problem.severity))
+    return answer.index, sorted(problems, key=urgency)
+
+
+def urgency(problem: Problem) -> tuple[int, int]:
+    """Return a key that sorts the most urgent problem first."""
+    return SEVERITIES.index(problem.severity), get_args(ProblemKind).index(problem.kind)
 
 
 def _waits_for_workflows(queue: QueueStats) -> bool:

@@ -8,20 +8,22 @@ There are two kinds of report:
 
 Errors often begin with a deployment. So a report names a suspect if there is one: a worker with new code that started
 shortly before the first failure. A release is blamed, with the advice to roll back, only if an earlier release did
-better: it has worked on the queue, and the queue was not failing yet when the new one started.
+better: it has worked on the queue, and the queue was not failing yet when the new one started. A release that
+is deployed again after a later one is itself a rollback, and is not blamed.
 """
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from raftq.wire.command_line import command_line, quoted
+from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
 from raftq_cluster.backends.api import Status, WorkerStatus
 from raftq_cluster.core.field_types import reason_code_of
 from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.queries import Failures, Tasks
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.error_groups import ErrorGroup, group_errors
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.events.releases import MAX_IDLE_MS, Period
 from raftq_cluster.service.events.trends import FailingQueue
@@ -59,6 +61,17 @@ class _Deployments(NamedTuple):
     suspects: Sequence[_Suspect]
     releases: Mapping[str, Sequence[Period]]
     failing_since: Mapping[str, int]  # the end of the second of the first failure
+    workers: Sequence[WorkerStatus]
+
+    def first_seen(self, queue: str, release: str) -> int:
+        """Return when a release has first served a queue, as far as this node knows. It must have."""
+        times = [
+            it.since for it in self.releases.get(queue, ()) if release_of(it.worker) == release
+        ]
+        times += [
+            it.since for it in self.workers if queue in it.queues and release_of(it.name) == release
+        ]
+        return min(times)
 
     def cause_of(self, queue: str, began_at: int) -> _Cause:
         """Return the deployment that may explain the failures that began in a queue at ``began_at``."""
@@ -80,6 +93,8 @@ class _Deployments(NamedTuple):
         if not earlier:
             return _Cause()
         previous = release_of(max(earlier, key=lambda period: period.until).worker)
+        if self.first_seen(queue, release) < self.first_seen(queue, previous):
+            return _Cause()
         return _Cause(f"The failures began {later} release {release} was deployed.", previous)
 
 
@@ -101,7 +116,8 @@ async def task_problems(
         failing = [queue for queue in failing if queue.name in only]
     # Suspects have two sources. The list of workers includes those without a release, but a restart clears it. The
     # statistics know only releases, but a node recovers them from its log.
-    suspects = _workers_with_new_code(service.workers(), status, now_ms)
+    workers = service.workers()
+    suspects = _workers_with_new_code(workers, status, now_ms)
     releases = statistics.releases()
     suspects += [
         _Suspect(period.worker, [queue], period.since, period.until + RELEASE_LINGERS_MS)
@@ -109,20 +125,20 @@ async def task_problems(
         for period in periods
         if period.is_change
     ]
-    deployments = _Deployments(
-        suspects, releases, {queue.name: queue.since + _REST_OF_SECOND_MS for queue in failing}
-    )
-    problems = [
-        await _failed_problem(service, failure, deployments)
-        for failure in _current(dead_lettered, failing, now_ms)
-    ]
-    reported = {(problem.queue, problem.error) for problem in problems}
-    retried_problems = _retried_problems(service, failing, retried, deployments)
-    return problems + [
-        problem
-        async for problem in retried_problems
-        if (problem.queue, problem.error) not in reported
-    ]
+    failing_since = {queue.name: queue.since + _REST_OF_SECOND_MS for queue in failing}
+    deployments = _Deployments(suspects, releases, failing_since, [it for _, it in workers])
+    groups = await group_errors(service, _current(dead_lettered, failing, now_ms))
+    groups = groups[:MAX_PROBLEMS_PER_KIND]
+    problems = [await _failed_problem(service, group, deployments) for group in groups]
+    reported = {(it.origin, it.error) for group in groups for it in group.failures}
+    retried_in = defaultdict[str, list[Failure]](list)
+    for failure in retried:
+        retried_in[failure.queue].append(failure)
+    for queue in failing[:MAX_PROBLEMS_PER_KIND]:
+        errors = retried_in[queue.name]
+        if errors and (queue.name, errors[0].error) not in reported:
+            problems += await _retried_problem(service, queue, errors, deployments)
+    return problems
 
 
 def _workers_with_new_code(
@@ -162,13 +178,12 @@ def _newest_suspect(suspects: Sequence[_Suspect], queue: str, began_at: int) -> 
     return max(candidates, key=lambda suspect: (suspect.since, suspect.worker), default=None)
 
 
-def _remedy(cause: _Cause, queue: str, error: str, command: str = "raftq requeue") -> str:
+def _remedy(cause: _Cause, queue: str, selector: str, command: str = "raftq requeue") -> str:
     """Return the advice. ``raftq requeue`` runs failed tasks again, and also jobs that wait for a retry."""
     rollback = (
         f", or roll back to release {cause.previous_release}" if cause.previous_release else ""
     )
-    options = f"--error {quoted(error)}" if error else "--all"
-    return f"fix the cause{rollback}; then: {command_line(command, queue, options=options)}"
+    return f"fix the cause{rollback}; then: {command_line(command, queue, options=selector)}"
 
 
 def _current(
@@ -185,75 +200,63 @@ def _current(
         since = failing_since.get(failure.origin)
         return is_new or (since is not None and failure.last >= since)
 
-    return [failure for failure in dead_lettered if is_current(failure)][:MAX_PROBLEMS_PER_KIND]
+    return [failure for failure in dead_lettered if is_current(failure)]
 
 
 async def _failed_problem(
-    service: ServiceApi, failure: Failure, deployments: _Deployments
+    service: ServiceApi, group: ErrorGroup, deployments: _Deployments
 ) -> Problem:
-    query = Tasks(failure.queue, "", failure.examples, len(failure.examples), omit_values=True)
-    examples = (await service.read(query, stale=True)).value if failure.examples else ()
+    failure = group.failures[0]
+    ids = tuple(id_ for it in group.failures for id_ in it.examples)
+    query = Tasks(failure.queue, "", ids, len(ids), omit_values=True)
+    examples = (await service.read(query, stale=True)).value
     # If only some need a fork, the requeue runs the others, and then says so.
     needs_fork = examples and all(
         reason_code_of(task.optional) == "needs_fork" for task in examples
     )
-    cause = deployments.cause_of(failure.origin, failure.first)
+    since = min(it.first for it in group.failures)
+    cause = deployments.cause_of(failure.origin, since)
+    command = "raftq fork" if needs_fork else "raftq requeue"
     return Problem(
         kind="tasks_failed",
         what=f"Tasks in {failure.origin} were dead-lettered",
-        why=failure.error or "Their error has no message.",
+        why=group.text(),
         before=cause.text,
-        do=_remedy(
-            cause, failure.queue, failure.error, "raftq fork" if needs_fork else "raftq requeue"
-        ),
-        since=failure.first,
-        tasks=failure.tasks,
+        do=_remedy(cause, failure.queue, group.selector(), command),
+        since=since,
+        tasks=sum(it.tasks for it in group.failures),
         queue=failure.origin,
-        error=failure.error,
+        error=group.error,
     )
 
 
-async def _retried_problems(
-    service: ServiceApi,
-    failing: Sequence[FailingQueue],
-    retried: Sequence[Failure],
-    deployments: _Deployments,
-) -> AsyncIterator[Problem]:
-    """Report the failing queues in which tasks wait for a retry."""
-    retried_in = defaultdict[str, list[Failure]](list)
-    for failure in retried:
-        retried_in[failure.queue].append(failure)
-    for queue in failing[:MAX_PROBLEMS_PER_KIND]:
-        if queue.name in retried_in:
-            failures = retried_in[queue.name]
-            query = Tasks(queue.name, "", failures[0].examples[:1], 1, omit_values=True)
-            examples = (await service.read(query, stale=True)).value if query.ids else ()
-            is_step = any(reason_code_of(task.optional) == "step_failed" for task in examples)
-            yield _retried_problem(queue, failures, deployments, is_step=is_step)
-
-
-def _retried_problem(
-    queue: FailingQueue, retried: Sequence[Failure], deployments: _Deployments, *, is_step: bool
-) -> Problem:
-    error = retried[0].error  # the most frequent one
+async def _retried_problem(
+    service: ServiceApi, queue: FailingQueue, retried: Sequence[Failure], deployments: _Deployments
+) -> list[Problem]:
+    """Report a failing queue with its most frequent error, unless its tasks are gone by now."""
+    groups = await group_errors(service, retried)
+    if not groups:
+        return []
+    group = max(groups, key=lambda group: sum(it.tasks for it in group.failures))
     tasks_to_retry = sum(failure.tasks for failure in retried)
     subject = _fraction_text(tasks_to_retry + queue.dead_lettered, queue.done)
     succeeded = f" Succeeded since the first failure: {queue.done or 'none'}."
-    if is_step:  # the node does not count the steps that succeed
+    if group.reason_code == "step_failed":  # the node does not count the steps that succeed
         subject, succeeded = "Steps of workflows", ""
     # With the start of the second, a worker that started just before the first failure could seem to have come after it.
     cause = deployments.cause_of(queue.name, queue.since + _REST_OF_SECOND_MS)
-    return Problem(
+    problem = Problem(
         kind="tasks_retrying",
         what=f"{subject} in {queue.name} are failing",
-        why=f"{error or 'Their error has no message'}. They will be retried.{succeeded}",
+        why=f"{group.text().removesuffix('.')}. They will be retried.{succeeded}",
         before=cause.text,
-        do=_remedy(cause, queue.name, error),
+        do=_remedy(cause, queue.name, group.selector()),
         since=queue.since,
         tasks=tasks_to_retry,
         queue=queue.name,
-        error=error,
+        error=group.error,
     )
+    return [problem]
 
 
 def _fraction_text(failed: int, done: int) -> str:

@@ -16,13 +16,13 @@ from msgspec import MsgspecError, Struct, field, json
 from raftq.wire import workflows
 from raftq.wire.command_line import command_line
 from raftq.wire.diagnosis import Problem
-from raftq_cluster.core.events import first_line
 from raftq_cluster.core.field_types import OptionalFields, reason_code_of
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.permissions import EVERYWHERE, READ
 from raftq_cluster.core.queries import DeadChildren, Failures, Statuses, Tasks
 from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.error_groups import long_line
 from raftq_cluster.service.diagnostics.task_problems import MAX_PROBLEMS_PER_KIND
 from raftq_cluster.service.protocol.workflows import waits_of
 from raftq_cluster.service.refusals import Refusal
@@ -120,7 +120,7 @@ def _stuck_problems(queue: str, found: Sequence[_Stuck], now_ms: int) -> list[Pr
         since = min([item.reason.since for item in stuck], default=now_ms)
         if not stuck or now_ms - since < STUCK_MS:
             continue
-        why = first_line(stuck[0].reason.text).rstrip(".")
+        why = long_line(stuck[0].reason.text).rstrip(".")
         problem = Problem(
             kind="workflows_blocked",
             what=f"Workflows of {queue} cannot enqueue their children",
@@ -149,7 +149,7 @@ async def _dead_child_problem(
 ) -> Problem:
     oldest = min(children, key=lambda child: child.modified)
     requeue, cancel = (command_line(f"raftq {verb}", oldest.id) for verb in ("requeue", "cancel"))
-    why = f"{oldest.id} of {oldest.origin} has failed: {first_line(oldest.err)}"
+    why = f"{oldest.id} of {oldest.origin} has failed: {long_line(oldest.err)}"
     return Problem(
         kind="workflows_blocked",
         what=f"Workflows of {queue} wait for a dead-lettered child",

@@ -14,13 +14,15 @@ from raftq.wire import forks, signals, workflows
 from raftq.wire.command_line import command_line
 from raftq.wire.durations import DAY_MS
 from raftq.wire.formats import value_from_json
+from raftq.wire.history import Record
 from raftq.wire.task_logs import LogRecord
 from raftq.wire.workflow_api import WorkflowReport
 from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.patterns import FINISHED_SUFFIX
 from raftq_cluster.core.tables.task_state import work_queue_of
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.protocol.workflow_status import status_text
+from raftq_cluster.service.protocol.jobs import ENDED_STATES
+from raftq_cluster.service.protocol.workflow_status import ended_text, status_text
 from raftq_cluster.service.refusals import Refusal
 
 _HEADER: Final = "#"
@@ -261,6 +263,8 @@ def workflow_document(
         id=task.id,
         workflow=work_queue_of(task.queue),
         key=task.key or "",
+        group=task.group or "",
+        ended=task.modified if state in ENDED_STATES else 0,
         state=state,
         created=task.created,
         modified=task.modified,
@@ -273,6 +277,35 @@ def workflow_document(
         successor=successor_of(task),
         requeue_refusal=requeue_refusal(task),
         waits=waits if task.claims and state != "running" else None,  # otherwise it is outdated
+    )
+
+
+def archived_document(record: Record) -> WorkflowReport:
+    """Return the document of a workflow that only the job history has. The record must have its values in JSON."""
+
+    def whole(field: str) -> Any:
+        try:
+            return None if field in record.truncated else json.decode(getattr(record, field) or b"")
+        except (MsgspecError, RecursionError):
+            return None
+
+    arguments = value if isinstance(value := whole("value"), dict) else {}
+    arguments.pop(_HEADER, None)
+    error = record.error or record.reason
+    return WorkflowReport(
+        id=record.id,
+        workflow=record.queue,
+        key=record.key,
+        group=record.group,
+        state=record.state,
+        created=record.created,
+        modified=record.ended,
+        ended=record.ended,
+        archived=True,
+        status=ended_text(record.state, error),
+        arguments=arguments,
+        result=whole("result"),
+        error=error,
     )
 
 

@@ -614,7 +614,9 @@ CREATE TABLE raftq.history (
     key text COLLATE "C" NOT NULL,
     value text COLLATE "C" NOT NULL,
     result text COLLATE "C" NOT NULL,
-    details text COLLATE "C" NOT NULL
+    details text COLLATE "C" NOT NULL,
+    task_group text COLLATE "C" NOT NULL,
+    is_workflow smallint NOT NULL
 );
 CREATE INDEX ON raftq.history (ended, position);
 CREATE INDEX ON raftq.history (expires);
@@ -622,6 +624,7 @@ CREATE INDEX ON raftq.history (queue, ended, position);
 CREATE INDEX ON raftq.history (id, ended, position);
 CREATE INDEX ON raftq.history (key, ended, position) WHERE key <> '';
 CREATE INDEX ON raftq.history (outcome, ended, position) WHERE outcome > 0;
+CREATE INDEX ON raftq.history (created, id) WHERE is_workflow = 1;
 
 CREATE TABLE raftq.history_stats (
     queue text COLLATE "C",

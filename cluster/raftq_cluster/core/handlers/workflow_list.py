@@ -1,0 +1,81 @@
+"""Answer the queries for the list of workflows from ``tables/workflow_index``. ``reads`` describes handlers of queries."""
+
+from bisect import bisect_left
+from collections.abc import Generator
+from itertools import accumulate, islice
+from typing import Final
+
+from raftq_cluster.core import queries
+from raftq_cluster.core.field_types import key_of
+from raftq_cluster.core.outcomes import TaskRow
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.task_state import state_of
+from raftq_cluster.core.tables.workflow_index import AWAITS_SIGNAL, position_of
+
+MAX_SCANNED: Final = 2_000  # workflows per batch (2 ms of work)
+_SEEK_COST: Final = 20  # of finding a position in a function's sections, in scanned workflows
+
+_LIVE: Final = ("work", AWAITS_SIGNAL)
+_SECTIONS: Final[dict[str, tuple[str, ...]]] = {
+    "": (*_LIVE, "dead_letter", "done"),
+    "failed": ("dead_letter", "done"),  # a failed child has ended
+    "finished": ("done",),
+    "cancelled": ("done",),
+}
+# What ``Task.is_in_state`` calls these states. It is ten times as fast as ``state_of``.
+_TASK_STATES: Final = {"waiting": "ready", "running": "claimed"}
+
+
+def functions(state: State, _query: queries.WorkflowFunctions, _: int) -> list[str]:
+    """Return the functions that have workflows."""
+    return list(state.workflows.functions)
+
+
+def workflows(
+    state: State, query: queries.Workflows, _: int
+) -> Generator[None, None, list[tuple[TaskRow, bytes]]]:
+    """List workflows, function by function. A batch reads all sections together, so it misses none that moves."""
+    sections = (AWAITS_SIGNAL,) if query.status_part else _SECTIONS.get(query.state, _LIVE)
+    rows: list[tuple[TaskRow, bytes]] = []
+    scanned = 0
+    for function in query.functions:
+        position, is_done = query.before, False
+        while not (is_done or state.prefixes.is_away(function)):
+            floor = _position_of_row(rows[-1]) if len(rows) == query.limit else (-1, "")
+            found: list[tuple[TaskRow, bytes]] = []
+            count = 0
+            for task in islice(state.workflows.before(function, sections, position), MAX_SCANNED):
+                position = position_of(task)
+                if position < floor or len(found) == query.limit:
+                    break
+                count += 1
+                if _matches(state, task, query):
+                    found.append((task.row(), state.logs_of(task.id).status))
+            if found:
+                rows = sorted(rows + found, key=_position_of_row, reverse=True)[: query.limit]
+            is_done = count < MAX_SCANNED
+            scanned += count + _SEEK_COST
+            if scanned >= MAX_SCANNED:
+                scanned = 0
+                yield
+    sizes = accumulate([len(row.value) + len(status) for row, status in rows], initial=0)
+    return rows[: bisect_left(list(sizes), query.max_bytes)]
+
+
+def _position_of_row(row: tuple[TaskRow, bytes]) -> tuple[int, str]:
+    return row[0].created, row[0].id
+
+
+def _matches(state: State, task: Task, query: queries.Workflows) -> bool:
+    if query.group and task.traits.group != query.group:
+        return False
+    if query.key_prefix and not key_of(task.traits.optional).startswith(query.key_prefix):
+        return False
+    if query.status_part and (
+        task.state() != "delayed" or query.status_part not in state.logs_of(task.id).status
+    ):
+        return False
+    if query.state in _SECTIONS:
+        return not query.state or state_of(task.row(), state.now_ms) == query.state
+    return task.is_in_state(_TASK_STATES.get(query.state, query.state))

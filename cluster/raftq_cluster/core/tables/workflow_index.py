@@ -1,0 +1,72 @@
+"""Index workflows by function and age, so that a page of their list costs the same however many there are.
+
+The index is derived from the tasks, so snapshots do not contain it, and no operation reads it. Each workflow is in one
+*section* of its function: that of its queue's role, or ``AWAITS_SIGNAL`` if its status names signals. So an entry takes only a
+pointer, and the few workflows that have failed or wait for a person are found without a scan of the others.
+"""
+
+from collections.abc import Iterator, Sequence
+from heapq import merge
+from operator import attrgetter
+from typing import Any, Final
+
+from raftq_cluster.core.tables.overhead import SECTION_BYTES, WORKFLOW_BYTES, Overhead
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.sorted_list import SortedList
+from raftq_cluster.core.tables.task_state import work_queue_of
+
+AWAITS_SIGNAL: Final = "awaits_signal"
+# The field of ``raftq.wire.workflows.Waits``. A status can have these bytes elsewhere, so a reader must decode it.
+_SIGNALS_FIELD: Final = b'"signals":'
+
+position_of: Final = attrgetter("created", "id")
+"""Returns a workflow's position in the list. It never changes, and the job history has it too."""
+
+
+class WorkflowIndex:
+    """All tasks of the kind ``WORKFLOW``. ``functions`` has the sections of each function; none of them is empty."""
+
+    __slots__ = ("_overhead", "functions")
+
+    def __init__(self, overhead: Overhead) -> None:
+        self._overhead = overhead
+        self.functions: dict[str, dict[str, SortedList[Task]]] = {}
+
+    def add(self, task: Task, status: bytes) -> None:
+        """Index a workflow by its current queue and status."""
+        name: str = task.queue.role
+        if name == "work" and _SIGNALS_FIELD in status:
+            name = AWAITS_SIGNAL
+        sections = self.functions.setdefault(work_queue_of(task.queue.name), {})
+        if name not in sections:
+            sections[name] = SortedList(position_of)
+            self._overhead.size_bytes += SECTION_BYTES
+        sections[name].add(task)
+        self._overhead.size_bytes += WORKFLOW_BYTES
+
+    def remove(self, task: Task) -> None:
+        """Undo ``add``. Call this before the task's queue changes."""
+        function = work_queue_of(task.queue.name)
+        sections = self.functions[function]
+        name: str = task.queue.role
+        if name not in sections or not sections[name].discard(task):
+            name = AWAITS_SIGNAL
+            sections[name].remove(task)
+        self._overhead.size_bytes -= WORKFLOW_BYTES
+        if not sections[name].size:
+            del sections[name]
+            self._overhead.size_bytes -= SECTION_BYTES
+            if not sections:
+                del self.functions[function]
+
+    def change_status(self, task: Task, old: bytes, new: bytes) -> None:
+        """Move a workflow to the section for its new status."""
+        if (_SIGNALS_FIELD in old) != (_SIGNALS_FIELD in new):
+            self.remove(task)
+            self.add(task, new)
+
+    def before(self, function: str, names: Sequence[str], position: Any) -> Iterator[Task]:
+        """Yield the workflows of some sections before a position, the newest first. Change no task meanwhile."""
+        sections = self.functions.get(function, {})
+        lists = [sections[name].before(position) for name in names if name in sections]
+        return iter(merge(*lists, key=position_of, reverse=True))

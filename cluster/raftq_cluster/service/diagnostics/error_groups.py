@@ -1,0 +1,84 @@
+"""Group the errors that one line of code has raised, so that each bug is one problem. For ``task_problems``.
+
+The index of failures tells errors apart by their message, in which a name may vary that no mask recognizes. The line comes
+from the Python traceback of an error's newest task. An error without a traceback is a group of its own.
+"""
+
+import re
+from collections.abc import Hashable, Sequence
+from typing import Final, NamedTuple
+
+from raftq.wire.command_line import quoted
+from raftq_cluster.core.events import MAX_ERROR_CHARS
+from raftq_cluster.core.field_types import WORKFLOW, reason_code_of
+from raftq_cluster.core.outcomes import Failure, TaskRow
+from raftq_cluster.core.queries import Tasks
+from raftq_cluster.service.api import ServiceApi
+
+MAX_ERRORS: Final = 200  # that are grouped, the most frequent first
+MAX_LINE_CHARS: Final = 1_000  # of an error in a problem
+_frames: Final = re.compile(r'^  File "([^"\n]{1,300})(", line [0-9]{1,9},)', re.MULTILINE).findall
+
+
+class ErrorGroup(NamedTuple):
+    """Errors of one queue, the most frequent first."""
+
+    failures: list[Failure]
+    frame: str  # a part of their tracebacks: 'shop.py", line 12,'
+    line: str  # the first line of the error of the first one's newest task
+    reason_code: str  # of that task
+
+    @property
+    def error(self) -> str:
+        """The short form of the error, or "" if there are several."""
+        return self.failures[0].error if len(self.failures) == 1 else ""
+
+    def text(self) -> str:
+        """Return the errors for a person."""
+        first, *others = [failure.error for failure in self.failures]
+        text = self.line if len(self.line) > MAX_ERROR_CHARS else first  # whose end is cut off
+        if not others:
+            return text or "Their error has no message."
+        place = self.frame.replace('"', "").rstrip(",")
+        return f"{text} (one of {len(self.failures)} errors that were raised at {place})"
+
+    def selector(self) -> str:
+        """Return the option with which a command selects the tasks."""
+        if len(self.failures) > 1:
+            return f"--err {quoted(self.frame)}"
+        return f"--error {quoted(self.error)}" if self.error else "--all"
+
+
+def long_line(text: str) -> str:
+    """Return the first line of a text. A very long one loses its middle, because the cause is often at the end."""
+    line, half = text.partition("\n")[0], MAX_LINE_CHARS // 2
+    return line if len(line) <= MAX_LINE_CHARS else f"{line[:half]}…{line[-half:]}"
+
+
+async def group_errors(service: ServiceApi, failures: Sequence[Failure]) -> list[ErrorGroup]:
+    """Return the groups of the first ``MAX_ERRORS`` errors, the one that has occurred last first."""
+    by_id = {failure.examples[0]: failure for failure in failures[:MAX_ERRORS]}
+    query = Tasks("", "", tuple(by_id), len(by_id), omit_values=True)
+    groups: dict[Hashable, ErrorGroup] = {}
+    for task in (await service.read(query, stale=True)).value if by_id else ():
+        failure, frame = by_id[task.id], _raising_frame(task.err)
+        key = (failure.queue, failure.origin, frame, _type_of(task)) if frame[0] else task.id
+        place = re.split(r"[/\\]", frame[0])[-1] + frame[1]
+        group = ErrorGroup([], place, long_line(task.err), reason_code_of(task.optional))
+        groups.setdefault(key, group).failures.append(failure)
+    return sorted(groups.values(), key=lambda group: -max(it.last for it in group.failures))
+
+
+def _raising_frame(err: str) -> tuple[str, str]:
+    """Return the path and the line of the innermost frame of the first cause: for a workflow, that in its step."""
+    frames = _frames(err.partition("\nThe above exception was the direct cause")[0])
+    # Those of raftq do not count, because it raises the errors of others again.
+    frames = [frame for frame in frames if not re.search(r"raftq[/\\](jobs|workflows)\b", frame[0])]
+    return frames[-1] if frames else ("", "")
+
+
+def _type_of(task: TaskRow) -> tuple[str, ...]:
+    """Return the type of a task's error. In a workflow, the name of a step can precede it."""
+    parts = task.err.partition("\n")[0].split(": ", 2)
+    has_step = task.kind == WORKFLOW and not parts[0].rpartition(".")[2][:1].isupper()
+    return tuple(parts[: 1 + has_step])

@@ -1,0 +1,71 @@
+"""The queries for the list of workflows, and the memory of their index."""
+
+from tests.support.state_machine.task_table import TaskTable, modify
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import queries
+from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields
+from raftq_cluster.core.handlers import workflow_list
+from raftq_cluster.core.handlers.reads import run_query
+from raftq_cluster.core.tables import overhead, sorted_list
+
+FIRST = (2**62, "")
+
+
+def table_with(ids: list[str], queue: str = "/a/f", table: TaskTable | None = None) -> TaskTable:
+    table = table or TaskTable()
+    table.do(modify(inserts=[op.Insert(queue, id_, kind=WORKFLOW, group=id_[0]) for id_ in ids]))
+    return table
+
+
+def ids_of(table: TaskTable, query: queries.Workflows) -> list[str]:
+    return [row.id for row, _ in table.machine.query(query, table.now_ms)]
+
+
+def test_workflows_merges_functions_across_parts_of_the_index(monkeypatch):
+    monkeypatch.setattr(sorted_list, "MAX_PART", 2)
+    table = table_with(list("bdfh"), "/a/g", table_with(list("acegi")))
+    functions = tuple(table.machine.query(queries.WorkflowFunctions(), table.now_ms))
+    assert ids_of(table, queries.Workflows(functions, FIRST, 3)) == list("ihg")
+    assert ids_of(table, queries.Workflows(functions, (table.now_ms, "g"), 9)) == list("fedcba")
+
+
+def test_workflows_finds_one_that_fails_during_a_long_scan(monkeypatch):
+    monkeypatch.setattr(workflow_list, "MAX_SCANNED", 2)
+    table = table_with(list("abcde"))
+    steps = run_query(table.machine, queries.Workflows(("/a/f",), FIRST, 9, group="a"), 0)
+    next(steps)
+    table.do(modify(changes=[op.Change("a", 0, queue="/a/f/err")]))
+    try:
+        while True:
+            next(steps)
+    except StopIteration as stop:
+        rows = stop.value
+    assert [(row.id, row.queue) for row, _ in rows] == [("a", "/a/f/err")]
+
+
+def test_workflow_index_counts_its_memory():
+    sizes = []
+    for kind in (JOB, WORKFLOW):
+        table = TaskTable()
+        table.do(modify(inserts=[op.Insert("/a/f", id_, kind=kind) for id_ in "ab"]))
+        sizes.append(table.machine.overhead.size_bytes)
+        table.do(modify(deletes=[op.Delete(id_, 0) for id_ in "ab"]))
+        assert (table.machine.overhead.size_bytes, table.machine.workflows.functions) == (0, {})
+    assert sizes[1] - sizes[0] == overhead.SECTION_BYTES + 2 * overhead.WORKFLOW_BYTES
+
+
+def test_workflows_filters_by_state_key_and_status():
+    table = TaskTable()
+    for id_, status in (("a", b'{"signals":["paid"]}'), ("b", b'{"signals":["sent"]}')):
+        insert = op.Insert("/a/f", id_, kind=WORKFLOW, optional=OptionalFields(key=f"{id_}1"))
+        table.do(modify(inserts=[insert]))
+        options = op.ChangeOptions(status=status)
+        table.do(modify(changes=[op.Change(id_, 0, arrival=op.DELAY, ms=9, options=options)]))
+    query = queries.Workflows(("/a/f",), FIRST, 9)
+    assert ids_of(table, query._replace(key_prefix="b")) == ["b"]
+    assert ids_of(table, query._replace(status_part=b"paid")) == ["a"]
+    assert ids_of(table, query._replace(state="waiting")) == []
+    table.pass_ms(9)
+    assert ids_of(table, query._replace(status_part=b"paid")) == []
+    assert ids_of(table, query._replace(state="waiting")) == ["b", "a"]
