@@ -127,7 +127,7 @@ _NOT_SHARED: Final = """
     history.rows MAX_BINARY_BYTES MAX_PARENTS
     history.search MAX_EXAMINED_ROWS MAX_ATTEMPTS
     history.store MAX_INSERTED_ROWS
-    history.workflows MAX_ENTRIES MAX_ITEMS MAX_RETRIES
+    history.workflows MAX_ENTRIES MAX_ITEMS MAX_NAMES MAX_RETRIES
     servers.admission MAX_ANONYMOUS_BODY_BYTES
     servers.connection_limits MAX_REFUSED
     servers.http.batching MAX_BATCHED_BODY_BYTES MAX_BATCH_OPERATIONS

@@ -9,6 +9,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from raftq.wire.documents import Document, Reply, TimeMs, TopLevelReply
 from raftq.wire.signals import SignalState
+from raftq.wire.workflows import SignalWait, TimelineMap
 
 DEFAULT_HISTORY_MS: Final = 7 * 86_400_000
 """The retention for a function's queue without the setting ``history_ms``."""
@@ -64,17 +65,18 @@ class Attempt(Reply, kw_only=True, omit_defaults=True):
 
 
 class Retry(Reply, kw_only=True):
-    """A failed attempt of a step: when it ended, and the first line of its error."""
+    """A failed attempt of a step: when it ended, the first line of its error, and when the next was due."""
 
     at: int
     error: str
+    retry_at: int = 0
 
 
 class Step(Reply, kw_only=True, omit_defaults=True):
     """What a workflow has waited for: a step, a timer, or a child, whose id is ``child``.
 
     ``arguments`` and ``result`` are JSON text. Texts are truncated to 500 characters. ``ended`` is missing in the state
-    ``open``. ``retries`` has the last ten failed attempts.
+    ``open``. ``retries`` has the last ten failed attempts. The fields from ``undoes`` on are those of a timeline's step.
     """
 
     kind: str
@@ -89,6 +91,10 @@ class Step(Reply, kw_only=True, omit_defaults=True):
     error: str = ""
     attempts: int = 1
     retries: list[Retry] = field(default_factory=list)
+    undoes: int = 0
+    purpose: Literal["", "sleep", "timeout", "signal"] = ""
+    map: int = 0
+    began: int = 0
 
 
 class Signal(Reply, kw_only=True):
@@ -124,6 +130,7 @@ class RecordFields(Reply, kw_only=True):
     priority: int = 0
     result_omitted: str = ""
     is_workflow: bool = False
+    parent: str = ""
 
 
 class Record(RecordFields, kw_only=True, omit_defaults=True):
@@ -134,6 +141,7 @@ class Record(RecordFields, kw_only=True, omit_defaults=True):
     ``result_omitted`` says why a result could not be recorded. ``by`` is the client that
     cancelled the task, and ``reason`` says why. ``attempts`` has at most the last 100, oldest first. ``steps`` and
     ``signals`` have at most the first 500; if there are more, ``truncated`` names ``steps``.
+    ``maps`` and ``signal_waits`` are those of its timeline. ``parent`` is the id of the workflow that has started it.
     ``cursor`` is the position after the record.
     """
 
@@ -146,6 +154,8 @@ class Record(RecordFields, kw_only=True, omit_defaults=True):
     parents: list[str] = field(default_factory=list)  # the first 100 jobs among the arguments
     steps: list[Step] = field(default_factory=list)
     signals: list[Signal] = field(default_factory=list)
+    maps: list[TimelineMap] = field(default_factory=list)
+    signal_waits: list[SignalWait] = field(default_factory=list)
 
 
 class Gap(Reply, kw_only=True):

@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec import DecodeError, Raw, Struct, field, json
 
 from raftq.wire.history import MAX_FIELD_BYTES, Signal, Step
+from raftq.wire.workflows import SignalWait, TimelineMap
 from raftq_cluster.core import events
 from raftq_cluster.core.field_types import WORKFLOW, OptionalFields
 from raftq_cluster.core.operations import BYTES
@@ -23,7 +24,7 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.stored_value import Stored
 from raftq_cluster.core.tables.history import Mark
 from raftq_cluster.core.tables.task_state import role_of, state_of
-from raftq_cluster.history.workflows import steps_and_signals
+from raftq_cluster.history.workflows import recorded_timeline
 
 # The outcomes of rows. The first three are the states of records.
 OUTCOMES: Final = ("finished", "failed", "cancelled", "retried", "expired", "released")
@@ -82,6 +83,9 @@ class Details(Struct, omit_defaults=True):
     parents: list[str] = field(default_factory=list)
     steps: list[Step] = field(default_factory=list)
     signals: list[Signal] = field(default_factory=list)
+    maps: list[TimelineMap] = field(default_factory=list)
+    signal_waits: list[SignalWait] = field(default_factory=list)
+    parent: str = ""
 
 
 class _Header(Struct):
@@ -139,6 +143,7 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[Any, 
     if task.optional:
         fields = OptionalFields(*task.optional)
         key, details.headers = fields.key, _headers(fields.headers, details)
+        details.parent = fields.parent
         if fields.cancelled and state_of(task, task.modified) == "failed":  # a workflow's child
             outcome, error = FAILED, task.err
         elif fields.cancelled:
@@ -153,9 +158,10 @@ def _record(mark: Mark, outcome: int, error: str) -> tuple[int, str, tuple[Any, 
     if mark.journal is not None:
         is_dead_letter = outcome == FAILED and role_of(task.queue) != "done"
         needs_fork = OptionalFields(*task.optional).reason_code == "needs_fork"
-        details.steps, details.signals, is_complete = steps_and_signals(
+        timeline = recorded_timeline(
             mark.journal, OUTCOMES[outcome], can_requeue=is_dead_letter and not needs_fork
         )
+        details.steps, details.signals, details.maps, details.signal_waits, is_complete = timeline
         details.truncated += [] if is_complete else ["steps"]
     text = _json_field(value, "value", details)
     details_text = "" if details == _NO_DETAILS else json.encode(details).decode()

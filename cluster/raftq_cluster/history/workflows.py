@@ -1,29 +1,40 @@
-"""Copy the steps and signals of an ended workflow from its journal, which is deleted long before its record. Pure.
+"""Copy the timeline of an ended workflow from its journal, which is deleted long before its record. Pure.
 
 ``raftq.wire.workflows`` defines the journal. Any worker can write one, so a journal that cannot be read is left out.
 """
 
 from itertools import takewhile
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import MsgspecError, json
+from msgspec.structs import replace
 
 from raftq.wire import workflows
 from raftq.wire.history import Retry, Signal, Step
 from raftq.wire.signals import ReceivedSignal, SignalLog, settle
+from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.log_records import records_of
 from raftq_cluster.core.outcomes import LogPage
 
 MAX_ENTRIES: Final = 1_000  # that are read
-MAX_ITEMS: Final = 500  # steps in a record, and also signals
+MAX_ITEMS: Final = 500  # steps in a record, and also signals, maps and waits
 MAX_TEXT_CHARS: Final = 500  # of a step's arguments, result or error, and of a signal's value
 MAX_RETRIES: Final = 10  # that a step lists; the last ones
+MAX_NAMES: Final = 10  # of the signals of one wait
 
 
-def steps_and_signals(
-    journal: LogPage, state: str, *, can_requeue: bool
-) -> tuple[list[Step], list[Signal], bool]:
-    """Return the steps and the signals in the journal of a mark, and whether these are all.
+class RecordedTimeline(NamedTuple):
+    """The fields of a record that come from its journal, and whether they cover all of it."""
+
+    steps: list[Step]
+    signals: list[Signal]
+    maps: list[workflows.TimelineMap]
+    signal_waits: list[workflows.SignalWait]
+    is_complete: bool
+
+
+def recorded_timeline(journal: LogPage, state: str, *, can_requeue: bool) -> RecordedTimeline:
+    """Return the steps, signals, maps and waits in the journal of a mark.
 
     They end before a chunk that is still on disk, because it could not be loaded.
     """
@@ -38,9 +49,17 @@ def steps_and_signals(
             settle(received, state, can_requeue=can_requeue)
         signals = list(map(_signal, received[:MAX_ITEMS]))
     except (MsgspecError, IndexError, ValueError, RecursionError):
-        return [], [], False
-    is_short = max(len(timeline.steps), len(received)) <= MAX_ITEMS
-    return steps, signals, is_short and is_whole
+        return RecordedTimeline([], [], [], [], is_complete=False)
+    maps = [
+        replace(it, number=_bounded(it.number), name=_cut(it.name), items=_bounded(it.items))
+        for it in timeline.maps[:MAX_ITEMS]
+    ]
+    waits = [
+        replace(it, names=list(map(_cut, it.names[:MAX_NAMES])))
+        for it in timeline.signal_waits[:MAX_ITEMS]
+    ]
+    is_short = max(len(timeline.steps), len(received), len(timeline.signal_waits)) <= MAX_ITEMS
+    return RecordedTimeline(steps, signals, maps, waits, is_short and is_whole)
 
 
 def _step(step: workflows.TimelineStep) -> Step:
@@ -56,7 +75,14 @@ def _step(step: workflows.TimelineStep) -> Step:
         result=_text(step.result),
         error=_cut(step.error),
         attempts=len(step.retries) + 1,
-        retries=[Retry(at=it.at, error=_cut(it.error)) for it in step.retries[-MAX_RETRIES:]],
+        retries=[
+            Retry(at=it.at, error=_cut(it.error), retry_at=_bounded(it.retry_at))
+            for it in step.retries[-MAX_RETRIES:]
+        ],
+        undoes=_bounded(step.undoes),
+        purpose=step.purpose,
+        map=_bounded(step.map),
+        began=_bounded(step.began),
     )
 
 
@@ -70,6 +96,10 @@ def _signal(signal: ReceivedSignal) -> Signal:
         state=signal.state,
         reason=_cut(signal.reason),
     )
+
+
+def _bounded(number: int) -> int:
+    return max(0, min(number, MAX_NUMBER))
 
 
 def _text(value: Any) -> str:

@@ -167,6 +167,9 @@ def _record(rows: Sequence[Row], fmt: Format, *, with_steps: bool) -> wire.Recor
         is_workflow=bool(row.is_workflow),
         steps=details.steps if with_steps else [],
         signals=details.signals if with_steps else [],
+        maps=details.maps if with_steps else [],
+        signal_waits=details.signal_waits if with_steps else [],
+        parent=details.parent,
     )
 
 

@@ -194,6 +194,8 @@ def test_history_keeps_steps_and_signals_after_journal_is_deleted() -> None:
         ("approved", "true", sender)
     ]
     assert (child.state, child.error.partition("\n")[0]) == ("failed", "KeyError: 'box'")
+    assert (child.parent, record.parent) == (record.id, "")
+    assert record.steps[0].retries[0].retry_at > record.steps[0].retries[0].at
 
 
 def test_log_records_of_job_have_its_id_function_and_attempt(
