@@ -18,6 +18,7 @@ PAGES: dict[str, str | re.Pattern[str]] = {
     "": re.compile("needs? attention"),  # after some seconds, /shop/mail also falls behind
     "queues.html": "queues",
     "queue.html?name=/shop/mail": "/shop/mail",
+    "workflows.html": "No workflows in progress",
     "failed.html": "dead-lettered, ",
     "history.html": "Job history",
     "schedules.html": "report runs next",
@@ -437,18 +438,15 @@ def test_dashboard_without_token_signs_in_and_returns_to_requested_page(shop: Sh
 
 def test_dashboard_truncates_long_lists_and_search_finds_all(shop: Shop) -> None:
     page = shop.open("queues.html")
-    queue = {
-        "tasks": 1, "ready": 1, "claimed": 0, "delayed": 0, "blocked": 0, "retrying": 0, "oldest_ready_at": 1,
-        "paused": False, "order": "random",
-    }  # fmt: skip
-    queues = [{"name": f"/a{number:05}", **queue} for number in range(10_000)]
-    queues[7]["name"], queues[7]["ready"] = "/shop/charge", 9
+    counts = dict.fromkeys(("scheduled", "retrying", "blocked", "running", "failed", "finished"), 0)
+    functions = [{"name": f"/a{number:05}", "waiting": 1, **counts} for number in range(10_000)]
+    functions[7] |= {"name": "/shop/charge", "waiting": 9}
     total = {
         "queues": 70_000, "ready": 60_000, "paused": 0, "claimed": 0, "delayed": 0, "failed": 50_000, "finished": 0,
         "oldest_ready_at": 1,
     }  # fmt: skip
-    largest = {"queues": queues, "total": total}
-    page.route("**/v1/queues?sort=tasks&limit=*", lambda route: route.fulfill(json=largest))
+    largest = {"functions": functions, "total": total}
+    page.route("**/v1/job-counts?sort=tasks&limit=*", lambda route: route.fulfill(json=largest))
     page.reload()
     expect(page.locator(".notices")).to_contain_text("those with the most tasks")
     expect(page.locator("nav .failed .count")).to_have_text("50,000")

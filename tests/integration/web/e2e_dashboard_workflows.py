@@ -3,17 +3,14 @@
 ``scripts/e2e dashboard`` runs this test.
 """
 
-import asyncio
 import re
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlencode
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 from tests.support.apps.web_shop import HOSTILE, Shop
-from tests.support.auth.tokens import secret_of
 
 import raftq
 
@@ -56,23 +53,8 @@ async def campaign(flow: raftq.AsyncFlow) -> None:
 
 @pytest.fixture
 def worker(shop: Shop) -> Iterator[None]:
-    loop, stop = asyncio.new_event_loop(), asyncio.Event()
-
-    async def serve() -> None:
-        credentials = raftq.Credentials(token=secret_of("ada"))
-        async with raftq.AsyncClient(shop.node.text_url, credentials=credentials) as client:
-            running = app.worker(client=client, concurrency=4)
-            served = asyncio.create_task(running.serve())
-            await stop.wait()
-            running.stop()
-            await served
-
-    with ThreadPoolExecutor(1) as pool:
-        done = pool.submit(loop.run_until_complete, serve())
+    with shop.worker(app):
         yield
-        loop.call_soon_threadsafe(stop.set)
-        done.result()
-    loop.close()
 
 
 def error_page_of(shop: Shop) -> str:
@@ -97,10 +79,10 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
 
     page.goto(f"{shop.node.http_url}/ui/{address}")
     expect(summary).to_contain_text("finished")
-    expect(page.locator(".record-steps tbody tr")).to_contain_text(["receipt for", "ship"])
+    expect(page.locator("rq-workflow-timeline li")).to_contain_text(["charge", "from ada", "ship"])
     expect(page.locator(".signals tbody tr")).to_contain_text(["ada"])
     page.set_viewport_size({"width": 1_100, "height": 800})
-    assert page.locator(".two > div").evaluate("it => it.scrollWidth <= it.clientWidth")
+    assert page.locator("main").evaluate("it => it.scrollWidth <= it.clientWidth")
     assert Axe().run(page).response["violations"] == []
     page.get_by_role("button", name="Fork").click()
     dialog.get_by_role("button", name="Fork workflow").click()  # it has no default step
@@ -109,7 +91,7 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     expect(dialog.locator("h2 + .note")).to_contain_text("charge")
     dialog.get_by_role("button", name="Fork workflow").click()
 
-    expect(summary).to_contain_text("for the signal approved")
+    expect(summary).to_contain_text("waiting for signal approved")
     expect(page.locator(".head .actions button")).to_have_text(["Send approved", "Cancel"])
     page.locator(".head").get_by_role("button", name="Cancel").click()
     dialog.get_by_role("button", name="Cancel workflow").click()
@@ -123,7 +105,7 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
     dialog.get_by_role("button", name="Cancel").click()
     page.goto(error_page_of(shop))
     page.get_by_role("button", name="Retry").click()
-    expect(page.get_by_text("Fork instead: raftq fork")).to_be_visible()
+    expect(page.locator("rq-progress")).to_contain_text(f"raftq fork {failed.id}")
     page.get_by_role("button", name="Delete").click()
     expect(dialog).to_contain_text("Workflows are cancelled instead")
     dialog.get_by_role("button", name="Delete 1 task").click()
@@ -140,5 +122,5 @@ def test_dashboard_lists_failed_child_as_failed(shop: Shop) -> None:
     page = shop.open(f"queue.html?{urlencode({'name': delivery.queue, 'state': 'finished'})}")
     expect(page.get_by_role("cell", name=re.compile("^failed "))).to_be_visible()
     page.locator("a.row-link").click()
-    expect(page.locator(".summary .state")).to_have_text("failed")
+    expect(page.locator(".summary .state")).to_have_text("failed: ship: LookupError: no address")
     page.context.close()

@@ -44,7 +44,7 @@ def test_task_page_cancel_keeps_slot_until_worker_ends_job(shop: Shop) -> None:
     page = shop.open(f"task.html?id={held.id}")
     page.get_by_role("button", name="Cancel").click()
     page.get_by_role("button", name="Cancel task").click()
-    expect(page.get_by_text(f"{held.id} cancelled")).to_be_visible()
+    expect(page.locator("rq-progress > p")).to_have_text(f"{held.id} cancelled")
     task = shop.client.task(held.id)
     assert (task.claimant, task.cancelled) == (held.claimant, "on request")
     page.context.close()

@@ -1,11 +1,15 @@
 """A node with tokens and tasks in each state, and a browser for its dashboard."""
 
+import asyncio
 import shutil
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Literal
 
 from playwright.sync_api import Browser, ConsoleMessage, Page, Playwright, expect
 
-from raftq import Client, Task
+from raftq import App, AsyncClient, Client, Credentials, Task
 from tests.support.auth.tokens import secret_of
 from tests.support.processes.node import NodeProcess
 
@@ -60,6 +64,29 @@ class Shop:
         """Clear the errors, and return all except 404s, which a page gets while it polls a deleted task."""
         errors, self.errors = self.errors, []
         return [error for error in errors if "status of 404" not in error]
+
+    @contextmanager
+    def worker(self, app: App) -> Iterator[None]:
+        """Run an app's worker in another thread."""
+        loop, stop = asyncio.new_event_loop(), asyncio.Event()
+
+        async def serve() -> None:
+            credentials = Credentials(token=secret_of("ada"))
+            async with AsyncClient(self.node.text_url, credentials=credentials) as client:
+                running = app.worker(client=client, concurrency=4)
+                served = asyncio.create_task(running.serve())
+                await stop.wait()
+                running.stop()
+                await served
+
+        with ThreadPoolExecutor(1) as pool:
+            done = pool.submit(loop.run_until_complete, serve())
+            try:
+                yield
+            finally:
+                loop.call_soon_threadsafe(stop.set)
+                done.result()
+        loop.close()
 
     def failed_task(self, queue: str, err: str = TRACEBACK) -> Task:
         """Create a dead-lettered task."""

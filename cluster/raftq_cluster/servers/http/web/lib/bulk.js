@@ -17,10 +17,10 @@ const CANARY_SIZE = 10
 const POLL_MS = 1000
 
 // A selection is { ids }, { queue } for all its tasks, or a failure group.
-async function* pagesOf({ ids, queue }) {
+async function* pagesOf({ ids, queue, state }) {
   if (ids) return yield read('/v1/tasks', { id: ids, limit: ids.length, omit_values: true })
   for (let next = '0'; next;) {
-    const page = await read('/v1/tasks', { queue, cursor: next, limit: PAGE, omit_values: true })
+    const page = await read('/v1/tasks', { queue, state, cursor: next, limit: PAGE, omit_values: true })
     next = page.next
     yield page
   }
@@ -204,6 +204,22 @@ export async function retryTasks(selections) {
   const problem = end || (isOne ? '' : refusals(results, selections, list))
   toast.end(problem)
   if (!isOne && !problem && total <= CANARY_SIZE) reportOutcome(runnable, toast).catch(() => {}) // the outcome is optional
+}
+
+// For the tasks of a failure group that wait for their next attempt.
+export async function retryNow({ queue, error }) {
+  const selection = { queue, error, state: 'retrying' }
+  const command = requeueCommand(selection)
+  const { list, form } = await confirmSelection([selection], (found, message) => openDialog({
+    title: `Retry ${tasks(found.length)} now`,
+    message: `${message} They skip their backoff, and their attempt count is reset.`
+      + ifWorkflows(found, 'A workflow repeats only its failing steps.'),
+    commands: () => [command],
+    submit: `Retry ${tasks(found.length)}`,
+  }))
+  if (!form) return
+  const [toast, results] = [progress({ total: list.length, done: (n) => `${tasks(n)} requeued`, command }), []]
+  toast.end(await inBatches(requeueCounted(), list, toast, results) || refusals(results, [selection], list))
 }
 
 export async function move(selections) {

@@ -37,6 +37,14 @@ export const section = (title, aside, content) => html`
     ${content}
   </section>`
 
+// A list of facts by their titles. Those without a value are left out.
+export const details = (facts) => html`<dl class="details">${Object.entries(facts).map(([title, value]) => !!value && html`
+  <dt>${title}</dt><dd>${value}</dd>`)}</dl>`
+
+// The same, side by side.
+export const factStrip = (facts) => html`<dl class="facts">${Object.entries(facts).map(([title, value]) => !!value && html`
+  <div><dt>${title}</dt><dd>${value}</dd></div>`)}</dl>`
+
 // A segmented control. It calls the page method `name`.
 export const segmented = (name, label, options, selected) => html`
   <div class="segmented" role="group" aria-label="${label}">

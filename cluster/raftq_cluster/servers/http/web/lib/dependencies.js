@@ -7,7 +7,7 @@ import { taskPage } from './routes.js'
 const MAX_SHOWN = 5 // on each side
 const ROW = 40 // must match app.css
 const WIDTH = 28
-const STATE_ORDER = ['failed', 'inaccessible', 'running', 'waiting', 'retrying', 'scheduled', 'blocked'] // blockers first
+const STATE_ORDER = ['failed', 'inaccessible', 'running', 'waiting', 'retrying', 'suspended', 'scheduled', 'blocked'] // blockers first
 
 const withState = (task) => ({ state: 'inaccessible', ...task })
 const byState = (a, b) => STATE_ORDER.indexOf(a.state) - STATE_ORDER.indexOf(b.state)

@@ -4,15 +4,15 @@ import { parse } from './api.js'
 import './command.js'
 
 // commands(form) returns the equivalent CLI commands. check(form) returns a validation error, if any.
-// message can also be a function of the form.
-export function openDialog({ title, message, fields, commands = () => [], submit, check, danger = false }) {
+// message can also be a function of the form. error is shown until the form is submitted.
+export function openDialog({ title, message, fields, commands = () => [], submit, check, error, danger = false }) {
   const dialog = document.createElement('dialog')
   dialog.setAttribute('aria-labelledby', 'dialog-title')
   render(dialog, html`
     <form method="dialog">
       <div><h2 id="dialog-title">${title}</h2><p class="note"></p></div>
       ${fields}
-      <p class="form-error" role="alert"></p>
+      <p class="form-error" role="alert">${error}</p>
       <div class="commands"></div>
       <p class="actions">
         <button value="" formnovalidate>Cancel</button>

@@ -18,9 +18,9 @@ export function titleOf({ error }) {
   return type ? { type, message } : { type: message || 'No error message', message: '' }
 }
 
-// Whether a task belongs to a group. The node normalizes the error of both in the same way.
+// Whether a task belongs to a group, whose origin is optional. The node normalizes the error of both in the same way.
 export const belongsTo = ({ queue, origin, error }) => (task) =>
-  task.queue === queue && task.origin === origin && task.error === error
+  task.queue === queue && task.origin === (origin ?? task.origin) && task.error === error
 
 // The permissions required to retry and to delete a group's tasks.
 export const retryPermissions = ({ queue, origin }) => `delete:${queue} insert:${origin}`

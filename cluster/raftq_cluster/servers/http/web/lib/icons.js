@@ -16,6 +16,7 @@ const SHAPES = {
   scheduled: ring + line('M8 5v3l2 1.4'),
   retrying: line('M13.4 6.4A5.7 5.7 0 1 0 13.6 9M13.8 3v3.6h-3.6'),
   running: ring + '<path d="M8 4.6a3.4 3.4 0 0 1 0 6.8z" fill="currentColor"/>',
+  suspended: ring + line('M6.6 6v4M9.4 6v4'),
   blocked: ring + line('M5.4 8h5.2'),
   paused: '<path d="M4 3h2.6v10H4zM9.4 3H12v10H9.4z" fill="currentColor"/>',
   warning: solid('M8 1.6 15 14H1z') + cut('M8 6.2v3.2M8 11.7v.1'),
@@ -28,6 +29,7 @@ const SHAPES = {
   // pages
   overview: line('M2 9h3l2-6 3 10 2-4h2'),
   queues: line('M2 4h12M2 8h12M2 12h7'),
+  workflows: line('M2 3.5h5M5 8h6M9 12.5h5'),
   schedules: ring + line('M8 5v3l2 1.4'),
   approvals: line('M5.5 3H3.2v11h9.6V3h-2.3M5.5 2h5v2.4h-5zM5.7 9.2l1.7 1.7 3-3.3'),
   history: line('M2.6 6.4A5.7 5.7 0 1 1 2.4 9M2.2 3v3.6h3.6M8 5.4V8l2 1.4'),

@@ -13,15 +13,15 @@ const suffixOf = (name) => [RESULTS, DEAD_LETTER].find((suffix) => name.endsWith
 export const baseQueue = (name) => name.slice(0, name.length - suffixOf(name).length)
 
 export const emptyRow = (name) => ({
-  name, waiting: 0, running: 0, scheduled: 0, retrying: 0, blocked: 0, failed: 0,
+  name, waiting: 0, running: 0, scheduled: 0, retrying: 0, blocked: 0, suspended: 0, failed: 0,
   finished: 0, oldest: null, paused: false, order: '',
 })
 
 // An item of /v1/job-counts, with the settings of the function's own queue.
 export function rowOf({ queue, ...counts }) {
   if (!queue) return { ...emptyRow(counts.name), ...counts }
-  const { max_running: maxRunning, rate, next_claim_at: nextAt, oldest_ready_at: oldest, paused, order } = queue
-  return { ...counts, maxRunning, rate, nextAt, oldest, paused, order } // undefined: no limit
+  const { max_running: maxRunning, rate, next_claim_at: nextAt, oldest_ready_at: oldest, paused, order, kind } = queue
+  return { ...counts, maxRunning, rate, nextAt, oldest, paused, order, kind } // undefined: no limit
 }
 
 const MAX_RULE = 60 // characters displayed

@@ -34,6 +34,13 @@ export class Page extends HTMLElement {
   isPolled = false // whether its data changes without an event
   reportsLeader = false // whether it reports a missing leader itself
 
+  // For a page whose menu item depends on its data.
+  selectMenu(name) {
+    if (this.menu === name) return
+    this.menu = name
+    document.querySelector('rq-sidebar').show()
+  }
+
   // Until the first response, shows the cached data for this URL, or else the previous page.
   prefill(before) {
     const { href } = location

@@ -1,10 +1,14 @@
-// The command palette: finds pages, queues, tasks and the current page's actions. / opens it, ? lists the shortcuts.
+// The command palette: finds pages, queues, tasks, workflows by key, and the current page's actions. / opens it, ? lists
+// the shortcuts.
 import { html, render } from './html.js'
 import { icon, queue } from './icons.js'
 import { queues } from './cluster.js'
 import { historyPage, PAGES, queuePage, taskPage } from './routes.js'
+import { workflowPage, workflowsByKey } from './workflow-list.js'
 
 const MAX_FOUND = 12
+const MAX_WORKFLOWS = 5
+const TYPING_MS = 150
 const GENERATED_ID = /^[0-9a-f]{20}[\d.]*$/
 
 const KEYS = [
@@ -27,6 +31,9 @@ const entries = (names) => [
   ...names.map((name) => entry('queues', name, { page: queuePage(name) }, queue(name))),
 ]
 
+const workflowEntry = (workflow) => entry(workflow.state, workflow.key, { page: workflowPage(workflow) }, html`
+  <b>${workflow.key}</b> <small>${workflow.workflow}: ${workflow.status}</small>`)
+
 const keyList = () => html`
   <h2>Keyboard shortcuts</h2>
   <div class="key-list">${KEYS.map(([keys, message]) => html`
@@ -35,7 +42,7 @@ const keyList = () => html`
 
 const searchField = () => html`
   <input type="search" role="combobox" aria-expanded="true" aria-controls="found" aria-label="Search"
-    placeholder="Search queues, jobs, pages and actions" autocomplete="off">
+    placeholder="Search queues, jobs, workflow keys, pages and actions" autocomplete="off">
   <ul id="found" role="listbox" aria-label="Results"></ul>`
 
 const found = ({ mark, shown, key }, n, at) => html`
@@ -64,6 +71,8 @@ function search(dialog, first) {
   let all = first
   let hits = []
   let at = 0
+  let byKey = []
+  let timer
 
   const select = (n) => {
     at = Math.max(0, Math.min(hits.length - 1, n))
@@ -75,6 +84,7 @@ function search(dialog, first) {
     const wanted = input.value.trim()
     const words = wanted.toLowerCase().split(/\s+/)
     hits = all.filter(({ text }) => words.every((word) => text.toLowerCase().includes(word))).slice(0, MAX_FOUND)
+    hits.push(...byKey.filter(({ text }) => wanted && text.startsWith(wanted)))
     const task = words.length === 1 && entry('right', `Go to task ${wanted}`, { page: taskPage(wanted) })
     const jobs = entry('history', `Search the job history for ${wanted}`, { page: historyPage({ text: wanted }) })
     if (wanted) hits.push(...(GENERATED_ID.test(wanted) ? [task, jobs] : [jobs, task]).filter(Boolean))
@@ -85,7 +95,18 @@ function search(dialog, first) {
     if (hit?.page) location.href = hit.page
     else hit?.button.click()
   }
-  input.addEventListener('input', show)
+  const findWorkflows = async () => {
+    const wanted = input.value.trim()
+    const workflows = wanted ? await workflowsByKey(wanted, MAX_WORKFLOWS) : []
+    if (wanted !== input.value.trim()) return
+    byKey = workflows.map(workflowEntry)
+    if (byKey.length) show()
+  }
+  input.addEventListener('input', () => {
+    show()
+    clearTimeout(timer)
+    timer = setTimeout(findWorkflows, TYPING_MS)
+  })
   input.addEventListener('keydown', (event) => {
     if (event.key === 'Escape') dialog.close() // a search field would only clear itself
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key]

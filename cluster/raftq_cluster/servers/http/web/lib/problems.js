@@ -14,7 +14,7 @@ const target = ({ kind, queue: name, error }) => {
   if (error && kind === 'tasks_failed') return [errorPage(deadLetterQueue(name), error), 'View error']
   if (kind === 'no_worker') return ['workers.html', 'View workers']
   if (['tasks_retrying', 'code_mismatch'].includes(kind)) return [queuePage(name, 'retrying'), 'View tasks']
-  if (kind === 'workflows_blocked') return [queuePage(name, 'scheduled'), 'View tasks']
+  if (kind === 'workflows_blocked') return [queuePage(name, 'suspended'), 'View tasks']
   return name ? [queuePage(name, kind === 'tasks_failed' && 'failed'), 'View queue'] : ['cluster.html', 'View nodes']
 }
 

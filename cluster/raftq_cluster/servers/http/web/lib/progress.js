@@ -8,8 +8,8 @@ const confirmUnload = (event) => event.preventDefault()
 
 class Progress extends HTMLElement {
   // total: the number of tasks. done(n): the final message.
-  start({ total, done, command }) {
-    Object.assign(this, { total, done, command, n: 0, isStopped: false, isOver: false, message: '' })
+  start({ total, done, command, canStop = true }) {
+    Object.assign(this, { total, done, command, canStop, n: 0, isStopped: false, isOver: false, message: '' })
     this.setAttribute('role', 'status')
     const last = document.querySelector('rq-progress')
     if (last?.isOver) last.dismiss()
@@ -54,7 +54,8 @@ class Progress extends HTMLElement {
 
   show() {
     render(this, html`
-      <p>${this.text}</p><button class="bare stop" type="button">${this.isOver ? 'Close' : 'Stop'}</button>
+      <p>${this.text}</p>
+      ${(this.isOver || this.canStop) && html`<button class="bare stop" type="button">${this.isOver ? 'Close' : 'Stop'}</button>`}
       ${this.total > 1 && html`
         <svg width="100%" height="4" aria-hidden="true">
           <rect class="base" width="100%" height="4"/>

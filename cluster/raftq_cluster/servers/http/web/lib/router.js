@@ -12,10 +12,10 @@ async function open() {
   const name = pageOf(location)
   await import(`../pages/${name}.js`)
   if (location.href !== href) return // superseded by a later navigation
-  sidebar.show()
   const page = document.createElement(`rq-${name}`)
   page.prefill(main.firstElementChild)
   main.replaceChildren(page)
+  sidebar.show()
 }
 
 async function navigate() {

@@ -2,6 +2,7 @@
 export const PAGES = [
   ['overview', 'Overview', 'o', './'],
   ['queues', 'Queues', 'q'],
+  ['workflows', 'Workflows', 'l'],
   ['failed', 'Failed', 'f'],
   ['approvals', 'Approvals', 'a'],
   ['history', 'History', 'h'],
@@ -24,10 +25,12 @@ export const queuePage = (name, state) =>
   `queue.html?name=${encodeURIComponent(name)}${state ? `&state=${state}` : ''}`
 export const eventsPage = (queue) => `events.html?queue=${encodeURIComponent(queue)}`
 export const taskPage = (id) => `task.html?id=${encodeURIComponent(id)}`
-export function historyPage(filters) {
+const filtered = (page) => (filters) => {
   const query = String(new URLSearchParams(Object.entries(filters).filter(([, value]) => value)))
-  return `history.html${query && `?${query}`}`
+  return `${page}${query && `?${query}`}`
 }
+export const historyPage = filtered('history.html')
+export const workflowsPage = filtered('workflows.html')
 // Several records can have one id. Without a cursor, the page shows the newest.
 export const recordPage = ({ id, cursor }) => `record.html?id=${encodeURIComponent(id)}${cursor ? `&at=${cursor}` : ''}`
 export const errorPage = (queue, error) =>

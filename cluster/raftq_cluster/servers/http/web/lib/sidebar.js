@@ -63,7 +63,7 @@ class Sidebar extends HTMLElement {
   }
 
   show() {
-    const here = menuOf(pageOf(location))
+    const here = document.querySelector('main > *')?.menu ?? menuOf(pageOf(location))
     render(this, html`
       <a class="skip button" href="#main">Skip to content</a>
       <a class="brand" href="./">${logo(18)}raftq</a>

@@ -1,67 +1,143 @@
-// A workflow's steps and signals, from its journal or from its record in the history.
-import { html } from './html.js'
-import { clock, dayOf } from './format.js'
-import { state } from './icons.js'
-import { section, table } from './components.js'
+// The rows of a workflow's timeline, from its journal or from its record in the history.
+import { clock, dayOf, exact, formatElapsed, formatTime } from './format.js'
 import { now } from './cluster.js'
-import { elapsed, headlineOf } from './history.js'
-
-const MAX_OUTCOME = 200 // characters of a step's result or error
-const MARKS = { done: 'finished', retried: 'warning', expired: 'gone', released: 'scheduled', open: 'waiting' }
+import { headlineOf } from './history.js'
 
 export const time = (at) => `${dayOf(at, now())} ${clock(at)}`
-export const mark = (outcome) => state(MARKS[outcome] ?? outcome, outcome === 'open' ? 'unfinished' : outcome)
 
-// Where a step or an attempt lies between the job's creation and its end.
-export function span({ started, ended }, record, kind) {
-  const share = (ms) => (98 * ms) / Math.max(1, record.ended - record.created)
-  const start = started || ended
-  return html`<svg class="span" width="160" height="12" aria-hidden="true">
-    <rect class="base" y="5" width="100%" height="2"/>
-    <rect class="${kind}" x="${share(start - record.created)}%" width="${Math.max(2, share((ended || record.ended) - start))}%"
-      height="12" rx="2"/></svg>`
+export const shortName = (name) => name.split(/[./]/).at(-1)
+const nameOf = (step) => step.name || step.purpose || step.kind
+const MARKS = { done: 'finished', received: 'finished', timed_out: 'warning' }
+const markOf = (state, whileOpen) => (state === 'open' ? whileOpen : MARKS[state] ?? state)
+
+// A row has bars: { kind, start, end }. `end` is missing while it lasts. Only the kinds in WORK count as activity.
+export const WORK = ['ran', 'running', 'failed', 'stopped', 'undo']
+const RAN = { open: 'running', done: 'ran', failed: 'failed', cancelled: 'stopped' }
+const bar = (kind, start, end) => ({ kind, start, end: end || undefined })
+
+const isSnoozed = ({ state, retry_at: due, retries = [] }) => state === 'open' && due > now() && due !== retries.at(-1)?.retry_at
+
+function barsOf(step) {
+  const { state, started, began, ended, retries = [], undoes, child_state: childState } = step
+  const kind = isSnoozed(step) ? 'wait' : undoes && state === 'done' ? 'undo' : RAN[state]
+  if (retries.length) {
+    const due = Math.min(retries.at(-1).retry_at || retries.at(-1).at, ended || Infinity)
+    const hasResumed = !!ended || due <= now()
+    return [
+      bar('failed', started, retries[0].at),
+      bar('backoff', retries[0].at, hasResumed && due),
+      ...hasResumed ? [bar(kind, due, ended)] : [],
+    ]
+  }
+  if (began) return [bar('queued', started, began), bar(kind, began, ended)]
+  if (childState === 'suspended') return [bar('wait', started, ended)]
+  return [bar(['waiting', 'scheduled', 'blocked', 'retrying'].includes(childState) ? 'queued' : kind, started, ended)]
 }
 
-// Timers are slow by design, and a single step has nothing to be compared with.
-function slowestOf(steps) {
-  const ended = steps.filter((step) => step.ended && step.kind !== 'timer')
-  return ended.length > 1 && ended.sort((a, b) => b.ended - b.started - (a.ended - a.started))[0]
+function noteOf(step, steps) {
+  const { retries = [], attempts = retries.length + 1 } = step
+  if (step.error) return headlineOf(step.error)
+  if (isSnoozed(step)) return `snoozed until ${formatTime(step.retry_at, now())}`
+  if (step.state === 'open' && retries.length) return `attempt ${attempts - 1}: ${retries.at(-1).error}`
+  return [
+    step.undoes && `compensates ${shortName(nameOf(steps[step.undoes - 1] ?? { kind: 'a step' }))}`,
+    attempts > 1 && `${attempts} attempts`,
+    step.began && `queued for ${formatElapsed(step.began - step.started)}`,
+    !step.began && step.child_state,
+    step.state === 'cancelled' && 'cancelled',
+  ].filter(Boolean).join(', ')
 }
 
-// A timer is cancelled whenever a signal comes before its timeout, which is no failure.
-const stepMark = (step) =>
-  (step.kind === 'timer' && step.state === 'cancelled' ? state('finished', 'did not fire') : mark(step.state))
+const stepRow = (step, steps) => ({
+  id: `step ${step.number}`,
+  name: shortName(nameOf(step)),
+  mark: markOf(step.state, step.child_state || (isSnoozed(step) && 'scheduled') || (step.retries?.length ? 'retrying' : 'running')),
+  note: noteOf(step, steps),
+  started: step.started,
+  began: step.began,
+  ended: step.ended,
+  bars: barsOf(step),
+  failures: step.retries?.map(({ at }) => at),
+  mayWait: step.kind === 'workflow', // its own timeline says how much of it is work
+  step,
+})
 
-const nameOf = (step) => step.name || step.kind
+// A timer's argument is the time at which it fires.
+const deadlineOf = (timer) => Number(timer?.arguments) || 0
 
-function stepRow(step, number, { record, slowest, childPage }) {
-  const retried = step.retries?.at(-1)?.error
-  const error = step.error || (step.state === 'open' && retried)
-  const outcome = error ? headlineOf(error) : step.result
-  const isLinked = step.child
-  return html`
-    <tr>
-      <td class="name fill">${number}. ${isLinked ? html`<a href="${childPage(step.child)}">${step.name}</a>` : html`<b>${nameOf(step)}</b>`}
-        <p class="note">${time(step.started)}${step.worker && `, ${step.worker}`}</p>
-        ${outcome && html`<p><code>${outcome.slice(0, MAX_OUTCOME)}${outcome.length > MAX_OUTCOME && '…'}</code></p>`}</td>
-      <td>${stepMark(step)}${retried && html`<p class="note" title="${retried}">attempt ${step.attempts}</p>`}</td>
-      <td class="wide">${span(step, record, step.state === 'failed' ? 'bad' : step.kind === 'timer' && 'wait')}</td>
-      <td class="n">${step === slowest ? html`<b>${elapsed(step)}</b><p class="note">slowest</p>` : elapsed(step)}</td>
-    </tr>`
+const timerRow = (step, steps) => ({
+  ...stepRow(step, steps),
+  mark: step.purpose === 'timeout' && step.state === 'done' ? 'warning' : markOf(step.state, 'scheduled'),
+  note: {
+    open: deadlineOf(step) && `until ${formatTime(deadlineOf(step), now())}`,
+    done: step.purpose === 'timeout' && 'expired',
+    cancelled: 'cancelled',
+  }[step.state],
+  bars: [bar('wait', step.started, step.ended)],
+})
+
+const SIGNAL_FATES = { consumed: '', dropped: ', dropped', unread: ', unread' }
+export const personOf = ({ by, sender }) => by || sender
+
+function waitRow({ names, state, started, ended, timer }, n, steps, signals) {
+  const arrived = signals.filter(({ name, at }) => names.includes(name) && at >= started && at <= (ended || Infinity))
+  const answer = arrived.findLast((signal) => signal.state === 'consumed')
+  const deadline = deadlineOf(steps[timer - 1])
+  return {
+    id: `wait ${n}`,
+    name: `signal ${names.join(' or ')}`,
+    mark: markOf(state, 'suspended'),
+    note: {
+      open: deadline ? `times out ${formatTime(deadline, now(), false)}` : 'waiting',
+      received: answer ? `from ${personOf(answer)}` : 'received',
+      timed_out: 'timed out',
+      cancelled: 'cancelled',
+    }[state],
+    started,
+    ended,
+    bars: [bar('wait', started, ended)],
+    signals: arrived.map((signal) => ({ ...signal, title: `${signal.name} from ${personOf(signal)}${SIGNAL_FATES[signal.state]}` })),
+  }
 }
 
-// record: { created, ended, steps }, with results as JSON text. childPage(id) is the URL of a child.
-export function stepsSection(record, note, childPage, firstNumber = 1) {
-  const slowest = slowestOf(record.steps)
-  const columns = [['Step'], ['State'], ['Timeline', 'wide'], ['Duration', 'n']]
-  return section('Steps', note, table('record-steps', columns,
-    record.steps.map((step, n) => stepRow(step, firstNumber + n, { record, slowest, childPage }))))
+const runTime = ({ started, began, ended }) => (ended || now()) - (began || started)
+const URGENCY = ['failed', 'retrying', 'running']
+const urgency = ({ mark }) => (URGENCY.includes(mark) ? URGENCY.indexOf(mark) : URGENCY.length)
+
+function mapRow({ number, name, items, started, ended, open, done, failed, cancelled, slowest }, steps) {
+  const children = steps.filter((step) => step.map === number)
+    .map((step, n) => ({ ...stepRow(step, steps), name: `${shortName(name)} #${n + 1}` }))
+  const slow = children.find(({ step }) => step.number === slowest)
+  const counts = [
+    `${exact(done ?? 0)} of ${exact(items)} done`, failed && `${exact(failed)} failed`, cancelled && `${exact(cancelled)} cancelled`,
+  ].filter(Boolean).join(', ')
+  return {
+    id: `map ${number}`,
+    name: `${shortName(name)} × ${exact(items)}`,
+    mark: (open && 'running') || (failed && 'failed') || (cancelled && 'cancelled') || 'finished',
+    note: `${counts}${slow ? `\nslowest: #${children.indexOf(slow) + 1}, ${formatElapsed(runTime(slow))}` : ''}`,
+    started,
+    ended,
+    bars: [],
+    lanes: children,
+    children: children.toSorted((a, b) => urgency(a) - urgency(b) || runTime(b) - runTime(a)),
+  }
 }
 
-export const signalsSection = ({ signals }) => section('Signals', '', table('signals',
-  [['Signal'], ['Sent by'], ['Value', 'wide'], ['Received', 'n']], signals.map(({ name, sender, value, at }) => html`
-    <tr><td class="name"><b>${name}</b></td><td class="name">${sender}</td>
-      <td class="wide fill clip"><code>${value}</code></td><td class="n">${time(at)}</td></tr>`)))
+// A signal's timeout is part of its wait, and another timeout says nothing until it expires.
+const isShown = ({ map, purpose, state }) => !map && purpose !== 'signal' && (purpose !== 'timeout' || state === 'done')
+
+// The newest `limit` rows, oldest first, and the number of the others.
+// -> { rows: [{ id, name, mark, note, started, ended, bars }], earlier }. A row also has a step, signals, or a map's children.
+export function timelineRows({ steps: unnumbered = [], maps = [], signal_waits: waits = [], signals = [] }, limit) {
+  const steps = unnumbered.map((step, n) => ({ ...step, number: n + 1 }))
+  const all = [ // a row searches all steps or signals, so only those that are shown are built
+    ...steps.filter(isShown).map((step) => [step, () => (step.kind === 'timer' ? timerRow : stepRow)(step, steps)]),
+    ...maps.map((map) => [map, () => mapRow(map, steps)]),
+    ...waits.map((wait, n) => [wait, () => waitRow(wait, n, steps, signals)]),
+  ].sort(([a], [b]) => a.started - b.started)
+  return { rows: all.slice(-limit).map(([, build]) => build()), earlier: Math.max(0, all.length - limit) }
+}
 
 const MAX_NAMED = 30
 

@@ -1,53 +1,40 @@
-// Workflows that are still stored: their timeline, and the actions that go through their journal.
+// What the pages of a stored workflow and of its record share, and the actions that go through its journal.
 import { html } from './html.js'
-import { exact, line } from './format.js'
+import { formatElapsed, line } from './format.js'
 import { cancel as cancelTasks, describe } from './actions.js'
-import { button, notice } from './components.js'
-import { checkValue, openDialog, valueField, valueOf } from './dialog.js'
+import { button, factStrip, notice, section } from './components.js'
+import { openDialog } from './dialog.js'
 import { runAction } from './progress.js'
-import { change, claimant, get, parse } from './api.js'
-import { missing, now } from './cluster.js'
-import { taskPage } from './routes.js'
-import { namedSteps, runAgainMessage, signalsSection, stepsSection } from './steps.js'
+import { change } from './api.js'
+import { now } from './cluster.js'
+import { taskPage, workflowsPage } from './routes.js'
+import { signalButtons, signalsSection } from './signals.js'
+import { namedSteps, runAgainMessage, time } from './steps.js'
+import './workflow-timeline.js'
 
-const MAX_SHOWN = 200 // steps, and also signals; the newest
+export const workflowBreadcrumb = (name) => html`
+  <a href="workflows.html">Workflows</a><span>/</span><a href="${workflowsPage({ workflow: name })}">${name}</a>`
 
-// The workflow with its timeline; undefined if the task is none.
-export const workflowOf = async (id) => (await get('/v1/workflows', { id }, { isExact: true })).workflows[0]
+export const workflowFacts = ({ id, key, group, parent, created, ended }, more) => factStrip({
+  Started: time(created),
+  Duration: formatElapsed((ended || now()) - created),
+  ID: key && html`<span class="id">${id}</span>`,
+  Group: group && html`<a href="${workflowsPage({ group })}">${group}</a>`,
+  Parent: parent && html`<a class="id" href="${taskPage(parent)}">${parent}</a>`,
+  ...more,
+})
 
-const hasEnded = ({ state }) => ['finished', 'failed', 'cancelled'].includes(state)
-const text = (value) => (value === null || value === undefined ? '' : JSON.stringify(value))
+// The page must then set the element's `timeline`.
+export const timelineSection = ({ steps = [], signal_waits: waits = [] }, note) => steps.length + waits.length > 0
+  && section('Timeline', note, html`<rq-workflow-timeline></rq-workflow-timeline>`)
 
-export function timelineSections(workflow) {
-  const { steps = [], signals = [], created, modified, truncated } = workflow
-  const shown = steps.slice(-MAX_SHOWN)
-    .map((step) => ({ ...step, result: text(step.result), attempts: step.retries.length + 1 }))
-  const note = truncated ? 'incomplete' : shown.length < steps.length && `the last ${MAX_SHOWN} of ${exact(steps.length)}`
-  const record = { created, ended: hasEnded(workflow) ? modified : now(), steps: shown }
-  return html`
-    ${shown.length > 0 && stepsSection(record, note, taskPage, steps.length - shown.length + 1)}
-    ${signals.length > 0 && signalsSection({ signals: signals.slice(-MAX_SHOWN).map((it) => ({ ...it, value: text(it.value) })) })}`
-}
-
-// What a sleeping workflow waits for, or '' if it is only a timer.
-export function waitsText({ waits: { signals = [], children = [] } = {} }) {
-  return [
-    signals.length > 0 && `the signal ${signals.join(' or ')}`,
-    children.length > 0 && (children.length === 1 ? 'a child' : `${exact(children.length)} children`),
-  ].filter(Boolean).join(', and for ')
-}
+export const signalsOf = ({ signals = [] }, json) => signals.length > 0 && signalsSection(signals, json)
 
 export function stuckNotice({ waits: { problem } = {} }, { do: next }) {
   const title = problem?.code === 'code_changed' ? 'It does not match the deployed code' : 'Its children are refused'
   return problem && html`<div class="notices">${
     notice('warning', title, problem.text, next && html`<p><b>Next step:</b> ${next}</p>`)}</div>`
 }
-
-// The action `signal` gets the button's value: the workflow's id and the signal's name, as JSON.
-export const signalButtons = ({ id, workflow, waits: { signals = [] } = {} }, kind = '') => signals.map((name) => {
-  const requires = [`change:${workflow}`, `signal:${workflow}`].some((each) => !missing(each)) ? '' : `signal:${workflow}:${name}`
-  return button('signal', `Send ${name}`, { kind, requires, value: JSON.stringify([id, name]) })
-})
 
 // A workflow is never edited, moved or copied as a task, and is deleted only when nothing is left to compensate.
 export function workflowActions(workflow, task) {
@@ -57,30 +44,16 @@ export function workflowActions(workflow, task) {
   const again = workflow.successor
     ? html`<a class="button" href="${taskPage(workflow.successor)}">Open its fork</a>`
     : !workflow.parent && (workflow.fork_step || workflow.steps?.length > 0) && button('fork', 'Fork', { kind: isDeadEnd ? 'primary' : '', requires })
-  if (task.queue === workflow.workflow) return [signalButtons(workflow, 'primary'), cancel]
+  if (task.queue === workflow.workflow) {
+    const retry = workflow.state === 'retrying' && button('retry', 'Retry now', { key: 'r', kind: 'primary', requires })
+    return [retry, signalButtons(workflow, retry ? '' : 'primary'), cancel]
+  }
   if (workflow.state !== 'failed' || task.cancelled) {
     return [again, button('delete', 'Delete', { kind: 'danger', requires: `delete:${task.queue}` })]
   }
   if (isDeadEnd) return [again, cancel]
   const back = `delete:${task.queue} insert:${workflow.workflow}`
   return [button('resume', 'Retry', { key: 'r', kind: 'primary', requires: back }), again, cancel]
-}
-
-export async function sendSignal({ value: selection }) {
-  const [id, name] = JSON.parse(selection)
-  const command = (values) => line('raftq send', [id, name, valueOf(values)])
-  const form = await openDialog({
-    title: `Send ${name} to ${id}`,
-    message: 'The journal records you as the sender. A signal cannot be taken back.',
-    fields: valueField(true),
-    check: checkValue,
-    commands: (values) => [command(values)],
-    submit: 'Send signal',
-  })
-  if (!form) return
-  const body = { id, name, value: parse(form.get('value')), claimant: claimant.name }
-  await runAction(() => change('POST', '/v1/workflows/signal', body),
-    ({ accepted }) => (accepted ? `${name} sent to ${id}` : `Not sent: ${id} has ended`), command(form))
 }
 
 export async function cancelWorkflow({ id }) {

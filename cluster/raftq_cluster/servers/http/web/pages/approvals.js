@@ -1,58 +1,47 @@
-// Approvals: the workflows that wait for a signal, with their arguments.
+// Approvals: the workflows that wait for a signal, with their progress and arguments.
 import { html } from '../lib/html.js'
 import { ago, exact, formatTime, valuePreview } from '../lib/format.js'
 import { empty, pageHeader, table } from '../lib/components.js'
-import { get } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
-import { taskPage } from '../lib/routes.js'
-import { sendSignal, signalButtons } from '../lib/workflows.js'
+import { sendSignal, signalButtons } from '../lib/signals.js'
+import { listWorkflows, progressLine, workflowCell } from '../lib/workflow-list.js'
 import { Page } from '../lib/page.js'
 
-const MAX_ROWS = 100
-const MAX_REQUESTS = 10 // each examines up to 10,000 workflows
+const MAX_ROWS = 50
+const COLUMNS = [['Workflow'], ['Progress and arguments'], ['Started', 'n wide'], ['Next timer', 'n wide'], ['Signals', 'sr-only']]
 
-const COLUMNS = [['Workflow'], ['Arguments'], ['Started', 'n wide'], ['Next timer', 'n wide'], ['Signals', 'sr-only']]
-
-function row(found) {
-  const preview = valuePreview({ value: found.arguments })
-  return html`
-    <tr>
-      <td class="name"><a href="${taskPage(found.id)}">${found.workflow}</a>
-        <p class="note">${found.key ? `key ${found.key}` : found.id}</p></td>
-      <td class="fill"><code>${preview}</code></td>
-      <td class="n wide">${ago(found.created, now())}</td>
-      <td class="n wide">${found.waits.until > 0 && formatTime(found.waits.until, now(), false)}</td>
-      <td><div class="actions">${signalButtons(found)}</div></td>
-    </tr>`
-}
+const row = (found) => html`
+  <tr>
+    ${workflowCell(found)}
+    <td class="fill clip">${progressLine(found) && html`<p>${progressLine(found)}</p>`}
+      <p class="none"><code>${valuePreview({ value: found.arguments })}</code></p></td>
+    <td class="n wide">${ago(found.created, now())}</td>
+    <td class="n wide">${found.waits?.until > 0 && formatTime(found.waits.until, now(), false)}</td>
+    <td class="corner"><div class="actions above">${signalButtons(found)}</div></td>
+  </tr>`
 
 class Approvals extends Page {
-  async load() {
-    const found = []
-    let cursor
-    for (let n = 0; n < MAX_REQUESTS && found.length < MAX_ROWS && (cursor || !n); n += 1) {
-      const query = { signal: '*', limit: MAX_ROWS - found.length, cursor }
-      const page = await get('/v1/workflows', query, { isExact: true })
-      found.push(...page.workflows.filter(({ waits }) => waits?.signals))
-      cursor = page.next
-    }
-    return { found: found.sort((a, b) => a.created - b.created), hasMore: !!cursor }
-  }
+  cursor = this.params.get('cursor') ?? undefined
 
-  view({ found, hasMore }) {
-    const count = found.length === 1 ? '1 workflow is' : `${found.length ? exact(found.length) : 'No'} workflows are`
+  load() { return listWorkflows({ signal: '*', cursor: this.cursor }, MAX_ROWS) }
+
+  view({ workflows, next }) {
+    const { length } = workflows
+    const count = length === 1 && !next ? '1 workflow is' : `${length || next ? exact(length) : 'No'}${next ? '+' : ''} workflows are`
     return html`
       ${pageHeader({
+        breadcrumb: this.cursor && html`<a href="approvals.html">Newest approvals</a>`,
         title: `${count} waiting for a signal`,
-        message: hasMore ? 'There may be more, which appear as you work through these.' : found.length > 1 && 'Oldest first.',
+        message: length > 1 && 'Newest first.',
       })}
-      ${found.length > 0
-        ? html`<section class="section" aria-label="Approvals">${table('approvals', COLUMNS, found.map(row))}</section>`
-        : empty('Nothing to approve', 'A workflow appears here while it waits in flow.receive().')}`
+      ${length > 0 && html`<section class="section" aria-label="Approvals">${table('approvals cards', COLUMNS, workflows.map(row))}</section>`}
+      ${!length && !next && empty('Nothing to approve', 'A workflow appears here while it waits in flow.receive().')}
+      ${next && html`<p class="foot"><a class="button" href="approvals.html?cursor=${encodeURIComponent(next)}">Older approvals</a></p>`}`
   }
 
-  async signal(button) {
-    await sendSignal(button)
+  async signal({ value }) {
+    const [id, name] = JSON.parse(value)
+    await sendSignal(this.data.workflows.find((workflow) => workflow.id === id), name)
     await this.refresh()
   }
 }

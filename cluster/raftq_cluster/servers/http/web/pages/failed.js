@@ -2,7 +2,7 @@
 import { html } from '../lib/html.js'
 import { ago, clock, dayOf, exact, tasks } from '../lib/format.js'
 import { button, filter, pageHeader, section, table } from '../lib/components.js'
-import { move, remove, retryTasks } from '../lib/bulk.js'
+import { move, remove, retryNow, retryTasks } from '../lib/bulk.js'
 import { now } from '../lib/cluster.js'
 import { deletePermissions, failures, MAX_GROUPS, retryPermissions, titleOf } from '../lib/failures.js'
 import { errorPage, queuePage } from '../lib/routes.js'
@@ -35,7 +35,7 @@ const row = (group) => {
     </tr>`
 }
 
-// Retrying tasks need no action yet, but a bad release shows up here first.
+// Retrying tasks, and workflows with a failing step, need no action yet, but a bad release shows up here first.
 const retryingRow = (group) => {
   const { type, message } = titleOf(group)
   return html`
@@ -43,12 +43,13 @@ const retryingRow = (group) => {
       <td class="fill"><a class="row-link" href="${queuePage(group.origin, 'retrying')}">
         <b>${type}</b> <span class="what">${message}</span></a>
         <p class="note where">${group.origin}</p></td>
-      <td class="n">${group.last ? ago(group.last, now()) : '–'}</td>
+      <td class="n wide">${group.last ? ago(group.last, now()) : '–'}</td>
       <td class="n"><b>${exact(group.tasks)}</b></td>
+      <td class="n above">${group.queue && button('retryNow', 'Retry now', { requires: `change:${group.origin}`, value: idOf(group) })}</td>
     </tr>`
 }
 const retryingSection = (groups) => groups.length > 0 && section('Retrying', tasks(sum(groups)), html`
-  ${table('groups', [['Error'], ['Last seen', 'n'], ['Tasks', 'n']], groups.slice(0, MAX_ROWS).map(retryingRow))}`)
+  ${table('groups', [['Error'], ['Last seen', 'n wide'], ['Tasks', 'n'], ['Actions', 'sr-only']], groups.slice(0, MAX_ROWS).map(retryingRow))}`)
 
 function summary(groups, total) {
   const [worst] = groups
@@ -131,6 +132,11 @@ class Failed extends Page {
   async perform(action) {
     await action(this.selected)
     this.ids.clear()
+    await this.refresh()
+  }
+
+  async retryNow({ value }) {
+    await retryNow(this.data.retried.find((group) => idOf(group) === value))
     await this.refresh()
   }
 

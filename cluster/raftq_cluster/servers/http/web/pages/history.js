@@ -2,12 +2,13 @@
 import { html } from '../lib/html.js'
 import { exact, formatTime, line, parseDuration, shellQuote, valuePreview, zone } from '../lib/format.js'
 import { queue as queueName } from '../lib/icons.js'
-import { empty, pageHeader, segmented, table } from '../lib/components.js'
+import { empty, pageHeader, section, segmented, table } from '../lib/components.js'
 import { get, read } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { durationOf, gapNotices, headlineOf, searchHistory, stateMark } from '../lib/history.js'
 import { historyCharts, HOUR, hoursFor } from '../lib/history-charts.js'
 import { historyPage, recordPage } from '../lib/routes.js'
+import { workflowsByKey, workflowTable } from '../lib/workflow-list.js'
 import { Page } from '../lib/page.js'
 
 const MAX_ROWS = 50
@@ -82,12 +83,14 @@ class History extends Page {
     const retention = Math.max(DEFAULT_RETENTION, ...recorded.map(({ history_ms: ms }) => ms))
     // The charts cover all jobs of the function, so they would mislead beside a search for a few.
     const hasCharts = !this.filters.text && !this.filters.key
-    const [page, charts] = await Promise.all([
+    const key = this.filters.key ?? this.filters.text
+    const [page, charts, byKey] = await Promise.all([
       searchHistory({ ...this.filters, since, until, cursor: this.cursor }, MAX_ROWS),
       hasCharts && this.loadCharts(queue, since ?? now() - retention, until ?? now()),
+      key ? workflowsByKey(key, MAX_ROWS) : [],
     ])
     const patterns = new Set([...recorded.map(({ pattern }) => pattern), ...page.records.map((record) => record.queue)])
-    return { ...page, charts, patterns: [...patterns] }
+    return { ...page, charts, patterns: [...patterns], live: byKey.filter(({ ended }) => !ended) }
   }
 
   // Chooses the period by the time that has records, so that a young history still has fine bars.
@@ -100,18 +103,20 @@ class History extends Page {
     return { periods: hours === coarse ? periods : await load(hours), hours, until }
   }
 
-  view({ records, next, gaps, charts, patterns }) {
+  view({ records, next, gaps, charts, patterns, live }) {
     const isFiltered = Object.keys(this.filters).length > 0
     const found = `${exact(records.length)}${next ? '+' : ''} ${records.length === 1 && !next ? 'job' : 'jobs'}`
     return html`
       ${pageHeader({
-        title: isFiltered ? `${found} found` : 'Job history',
-        message: html`Jobs that have ended, newest first. Waiting and running jobs are in their <a href="queues.html">queues</a>.`,
+        title: isFiltered ? `${found} found${live.length ? `, and ${exact(live.length)} in progress` : ''}` : 'Job history',
+        message: html`Jobs that have ended, newest first. Others are under <a href="queues.html">Queues</a> and
+          <a href="workflows.html">Workflows</a>.`,
         actions: segmented('selectPeriod', 'Period', PERIODS, this.params.get('period')),
       })}
       ${form(this.filters, patterns)}
-      <div>${gapNotices(gaps)}${charts && historyCharts(charts.periods, charts.hours, charts.until)}</div>
-      ${records.length ? table('records', COLUMNS, records.map(row)) : this.nothing(isFiltered, next)}
+      <div>${gapNotices(gaps)}${charts && historyCharts(charts.periods, charts.hours, charts.until)}
+        ${live.length > 0 && section('Workflows in progress with this key', '', workflowTable(live))}</div>
+      ${records.length ? table('records', COLUMNS, records.map(row)) : !live.length && this.nothing(isFiltered, next)}
       <div class="foot commands">
         ${next && html`<p><a class="button" href="${historyPage({ ...this.filters, cursor: next })}">Older jobs</a></p>`}
         <rq-command line="${commandOf(this.filters)}"></rq-command>

@@ -12,7 +12,7 @@ import {
 } from '../lib/cluster.js'
 import { problemList } from '../lib/problems.js'
 import { isSchedules, parseSchedule } from '../lib/model.js'
-import { queuePage } from '../lib/routes.js'
+import { queuePage, workflowsPage } from '../lib/routes.js'
 import { Page } from '../lib/page.js'
 
 const PROBLEMS_SHOWN = 4
@@ -92,6 +92,8 @@ class Overview extends Page {
         ${stat('Throughput', html`${rate(series.rate)}<small> tasks/s</small>`)}
         ${stat('Running', count(total.claimed))}
         ${stat('Waiting', count(ready + total.paused))}
+        ${total.suspended > 0 && stat('Suspended', html`<a href="${workflowsPage({ state: 'suspended' })}">${
+          count(total.suspended)}</a><small> ${total.suspended === 1 ? 'workflow' : 'workflows'}</small>`)}
         ${stat('Latency', ready ? formatDuration(now() - oldest) : '–')}
         ${stat('Dead-lettered', count(failed))}
       </dl>

@@ -17,7 +17,8 @@ import { now, queueOf } from '../lib/cluster.js'
 import { retryPermissions } from '../lib/failures.js'
 import { changesOf } from '../lib/events.js'
 import { baseQueue, deadLetterQueue, resultQueue, settingOf } from '../lib/model.js'
-import { eventsPage, queuePage, taskPage } from '../lib/routes.js'
+import { eventsPage, queuePage, taskPage, workflowsPage } from '../lib/routes.js'
+import { listWorkflows, workflowTable } from '../lib/workflow-list.js'
 import { Page } from '../lib/page.js'
 
 const ROWS = 50
@@ -46,6 +47,7 @@ const STATES = {
     columns: ['Worker', 'Running for'],
     cells: (task) => [task.claimant, task.claimed_at ? formatDuration(now() - task.claimed_at) : '–'],
   },
+  suspended: { of: (queue) => ({ queue, state: 'suspended' }), isRare: true }, // listed as workflows, with their status
   scheduled: { of: (queue) => ({ queue, state: 'scheduled' }), columns: ['Due in'], cells: due },
   retrying: { of: (queue) => ({ queue, state: 'retrying' }), columns: ['Next attempt in'], cells: due, isRare: true },
   blocked: {
@@ -73,22 +75,6 @@ async function listOf(of, query) {
   return found.slice(0, ROWS)
 }
 
-function describeWaits({ signals = [], children = [], until } = {}) {
-  const parts = [
-    signals.length > 0 && `signal ${signals.join(' or ')}`,
-    children.length > 0 && `${children.length} child ${children.length === 1 ? 'job' : 'jobs'}`,
-  ]
-  return parts.filter(Boolean).join(' and ') || (until && 'a timer or a retry')
-}
-
-// What the workflows among the scheduled tasks are waiting for, by id.
-async function waitsOf(name, list) {
-  if (!list.some(({ suspended }) => suspended)) return new Map()
-  const { workflows } = await get('/v1/workflows', { workflow: name, state: 'scheduled', limit: 2 * ROWS })
-    .catch(() => ({ workflows: [] })) // the list is useful without them, and this request needs a leader
-  return new Map(workflows.map(({ id, waits }) => [id, describeWaits(waits ?? undefined)]))
-}
-
 // Why the queue's first task is waiting. Ready tasks are listed first.
 async function reasonIn(queue) {
   const { tasks: [first] } = await read('/v1/tasks', { queue, limit: 1, omit_values: true })
@@ -100,14 +86,13 @@ async function reasonIn(queue) {
   }
 }
 
-const row = (cells, isFailed, waits) => (task) => html`
+const row = (cells, isFailed) => (task) => html`
   <tr>
     <td><a class="row-link id" href="${taskPage(task.id)}">${task.id}</a>
       ${task.key && html`<p class="note">key <span class="id">${task.key}</span></p>`}
       <p class="under note clip">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>`}</p></td>
     <td class="wide clip fill">${isFailed ? first(task.err) : html`<code>${valuePreview(task)}</code>${
-      task.err && html`<p class="note">Last error: ${first(task.err)}</p>`}`}
-      ${waits.get(task.id) && html`<p class="note">Waiting for ${waits.get(task.id)}</p>`}</td>
+      task.err && html`<p class="note">Last error: ${first(task.err)}</p>`}`}</td>
     ${cells(task).map((cell, n, all) => html`<td class="${n === all.length - 1 ? 'n' : 'wide'}">${cell}</td>`)}
   </tr>`
 
@@ -156,19 +141,18 @@ class Queue extends Page {
     this.tab ??= named ?? states.find((each) => stats[each]) ?? 'waiting' // and it stays open
     const { tab, query } = this
     const [list, series, durations, changes, reason] = await Promise.all([
-      listOf(STATES[tab].of(name), query),
+      tab === 'suspended'
+        ? listWorkflows({ workflow: name, state: tab }, ROWS).then(({ workflows }) => workflows)
+        : listOf(STATES[tab].of(name), query),
       seriesOf(name),
       get('/v1/durations', { exact: name }),
       changesOf(name),
       reasonIn(name),
     ])
-    const waits = await waitsOf(name, tab === 'scheduled' ? list : [])
-    return {
-      stats, tab, query, list, waits, reason, settings, series, durations: durations.queues[0], change: changes.at(-1),
-    }
+    return { stats, tab, query, list, reason, settings, series, durations: durations.queues[0], change: changes.at(-1) }
   }
 
-  view({ stats, tab, query, list, waits, reason, settings, series, durations, change }) {
+  view({ stats, tab, query, list, reason, settings, series, durations, change }) {
     const { name } = this
     const { of, columns, cells } = STATES[tab]
     const requires = `admin:${name}`
@@ -195,14 +179,15 @@ class Queue extends Page {
             <a href="${queuePage(name, each)}" ${each === tab && html`aria-current="true"`}>
               ${state(each)} <b>${count(stats[each])}</b></a>`)}
           </nav>
-          ${(stats[tab] > ROWS || query) && filter('Filter tasks', 'Filter by ID, key, value or error')}
+          ${tab !== 'suspended' && (stats[tab] > ROWS || query) && filter('Filter tasks', 'Filter by ID, key, value or error')}
           ${list.length === 0 ? empty(`No ${labelOf(tab)} tasks${query && ` match “${query}”`}`, 'Select another state.') : html`
-            ${table('tasks', [['Task'], [tab === 'failed' ? 'Error' : 'Value', 'wide'],
+            ${tab === 'suspended' ? workflowTable(list) : table('tasks', [['Task'], [tab === 'failed' ? 'Error' : 'Value', 'wide'],
               ...columns.map((title, n) => [title, n === columns.length - 1 ? 'n' : 'wide'])],
-            list.map(row(cells, tab === 'failed', waits)))}
+            list.map(row(cells, tab === 'failed')))}
             <p class="note foot">${exact(list.length)} of ${tasks(Math.max(stats[tab], list.length))}${
               query && list.length === ROWS && '; more may match'}.
-              ${tab === 'failed' && html`<a href="failed.html">Group by error</a>`}</p>`}
+              ${tab === 'failed' && html`<a href="failed.html">Group by error</a>`}
+              ${stats.kind === 'workflow' && html`<a href="${workflowsPage({ workflow: name })}">Search its workflows</a>`}</p>`}
         </section>
         <aside class="section" aria-label="Timings and settings">
           ${durations && timings(durations)}
@@ -261,7 +246,7 @@ class Queue extends Page {
     const form = await openDialog({
       title: 'Add task',
       message: `Inserts a task into ${name}.`,
-      fields: [valueField(example?.value ?? {}), field('Delay', 'delay', '', 'none; or 30s, 5m, 2h')],
+      fields: [valueField(example?.value ?? example?.arguments ?? {}), field('Delay', 'delay', '', 'none; or 30s, 5m, 2h')],
       check: (values) => checkValue(values)
         || (Number.isNaN(parseDuration(values.get('delay') || '0')) && 'Delay: enter a duration such as 30s or 1h30m.'),
       commands: (values) => [put(values)],

@@ -18,11 +18,12 @@ const COLUMNS = [
   ['Waiting', 'n', 'waiting'],
   ['Latency', 'n wide', 'oldest'],
   ['Running', 'n wide', 'running'],
-  ['p95 run time', 'n wide optional'],
+  ['p95 run time', 'n wide spare'],
+  ['Suspended', 'n wide optional', 'suspended'],
   ['Scheduled', 'n wide optional', 'scheduled'],
   ['Retrying', 'n wide optional', 'retrying'],
   ['Blocked', 'n wide optional', 'blocked'],
-  ['Finished', 'n wide optional', 'finished'],
+  ['Finished', 'n wide spare', 'finished'],
   ['Dead-lettered', 'n', 'failed'],
 ]
 
@@ -38,11 +39,12 @@ const row = (ran) => (each) => html`
     ${number(each.waiting)}
     ${number(each.waiting || each.paused, 'wide', wait(each))}
     ${number(each.running, 'wide')}
-    ${number(ran.get(each.name), 'wide optional', ran.get(each.name) === undefined ? '–' : formatElapsed(ran.get(each.name)))}
+    ${number(ran.get(each.name), 'wide spare', ran.get(each.name) === undefined ? '–' : formatElapsed(ran.get(each.name)))}
+    ${number(each.suspended, 'wide optional')}
     ${number(each.scheduled, 'wide optional')}
     ${number(each.retrying, 'wide optional')}
     ${number(each.blocked, 'wide optional')}
-    ${number(each.finished, 'wide optional')}
+    ${number(each.finished, 'wide spare')}
     ${number(each.failed)}
   </tr>`
 

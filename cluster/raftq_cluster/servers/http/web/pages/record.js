@@ -1,20 +1,23 @@
 // One record of the job history: its outcome, arguments, steps, signals and attempts.
 import { html } from '../lib/html.js'
 import { exact, formatElapsed, formatTime, parseError, shellQuote } from '../lib/format.js'
-import { queue as queueName } from '../lib/icons.js'
-import { button, pageHeader, section, table } from '../lib/components.js'
+import { queue as queueName, state } from '../lib/icons.js'
+import { button, details, pageHeader, section, table } from '../lib/components.js'
 import { openDialog } from '../lib/dialog.js'
 import { runAction } from '../lib/progress.js'
 import { ApiError, modify } from '../lib/api.js'
 import { now } from '../lib/cluster.js'
 import { elapsed, functionOf, headlineOf, searchHistory, stateMark } from '../lib/history.js'
 import { historyPage, recordPage, taskPage } from '../lib/routes.js'
-import { mark, runAgainMessage, signalsSection, span, stepsSection, time } from '../lib/steps.js'
+import { runAgainMessage, time } from '../lib/steps.js'
+import { signalsOf, timelineSection, workflowBreadcrumb, workflowFacts } from '../lib/workflows.js'
 import { Page } from '../lib/page.js'
 import '../lib/traceback.js'
 
 const MAX_RECORDS = 20 // of one id
+const MARKS = { retried: 'warning', expired: 'gone', released: 'scheduled' }
 
+const asText = (text = '') => text // the values of steps and signals are JSON text
 const json = (value) => html`<pre class="call" tabindex="0">${JSON.stringify(value, null, 4)}</pre>`
 
 // A truncated field is the start of its JSON text.
@@ -34,37 +37,50 @@ function errorSection({ error }) {
 const whenAndWhere = ({ started, worker, release }) =>
   [started && time(started), worker, release && `release ${release}`].filter(Boolean).join(', ')
 
-const attemptsSection = (record) => section(record.is_workflow ? 'Runs' : 'Attempts', '', table('attempts',
+// Where an attempt lies between the job's creation and its end.
+function span({ started, ended }, record, kind) {
+  const share = (ms) => (98 * ms) / Math.max(1, record.ended - record.created)
+  const start = started || ended
+  return html`<svg class="span" width="160" height="12" aria-hidden="true">
+    <rect class="base" y="5" width="100%" height="2"/>
+    <rect class="${kind}" x="${share(start - record.created)}%" width="${Math.max(2, share(ended - start))}%" height="12" rx="2"/></svg>`
+}
+
+const attemptsSection = (record, attempts) => attempts.length > 0 && section('Attempts', '', table('attempts',
   [['Outcome'], ['Timeline', 'wide'], ['Duration', 'n']],
-  record.attempts.map((attempt) => html`
+  attempts.map((attempt) => html`
     <tr>
-      <td class="name fill">${mark(attempt.outcome)}
+      <td class="name fill">${state(MARKS[attempt.outcome] ?? attempt.outcome, attempt.outcome)}
         <p class="note">${whenAndWhere(attempt)}</p>
         ${attempt.error && html`<p><code>${headlineOf(attempt.error)}</code></p>`}</td>
       <td class="wide">${span(attempt, record, ['failed', 'retried', 'expired'].includes(attempt.outcome) && 'bad')}</td>
       <td class="n">${elapsed(attempt)}</td>
     </tr>`)))
 
-function details(record, others) {
-  const rows = {
-    Function: html`<a href="${historyPage({ queue: record.queue })}">${queueName(record.queue)}</a>`,
-    Key: record.key && html`<a href="${historyPage({ key: record.key })}">${record.key}</a>`,
-    'Results of': record.parents?.map((id) => html`<p><a class="id" href="${recordPage({ id })}">${id}</a></p>`),
-    Group: record.group,
-    Priority: record.priority,
-    Enqueued: time(record.created),
-    'Queue time': elapsed({ started: record.created, ended: record.attempts?.[0]?.started }),
-    Ended: time(record.ended),
-    'Kept until': formatTime(record.expires, now(), false),
-    'Same id': others.length > 0 && others.map((other) => html`
-      <p><a href="${recordPage(other)}">${other.state} ${formatTime(other.ended, now())}</a></p>`),
-  }
-  return html`<dl class="details">${Object.entries(rows).map(([name, value]) => value && html`
-    <dt>${name}</dt><dd>${value}</dd>`)}</dl>`
-}
+const relatedFacts = (record, others) => ({
+  'Results of': record.parents?.map((id) => html`<p><a class="id" href="${recordPage({ id })}">${id}</a></p>`),
+  'Kept until': formatTime(record.expires, now(), false),
+  'Same id': others.length > 0 && others.map((other) => html`
+    <p><a href="${recordPage(other)}">${other.state} ${formatTime(other.ended, now())}</a></p>`),
+})
+
+const jobDetails = (record, others) => details({
+  Function: html`<a href="${historyPage({ queue: record.queue })}">${queueName(record.queue)}</a>`,
+  Key: record.key && html`<a href="${historyPage({ key: record.key })}">${record.key}</a>`,
+  Parent: record.parent && html`<a class="id" href="${taskPage(record.parent)}">${record.parent}</a>`,
+  Group: record.group,
+  Priority: record.priority,
+  Enqueued: time(record.created),
+  'Queue time': elapsed({ started: record.created, ended: record.attempts?.[0]?.started }),
+  Ended: time(record.ended),
+  ...relatedFacts(record, others),
+})
+
+const resultOf = (record) => html`${contents('Result', record, 'result')}
+  ${record.result_omitted && section('Result', '', html`<p class="note">Not recorded: ${record.result_omitted}</p>`)}`
 
 function summary(record) {
-  const attempts = record.attempts?.filter(({ outcome }) => outcome !== 'released').length ?? 0
+  const attempts = record.is_workflow ? 0 : record.attempts?.filter(({ outcome }) => outcome !== 'released').length
   const parts = [
     `${formatElapsed(record.ended - record.created)} after it was enqueued`,
     attempts > 1 && `in ${exact(attempts)} attempts`,
@@ -95,34 +111,51 @@ class Record extends Page {
     const canRun = !record.truncated?.some((name) => name === 'value' || name === 'headers') && !record.parents
     return html`
       ${pageHeader({
-        breadcrumb: html`<a href="${historyPage({})}">History</a><span>/</span>
+        breadcrumb: record.is_workflow ? workflowBreadcrumb(record.queue) : html`<a href="${historyPage({})}">History</a><span>/</span>
           <a href="${historyPage({ queue: record.queue })}">${record.queue}</a>`,
-        title: html`${functionOf(record)} <span class="id">${record.id}</span>`,
+        title: html`${functionOf(record)} <span class="id">${(record.is_workflow && record.key) || record.id}</span>`,
         message: summary(record),
         actions: canRun && button('runAgain', 'Run again', { key: 'r', requires: `insert:${record.queue}` }),
       })}
+      ${record.is_workflow ? this.workflowView(record, others) : this.jobView(record, others)}`
+  }
+
+  jobView(record, others) {
+    return html`
       <div class="two job">
         <div>
           ${record.error && errorSection(record)}
           ${contents('Arguments', record, 'value')}
-          ${record.steps?.length > 0 && stepsSection(
-            record, record.truncated?.includes('steps') && 'only the first ones were recorded', (id) => recordPage({ id }))}
-          ${record.signals?.length > 0 && signalsSection(record)}
-          ${contents('Result', record, 'result')}
-          ${record.result_omitted && section('Result', '', html`<p class="note">Not recorded: ${record.result_omitted}</p>`)}
-          ${record.attempts?.length > 0 && attemptsSection(record)}
+          ${resultOf(record)}
+          ${attemptsSection(record, record.attempts ?? [])}
         </div>
         <aside class="section" aria-label="Details">
-          ${details(record, others)}
+          ${jobDetails(record, others)}
           <h3>CLI equivalent</h3>
           <rq-command line="${this.command('')}"></rq-command>
         </aside>
       </div>`
   }
 
+  // A workflow is claimed again after each wait. Only the claims whose leases expired are news.
+  workflowView(record, others) {
+    return html`
+      ${workflowFacts(record, relatedFacts(record, others))}
+      ${record.error && errorSection(record)}
+      ${timelineSection(record, record.truncated?.includes('steps') && 'only the first steps were recorded')}
+      ${signalsOf(record, asText)}
+      <div class="halves"><div>${contents('Arguments', record, 'value')}</div><div>${resultOf(record)}</div></div>
+      ${attemptsSection(record, record.attempts?.filter(({ outcome }) => outcome === 'expired') ?? [])}
+      <div class="section"><rq-command line="${this.command('')}"></rq-command></div>`
+  }
+
   afterRender() {
+    const { record } = this.data
     const traceback = this.querySelector('rq-traceback')
-    if (traceback) traceback.text = parseError(this.data.record.error).traceback
+    if (traceback) traceback.text = parseError(record.error).traceback
+    const steps = this.querySelector('rq-workflow-timeline')
+    if (steps) steps.timeline = { workflow: record, from: record.created, to: record.ended, json: asText }
+    if (record.is_workflow) this.selectMenu('workflows')
   }
 
   command(options) { return `raftq history --id ${shellQuote(this.jobId)} ${options}`.trim() }

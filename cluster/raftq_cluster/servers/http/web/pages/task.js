@@ -4,11 +4,12 @@ import {
   ago, argumentsOf, celeryCall, clock, exact, formatDuration, formatTime, line, parseError, shellQuote, valuePreview,
 } from '../lib/format.js'
 import { icon, state as mark } from '../lib/icons.js'
-import { button, pageHeader, section, waitReason } from '../lib/components.js'
+import { button, details, pageHeader, section, waitReason } from '../lib/components.js'
 import { checkValue, openDialog, valueField, valueOf } from '../lib/dialog.js'
 import { cancel, describe, requeue } from '../lib/actions.js'
 import { move, remove, retryTasks } from '../lib/bulk.js'
 import { runAction } from '../lib/progress.js'
+import '../lib/output.js'
 import '../lib/traceback.js'
 import '../lib/timeline.js'
 import { get, modify, parse, read } from '../lib/api.js'
@@ -19,19 +20,24 @@ import { dependencyGraph } from '../lib/dependencies.js'
 import { baseQueue, resultQueue } from '../lib/model.js'
 import { errorPage, queuePage, recordPage, taskPage } from '../lib/routes.js'
 import { recordsOrNone } from '../lib/history.js'
+import { sendSignal } from '../lib/signals.js'
+import { progressOf, statusOf, workflowOf } from '../lib/workflow-list.js'
 import {
-  cancelWorkflow, confirmRetry, fork, sendSignal, stuckNotice, timelineSections, waitsText, workflowActions, workflowOf,
+  cancelWorkflow, confirmRetry, fork, signalsOf, stuckNotice, timelineSection, workflowActions, workflowBreadcrumb, workflowFacts,
 } from '../lib/workflows.js'
 import { Page } from '../lib/page.js'
 
 const MAX_DEPENDENTS = 5
 const MAX_DEPENDENCIES = 50 // ids per URL
+const MANY_STEPS = 1000
 
 const breadcrumbOf = (base, state) => html`
   <a href="queues.html">Queues</a><span>/</span><a href="${queuePage(base, state)}">${base}</a>`
 const titleOf = (name, id) => html`${name} <span class="id">${id}</span>`
 
 const indented = (value) => JSON.stringify(value, null, 4).replaceAll('\n', '\n    ')
+
+const jsonOf = (value, indent) => (value === null || value === undefined ? '' : JSON.stringify(value, null, indent))
 
 const errorSection = (task, similar, isRaw) => {
   const { type, message, traceback } = parseError(task.err)
@@ -78,6 +84,10 @@ function dependencySection(data) {
 const isHeartbeat = (event) => ['changed', 'renewed'].includes(event?.kind)
 const condensed = (events) => events.filter((event, n) =>
   !(isHeartbeat(event) && isHeartbeat(events[n + 1]) && event.by === events[n + 1].by))
+
+// A workflow is claimed and released for each of its waits, which its timeline shows better.
+const ROUTINE = ['claimed', 'released', 'renewed', 'changed', 'arrived', 'retried']
+const withoutRoutine = ({ events, since }) => ({ events: events.filter(({ kind }) => !ROUTINE.includes(kind)), since })
 
 const historySection = ({ events, since }, created) => section('History', '', html`
   ${events.some(({ kind }) => kind === 'claimed') && html`<rq-timeline></rq-timeline>`}
@@ -132,6 +142,7 @@ const SUMMARIES = {
   scheduled: (task) => `for ${formatTime(task.at, now())}:`,
   retrying: (task) => `at ${formatTime(task.at, now())}:`,
   blocked: () => 'because',
+  suspended: () => '',
   running: (task) => `${task.claimed_at ? `for ${formatDuration(now() - task.claimed_at)}, ` : ''}by ${task.claimant}`,
   finished: (task) => ago(task.modified, now()),
   cancelled: (task) => (hasEnded(task) ? `${ago(task.modified, now())}: ${task.cancelled}` : `while ${task.claimant} was running it; it has not stopped yet`),
@@ -150,9 +161,11 @@ class Task extends Page {
     return this.known.history
   }
 
-  // The request reads the journal, which changes without the task only while that runs.
+  // The request reads the journal. One that is long, or has ended, is read again only when the task has changed.
   async workflowOf({ id, version }, state) {
-    if (this.journal?.version !== version || state === 'running') {
+    const { workflow: known, version: knownVersion } = this.journal ?? {}
+    const isSettled = known?.ended || (known?.steps?.length > MANY_STEPS && state !== 'running')
+    if (!isSettled || knownVersion !== version || known.state !== state) {
       try {
         this.journal = { version, workflow: await workflowOf(id) }
       } catch (error) {
@@ -188,7 +201,7 @@ class Task extends Page {
     const history = await this.historyOf(task)
     const base = baseQueue(task.queue)
     const { state } = task
-    this.isPolled = ['waiting', 'scheduled', 'retrying', 'blocked'].includes(state) // the reason contains times
+    this.isPolled = ['waiting', 'scheduled', 'retrying', 'blocked', 'suspended'].includes(state) // the reason contains times
     const reason = this.isPolled && await read(`${this.address}/reason`)
     const dependencies = state === 'blocked' ? await this.dependenciesOf(task) : []
     const dependents = await read('/v1/tasks', { after: task.id, limit: MAX_DEPENDENTS, omit_values: true })
@@ -202,37 +215,65 @@ class Task extends Page {
     const { task, history, state, reason, base, workflow } = data
     if (!task) return gone(data)
     const name = celeryCall(task.value)?.name ?? base.split('/').at(-1)
-    const awaited = workflow && state === 'scheduled' && waitsText(workflow)
-    const isStuck = !!workflow?.waits?.problem
+    if (workflow) return this.workflowView(data, name)
     return html`
       ${pageHeader({
         breadcrumb: breadcrumbOf(base, state),
         title: titleOf(name, task.id),
-        message: awaited
-          ? html`${mark(state, 'waiting')} for ${awaited}.`
-          : html`${state === 'failed' && task.cancelled ? mark(state, 'failed') : mark(state)} ${SUMMARIES[state](task)} ${reason && waitReason(isStuck ? { text: reason.text } : reason)}`,
+        message: html`${state === 'failed' && task.cancelled ? mark(state, 'failed') : mark(state)} ${SUMMARIES[state](task)} ${reason && waitReason(reason)}`,
         actions: this.actionsFor(state, task, base),
       })}
-      ${isStuck && stuckNotice(workflow, reason)}
       <div class="two job">
         <div>
-          ${task.err && !isStuck && errorSection(task, data.similar, this.isRaw)}
-          ${state === 'finished' && resultSection(task)}
+          <div>${task.err && errorSection(task, data.similar, this.isRaw)}${state === 'finished' && resultSection(task)}</div>
+          ${task.kind && html`<rq-output></rq-output>`}
           ${valueSection(task, name)}
-          ${workflow && timelineSections(workflow)}
           ${(data.dependencies.length > 0 || data.dependents.tasks.length > 0) && dependencySection(data)}
           ${historySection(history, task.created)}
         </div>
         <aside class="section" aria-label="Details">
-          ${details(task, base)}
+          ${taskDetails(task, base)}
           <h3>CLI equivalent</h3>
           <rq-command line="${line('raftq get', [task.id])}"></rq-command>
         </aside>
       </div>`
   }
 
+  // Each optional part has a wrapper, so that the elements with a state of their own keep their positions.
+  workflowView(data, name) {
+    const { task, history, state, reason, base, workflow } = data
+    const isStuck = !!workflow.waits?.problem
+    const isHeldUp = reason && ['waiting', 'blocked'].includes(workflow.state)
+    return html`
+      ${pageHeader({
+        breadcrumb: workflowBreadcrumb(base),
+        title: titleOf(name, workflow.key || task.id),
+        message: html`${statusOf(workflow)}${isHeldUp && html`: ${waitReason(reason)}`}`,
+        actions: workflowActions(workflow, task),
+      })}
+      <div>
+        ${isStuck && stuckNotice(workflow, reason)}
+        ${workflowFacts(workflow, {
+          'Next attempt': state === 'retrying' && formatTime(workflow.waits?.failing?.at ?? task.at, now()),
+          Progress: progressOf(workflow),
+        })}
+        ${task.err && !isStuck && state !== 'retrying' && errorSection(task, data.similar, this.isRaw)}
+      </div>
+      <div>${timelineSection(workflow, workflow.truncated && 'incomplete')}</div>
+      <rq-output></rq-output>
+      ${signalsOf(workflow, jsonOf)}
+      <div class="halves">
+        <div>${valueSection(task, name)}${state === 'finished' && resultSection(task)}${headerList(task)}</div>
+        <div>
+          ${(data.dependencies.length > 0 || data.dependents.tasks.length > 0) && dependencySection(data)}
+          ${historySection(withoutRoutine(history), task.created)}
+          <rq-command line="${line('raftq get', [task.id])}"></rq-command>
+        </div>
+      </div>`
+  }
+
   afterRender() {
-    const { task, history, state } = this.data
+    const { task, history, state, workflow } = this.data
     const traceback = this.querySelector('rq-traceback')
     if (traceback) {
       traceback.text = parseError(task.err).traceback
@@ -240,10 +281,16 @@ class Task extends Page {
     }
     const timeline = this.querySelector('rq-timeline')
     if (timeline) timeline.timeline = timelineOf(history, ['failed', 'finished', 'cancelled'].includes(state))
+    const steps = this.querySelector('rq-workflow-timeline')
+    if (steps) {
+      steps.timeline = { workflow, from: task.created, to: workflow.ended || now(), json: (value) => jsonOf(value, 2) }
+    }
+    const output = this.querySelector('rq-output')
+    if (output) output.task = { id: task.id, version: task.version, isRunning: state === 'running', steps: workflow?.steps }
+    if (workflow) this.selectMenu('workflows')
   }
 
   actionsFor(state, { queue, value, key, cancelled }, base) {
-    if (this.data.workflow) return workflowActions(this.data.workflow, this.data.task)
     if (this.data.task.kind === 'workflow') return [] // its journal cannot be read now, or not with this token
     const back = `delete:${queue} insert:${base}`
     const editing = state === 'failed' ? `change:${queue} ${back}` : `change:${queue}`
@@ -285,7 +332,7 @@ class Task extends Page {
 
   delete() { return this.perform(remove([{ ids: [this.taskId] }])) }
 
-  signal(button) { return this.perform(sendSignal(button)) }
+  signal({ value }) { return this.perform(sendSignal(this.data.workflow, JSON.parse(value)[1])) }
   cancelWorkflow() { return this.perform(cancelWorkflow(this.data.workflow)) }
   fork() { return fork(this.data.workflow) }
 
@@ -352,26 +399,27 @@ class Task extends Page {
   }
 }
 
-const details = (task, base) => {
-  const { progress, parent } = task.value?.['#'] ?? {}
-  const all = [
-    ['Progress', progress !== undefined && (typeof progress === 'string' ? progress : JSON.stringify(progress))],
-    ['Queue', html`<a href="${queuePage(base)}">${base}</a>`],
-    ['Key', task.key && `${task.key}${task.replaced ? ' (a later task has it now)' : ''}`],
-    ['Parent', typeof parent === 'string' && html`<a class="id" href="${taskPage(parent)}">${parent}</a>`],
-    ['Group', task.group],
-    ['Inserted', formatTime(task.created, now())],
-    ['Modified', formatTime(task.modified, now())],
-    ['Attempts', exact(attemptsOf(task))],
-    ['Claims', exact(task.claims)],
-    ['Expired leases', task.expired_leases > 0 && exact(task.expired_leases)],
-    ['Priority', task.priority !== 0 && exact(task.priority)],
-    ['Version', exact(task.version)],
-  ]
-  const headers = Object.entries(task.headers ?? {})
-  return html`<dl class="details">${all.map(([name, value]) => value && html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>
-    ${headers.length > 0 && html`<h3>Headers</h3><dl class="details headers">${
-      headers.map(([name, value]) => html`<dt><code>${name}</code></dt><dd><code>${value}</code></dd>`)}</dl>`}`
+function headerList({ headers = {} }) {
+  const entries = Object.entries(headers)
+  return entries.length > 0 && html`<h3>Headers</h3><dl class="details headers">${
+    entries.map(([name, value]) => html`<dt><code>${name}</code></dt><dd><code>${value}</code></dd>`)}</dl>`
 }
+
+const taskDetails = (task, base) => html`
+  ${details({
+    Progress: progressOf({ progress: task.value?.['#']?.progress }),
+    Queue: html`<a href="${queuePage(base)}">${base}</a>`,
+    Key: task.key && `${task.key}${task.replaced ? ' (a later task has it now)' : ''}`,
+    Parent: task.parent && html`<a class="id" href="${taskPage(task.parent)}">${task.parent}</a>`,
+    Group: task.group,
+    Inserted: formatTime(task.created, now()),
+    Modified: formatTime(task.modified, now()),
+    Attempts: exact(attemptsOf(task)),
+    Claims: exact(task.claims),
+    'Expired leases': task.expired_leases > 0 && exact(task.expired_leases),
+    Priority: task.priority !== 0 && exact(task.priority),
+    Version: exact(task.version),
+  })}
+  ${headerList(task)}`
 
 customElements.define('rq-task', Task)

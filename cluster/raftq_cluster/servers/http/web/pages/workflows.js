@@ -1,0 +1,89 @@
+// Workflows: the live and the ended ones in one list. The filters are in the URL, so a list can be shared as a link.
+import { html } from '../lib/html.js'
+import { exact, line, shellQuote } from '../lib/format.js'
+import { labelOf } from '../lib/icons.js'
+import { empty, pageHeader } from '../lib/components.js'
+import { queues } from '../lib/cluster.js'
+import { gapNotices } from '../lib/history.js'
+import { workflowsPage } from '../lib/routes.js'
+import { listWorkflows, workflowTable } from '../lib/workflow-list.js'
+import { Page } from '../lib/page.js'
+
+const MAX_ROWS = 50
+const LIVE = ['running', 'suspended', 'retrying', 'waiting', 'scheduled', 'blocked']
+const STATES = [...LIVE, 'failed', 'finished', 'cancelled']
+const FIELDS = ['key_prefix', 'workflow', 'group', 'state']
+const FLAGS = { key_prefix: '--key-prefix', group: '--group', state: '--state' }
+
+const form = (filters, functions) => html`
+  <form class="filters history-search" role="search">
+    <label class="field text">Key starts with<input type="text" name="key_prefix" value="${filters.key_prefix}"></label>
+    <label class="field">Function
+      <input type="text" name="workflow" value="${filters.workflow}" list="functions" placeholder="all"></label>
+    <datalist id="functions">${functions.slice(0, MAX_ROWS).map(({ name }) => html`<option value="${name}"></option>`)}</datalist>
+    <label class="field">Group<input type="text" name="group" value="${filters.group}" placeholder="all"></label>
+    <label class="field">State<select name="state"><option value="">all</option>${STATES.map((name) => html`
+      <option ${name === filters.state && html`selected`}>${name}</option>`)}</select></label>
+    <button class="primary" type="submit">Search</button>
+  </form>`
+
+const commandOf = (filters) => line('raftq workflows', filters.workflow ? [filters.workflow] : [],
+  Object.entries(FLAGS).filter(([name]) => filters[name]).map(([name, flag]) => `${flag} ${shellQuote(filters[name])}`).join(' '))
+
+const counted = (n, more = '') => `${n ? exact(n) : 'No'}${more} ${n === 1 && !more ? 'workflow' : 'workflows'}`
+
+class Workflows extends Page {
+  needsQueues = true
+  filters = Object.fromEntries(FIELDS.filter((name) => this.params.get(name)).map((name) => [name, this.params.get(name)]))
+  cursor = this.params.get('cursor') ?? undefined
+
+  connectedCallback() {
+    super.connectedCallback()
+    const search = () => {
+      const fields = [...new FormData(this.querySelector('form'))]
+      location.href = workflowsPage(Object.fromEntries(fields.map(([name, value]) => [name, value.trim()])))
+    }
+    this.addEventListener('submit', search)
+    this.addEventListener('change', ({ target }) => target.name === 'state' && search())
+  }
+
+  async load() {
+    const list = listWorkflows({ ...this.filters, cursor: this.cursor }, MAX_ROWS).catch((error) => {
+      if (error.code !== 'invalid') throw error
+      return { workflows: [], gaps: [], refusal: error.message } // keeps the form, to correct it
+    })
+    const [page, all] = await Promise.all([list, queues()])
+    return { ...page, functions: all.filter(({ kind }) => kind === 'workflow') }
+  }
+
+  view({ workflows, next, gaps, refusal, functions }) {
+    const isFiltered = Object.keys(this.filters).length > 0
+    const total = (state) => functions.reduce((sum, counts) => sum + (counts[state] ?? 0), 0)
+    const live = LIVE.reduce((sum, state) => sum + total(state), 0)
+    const counts = [...LIVE, 'failed'].filter(total).map((state, n) => html`${n > 0 && ', '}<a href="${workflowsPage({ state })}"><b>${
+      exact(total(state))}</b> ${labelOf(state)}</a>`)
+    return html`
+      ${pageHeader({
+        title: isFiltered ? `${counted(workflows.length, next && workflows.length ? '+' : '')} found` : `${counted(live)} in progress`,
+        message: html`${!isFiltered && counts.length > 0 && html`${counts}. `}Live and ended workflows, newest first.`,
+        actions: html`<a class="button" href="approvals.html">Approvals</a>`,
+      })}
+      ${form(this.filters, functions)}
+      <div>${gapNotices(gaps)}</div>
+      ${workflows.length ? workflowTable(workflows) : this.nothing(isFiltered, next, refusal)}
+      <div class="foot commands">
+        ${next && html`<p><a class="button" href="${workflowsPage({ ...this.filters, cursor: next })}">Older workflows</a></p>`}
+        <rq-command line="${commandOf(this.filters)}"></rq-command>
+      </div>`
+  }
+
+  nothing(isFiltered, next, refusal) {
+    if (refusal) return empty('Invalid filter', refusal)
+    if (next) return empty('No match among the newest workflows', 'Older ones have not been searched yet.')
+    return isFiltered
+      ? empty('No workflow matches', 'Try fewer filters.')
+      : empty('No workflows yet', 'A function with @app.workflow appears here when it is enqueued.')
+  }
+}
+
+customElements.define('rq-workflows', Workflows)
