@@ -15,6 +15,7 @@ from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 
+from bench_table.rows import number
 from free_ports import free_ports
 from local_cluster import LocalCluster
 
@@ -54,7 +55,7 @@ def compare(
 def _row(quantity: Quantity, system: str, samples: Mapping[str, list[float]]) -> dict[str, Any]:
     values = samples[system]
     median = statistics.median(values)
-    notes = [f"{min(values):.6g} to {max(values):.6g}"]
+    notes = [f"{number(min(values))} to {number(max(values))}"] if len(values) > 1 else []
     if system not in BUILDS:
         ours = [build for build in BUILDS if build in samples]
         notes += [f"{build}: x{statistics.median(samples[build]) / median:.2f}" for build in ours]

@@ -165,6 +165,8 @@ def watch(jobs: int, worker: "subprocess.Popen[bytes]") -> float:
         if time.perf_counter() > give_up_at_s or worker.poll() is not None:
             raise SystemExit(f"{LIBRARY}: {count} jobs are left")
         time.sleep(POLL_S)
+    if not first_left:
+        raise SystemExit(f"{LIBRARY}: the jobs ended too soon to be timed: use a larger --scale")
     return first_left / (time.perf_counter() - first_s)
 
 
