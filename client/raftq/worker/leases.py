@@ -503,8 +503,8 @@ def _remaining_s(task: Task) -> float:
 class _Write(NamedTuple):
     lease: Lease
     change: Change
-    value: object  # the latest of the handler, even if an earlier change has written it
-    status: object
+    value: Any  # the latest of the handler, even if an earlier change has written it
+    status: Any
 
     def mark_written(self) -> None:
         self.lease.written, self.lease.written_status = self.value, self.status
