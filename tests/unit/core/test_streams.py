@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from tests.support.state_machine import moves
 from tests.support.state_machine.task_table import LEASE_MS, NO_ROOM
 from tests.support.state_machine.workflow_table import (
     JOBS,
@@ -100,6 +101,20 @@ def test_claim_marks_retry_once_and_shuts_out_the_earlier_claim(table):
     assert table.refused(request(op.Emit("job", 1, 1, [b"2"])))[0].reason == "claimed"
     table.accepted(op.Emit("job", 3, 0, [b"3"]))
     assert stream(table) == [("output", "", b"1"), ("retry", "", b""), ("output", "", b"3")]
+
+
+def test_import_keeps_stream_with_its_size_and_the_offset_of_its_holder(table):
+    emitting(table)
+    table.pass_ms(LEASE_MS)
+    table.claim_one(JOBS)
+    table.accepted(op.Emit("job", 2, 0, [b"2" * 5_000, b"3"]))
+    other = WorkflowTable()
+    for step in moves.cut(table.machine).steps():
+        other.do(step)
+    for each in (table, other):
+        each.accepted(op.Emit("job", 2, 2, [b"4"]))
+    assert stream(other) == stream(table)
+    assert other.machine.logs["job"].stream_bytes == table.machine.logs["job"].stream_bytes
 
 
 def test_claim_of_workflow_marks_nothing(table):
