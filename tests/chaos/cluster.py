@@ -47,7 +47,10 @@ class Node:
 
 
 class ChaosCluster:
-    """``places`` beyond ``count`` are for nodes that come later. ``report`` takes what must not happen."""
+    """``places`` beyond ``count`` are for nodes that come later. ``report`` takes what must not happen.
+
+    With ``has_disks``, each node has a small disk of its own. Otherwise, only the node ``small_disk`` has.
+    """
 
     def __init__(
         self,
@@ -58,6 +61,7 @@ class ChaosCluster:
         report: Callable[[str], None],
         *,
         has_disks: bool,
+        small_disk: str = "",
         mutant: str = "",
         snapshot_bytes: int = SNAPSHOT_BYTES,
     ) -> None:
@@ -65,6 +69,7 @@ class ChaosCluster:
         self.network = network
         self.count = count
         self.has_disks = has_disks
+        self._small_disk = small_disk
         self._mutant = mutant
         self._snapshot_bytes = snapshot_bytes
         self._report = report
@@ -84,7 +89,8 @@ class ChaosCluster:
 
     def _make(self, id_: str, *flags: str) -> Node:
         place = self._free.pop(0)
-        disk = Disk(self._folder / f".{id_}", self._folder / id_, is_mounted=self.has_disks)
+        is_mounted = self.has_disks or id_ == self._small_disk
+        disk = Disk(self._folder / f".{id_}", self._folder / id_, is_mounted=is_mounted)
         disk.open()
         clock = self._folder / f"{id_}.clock"
         namespace = self.network.namespace(place)
@@ -93,7 +99,7 @@ class ChaosCluster:
         own = (
             *self.network.flags(place), "--node-id", id_,
             "--snapshot-bytes", str(self._snapshot_bytes), "--drain", "3s",
-            *(("--min-disk-free-bytes", str(MIN_FREE_BYTES)) if self.has_disks else ()),
+            *(("--min-disk-free-bytes", str(MIN_FREE_BYTES)) if is_mounted else ()),
         )  # fmt: skip
         if namespace:  # others could connect: peers show certificates
             own += self._certificate(id_)

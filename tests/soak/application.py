@@ -1,4 +1,4 @@
-"""The application under test: a shop with jobs, a schedule and a workflow.
+"""The application under test: a shop with jobs, a schedule and workflows.
 
 Its retention periods are short, so that its data reaches a plateau within minutes.
 """
@@ -9,6 +9,7 @@ import os
 import random
 import secrets
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +26,9 @@ FIRST_DUE: Final = "first_due"  # the header field with the first tick that a jo
 KEEP_S: Final = 180  # also how long a key deduplicates
 HISTORY_S: Final = 300
 UNDO_OF: Final = {"reserve": "unreserve", "pay": "refund"}  # in the order of the steps
+AFTER_REVIEW: Final = ("review", "label", *UNDO_OF.values())  # steps that follow the patches
+CHUNKS: Final = 20  # that a run emits
+QUOTE_STEPS: Final = 3
 _TICK_EXPIRES_S: Final = 3_600
 _FAILURE_RATE: Final = 0.05
 
@@ -96,15 +100,32 @@ def _step(item: str, step: str, *inputs: str) -> str:
     return result
 
 
+async def _emit(emit: Callable[[str], None], result: str, seconds: float) -> str:
+    """Emit the result of a run with a counter, for long enough for a kill to hit it. Some runs fail halfway."""
+    for number in range(CHUNKS):
+        emit(f"{result} {number}")
+        await asyncio.sleep(seconds / CHUNKS)
+        if number == CHUNKS // 2:
+            _fail_sometimes()
+    return result
+
+
+async def answer(item: str, payload: str) -> str:
+    result = await _emit(raftq.current_job().emit, _step(item, "answer"), 4)
+    _store_receipt(item=item, payload=payload)
+    return result
+
+
+def estimate(item: str, number: int) -> str:
+    return _step(item, f"estimate-{number}")
+
+
 def reserve(item: str) -> str:
     return _step(item, "reserve")
 
 
 async def pay(item: str, reservation: str) -> str:
-    _fail_sometimes()
-    result = _step(item, "pay", reservation)
-    await asyncio.sleep(1)  # long enough for a kill to hit it
-    return result
+    return await _emit(raftq.current_step().emit, _step(item, "pay", reservation), 1)
 
 
 def unreserve(reservation: str) -> None:
@@ -124,6 +145,10 @@ async def pack(parcel: tuple[str, int, str]) -> str:
     return _step(item, f"pack-{number}", payment)
 
 
+def label(item: str) -> str:
+    return _step(item, "label")
+
+
 async def ship(item: str, payload: str, results: list[str]) -> None:
     _step(item, "ship", *results)
     _store_receipt(item=item, payload=payload)
@@ -136,10 +161,12 @@ class Shop:
         app = self.app = raftq.App(path, client)
         common: dict[str, Any] = {"history": HISTORY_S, "keep": KEEP_S}
         self.charge = app.job(**common)(charge)
+        self.answer = app.job(**common)(answer)
         self.sync = app.job(max_running=MAX_RUNNING, **common)(sync)
         self.notify = app.job(rate=f"{RATE}/s", **common)(notify)
         app.job(schedule=f"{TICK_S}s", expires=_TICK_EXPIRES_S, history=HISTORY_S)(tick)
         pack_job, ship_job = app.job(history=HISTORY_S)(pack), app.job(history=HISTORY_S)(ship)
+        estimate_job = app.job(history=HISTORY_S)(estimate)
 
         async def order(flow: raftq.AsyncFlow, item: str, payload: str) -> None:
             reservation = await flow.options(undo=unreserve).step(reserve, item)
@@ -153,6 +180,20 @@ class Shop:
             await flow.sleep("1s")
             if not await flow.receive("approved", bool):
                 raise DeclinedError(item)
+            results.append(await flow.step(label, item))
             await flow.enqueue(ship_job, item, payload, results)
 
+        async def quote(flow: raftq.AsyncFlow, item: str, payload: str) -> list[str]:
+            """It has no undos, so it can be forked at each of its ``QUOTE_STEPS``."""
+            results = [
+                await flow.step(estimate, item, 1),
+                await flow.child(estimate_job, item, 2),
+                await flow.step(estimate, item, 3),
+            ]
+            if not await flow.receive("approved", bool):
+                raise DeclinedError(item)
+            await flow.enqueue(ship_job, item, payload, results)
+            return results
+
         self.order = app.workflow(**common)(order)
+        self.quote = app.workflow(**common)(quote)

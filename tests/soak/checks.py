@@ -6,10 +6,11 @@ A check yields its findings as ``KIND: DETAILS``, and counts its evidence; see `
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
+from math import inf
 from typing import Final, TypeVar
 
 from tests.chaos.guarantees import Guarantee
-from tests.soak.application import MAX_RUNNING, RATE, TICK_S, UNDO_OF
+from tests.soak.application import AFTER_REVIEW, CHUNKS, MAX_RUNNING, RATE, TICK_S, UNDO_OF
 from tests.soak.events import (
     Acknowledged,
     Cancelled,
@@ -17,14 +18,22 @@ from tests.soak.events import (
     Deduplicated,
     Deleted,
     Delivered,
+    DiskFilled,
     Drained,
     Events,
+    Fault,
     Finding,
+    Forked,
     LoadEnded,
+    Output,
     Ran,
+    Request,
     Restored,
+    Returned,
+    RolledBack,
     Searched,
     Stepped,
+    Streamed,
     Submitted,
     Ticked,
 )
@@ -48,6 +57,11 @@ GUARANTEES: Final = (
     Guarantee("A workflow's step has one result", "step results", ("step has two results",)),
     Guarantee("Only failed workflows are undone, newest step first", "undone steps", ("wrong undo",)),
     Guarantee("Workflows end as signalled, across deploys", "workflows across a deploy", ("workflow failed",)),
+    Guarantee("A stream has no gaps or duplicates, on any node", "streams resumed after a kill", ("broken stream",)),
+    Guarantee("A reader keeps only the output of the run that counts", "retries in streams", ("wrong output",)),
+    Guarantee("A fork starts once, and reuses exactly the earlier steps", "forks", ("wrong fork",)),
+    Guarantee("Older code reports a newer workflow, and leaves it alone", "rollbacks", ("wrong rollback",)),
+    Guarantee("A full disk stops only its node, until it is freed", "full disks", ("full disk",)),
     Guarantee("The history has each record, or reports a gap", "records found", ("wrong history",)),
     Guarantee("A restored backup has exactly the stored backlog", "restored tasks", ("backup failed",)),
     Guarantee("No resource keeps growing (needs 30 minutes)", "trends", ("keeps growing",)),
@@ -68,7 +82,7 @@ def check(events: Events) -> tuple[list[str], Counter[str]]:
         evidence[counted.evidence] += counted.count
     findings = [finding.text for finding in events[Finding]]
     for each in (_deliveries, _deletes, _keys, _concurrency, _rate, _schedules, _order, _steps,
-                 _undos, _history, _backups, _growth):  # fmt: skip
+                 _undos, _streams, _outputs, _forks, _rollbacks, _disks, _history, _backups, _growth):  # fmt: skip
         findings += each(events, evidence)
     return findings, evidence
 
@@ -208,6 +222,90 @@ def _undos(events: Events, evidence: Counter[str]) -> Iterator[str]:
             yield f"wrong undo: {item} was approved, but ran {undos}"
         elif item in failed and events[Drained] and undos != expected:
             yield f"wrong undo: {item} ran {undos} instead of {expected}"
+
+
+def _streams(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    kills = [it for it in events[Fault] if it.name in {"kill", "kill_minority"}]
+    for it in events[Streamed]:
+        evidence["streams resumed after a kill"] += any(
+            kill.began_s <= at_s <= kill.at_s for kill in kills for at_s in it.broken_s
+        )
+        cursors = [event.cursor for event in it.in_python[:-1]]
+        if cursors != list(range(1, len(cursors) + 1)):
+            yield f"broken stream: {it.item} has the cursors {cursors}"
+        if it.in_python != it.over_http:
+            yield f"broken stream: the readers of {it.item} got different events"
+
+
+def _outputs(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    """Between two retries of a step, all chunks are of one run. The run whose result was used is last, and complete."""
+    used = {result for it in events[Stepped] for result in it.inputs if " pay " in result}
+    used_by_item = _grouped(used | {it.result for it in events[Returned]}, lambda it: it.split()[0])
+    for it in events[Streamed]:
+        evidence["retries in streams"] += sum(event.type == "retry" for event in it.in_python)
+        kept = []
+        for of_step in _grouped(it.in_python, lambda event: event.step).values():
+            attempts = _attempts(of_step)
+            kept += attempts[-1]
+            for chunks in filter(None, attempts):
+                if chunks != _chunks_of(chunks[0].rpartition(" ")[0])[: len(chunks)]:
+                    yield f"wrong output: an attempt of {it.item} has the chunks {chunks}"
+        for result in used_by_item.get(it.item, ()):
+            if kept != _chunks_of(result):
+                yield f"wrong output: the result is {result!r}, but a reader keeps {kept}"
+
+
+def _attempts(events: list[Output]) -> list[list[str]]:
+    attempts: list[list[str]] = [[]]
+    for event in events:
+        if event.type == "retry":
+            attempts.append([])
+        elif event.type == "chunk":
+            attempts[-1].append(event.value)
+    return attempts
+
+
+def _chunks_of(result: str) -> list[str]:
+    return [f"{result} {number}" for number in range(CHUNKS)]
+
+
+def _forks(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    """No two runs of a step have the same result."""
+    evidence["forks"] = len(events[Forked])
+    for it in events[Forked]:
+        if len(set(it.ids)) > 1:
+            yield f"wrong fork: {it.item} has the forks {it.ids}"
+        reused = [number for number, result in enumerate(it.after, 1) if result in it.before]
+        if reused != list(range(1, it.step)):
+            yield f"wrong fork: {it.item} was forked at step {it.step}, and reused {reused}"
+
+
+def _rollbacks(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    """A workflow that has run ``review-N`` has taken a patch that the releases before N lack."""
+    evidence["rollbacks"] = len(events[RolledBack])
+    for held in events[RolledBack]:
+        if not held.is_reported:
+            yield f"wrong rollback: {held.item} was not reported as incompatible"
+    for item, runs in _grouped(events[Stepped], lambda it: it.item).items():
+        policies = [int(it.step.partition("-")[2]) for it in runs if it.step.startswith("review")]
+        for it in runs:
+            if it.step.startswith(AFTER_REVIEW) and it.release < max(policies, default=0):
+                yield f"wrong rollback: release {it.release} ran {it.step} of {item} after policy {max(policies)}"
+
+
+def _disks(events: Events, evidence: Counter[str]) -> Iterator[str]:
+    """The other nodes get half of the time to take over."""
+    evidence["full disks"] = len(events[DiskFilled])
+    enqueued_s = [it.at_s for it in events[Request] if (it.verb, it.outcome) == ("put", "done")]
+    ended_s = events[LoadEnded][0].at_s if events[LoadEnded] else inf
+    for it in events[DiskFilled]:
+        since_s = (it.began_s + it.freed_s) / 2
+        if it.freed_s < ended_s and not any(since_s < at_s < it.freed_s for at_s in enqueued_s):
+            yield "full disk: the other nodes accepted no new task"
+        if not it.is_noticed:
+            yield "full disk: no node reported it"
+        if not it.has_recovered:
+            yield "full disk: the node did not recover when space was freed"
 
 
 def _history(events: Events, evidence: Counter[str]) -> Iterator[str]:

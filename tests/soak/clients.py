@@ -11,16 +11,20 @@ from random import Random
 from typing import Any, Final
 
 import raftq
-from tests.soak.application import HISTORY_S, LEASE_S, RECEIPTS, Shop, payload_of
+from tests.soak.application import HISTORY_S, LEASE_S, QUOTE_STEPS, RECEIPTS, Shop, payload_of
 from tests.soak.events import (
     Acknowledged,
     Cancelled,
     Deduplicated,
     Deleted,
     Delivered,
+    Forked,
+    Returned,
     Searched,
     Ticked,
 )
+from tests.soak.rollbacks import comes_to
+from tests.soak.streams import Readers
 from tests.soak.traffic import TRANSIENT, NoProgressError, Traffic
 from tests.soak.workers import APP_OF
 
@@ -48,8 +52,8 @@ class Clients:
         self._began_s = time.monotonic()
         self.client = raftq.AsyncClient(url, timeout=_TIMEOUT_S)
         self._for_jobs = raftq.Client(url, timeout=_TIMEOUT_S)
-        shops = {path: Shop(path, self._for_jobs) for path in set(APP_OF.values())}
-        self._shops = [shops[path] for path in APP_OF.values()]  # one for each worker
+        self.shops = {path: Shop(path, self._for_jobs) for path in set(APP_OF.values())}
+        self._readers = Readers(traffic, node_urls, seed)
         self._unsearched: dict[str, raftq.Task] = {}  # receipts, by item
 
     def producers(self) -> list[Coroutine[Any, Any, None]]:
@@ -59,7 +63,9 @@ class Clients:
             produce("reminder", 8, self._cancel),
             produce("sync", 40, partial(self._enqueue, "sync"), burst=18),
             produce("notify", 55, partial(self._enqueue, "notify"), burst=30),
+            produce("answer", 3, self._answer),
             produce("order", 5, self._order),
+            produce("quote", 10, self._quote),
             produce("large", 0.7, self._put_large),
         ]
 
@@ -79,9 +85,9 @@ class Clients:
         return Random(f"{self._seed}/{item}")
 
     async def _submit(self, function: str, item: str, **options: Any) -> Any:
-        shop = self._chance(f"{item}/shop").choice(self._shops)
-        keyed = getattr(shop, function).options(key=item, **options)
-        protocol = "workflows" if function == "order" else "jobs"
+        path = self._chance(f"{item}/shop").choice(list(APP_OF.values()))
+        keyed = getattr(self.shops[path], function).options(key=item, **options)
+        protocol = "workflows" if function in {"order", "quote"} else "jobs"
         enqueue = partial(keyed.aenqueue, item, payload_of(item))
         return await self._traffic.request(protocol, "enqueue", enqueue)
 
@@ -100,6 +106,19 @@ class Clients:
             again = await self._submit("charge", item)
             self._traffic.record(Deduplicated(item, (job.id, again.id)))
 
+    async def _answer(self, item: str) -> None:
+        job = await self._submit("answer", item)
+        self._traffic.record(Acknowledged(item))
+        await self._readers.follow(item, job)
+        self._traffic.record(Returned(await self._result(job)))
+
+    async def _result(self, job: raftq.Job[Any]) -> Any:
+        wait = partial(job.aresult, timeout=_WORKFLOW_S)
+        try:
+            return await self._traffic.request("jobs", "wait", wait)
+        except TimeoutError as error:
+            raise NoProgressError(f"it did not end within {_WORKFLOW_S} s") from error
+
     async def _cancel(self, item: str) -> None:
         """Cancel a delayed job at about the time when it runs."""
         job = await self._submit("charge", item, delay="1s")
@@ -114,6 +133,8 @@ class Clients:
         request, chance = partial(self._traffic.request, "workflows"), self._chance(item)
         decision = chance.choices(("approve", "decline", "cancel"), (70, 15, 15))[0]
         handle = await self._submit("order", item)
+        following = self._traffic.reporting(item, self._readers.follow(item, handle))
+        reader = asyncio.create_task(following)
         await self._traffic.pause(45 * chance.random() ** 2)
         if decision == "cancel":
             await request("cancel", handle.acancel)
@@ -121,19 +142,45 @@ class Clients:
             send = partial(handle.asend, "approved", decision == "approve", id="click")
             await request("signal", send)
         self._traffic.record(Acknowledged(item) if decision == "approve" else Cancelled(item))
+        await reader
         try:
-            await request("wait", partial(handle.aresult, timeout=_WORKFLOW_S))
-        except TimeoutError as error:
-            raise NoProgressError(f"it did not end within {_WORKFLOW_S} s") from error
+            await self._result(handle)
         except raftq.JobFailed as error:
             if decision == "approve" or (decision == "decline") != ("DeclinedError" in str(error)):
                 self._traffic.report(f"workflow failed: {item} after {decision}: {error}")
             if decision == "decline":  # as an operator would, or the dead-letter queue grows
                 await request("delete", partial(self._delete, handle.id))
 
+    async def _quote(self, item: str) -> None:
+        """Decline a quote, fork it with a double click, and approve the fork."""
+        request = partial(self._traffic.request, "workflows")
+        step = self._chance(item).randint(1, QUOTE_STEPS)
+        original = await self._submit("quote", item)
+        # A fork would also reuse a signal that has arrived before its step.
+        if not await comes_to(self._traffic, original, lambda waits: bool(waits.signals)):
+            raise NoProgressError("it does not wait for its signal")
+        await request("signal", partial(original.asend, "approved", False, id="click"))
+        with suppress(raftq.JobFailed):
+            await self._result(original)
+        before = [it.result for it in (await request("read", original.aread)).steps]
+        ids = await asyncio.gather(*[self._fork(original.id, step) for _ in range(2)])
+        fork = original.function.job(item)
+        ids.append((await request("read", fork.aread)).id)
+        await request("signal", partial(fork.asend, "approved", True, id="second click"))
+        self._traffic.record(Acknowledged(item))
+        after = await self._result(fork)
+        self._traffic.record(Forked(item, step, [it for it in ids if it], before, after))
+
+    async def _fork(self, id_: str, step: int) -> str:
+        """Return the id of the fork, or "" if another request, or an earlier try of this one, was first."""
+        with suppress(raftq.InvalidRequest):
+            fork = partial(self.client.fork_workflow, id_, step)
+            return await self._traffic.request("workflows", "fork", fork)
+        return ""
+
     async def _delete(self, id_: str) -> None:
         if tasks := await self.client.tasks(id=id_):
-            await self.client.delete(*tasks)
+            await self.client.delete(tasks[0].delete(force=True))  # its undos have run
 
     # --- plain tasks ----------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, TypeVar, Union
+from typing import Any, NamedTuple, TypeVar, Union
 
 import msgspec
 
@@ -133,6 +133,56 @@ class Stepped(Event):
     result: str
     inputs: list[str]
     release: int
+
+
+class Output(NamedTuple):
+    """An event of a stream."""
+
+    type: str
+    cursor: int
+    step: str = ""
+    value: Any = None
+
+
+class Streamed(Event):
+    """What the two readers of a stream have got. ``broken_s`` has the times at which HTTP connections broke."""
+
+    item: str
+    in_python: list[Output]
+    over_http: list[Output]
+    broken_s: list[float] = []
+
+
+class Returned(Event):
+    """The result that a client has got from a job that emits."""
+
+    result: str
+
+
+class Forked(Event):
+    """A workflow was forked at ``step``, twice at once. ``ids`` are what that returned, and who then had the key."""
+
+    item: str
+    step: int
+    ids: list[str]
+    before: list[str]  # the results of the original's steps
+    after: list[str]  # those of the fork
+
+
+class RolledBack(Event):
+    """A workflow was signalled while only older code ran. ``is_reported`` says whether its problem was shown."""
+
+    item: str
+    is_reported: bool
+
+
+class DiskFilled(Event):
+    """A node's disk was full from ``began_s`` to ``freed_s``. It has recovered if it took a write afterwards."""
+
+    began_s: float
+    freed_s: float
+    is_noticed: bool
+    has_recovered: bool
 
 
 class Searched(Event):

@@ -13,16 +13,18 @@ EVENTS: Final = "events.jsonl"  # in the directory of a run
 
 _DESCRIPTION: Final = """\
 Run an application on five real raftqd processes on this machine: jobs with
-keys, limits and schedules, workflows, SQS clients, a backlog of large tasks
-that grows and drains, and the job history. Meanwhile, partition the network,
-kill nodes and workers, replace nodes, deploy new code, and restore backups.
+keys, limits and schedules, workflows and forks, output streams, SQS clients, a
+backlog of large tasks that grows and drains, and the job history. Meanwhile,
+partition the network, kill nodes and workers, replace nodes, fill a disk,
+deploy new code and roll it back, and restore backups.
 
 At the end, check every acknowledged operation, and that no resource keeps
 growing; the latter needs at least 30 minutes. Ctrl-C ends the run early, and
 still drains the queues and checks. A second Ctrl-C aborts it.
 
 You need Linux, and about half a CPU core. As root, each node runs in its own
-network namespace. Otherwise, TCP proxies inject the partitions.
+network namespace, and one has a small tmpfs as its disk. Otherwise, TCP proxies
+inject the partitions, and no disk is filled.
 """
 _EXIT_CODES: Final = """\
 exit codes:

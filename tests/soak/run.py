@@ -8,10 +8,12 @@ import traceback
 from collections.abc import Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+from tests.chaos import disks
 from tests.chaos.aftermath import Aftermath
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.faults.context import FaultContext, NoTargetError
@@ -23,11 +25,13 @@ from tests.chaos.options import FAULT_GROUPS
 from tests.chaos.raftqd import EVENT_WINDOW, OBJECTS
 from tests.chaos.report import say
 from tests.checkers.history import HARNESS_ERROR
+from tests.soak import small_disk
 from tests.soak.backups import Backups
 from tests.soak.clients import Clients
 from tests.soak.events import Counted, Drained, Fault, LoadEnded, Started
 from tests.soak.options import EVENTS, Options
 from tests.soak.resources import Sampler
+from tests.soak.rollbacks import Rollbacks
 from tests.soak.sqs import SqsClients
 from tests.soak.traffic import Traffic
 from tests.soak.workers import APP_OF, Workers
@@ -35,7 +39,7 @@ from tests.soak.workers import APP_OF, Workers
 NODES: Final = 5
 PLACES: Final = ("n1", "n2", "n3", "n4", "n5", "s1")  # the last is for a node that joins
 NODE_FAULTS: Final = (*FAULT_GROUPS["partitions"], "half_open", "kill", "kill_minority", "pause",
-                      "rolling_restart", "transfer", "replace")  # fmt: skip
+                      "rolling_restart", "transfer", "replace", "disk_full")  # fmt: skip
 _CYCLE_S: Final = 300.0  # in which the backlog grows and drains, and each fault comes about once
 _SNAPSHOT_BYTES: Final = 4 << 20
 _EVENT_WINDOW_BYTES: Final = 1 << 20  # the usual one would fill for most of an hour, like a leak
@@ -92,9 +96,13 @@ class Run:
         (self._folder / "objects").mkdir()
         os.environ[OBJECTS] = str(self._folder / "objects")
         os.environ[EVENT_WINDOW] = str(_EVENT_WINDOW_BYTES)
+        disks.remove_left()
+        if not (can_mount := disks.can_be_mounted(self._folder)):
+            say("leaving out disk_full: mounting a tmpfs needs root")
         cluster = ChaosCluster(
             self._folder, network, PLACES, NODES, self._report,
-            has_disks=False, snapshot_bytes=_SNAPSHOT_BYTES,
+            has_disks=False, small_disk=small_disk.NODE if can_mount else "",
+            snapshot_bytes=_SNAPSHOT_BYTES,
         )  # fmt: skip
         stack.callback(cluster.close, keep=True)
         await cluster.start_all()
@@ -122,8 +130,9 @@ class Run:
         await sqs.create_queues()
         sampler = Sampler(traffic, cluster, workers, self._folder / "objects")
         backups = Backups(traffic, self._folder, _url(cluster, "http", HTTP))
-        operations = {"kill_worker": workers.kill, "pause_worker": workers.pause,
-                      "deploy": workers.deploy, "backup": backups.take}  # fmt: skip
+        rollbacks = Rollbacks(traffic, workers, clients.shops["/shop"])
+        operations = {"kill_worker": workers.kill, "pause_worker": workers.pause, "deploy": workers.deploy,
+                      "rollback": rollbacks.roll_back, "backup": backups.take}  # fmt: skip
         context = FaultContext(cluster, self._note)
         context.is_over = self._is_over
         async with asyncio.TaskGroup() as group:
@@ -135,7 +144,7 @@ class Run:
                              sampler.sample_state(clients.client))  # fmt: skip
             consumers = start(*clients.consumers(), *sqs.consumers())
             producers = start(*clients.producers(), *sqs.producers())
-            node_faults = {name: FAULTS[name] for name in NODE_FAULTS}
+            node_faults = self._node_faults(cluster)
             faults = start(self._inject(context, node_faults), self._inject(context, operations))
             await traffic.pause(self._options.minutes * 60)
             self._is_over.set()
@@ -144,6 +153,13 @@ class Run:
             traffic.record(Counted("process starts", cluster.starts() + workers.starts))
             for watcher in watchers:
                 watcher.cancel()
+
+    def _node_faults(self, cluster: ChaosCluster) -> dict[str, Strike]:
+        faults = {name: FAULTS[name] for name in NODE_FAULTS if name != "disk_full"}
+        if cluster.nodes[small_disk.NODE].disk.is_mounted:
+            faults["disk_full"] = partial(small_disk.fill, self._traffic)
+            faults["replace"] = small_disk.replace_another
+        return faults
 
     async def _inject(self, context: FaultContext, faults: Mapping[str, Strike]) -> None:
         """Inject the faults one at a time, in shuffled cycles, until the load ends."""

@@ -27,14 +27,14 @@ class Workers:
 
     def __init__(self, folder: Path, url: str, report: Callable[[str], None]) -> None:
         self._folder, self._url, self._report = folder, url, report
-        self._release = 1
+        self.release = 2  # so that there is an older one
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         self.starts = 0
 
     def start(self, name: str) -> None:
         command = [sys.executable, "-m", "raftq.cli", "work", "tests.soak.worker", "--url", self._url,
                    "--concurrency", "8", "--lease", f"{LEASE_S}s", "--claimant", name]  # fmt: skip
-        env = {"SOAK_APP": APP_OF[name], "RAFTQ_RELEASE": str(self._release),
+        env = {"SOAK_APP": APP_OF[name], "RAFTQ_RELEASE": str(self.release),
                EVENTS_VARIABLE: str(self._folder / EVENTS)}  # fmt: skip
         with (self._folder / f"{name}.log").open("ab") as log:
             self.running[name] = subprocess.Popen(
@@ -75,8 +75,11 @@ class Workers:
         process.send_signal(signal.SIGCONT)
 
     async def deploy(self, context: FaultContext, _chance: Random) -> None:
-        """Restart the workers one at a time with the next release, so that two releases run side by side."""
-        self._release += 1
+        await self.roll_out(context, self.release + 1)
+
+    async def roll_out(self, context: FaultContext, release: int) -> None:
+        """Restart the workers one at a time with a release, so that two releases run side by side."""
+        self.release = release
         for name in _RESTARTED:
             process = self.running.pop(name)
             process.terminate()

@@ -9,6 +9,7 @@ from tests.chaos.guarantees import guarantee_of
 from tests.chaos.timeline import MEMORY
 from tests.soak import events as e
 from tests.soak.__main__ import conclude
+from tests.soak.application import CHUNKS
 from tests.soak.checks import GUARANTEES, check
 from tests.soak.events import Event, Events
 
@@ -44,6 +45,19 @@ def notified(claimed_ms: int) -> Event:
     return e.Ran("/shop/notify", 0, claimed_ms, True)
 
 
+def run(name: str, count: int = CHUNKS) -> list[str]:
+    return [f"answer/1 answer {name} {number}" for number in range(count)]
+
+
+def streamed(*values: str | None) -> e.Streamed:
+    """None stands for a retry."""
+    events = [e.Output("chunk" if it else "retry", at, "", it) for at, it in enumerate(values, 1)]
+    events.append(e.Output("end", len(values)))
+    return e.Streamed("answer/1", events, events, [5.5])
+
+
+STREAM = streamed(*run("a", 3), None, *run("b"))
+SKIPPING = [it._replace(cursor=it.cursor + (it.cursor > 2)) for it in STREAM.in_python]
 REFUND, UNRESERVE = step("order/2", "refund", "pay a"), step("order/2", "unreserve", "reserve a")
 CORRECT: list[Event] = [
     e.Started("a test", at_s=0),
@@ -58,6 +72,11 @@ CORRECT: list[Event] = [
     step("order/1", "ship", "reserve a", "pay a", release=2),
     step("order/2", "reserve"), step("order/2", "pay", "reserve a"), step("order/2", "pack", "pay a"),
     e.Cancelled("order/2"), REFUND, UNRESERVE,
+    STREAM, e.Returned("answer/1 answer b"), e.Fault("kill", 5, at_s=6),
+    e.Forked("quote/1", 2, ["f", "f"], ["a", "b", "c"], ["a", "d", "e"]),
+    step("held/1", "review-3", release=3), step("held/1", "pack", release=2), step("held/1", "label", release=4),
+    e.RolledBack("held/1", True),
+    e.DiskFilled(20, 40, True, True), e.Request("tasks", "put", 34, "done", at_s=35),
     e.Searched("charge/1", "x", ["x"], False), e.Searched("charge/2", "x", [], True),
     e.Restored(2, 3, ["large/1"], []), e.Restored(11, 12, [], []),
     *memory(lambda at: 80 + at % 300, "n1"),  # a backlog that grows and drains
@@ -97,6 +116,20 @@ DOCTORED = [
     ("wrong undo", plus(step("order/1", "refund", "pay a"))),
     ("wrong undo", without(REFUND)),
     ("wrong undo", [*without(REFUND), REFUND]),
+    ("broken stream", plus(replace(STREAM, over_http=STREAM.over_http[1:]))),
+    ("broken stream", plus(replace(STREAM, in_python=SKIPPING, over_http=SKIPPING))),
+    ("wrong output", plus(streamed(*run("a", 3), *run("b")))),
+    ("wrong output", plus(streamed(*run("a", 3)[::2], None, *run("b")))),
+    ("wrong output", plus(streamed(*run("b", CHUNKS - 1)))),
+    ("wrong output", plus(streamed(*run("b"), None, *run("c")))),
+    ("wrong fork", plus(e.Forked("quote/2", 1, ["f", "g"], ["a"], ["b"]))),
+    ("wrong fork", plus(e.Forked("quote/2", 1, ["f"], ["a"], ["a"]))),
+    ("wrong fork", plus(e.Forked("quote/2", 2, ["f"], ["a", "b"], ["c", "d"]))),
+    ("wrong rollback", plus(e.RolledBack("held/2", False))),
+    ("wrong rollback", plus(step("held/1", "label", release=2))),
+    ("full disk", plus(e.DiskFilled(20, 40, False, True))),
+    ("full disk", plus(e.DiskFilled(20, 40, True, False))),
+    ("full disk", plus(e.DiskFilled(30, 50, True, True))),
     ("wrong history", plus(e.Searched("charge/3", "x", [], False))),
     ("wrong history", plus(e.Searched("charge/3", "x", ["y"], True))),
     ("wrong history", plus(e.Searched("charge/3", "x", ["x", "x"], False))),
@@ -149,7 +182,7 @@ def test_check_has_no_trends_in_a_short_run() -> None:
 @pytest.mark.parametrize(
     ("events", "code", "verdict"),
     [
-        (CORRECT, 0, "PASSED: 19 guarantees held under 1 fault"),
+        (CORRECT, 0, "PASSED: 24 guarantees held under 2 faults"),
         (plus(e.Acknowledged("<b>")), 1, "FAILED"),
         ([*CORRECT[:-1], e.Acknowledged("<b>")], 3, "INCONCLUSIVE"),  # not drained, so not lost
         ([], 3, "INCONCLUSIVE"),
