@@ -9,12 +9,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import pytest
 
 import raftq
 from raftq.testing import InMemoryApp
+from raftq.wire.documents import JobState
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.service.access.authentication import Authenticator
@@ -23,6 +24,7 @@ from raftq_cluster.service.service import Service
 ROOT: Final = Path(__file__).resolve().parents[3]
 DOCUMENTS: Final = (
     "docs/jobs.md", "docs/history.md", "docs/client.md", "docs/worker.md", "docs/frameworks.md", "README.md",
+    "docs/temporal.md",
 )  # fmt: skip
 DEFAULT_URL: Final = "raftq://127.0.0.1:7979"
 WAIT_MS: Final = 30_000
@@ -147,6 +149,21 @@ def test_readme_workflow_sends_receipt_after_approval():
         handle.send("approved")
         jobs.advance()
         assert handle.result() == "sent 'receipt for 995 cents' to ada@example.org"
+
+
+def test_workflow_of_the_temporal_guide_refunds_only_without_approval(capsys):
+    shop = run_example("docs/temporal.md-1")
+    with InMemoryApp(shop.app) as jobs:
+        approved, ignored = shop.order.enqueue(1), shop.order.enqueue(2)
+        approved.send("approve")
+        jobs.advance("4d")
+        assert (approved.result(), ignored.result()) == ("receipt for 1", "expired")
+    assert capsys.readouterr().out == "refunding receipt for 2\n"
+
+
+def test_concepts_page_explains_every_state():
+    page = (ROOT / "docs/concepts.md").read_text("utf-8")
+    assert set(re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE)) == set(get_args(JobState))
 
 
 def test_pytest_plugin_provides_queue_fixture(tmp_path):

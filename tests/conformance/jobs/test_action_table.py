@@ -180,7 +180,7 @@ async def prepare(worker: AsyncClient, cell: Cell) -> Task:
         cell.queue, {}, id=cell.id, key="k", after=after, delay=delay, kind=cell.kind
     )
     await worker.modify(inserts=[insert])
-    for held in [] if cell.state == "ready" else await worker.claim(cell.queue, lease="1h"):
+    for held in [] if cell.state == "waiting" else await worker.claim(cell.queue, lease="1h"):
         change = {
             "running": held.change(),
             RETRY: held.change(delay="1h", attempt=1, err="boom"),
@@ -203,7 +203,7 @@ async def effect_on(client: AsyncClient, cell: Cell, before: Task) -> str:
         return "followed"
     if (await client.logs(cell.id, inbox=0)).inbox.records:
         return "cancel_requested" if after.state in ("waiting", "running") else "stuck"
-    return "nothing" if after == before else {"waiting": "ready"}.get(after.state, after.state)
+    return "nothing" if after == before else after.state
 
 
 @pytest.mark.asyncio

@@ -9,7 +9,7 @@ ATTEMPTS: Final = 2
 BACKOFF_MS: Final = 3_600_000
 EXPIRES_MS: Final = 600_000
 RECHECK_MS: Final = 10_000  # if a job's argument has been requeued
-RETRY, DEAD, FINISHED, GONE = "waiting for a retry", "dead-lettered", "finished and kept", "gone"
+RETRY, DEAD, FINISHED, GONE = "retrying", "failed", "finished", "gone"
 
 
 def _read_table() -> dict[tuple[str, str], str]:
@@ -130,7 +130,7 @@ class JobModel:
         self.now_ms += ms
         for job in self.jobs:
             if job.state in {"scheduled", RETRY} and job.due_ms <= self.now_ms:
-                job.state = "ready"
+                job.state = "waiting"
         expiring = [job for job in self.jobs if job.expires and job.state != GONE]
         for job in [job for job in expiring if self._effect(job, "expire") == "cancelled"]:
             if not job.was_claimed and job.due_ms + EXPIRES_MS <= self.now_ms:
@@ -172,7 +172,7 @@ class JobModel:
 
     def _schedule(self, job: ModelJob, delay_ms: int) -> None:
         job.due_ms = self.now_ms + delay_ms
-        job.state = "ready" if not delay_ms else RETRY if job.attempt else "scheduled"
+        job.state = "waiting" if not delay_ms else RETRY if job.attempt else "scheduled"
 
     def _unblock(self, job: ModelJob) -> None:
         job.was_unblocked = True

@@ -16,11 +16,8 @@ import pytest
 from tests.support.client.job_model import (
     ATTEMPTS,
     BACKOFF_MS,
-    DEAD,
     EXPIRES_MS,
-    FINISHED,
     GONE,
-    RETRY,
     TABLE,
     JobModel,
     ModelJob,
@@ -49,7 +46,6 @@ from raftq.wire.documents import Document, Reply
 EPISODES = int(os.environ.get("RAFTQ_MODEL_EPISODES", "35"))
 STEPS = 50
 QUEUE = "/shop/step"
-STATES = {"ready": "waiting", RETRY: "retrying", DEAD: "failed", FINISHED: "finished"}
 
 
 class LossyQueue(MemoryQueue[ManualClock]):
@@ -190,7 +186,7 @@ class Episode:
 
     async def start(self) -> None:
         """Start a worker for one job. Its lease outlasts the episode, so it ends only when the test says so."""
-        ready = {self.handles[job].id: job for job in self.model.jobs if job.state == "ready"}
+        ready = {self.handles[job].id: job for job in self.model.jobs if job.state == "waiting"}
         if not ready:
             return
         claimed: list[ModelJob] = []
@@ -240,7 +236,7 @@ class Episode:
             assert (task is None) == (job.state == GONE), job
             if task is not None:
                 state = task.state
-                expected = STATES.get(job.state, job.state)
+                expected = job.state
                 assert (state, task.value["number"]) == (expected, job.number), job
                 assert job.has_ended() or task.attempt == job.attempt, job
         assert len(tasks) == sum(queue.tasks for queue in await self.client.queues())
