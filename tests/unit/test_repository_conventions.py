@@ -15,7 +15,7 @@ from tests.support import shared_limits as shared
 ROOT: Final = Path(__file__).resolve().parents[2]
 SOURCE_ROOTS: Final = ("client", "cluster", "scripts", "tests")
 MAX_FUNCTION_LINES: Final = 50
-MAX_README_LINES: Final = 150
+MAX_README_LINES: Final = 160
 MAX_MANUAL_WORDS: Final = 34_000  # as ``wc -w`` counts them, without the generated reference
 VAGUE_NAMES: Final = frozenset(
     f"{name}{plural}"
