@@ -10,7 +10,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
-        with: {python-version: "3.11\n3.12\n3.14\n3.13"}  # python3 is the last one
+        with: {python-version: "3.11\n3.12\n3.14\n3.15\n3.13"}  # python3 is the last one
       - run: scripts/release
       - uses: actions/upload-artifact@v6
         with: {name: release, path: dist}

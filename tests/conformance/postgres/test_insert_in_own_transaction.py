@@ -10,6 +10,7 @@ from functools import partial
 from inspect import isawaitable
 
 import asyncpg
+import django
 import psycopg
 import psycopg2
 import pytest
@@ -403,7 +404,10 @@ def confirm(order: int) -> None: ...
 async def test_django_task_can_join_transaction(database, backend, monkeypatch):
     if not settings.configured:
         settings.configure()
-    from django_tasks import task  # needs the settings
+    if django.VERSION >= (6,):  # these imports need the settings
+        from django.tasks import task
+    else:
+        from django_tasks import task
 
     from raftq.django import RaftqBackend
 

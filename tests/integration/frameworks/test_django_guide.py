@@ -6,14 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import django
 import pytest
 from tests.support.processes.node import REPOSITORY, NodeProcess, child_environment
 
 import raftq
 
-# The package for Django 5.2 stands in for what later versions have.
 _, _, SECTION = (REPOSITORY / "docs/frameworks.md").read_text("utf-8").partition("\n## Django\n")
-PAGE = SECTION.replace("django.tasks", "django_tasks")
+PAGE = SECTION if django.VERSION >= (6,) else SECTION.replace("django.tasks", "django_tasks")
 FILES = re.findall(r"^```python\n# (\S+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 # What each project has, whatever its jobs are.
 PROJECT = {

@@ -285,7 +285,7 @@ class TableInMemory:
         """Leave it open: the cursor is closed in the same way."""
 
 
-def test_import_perfectqueue_keeps_keys_of_unfinished_jobs(cluster, client, monkeypatch):
+def test_import_perfectqueue_keeps_keys_of_unfinished_jobs(cluster, client, monkeypatch, request):
     # As PerfectQueue 0.10.1 writes them; the second one is due in 2090.
     mail, resize = b'{"to":"ada","type":"mail"}', b'{"size":3,"type":"resize"}'
     table = TableInMemory(
@@ -293,6 +293,7 @@ def test_import_perfectqueue_keeps_keys_of_unfinished_jobs(cluster, client, monk
         ("a long key" * 9, 3_797_866_308, gzip.compress(resize), 1_797_865_308, None),
         ("mail.3", 797_865_308, mail, None, None),  # finished, and kept for some time
     )
+    request.addfinalizer(table.connection.close)
     monkeypatch.setattr(tables, "import_driver", lambda *_names: table)
     rows, _ = run_import(cluster, "perfectqueue", "mysql2://ada@db/shop", "jobs")
     assert {(row["queue"], row["imported"]) for row in rows} == {

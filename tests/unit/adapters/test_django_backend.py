@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from threading import Thread, get_ident
 from typing import Any
 
+import django
 import msgspec
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -25,9 +26,14 @@ if not settings.configured:  # before the first @task
         }
     )
 
-from django_tasks import TaskResultStatus, task, task_backends
-from django_tasks.exceptions import TaskResultDoesNotExist
-from django_tasks.signals import task_finished, task_started
+if django.VERSION >= (6,):
+    from django.tasks import TaskResultStatus, task, task_backends
+    from django.tasks.exceptions import TaskResultDoesNotExist
+    from django.tasks.signals import task_finished, task_started
+else:
+    from django_tasks import TaskResultStatus, task, task_backends
+    from django_tasks.exceptions import TaskResultDoesNotExist
+    from django_tasks.signals import task_finished, task_started
 
 import raftq
 from raftq.client.sync_client import run_on

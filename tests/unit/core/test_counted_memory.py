@@ -1,6 +1,7 @@
 """What ``max_stored_bytes`` counts is close to the memory that the state takes, for every kind of task."""
 
 import gc
+import sys
 import tracemalloc
 from collections.abc import Callable
 
@@ -13,14 +14,18 @@ from task_kinds import KINDS, Filler, counted_bytes, filled, restored, snapshot_
 TASKS = 700  # just above a size at which dicts grow
 # The target is 1.3 for resident memory (``scripts/bench memory``), which includes the allocator's unused space.
 MAX_RATIO = 1.2
-MIN_RATIO = 0.55  # links and texts outside ASCII are counted for their worst case
+# Links and texts outside ASCII are counted for their worst case. All nodes must count alike, although strings are
+# smaller from Python 3.12 on.
+MIN_RATIO = 0.55 if sys.version_info < (3, 12) else 0.5
 
 
 def allocated_bytes(make: Callable[[], Machine]) -> tuple[int, Machine]:
-    gc.collect(0)
+    # Only a full collection empties the free lists, whose objects tracemalloc would miss at first and count at the end.
+    gc.collect()
     tracemalloc.start()
     try:
         machine = make()
+        gc.collect()
         return tracemalloc.get_traced_memory()[0], machine
     finally:
         tracemalloc.stop()

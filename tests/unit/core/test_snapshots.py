@@ -40,7 +40,6 @@ def filled() -> TaskTable:
     return table
 
 
-UNUSED = getrefcount(bytes(9)) + 1  # references to a value that only a variable has
 RECORDS: list[Record] = list(chain.from_iterable(filled().machine.snapshot()))
 
 
@@ -357,17 +356,23 @@ def test_free_memory_releases_tasks_without_gc() -> None:
     try:
         machine, value = machine_with_a_value()
         machine.free_memory()
-        assert getrefcount(value) == UNUSED
+        assert getrefcount(value) == references_when_unused()
     finally:
         gc.enable()
 
 
 def test_dropped_machine_is_garbage_collected() -> None:
     machine, value = machine_with_a_value()
-    assert getrefcount(value) > UNUSED
+    assert getrefcount(value) > references_when_unused()
     del machine
     gc.collect()
-    assert getrefcount(value) == UNUSED
+    assert getrefcount(value) == references_when_unused()
+
+
+def references_when_unused() -> int:
+    """Return the count of a value that only a local variable has, which depends on the version of Python."""
+    value = bytes(9)
+    return getrefcount(value)
 
 
 def machine_with_a_value() -> tuple[Machine, bytes]:
