@@ -38,8 +38,10 @@ if TYPE_CHECKING:
     from raftq.jobs import (
         CurrentJob,
         Job,
+        JobFunction,
         PartialEnqueueError,
         Schedule,
+        Status,
         current_job,
     )
     from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget
@@ -70,9 +72,12 @@ if TYPE_CHECKING:
         AsyncFlow,
         ChildCancelled,
         CodeChanged,
+        CurrentStep,
         Flow,
         NondeterminismWarning,
+        Workflow,
         WorkflowHandle,
+        WorkflowReport,
         current_step,
     )
 
@@ -111,8 +116,10 @@ _EXPORTS: "Final" = {
     "raftq.jobs": (
         "CurrentJob",
         "Job",
+        "JobFunction",
         "PartialEnqueueError",
         "Schedule",
+        "Status",
         "current_job",
     ),
     "raftq.model.tasks": (
@@ -138,9 +145,12 @@ _EXPORTS: "Final" = {
         "AsyncFlow",
         "ChildCancelled",
         "CodeChanged",
+        "CurrentStep",
         "Flow",
         "NondeterminismWarning",
+        "Workflow",
         "WorkflowHandle",
+        "WorkflowReport",
         "current_step",
     ),
 }
@@ -160,6 +170,7 @@ __all__ = [
     "Context",
     "Credentials",
     "CurrentJob",
+    "CurrentStep",
     "CursorExpired",
     "Delete",
     "DependencyError",
@@ -179,6 +190,7 @@ __all__ = [
     "InvalidRequest",
     "Job",
     "JobFailed",
+    "JobFunction",
     "JobNotFound",
     "MisuseError",
     "Modification",
@@ -198,6 +210,7 @@ __all__ = [
     "Schedule",
     "SignalDropped",
     "Snooze",
+    "Status",
     "StopWorker",
     "StreamEvent",
     "Target",
@@ -207,8 +220,10 @@ __all__ = [
     "Unavailable",
     "UntrustedCertificate",
     "Worker",
+    "Workflow",
     "WorkflowHandle",
     "WorkflowPage",
+    "WorkflowReport",
     "current_job",
     "current_step",
 ]

@@ -344,7 +344,8 @@ class App(MigrationHints):
     def inline(self) -> Iterator[None]:
         """For tests: run each job as soon as it is enqueued, on an in-memory cluster. No node is needed.
 
-        Delays, sleeps and backoffs are skipped. If a job has failed after its retries, ``enqueue`` raises its error.
+        Delays and backoffs are skipped. If a job has failed after its retries, ``enqueue`` raises its error.
+        Workflows are refused: test them with :class:`~raftq.testing.InMemoryApp`.
         """
         from raftq.testing.inline import inlined  # noqa: PLC0415 - it loads the node's code
 

@@ -18,7 +18,9 @@ class RaftqError(Exception):
     """A call failed."""
 
     code: str = "internal"
+    """A stable name for the kind of error, such as ``"too_large"``."""
     retryable: bool = False
+    """Whether the same call, with the same idempotency key, can succeed later."""
     # Whether this error proves that no earlier attempt of the call was applied either (see
     # ``transport/failed_attempts.py``). It does if the node has checked the idempotency key, or would have refused
     # every attempt alike. ``PermissionDenied`` does not, because the token may have been valid for an earlier attempt.
@@ -29,9 +31,12 @@ class RaftqError(Exception):
         if code:
             self.code = code
             self.retryable = CODES[code].retryable if code in CODES else self.retryable
-        self.index = 0  # the log index at which the call was refused; 0 if unknown
-        self.field = ""  # path of the field that was refused
-        self.limit: int | None = None  # the value of the limit that was exceeded
+        self.index = 0
+        """The log index at which the call was refused; 0 if unknown."""
+        self.field = ""
+        """The path of the field that was refused."""
+        self.limit: int | None = None
+        """The value of the limit that was exceeded."""
         self.limit_name = ""
         self.retry_after_ms: int | None = None
 
@@ -96,7 +101,7 @@ class DependencyError(RaftqError):
         self, detail: str = "", *, code: str = "", failed: Sequence["FailedPart"] = ()
     ) -> None:
         super().__init__(detail, code=code)
-        self.failed = list(failed)
+        self.failed: list[FailedPart] = list(failed)
 
     def __str__(self) -> str:
         parts = ", ".join(f"{part.part} {part.id}: {part.reason}" for part in self.failed)

@@ -27,6 +27,8 @@ from raftq.model.values import MAX_VALUE_BYTES, encode_value
 from raftq.wire.documents import TaskKind
 from raftq.wire.durations import Duration, duration_ms
 
+__all__ = ["insert"]
+
 # The SQL types of the parameters of the SQL functions, other than ``value``, whose type is json or bytea.
 _PARAMETER_TYPES: Final = {
     "queue": "text",

@@ -5,7 +5,6 @@ Run it as ``scripts/generate reference``. A test compares the pages with what th
 
 import inspect
 import json
-import re
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import Any, Final, get_type_hints
 
 import click
 
-import raftq
+import python_reference
 from raftq.cli.commands import BranchingVerb, LazyGroup, Verb, load
 from raftq.cli.main import root
 from raftq.wire.codes import CODES
@@ -81,29 +80,12 @@ _PYTHON: Final = """# Reference: Python
 
 {generated}
 
-`Client` has the methods of `AsyncClient`, without `await`. The methods of jobs have a second form for `async` programs,
-whose name begins with `a`. [Jobs](../jobs.md), [workers](../worker.md) and
-[the Python client](../client.md) explain how to use these classes.
+Import these names from `raftq`. A prefix names a submodule: `testing.ManualClock` is in `raftq.testing`.
+[Jobs](../jobs.md), [workflows](../workflows.md), [workers](../worker.md) and [the Python client](../client.md)
+explain how to use them.
+
+A field whose type includes `UnsetType` is `msgspec.UNSET`, which is false, if it has no value.
 """
-_METHODS: Final = {
-    "App": "job workflow batch find jobs middleware resource worker inline",
-    "Job": "result status cancel requeue finish",
-    "CurrentJob": "progress then modify_on_success unique_id created is_cancelled is_final is_worker_stopping",
-    "AsyncFlow": "step child map enqueue sleep sleep_until receive receive_any options now random uuid patched retire_patch is_long restart",
-    "Flow": "begin wait first cancel",
-    "WorkflowHandle": "send cancel requeue read fork check",
-    "AsyncClient": "put put_many claim renew modify delete release retry dead_letter jobs job_counts cancel requeue move peek task tasks"
-    " page stream queues wait_empty configure settings events task_events search_history history_stats delete_history run_again"
-    " workflows signal_workflow fork_workflow series durations docs claim_docs namespaces time close",
-    "Worker": "handler run serve stop stop_now stop_when_done",
-    "Task": "change delete depend value_as",
-    "HistoryPage": "",
-    "HistoryRecord": "value result",
-    "Doc": "change delete depend",
-    "DocSet": "lease depend",
-    "Schedule": "next_times",
-}
-"""The classes of the reference in this order, and their methods for users."""
 _COMMON: Final[frozenset[str | None]] = frozenset(
     {"claimant", "dry_run", "idempotency_key", "output", "columns"}
 )
@@ -115,7 +97,7 @@ def pages() -> Iterator[tuple[str, str]]:
     yield "reference/http.md", _page(_HTTP, _requests(openapi_document()))
     yield "reference/settings.md", _page(_SETTINGS, _settings())
     yield "reference/commands.md", _page(_COMMANDS, _commands(root))
-    yield "reference/python.md", _page(_PYTHON, _python())
+    yield "reference/python.md", _page(_PYTHON, python_reference.lines())
 
 
 def _page(head: str, lines: Iterable[str]) -> str:
@@ -301,48 +283,6 @@ def _options(params: Iterable[click.Parameter]) -> Iterator[str]:
     yield from _table(
         ("option", "meaning"), ((f"`{r[0]}`", r[1]) for _, r in rows if r is not None)
     )
-
-
-def _python() -> Iterator[str]:
-    """Write what the package exports, each class with its methods for users."""
-    exported = {name: getattr(raftq, name) for name in raftq.__all__}
-    errors = [
-        name
-        for name, value in exported.items()
-        if inspect.isclass(value) and issubclass(value, BaseException)
-    ]
-    for name in [*_METHODS, *sorted(exported.keys() - errors - _METHODS.keys() - {"Client"})]:
-        value = exported[name]
-        yield from (f"## {name}", "", *_docstring(value))
-        for method in _METHODS.get(name, "").split():
-            member = inspect.getattr_static(value, method)
-            yield from (f"### {name}.{method}{_arguments(member)}", "", *_docstring(member))
-    yield from ("## Errors", "")
-    for name in sorted(errors):
-        yield from (f"### {name}", "", *_docstring(exported[name]))
-
-
-def _arguments(member: Any) -> str:
-    """Write the names of the arguments, and the defaults that say something."""
-    function = inspect.unwrap(getattr(member, "__func__", member))
-    if not inspect.isfunction(function):
-        return ""
-    parameters = [
-        p
-        for name, p in inspect.signature(function).parameters.items()
-        if name not in {"self", "client"}
-    ]
-    return f"({', '.join(str(p.replace(annotation=p.empty)) for p in parameters)})"
-
-
-def _docstring(value: Any) -> Iterator[str]:
-    """Write a docstring as Markdown: its names in backquotes, its arguments as a list."""
-    text = re.sub(r":\w+:`~?(?:[\w.]+\.)?(\w+)`", r"`\1`", inspect.getdoc(value) or "").replace(
-        "``", "`"
-    )
-    text = re.sub(r"^(Args|Raises):\n", r"**\1**\n\n", text, flags=re.MULTILINE)
-    text = re.sub(r"^    (\*{0,2}[\w.]+): ", r"- `\1`: ", text, flags=re.MULTILINE)
-    yield from (re.sub(r"^        (?=\S)", "  ", text, flags=re.MULTILINE), "")
 
 
 def main() -> None:

@@ -97,7 +97,7 @@ class Context:
 
     def __init__(self, task: Task, wake_writer: Callable[[], object] | None = None) -> None:
         self.task = task  # as it was claimed; renewals do not update it
-        self.lost = StopFlag()
+        self.lost: StopFlag = StopFlag()
         self.is_worker_stopping = False
 
         # For handlers that raftq itself provides, such as the one that runs jobs.

@@ -137,7 +137,7 @@ class Worker:
     ) -> None:
         _check_arguments(queues, concurrency)
         self.queues = queues
-        self.stats = WorkerStats()
+        self.stats: WorkerStats = WorkerStats()
         self.state: State = "new"
         self._client = client
         self._clock = clock

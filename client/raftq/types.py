@@ -1,0 +1,111 @@
+"""The classes of results that ``raftq`` itself does not export, for your type hints.
+
+For example, ``client.queues()`` returns a list of :class:`Queue`. You do not create these objects yourself.
+"""
+
+from raftq.client.async_client import ClaimedDocs
+from raftq.jobs.batch import Batch
+from raftq.model.tasks import TaskPage
+from raftq.transport.clock import Clock
+from raftq.wire.diagnosis import (
+    Failure,
+    FailureReply,
+    PriorChange,
+    Problem,
+    Reason,
+    SharedTrait,
+    Worker,
+)
+from raftq.wire.docs import NamespaceCounts
+from raftq.wire.documents import DocDepend, DocLease, FailedPart, Lost, Posted
+from raftq.wire.events import (
+    Counts,
+    Event,
+    EventsReply,
+    Percentiles,
+    QueueDurations,
+    SeriesReply,
+    TaskEventsReply,
+)
+from raftq.wire.history import Attempt, Gap, Period, Retry, Signal, StatsReply, Step
+from raftq.wire.jobs import ActionResult, JobCounts
+from raftq.wire.membership import ClusterReply, Member, MovePrefixReply
+from raftq.wire.queue_settings import Settings
+from raftq.wire.queues import Queue
+from raftq.wire.signals import ReceivedSignal
+from raftq.wire.task_logs import LogPage, LogRecord, LogsReply
+from raftq.wire.verification import MemberDigest, VerifyReply
+from raftq.wire.workflow_api import DeliveryReply
+from raftq.wire.workflows import (
+    FailedAttempt,
+    FailingStep,
+    SignalType,
+    SignalWait,
+    StuckReason,
+    TimelineMap,
+    TimelineStep,
+    Waits,
+)
+from raftq.worker.handlers import StopFlag
+from raftq.worker.stats import WorkerStats
+from raftq.workflows.sync_flow import Begin, Pending
+
+__all__ = [
+    "ActionResult",
+    "Attempt",
+    "Batch",
+    "Begin",
+    "ClaimedDocs",
+    "Clock",
+    "ClusterReply",
+    "Counts",
+    "DeliveryReply",
+    "DocDepend",
+    "DocLease",
+    "Event",
+    "EventsReply",
+    "FailedAttempt",
+    "FailedPart",
+    "FailingStep",
+    "Failure",
+    "FailureReply",
+    "Gap",
+    "JobCounts",
+    "LogPage",
+    "LogRecord",
+    "LogsReply",
+    "Lost",
+    "Member",
+    "MemberDigest",
+    "MovePrefixReply",
+    "NamespaceCounts",
+    "Pending",
+    "Percentiles",
+    "Period",
+    "Posted",
+    "PriorChange",
+    "Problem",
+    "Queue",
+    "QueueDurations",
+    "Reason",
+    "ReceivedSignal",
+    "Retry",
+    "SeriesReply",
+    "Settings",
+    "SharedTrait",
+    "Signal",
+    "SignalType",
+    "SignalWait",
+    "StatsReply",
+    "Step",
+    "StopFlag",
+    "StuckReason",
+    "TaskEventsReply",
+    "TaskPage",
+    "TimelineMap",
+    "TimelineStep",
+    "VerifyReply",
+    "Waits",
+    "Worker",
+    "WorkerStats",
+]
