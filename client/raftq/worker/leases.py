@@ -61,6 +61,7 @@ _LOSS_REASONS: Final = {
     "missing": "deleted",
     "version": "cancelled or changed",
     "claimed": "claimed by another worker",
+    "reclaimed": "claimed again by this worker",
     "forbidden": "denied to the worker's token",
 }
 
@@ -192,6 +193,9 @@ class LeaseRenewer:
     def hold(self, task: Task, claimed_s: float | None = None) -> Lease:
         """Start renewing the lease of a task that was claimed at that monotonic time, or just now."""
         now = self._clock.monotonic() if claimed_s is None else claimed_s
+        # The node cannot always refuse the earlier handler: after a restore, both claims may have the same version.
+        if (earlier := self._leases.get(task.id)) is not None and not earlier.is_frozen:
+            self._mark_lost(earlier, "reclaimed")
         lease = Lease(task, now, self._wake_for_value)
         self._leases[task.id] = lease
         if lease.due_at(RENEW_LATEST) < self._renewal_alarm.at:

@@ -188,6 +188,21 @@ async def test_lost_lease_cancels_on_dependency(client, clock):
 
 
 @pytest.mark.asyncio
+async def test_second_claim_of_a_task_stops_its_first_handler(client):
+    """After a restore, the new claim can have the version of the old one, so the node would accept both handlers."""
+    handler = Held()
+    await client.put("q")
+    worker = Worker(client, "q", handler=handler, concurrency=2)
+    async with serving(worker):
+        await until(lambda: handler.started)
+        await client.modify(changes=[handler.started[0].change(delay=0)])
+        await until(lambda: len(handler.started) == 2)
+        handler.go_on.set()
+        await until(lambda: worker.stats.done)
+        assert handler.cancelled == handler.started[:1]
+
+
+@pytest.mark.asyncio
 async def test_renewal_skips_task_being_committed(client, clock, queue):
     renewals = RenewalCounter(client)
     handler = Held()
