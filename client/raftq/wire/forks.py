@@ -183,8 +183,8 @@ def unfinished_undo(entries: Sequence[Entry]) -> int:
 def deadline_of(entries: Sequence[Entry]) -> int | None:
     """Return when a timeout would cancel the steps that a requeue repeats, in the cluster's milliseconds, if one would.
 
-    That is the workflow's own timeout, or one such as ``asyncio.timeout`` that was running when a step failed. The
-    failure has cancelled its timer, but a requeue takes the failure back.
+    That is the workflow's own timeout, or that of a ``receive`` or an ``asyncio.timeout`` that was running when a step
+    failed. The failure has cancelled its timer, but a requeue takes the failure back.
     """
     rows = rows_of(entries)
     times = [row.arguments for row in rows if wire.is_timeout(row)][-1:]
@@ -207,7 +207,8 @@ def deadline_of(entries: Sequence[Entry]) -> int | None:
             cancelled.update(entry.cancelled)
     closed |= cancelled
     for number, row in enumerate(rows, 1):
-        if (row.kind, row.digest) == ("timer", wire.ASYNCIO_TIMEOUT) and number not in closed:
+        is_timeout = row.digest.startswith((wire.ASYNCIO_TIMEOUT, wire.SIGNAL_TIMEOUT))
+        if row.kind == "timer" and is_timeout and number not in closed:
             times.append(row.arguments)
     return min(times, default=None)
 

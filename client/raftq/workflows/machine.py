@@ -735,8 +735,8 @@ class Machine:
         for command in self.open.values():
             if command.kind == "step" and 0 < cancel.at < command.at:
                 command.at = max(command.at, self.loop.now_ms + 1)  # its retry has not begun
-        # It comes from the dead-letter queue, perhaps with an undo to retry.
-        if self._has_failed() and (self.is_over() or self._was_dead_lettered):
+        # Only from the dead-letter queue is a failed undo retried. Before that, the cancellation must not hide it.
+        if self._has_failed() and (self._was_dead_lettered or (self.is_over() and not self.undos)):
             self.outcome = Outcome("cancelled")
         self._request_cancel()
 

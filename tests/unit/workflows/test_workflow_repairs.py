@@ -116,6 +116,43 @@ def test_requeue_is_refused_after_the_timeout_unless_it_retries_an_undo(app, job
     assert shop.names == [broken]
 
 
+def test_requeue_is_refused_after_the_timeout_of_a_concurrent_receive(app, jobs, shop):
+    @app.workflow(attempts=1)
+    async def order(flow) -> None:
+        await asyncio.gather(flow.step(shop.call, "ship"), flow.receive("paid", timeout="1h"))
+
+    shop.broken = {"ship"}
+    handle = run(jobs, order.enqueue())
+    jobs.advance("2h")
+    with pytest.raises(raftq.InvalidRequest, match=f"timeout.* raftq fork {handle.id}"):
+        handle.requeue()
+    shop.broken = set()
+    fork = run(jobs, handle.fork())
+    fork.send("paid")
+    assert (run(jobs, fork).status().state, shop.names) == ("finished", ["ship", "ship"])
+
+
+def test_cancellation_that_meets_the_failure_of_an_undo_does_not_skip_it(app, jobs, shop):
+    def undo(name: str) -> None:
+        if shop.broken:
+            order.job(id=raftq.current_step().workflow_id).cancel()
+            raise raftq.Reject(name)
+        shop.undo(name)
+
+    @app.workflow
+    async def order(flow) -> None:
+        await flow.options(undo=undo).step(shop.call, "charge")
+        raise OSError
+
+    shop.broken = {"undo charge"}
+    handle = run(jobs, order.enqueue())
+    assert handle.read().state == "failed"
+    shop.broken = set()
+    handle.requeue()
+    jobs.advance("1s")
+    assert shop.names == ["charge", "undo charge"]
+
+
 @pytest.mark.parametrize("parent", ["failed", "suspended", "finished"])
 def test_failed_child_is_neither_requeued_nor_forked_without_its_parent(app, jobs, shop, parent):
     @app.workflow(attempts=1)
