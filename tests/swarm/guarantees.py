@@ -330,7 +330,11 @@ class GuaranteeChecker:
                         "a task runs although its dependency has failed",
                         failed,
                     )
-                if awaited.keys() >= set(remaining):  # otherwise it waits for a replacement now
+                # It may wait for a replacement now, and that may have the id of an ended task.
+                gone = [one for id_, one in awaited.items() if id_ not in remaining]
+                if awaited.keys() >= set(remaining) and not any(
+                    _fields(one.row()).replaced for one in gone
+                ):
                     tracked[task] = {id_: one for id_, one in awaited.items() if id_ in remaining}
         for id_, row in after.items():
             if row.after and tasks[id_] not in tracked:

@@ -229,6 +229,15 @@ def test_move_copies_the_idempotency_keys_that_retries_need():
     assert (sorted(new.machine.tasks), len(new.machine.keys)) == (["c", "m", "z"], 4)
 
 
+def test_copied_refusal_does_not_replace_the_success_of_another_message():
+    old, new = DocTable(), DocTable()
+    key: dict[str, Any] = {"key": "message", "fingerprint": dialect.DEDUPLICATE}
+    assert old.do(modify(deletes=[op.Delete("none", 1)], **key)).code == "dependency"
+    message = modify(inserts=[op.Insert("/c", "m")], **key)
+    new.do(message)
+    assert move(old, new).do(message) == Done()
+
+
 def test_former_owner_does_not_store_that_a_task_is_missing():
     old = DocTable()
     delete = modify(deletes=[target(old.insert("/ns"))], **KEY)

@@ -228,7 +228,9 @@ class PrefixLoader(RecordLoader):
         """Load an idempotency key. If this shard has executed another request with that key, its own record stays."""
         kind, key, fingerprint_and_token, expires_at, *fields = record
         own = self._state.keys.get(key)
-        if own is None or own.fingerprint_and_token == fingerprint_and_token:
+        is_refusal = type(IdempotencyRecord(*record[2:]).outcome()) is Refused
+        # All ``DEDUPLICATE`` requests have one fingerprint, so a refusal may be that of another request.
+        if own is None or (own.fingerprint_and_token == fingerprint_and_token and not is_refusal):
             expires_at = max(expires_at, 0 if own is None else own.expires_at)
             self._state.keys.forget(key)
             super()._load_key((kind, key, fingerprint_and_token, expires_at, *fields))
