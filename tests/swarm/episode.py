@@ -81,6 +81,11 @@ _TAKE_BACK_EVERY: Final = 4  # entries between the returns of values from disk t
 _MAX_CATCH_UP_ENTRIES: Final = 100
 
 
+def seed_of(index: int) -> int:
+    """Return the seed of the log entry with an index."""
+    return index * 0x9E3779B97F4A7C15 % 2**64
+
+
 class _PendingSnapshot(NamedTuple):
     chunks: Iterator[list[Any]]
     expected: list[Any]  # the records of a snapshot that was read at once
@@ -142,8 +147,7 @@ class Episode:
             if self._replica and segments
             else None
         )
-        seed = (primary.index + 1) * 0x9E3779B97F4A7C15 % 2**64
-        arguments = (primary.index + 1, self._now_ms, seed, segments)
+        arguments = (primary.index + 1, self._now_ms, seed_of(primary.index + 1), segments)
         applied = primary.apply(*arguments)
         primary.checker.end_entry(applied)
         self.applied.append((bound, applied))

@@ -9,8 +9,8 @@ version that is in force:
 
 The same number is the log format (``codec.formats``). An operator raises it with ``raftq cluster upgrade``.
 
-Never change the rules of a version that has been released, because nodes would get different states from the same log.
-Raise ``NEWEST`` instead, and describe the change in ``CHANGES``. An unreleased version is changed in place.
+Never change the rules of version 1, or of any released version, because nodes would get different states from the same
+log. Raise ``NEWEST`` instead, and describe the change in ``CHANGES``. ``tests/vectors/format_N.zlib`` freezes version N.
 """
 
 from collections.abc import Mapping

@@ -1,0 +1,79 @@
+"""Golden episodes that freeze a log format: its encoding, its rules and its snapshots.
+
+``scripts/generate vectors`` records them once for each format, and never replaces a file. Each has the log of an
+episode with the real limits, and the state at its end. So later changes of the swarm's generator do not affect them.
+"""
+
+import zlib
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from raftq_cluster.codec.entries import decode_entry, encode_entry, encode_segment
+from raftq_cluster.codec.snapshots import encode_chunk
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.rules import NEWEST
+from tests.support.state_machine.golden import VECTORS, fingerprint
+from tests.swarm import steps
+from tests.swarm.episode import Episode, seed_of
+from tests.swarm.generator import Generator
+
+EPISODES: Final = 200
+OUTAGE: Final = b""  # in place of an entry
+
+
+class GoldenEpisode(NamedTuple):
+    """A log, and the digest, the applied hash and the snapshot of the state after it."""
+
+    log: list[bytes]
+    fingerprint: str
+    snapshot: list[bytes]
+
+
+def path_of(log_format: int) -> Path:
+    return VECTORS / f"format_{log_format}.zlib"
+
+
+def read(log_format: int) -> list[GoldenEpisode]:
+    episodes = msgpack.unpackb(zlib.decompress(path_of(log_format).read_bytes()))
+    return [GoldenEpisode(*episode) for episode in episodes]
+
+
+def replay(log: list[bytes], log_format: int) -> Machine:
+    """Apply a log to an empty machine that follows the rules of a format."""
+    machine = Machine()
+    machine.rules = log_format
+    for data in log:
+        if data == OUTAGE:
+            machine.grace.interrupt()
+        else:
+            machine.apply(machine.index + 1, *decode_entry(data), zlib.crc32(data))
+    return machine
+
+
+class _RecordedEpisode(Episode):
+    def _lower(self, limit: Any, value: int) -> None:
+        """Keep the real limits, because they are part of the rules."""
+
+
+def _record(seed: int) -> GoldenEpisode:
+    episode, log = _RecordedEpisode(), list[bytes]()
+    for step in Generator(seed, episode.primary).steps():
+        if isinstance(step, steps.Outage):
+            log.append(OUTAGE)
+        elif not isinstance(step, steps.Entry | steps.Backup):
+            continue
+        episode.run([step])
+        if isinstance(step, steps.Entry):
+            machine, (segments, _) = episode.primary, episode.applied[-1]
+            encoded = [*map(encode_segment, segments)]
+            log.append(encode_entry(machine.now_ms, seed_of(machine.index), encoded))
+    machine = replay(log, NEWEST)
+    assert machine.digest() == episode.primary.digest()
+    return GoldenEpisode(log, fingerprint(machine), [*map(encode_chunk, machine.snapshot())])
+
+
+if __name__ == "__main__" and not path_of(NEWEST).exists():
+    packed = msgpack.packb([_record(seed) for seed in range(EPISODES)])
+    path_of(NEWEST).write_bytes(zlib.compress(packed, 9))

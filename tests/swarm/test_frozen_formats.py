@@ -1,0 +1,33 @@
+"""A log format never changes once it is frozen. If a test here fails, see ``core/rules.py``; keep the golden file."""
+
+import pytest
+
+from raftq_cluster.codec.entries import decode_entry
+from raftq_cluster.codec.snapshots import decode_chunk
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.restore import restore
+from raftq_cluster.core.rules import FIRST, NEWEST
+from tests.support.state_machine.golden import fingerprint
+from tests.swarm import frozen
+
+pytestmark = pytest.mark.slow
+each_format = pytest.mark.parametrize("log_format", range(FIRST, NEWEST + 1))
+
+
+@each_format
+def test_golden_logs_yield_the_same_outcomes_and_states(log_format: int) -> None:
+    for seed, episode in enumerate(frozen.read(log_format)):
+        assert fingerprint(frozen.replay(episode.log, log_format)) == episode.fingerprint, seed
+
+
+@each_format
+def test_golden_snapshots_restore_the_same_states(log_format: int) -> None:
+    for seed, episode in enumerate(frozen.read(log_format)):
+        machine = restore(map(decode_chunk, episode.snapshot), log_format)
+        assert fingerprint(machine) == episode.fingerprint, seed
+
+
+def test_golden_logs_of_the_newest_format_have_every_operation() -> None:
+    entries = [data for episode in frozen.read(NEWEST) for data in episode.log if data]
+    segments = [segment for data in entries for segment in decode_entry(data).segments]
+    assert {operation[0] for segment in segments for operation in segment} >= set(Machine.handlers)
