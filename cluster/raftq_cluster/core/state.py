@@ -958,7 +958,10 @@ class State:
         queue.start_retention(task)
 
     def add_plain(self, task: Task) -> None:
-        """Add a restored task with ``PLAIN`` traits and ``NO_WORK``: ``enter_queue`` and ``count_contents``, inlined."""
+        """Add a restored task with ``PLAIN`` traits and ``NO_WORK``: ``enter_queue`` and ``count_contents``, inlined.
+
+        It must not be a workflow. Its value is not offered, because ``offer_values_from`` follows a restore.
+        """
         queue, size_bytes = task.queue, len(task.value)
         self.tasks[task.id] = task
         queue.size += 1
@@ -970,8 +973,6 @@ class State:
             queue.start_retention(task)
         if not isinstance(task.value, bytes):
             self._count_stored(queue, size_bytes, 1)
-        elif size_bytes >= self.offered.min_bytes:
-            self.offered.add(task, task.value)
 
     def leave_queue(self, task: Task) -> None:
         """Remove a task that was taken out from its queue's counts, and delete the queue if it is now empty."""

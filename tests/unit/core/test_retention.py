@@ -79,6 +79,14 @@ def test_retention_spares_paused_queue_until_it_is_resumed(
     assert ids(table) == kept
 
 
+def test_retention_of_new_tasks_survives_restore(table: TaskTable) -> None:
+    for id_ in "ab":
+        table.insert(QUEUE, id_)
+    table.machine = restore(table.machine.snapshot())
+    table.pass_ms(1_000)
+    assert ids(table) == []
+
+
 def test_retention_starts_again_after_move_and_survives_restore(table: TaskTable) -> None:
     row = table.insert("/sqs/source", "a")
     table.pass_ms(900)

@@ -7,7 +7,9 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import JOB, WORKFLOW, OptionalFields
 from raftq_cluster.core.handlers import workflow_list
 from raftq_cluster.core.handlers.reads import run_query
+from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables import overhead, sorted_list
+from raftq_cluster.core.tables.workflow_index import AWAITS_SIGNAL
 
 FIRST = (2**62, "")
 
@@ -53,6 +55,22 @@ def test_workflow_index_counts_its_memory():
         table.do(modify(deletes=[op.Delete(id_, 0) for id_ in "ab"]))
         assert (table.machine.overhead.size_bytes, table.machine.workflows.functions) == (0, {})
     assert sizes[1] - sizes[0] == overhead.SECTION_BYTES + 2 * overhead.WORKFLOW_BYTES
+
+
+def test_restore_indexes_workflows_that_have_not_begun():
+    table = TaskTable()
+    table.do(modify(inserts=[op.Insert("/a/f", id_, kind=WORKFLOW) for id_ in "ab"]))
+    table.machine = restore(table.machine.snapshot())
+    assert ids_of(table, queries.Workflows(("/a/f",), FIRST, 9)) == ["b", "a"]
+
+
+def test_workflow_index_moves_a_workflow_that_begins_and_stops_to_await_a_signal():
+    table = table_with(list("ab"))
+    index, task = table.machine.workflows, table.machine.tasks["a"]
+    index.change_status(task, b"", b'{"signals":["go"]}')
+    assert [*index.before("/a/f", [AWAITS_SIGNAL], FIRST)] == [task]
+    index.change_status(task, b'{"signals":["go"]}', b"{}")
+    assert list(index.functions["/a/f"]) == ["work"]
 
 
 def test_workflows_filters_by_state_key_and_status():

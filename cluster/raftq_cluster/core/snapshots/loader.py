@@ -13,7 +13,7 @@ one requires a new log format, and they format names with ``!a``, which does not
 
 from collections.abc import Callable, Iterable
 
-from raftq_cluster.core.field_types import is_suspended
+from raftq_cluster.core.field_types import WORKFLOW, is_suspended
 from raftq_cluster.core.log_records import count_valid
 from raftq_cluster.core.outcomes import OPTIONAL_POSITION, TaskRow
 from raftq_cluster.core.patterns import DELETIONS_NAMESPACE
@@ -170,7 +170,7 @@ class RecordLoader:
             return None
         id_, version, name, at, value, encoding, claimant, claims, attempt, priority, err, created, modified, serial, origin, expired_leases, after, group, kind = fields  # fmt: skip
         has_history = claimant or claims or attempt or err or origin or expired_leases
-        if has_history or priority or after or group or modified != created:
+        if has_history or priority or after or group or modified != created or kind == WORKFLOW:
             return None
         is_serial_valid = serial < queue.next_serial and serial not in queue.serials
         if name != queue.name or id_ in state.tasks or not is_serial_valid or state.import_progress:
