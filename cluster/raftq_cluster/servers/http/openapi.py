@@ -331,10 +331,12 @@ def _schemas_of(*types: type) -> Json:
     for name, schema in schemas.items():
         # In a listing of tasks, an invalid name is not an error and just matches nothing.
         validates_names = name != "TasksRequest"
+        is_signal = "signal_id" in schema.get("properties", {})
         if "description" in schema:
             schema["description"] = _markdown(schema["description"])
         for field, field_schema in schema.get("properties", {}).items():
-            _add_patterns(field, field_schema, validates_names=validates_names)
+            if not (is_signal and field == "by"):  # a person's name can have spaces
+                _add_patterns(field, field_schema, validates_names=validates_names)
         # List invalid combinations under "not", because code generators would turn alternatives into union types.
         if invalid := _invalid_combinations(name):
             schema["not"] = {"anyOf": invalid}
