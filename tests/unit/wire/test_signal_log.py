@@ -1,0 +1,59 @@
+"""What a journal says about its signals, and a stream's server-sent events."""
+
+from msgspec import Raw
+
+from raftq.wire import signals, streams
+from raftq.wire.task_logs import LogRecord
+from raftq.wire.workflows import Entry, Seen, Signal
+
+
+def paid(id_: str = "") -> Signal:
+    return Signal("paid", Raw(b"1"), id_)
+
+
+def states_of(log: signals.SignalLog) -> list[str]:
+    return [signal.state for signal in log.signals]
+
+
+def test_signal_log_follows_the_notes_of_the_entries():
+    read = {"1 paid": False, "2 paid": True, "3 paid": True, "4 paid": True, "9 paid": False}
+    log = signals.SignalLog(
+        [
+            Entry(1, [paid("a"), paid("a"), paid(), paid(), paid(), paid()]),
+            Entry(
+                2, read=read, dropped={"1 paid": "no int"}, held={"3 paid": True, "4 paid": True}
+            ),
+            Entry(3, read={"3 paid": True, "9 paid": True}, held={"4 paid": False}),
+        ]
+    )
+    assert states_of(log) == ["dropped", "consumed", "unread", "consumed", "unread"]
+    assert log.signals[0].reason == "no int"
+
+
+def test_signal_log_remembers_the_signals_before_a_restart():
+    unread, consumed, dropped = (paid(id_) for id_ in "abc")
+    ids = [it.identity() for it in (unread, consumed, dropped)]
+    log = signals.SignalLog([Entry(1, [unread, Seen(ids, ids[2:]), consumed])])
+    assert states_of(log) == ["unread"]
+    assert [state for state, _ in log.earlier.values()] == ["consumed", "dropped"]
+
+
+def test_settle_drops_only_signals_that_will_never_be_read():
+    def settled(state: str, *, can_requeue: bool = False) -> list[str]:
+        log = signals.SignalLog([Entry(1, [paid(), paid()], read={"1 paid": True})])
+        signals.settle(log.signals, state, can_requeue=can_requeue)
+        return states_of(log)
+
+    assert settled("suspended") == settled("failed", can_requeue=True) == ["consumed", "unread"]
+    assert settled("finished") == settled("failed") == ["consumed", "dropped"]
+
+
+def test_event_of_gives_a_signal_without_a_value_null():
+    event = signals.event_of(LogRecord(type="signal", at=1, name="paid", text="Ada"))
+    assert (bytes(event.value), event.by) == (b"null", "Ada")
+
+
+def test_server_sent_event_has_its_value_on_one_line():
+    event = streams.StreamEvent(type="chunk", cursor=7, value=Raw(b"[1,\r\n2]"))
+    expected = 'id: 7\ndata: {"type":"chunk","cursor":7,"value":[1,  2]}\n\n'
+    assert streams.server_sent_event(event) == expected
