@@ -33,9 +33,10 @@ _log: Final = logging.getLogger(__name__)
 MAX_ENTRIES_BETWEEN: Final = 200_000
 # For the same reason, no more entries than this are kept for a lagging follower.
 MAX_ENTRIES_LAGGING: Final = 500_000
-# Small operations replay slowly for their size. So a snapshot is also due after this many, which replay in about a
-# second, and after one for every so many bytes of the last snapshot, which take about as long as loading that.
-MIN_OPERATIONS_BETWEEN: Final = 50_000
+# Small operations replay slowly for their size. So a snapshot is also due after this many, which replay in a few
+# seconds, and after one for every so many bytes of the last snapshot, which take about as long as loading that.
+# With a fifth as many, snapshots took a third of the CPU time for a backlog of jobs (``scripts/bench job-writes``).
+MIN_OPERATIONS_BETWEEN: Final = 250_000
 SNAPSHOT_BYTES_PER_OPERATION: Final = 200
 # A snapshot that only names values takes as much CPU time as one that holds them. So the log may grow to this multiple
 # of it, but not beyond the size of those values.
