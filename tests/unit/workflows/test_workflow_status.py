@@ -140,6 +140,16 @@ def test_requeue_retries_failing_step_at_once(app, jobs, charging, log, is_by_pa
     assert handle.result() == 0
 
 
+def test_requeue_retries_failing_step_of_workflow_that_mail_has_woken(jobs, charging, log):
+    handle = charging.enqueue()
+    jobs.advance()
+    log.append("fixed")
+    handle.send("other")
+    handle.requeue()
+    jobs.advance()
+    assert shown(handle) == ("suspended", "waiting for signal shipped")
+
+
 def test_signal_does_not_retry_failing_step_early(jobs, charging):
     handle = charging.enqueue()
     jobs.advance()

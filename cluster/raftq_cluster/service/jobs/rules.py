@@ -105,8 +105,11 @@ def requeue(task: wire.Task, request: api.RequeueRequest) -> Plan:
         )
     if task.cancelled and task.state == "failed":  # its workflow may have compensated for it
         return refused(task.id, failed_child_refusal(task.id, task.parent or ""))
+    # Mail makes a workflow ready, but its failing step still waits for the retry.
     if task.state in ("blocked", "running") or (
-        task.state in ("waiting", "scheduled", "suspended") and queue == task.queue
+        task.state in ("waiting", "scheduled", "suspended")
+        and queue == task.queue
+        and task.reason_code != "step_failed"
     ):
         return unchanged(
             task.id, _STATE_TEXTS.get(task.state, f"has not failed: it is {task.state}")
