@@ -150,6 +150,26 @@ def test_requeue_retries_failing_step_of_workflow_that_mail_has_woken(jobs, char
     assert shown(handle) == ("suspended", "waiting for signal shipped")
 
 
+def test_check_groups_the_errors_of_one_failing_step_by_their_type(app, jobs, log):
+    def charge(name: str) -> None:
+        if not log:
+            raise (KeyError if name == "dan" else OSError)(f"no account {name}")
+
+    @app.workflow(attempts=0, backoff="1h")
+    async def order(flow, name: str) -> None:
+        await flow.step(charge, name)
+
+    handles = [order.enqueue(name) for name in ("ada", "bob", "cy", "dan")]
+    jobs.advance("6h")
+    text = cli(jobs, "check")
+    assert "(one of 3 errors of this step and type)" in text
+    assert "raftq requeue /shop/order --err 'charge: OSError:'" in text
+    log.append("fixed")
+    cli(jobs, "requeue", "/shop/order", "--err", "charge: OSError:")
+    jobs.advance()
+    assert [it.status().state for it in handles] == ["finished"] * 3 + ["retrying"]
+
+
 def test_signal_does_not_retry_failing_step_early(jobs, charging):
     handle = charging.enqueue()
     jobs.advance()

@@ -1,7 +1,8 @@
 """Group the errors that one line of code has raised, so that each bug is one problem. For ``task_problems``.
 
 The index of failures tells errors apart by their message, in which a name may vary that no mask recognizes. The line comes
-from the Python traceback of an error's newest task. An error without a traceback is a group of its own.
+from the Python traceback of an error's newest task. A step that will be retried has no traceback, so its name and the
+type of its error stand for the line. Any other error without a traceback is a group of its own.
 """
 
 import re
@@ -18,13 +19,14 @@ from raftq_cluster.service.api import ServiceApi
 MAX_ERRORS: Final = 200  # that are grouped, the most frequent first
 MAX_LINE_CHARS: Final = 1_000  # of an error in a problem
 _frames: Final = re.compile(r'^  File "([^"\n]{1,300})(", line [0-9]{1,9},)', re.MULTILINE).findall
+_step_and_type: Final = re.compile(r"[^:\n]{1,200}: [\w.]{1,200}:").match
 
 
 class ErrorGroup(NamedTuple):
     """Errors of one queue, the most frequent first."""
 
     failures: list[Failure]
-    frame: str  # a part of their tracebacks: 'shop.py", line 12,'
+    frame: str  # a part of their errors: 'shop.py", line 12,' or 'charge: OSError:'
     line: str  # the first line of the error of the first one's newest task
     reason_code: str  # of that task
 
@@ -39,6 +41,8 @@ class ErrorGroup(NamedTuple):
         text = self.line if len(self.line) > MAX_ERROR_CHARS else first  # whose end is cut off
         if not others:
             return text or "Their error has no message."
+        if self.reason_code == "step_failed":
+            return f"{text} (one of {len(self.failures)} errors of this step and type)"
         place = self.frame.replace('"', "").rstrip(",")
         return f"{text} (one of {len(self.failures)} errors that were raised at {place})"
 
@@ -62,9 +66,14 @@ async def group_errors(service: ServiceApi, failures: Sequence[Failure]) -> list
     groups: dict[Hashable, ErrorGroup] = {}
     for task in (await service.read(query, stale=True)).value if by_id else ():
         failure, frame = by_id[task.id], _raising_frame(task.err)
-        key = (failure.queue, failure.origin, frame, _type_of(task)) if frame[0] else task.id
+        key: Hashable = task.id
+        if frame[0]:
+            key = failure.queue, failure.origin, frame, _type_of(task)
         place = re.split(r"[/\\]", frame[0])[-1] + frame[1]
-        group = ErrorGroup([], place, long_line(task.err), reason_code_of(task.optional))
+        reason_code = reason_code_of(task.optional)
+        if reason_code == "step_failed" and (start := _step_and_type(task.err)):
+            key, place = (failure.queue, start[0]), start[0]
+        group = ErrorGroup([], place, long_line(task.err), reason_code)
         groups.setdefault(key, group).failures.append(failure)
     return sorted(groups.values(), key=lambda group: -max(it.last for it in group.failures))
 
