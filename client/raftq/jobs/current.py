@@ -95,7 +95,7 @@ class CurrentJob(MigrationHints):
 
         Raises:
             TypeError: the chunk is not JSON-serializable.
-            ValueError: the chunk is larger than 256 KiB.
+            ValueError: the chunk is larger than 256 KiB, or has more than 100 levels of nesting.
             Reject: the output of all runs exceeds 16 MiB, where each chunk counts 33 bytes more than its JSON.
             Snooze: the store is full, or the worker has lost the job.
         """

@@ -89,6 +89,8 @@ def test_emit_rejects_bad_chunk_and_late_call(app, jobs, log):
             emit(object())
         with pytest.raises(ValueError, match="262144"):
             emit("x" * 2**18)
+        with pytest.raises(ValueError, match="nested too deeply"):
+            emit(json.loads("[" * 101 + "]" * 101))
         emit(None)
 
     handle = answer.enqueue()
