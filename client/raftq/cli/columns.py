@@ -252,7 +252,8 @@ FAILURES: Final = TableLayout(
     noun="error",
     key="queue",
     columns=(
-        Column("origin", "QUEUE", _field("origin"), min_chars=16),
+        # A task that will be retried has no origin, because it is still in its queue.
+        Column("origin", "QUEUE", lambda it, _: printable(it.origin or it.queue), min_chars=16),
         _number_column("tasks", "TASKS"),
         Column("first", "FIRST", _optional_time_field("first"), spare=True),
         Column("last", "LAST", _optional_time_field("last"), spare=True),

@@ -106,6 +106,11 @@ def test_failures_counts_retrying_tasks_separately():
     assert json.loads(invoke(client, "failures", "--retrying").out)["tasks"] == 7
 
 
+def test_failures_names_the_queue_of_retrying_tasks():
+    ran = invoke(RecordingClient(failures=[RETRIED]), "failures", "--retrying", "-o", "table")
+    assert ran.out.splitlines()[1].split()[:2] == ["mail", "7"]
+
+
 def test_failures_limit_applies_after_filter():
     client = RecordingClient(
         failures=lambda _prefix, limit, **_: [REFUSED, RETRIED, RETRIED][:limit]
