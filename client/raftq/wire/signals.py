@@ -66,6 +66,8 @@ class SignalLog:
         self.by_identity: dict[str, ReceivedSignal] = {}
         self.earlier: dict[str, tuple[SignalState, str]] = {}
         """By identity, the state and the reason of the signals that were read before the last restart."""
+        self.digests: dict[str, str] = {}
+        """By identity, the digests of the values, also from before the last restart."""
         self.carried_ids = 0
         """How many identities the last restart has kept."""
         self._by_number: dict[str, ReceivedSignal] = {}
@@ -80,6 +82,7 @@ class SignalLog:
                 self.add_signal(event, entry.time)
             elif isinstance(event, Seen):
                 self.carried_ids += len(event.ids)
+                self.digests |= zip(event.ids, event.digests, strict=False)
                 read = [it for it in event.ids if it not in self.by_identity]
                 self.earlier |= dict.fromkeys(read, ("consumed", ""))
                 self.earlier |= dict.fromkeys(event.dropped, ("dropped", _BEFORE_RESTART))
@@ -105,7 +108,7 @@ class SignalLog:
         self._counts[event.name] += 1
         self._by_number[f"{self._counts[event.name]} {event.name}"] = signal
         if identity:
-            self.by_identity[identity] = signal
+            self.by_identity[identity], self.digests[identity] = signal, event.digest()
 
 
 def settle(signals: Iterable[ReceivedSignal], state: str, *, can_requeue: bool) -> None:

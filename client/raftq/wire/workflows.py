@@ -14,6 +14,7 @@ the epoch. ``raftq/workflows/DESIGN.md`` has the invariants.
 
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final, Literal, TypeAlias
 
@@ -100,6 +101,13 @@ class Signal(_Event):
         """Return what its duplicates share, or "". It has the name, so that no sender can suppress other signals."""
         return self.id and f"{len(self.name)}:{self.name}{self.id}"
 
+    def digest(self) -> str:
+        """Return a hash of the value, whatever its formatting."""
+        text = bytes(self.value)
+        with suppress(msgspec.MsgspecError, RecursionError):  # the receive drops such a value
+            text = msgspec.json.encode(msgspec.json.decode(text), order="sorted")
+        return blake2b(text, digest_size=6).hexdigest()
+
 
 class Cancel(_Event):
     """A request to cancel the workflow."""
@@ -115,6 +123,8 @@ class Seen(_Event):
 
     ids: list[str]
     dropped: list[str] = field(default_factory=list)
+    digests: list[str] = field(default_factory=list)
+    """For each of ``ids``, its ``Signal.digest``."""
 
 
 class Redo(_Event):

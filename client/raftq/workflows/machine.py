@@ -16,7 +16,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from copy import deepcopy
-from itertools import chain, islice
+from itertools import chain, islice, zip_longest
 from random import Random
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
@@ -186,7 +186,7 @@ class Machine:
         self.receivers: dict[asyncio.Future[Any], Sequence[str]] = {}  # the names that each wants
         self.receiver_types: dict[asyncio.Future[Any], Any] = {}
         self.receiving_tasks: dict[OrderedTask, TakenSignal] = {}  # whose result is a signal
-        self._signal_ids: dict[str, None] = {}
+        self._signal_ids: dict[str, str] = {}  # with the digests of their values
         self._signals_taken = Counter[str]()  # by name
         self._recorded_signals: dict[str, bool] = {}  # ``Entry.read`` of the replayed journal
         self._recorded_held: dict[str, bool] = {}  # the signals that the journal says are held
@@ -434,7 +434,11 @@ class Machine:
         ids = list(self._signal_ids)[-wire.MAX_CARRIED_IDS :]
         dropped = self._dropped_ids | {it.identity() for it in self.held_signals().values()}
         parts = [ids[at : at + _IDS_PER_EVENT] for at in range(0, len(ids), _IDS_PER_EVENT)]
-        seen = [wire.Seen(part, [it for it in part if it in dropped]) for part in parts]
+        digests = self._signal_ids
+        seen = [
+            wire.Seen(part, [it for it in part if it in dropped], [digests[it] for it in part])
+            for part in parts
+        ]
         return [*self._signals.values(), *seen]
 
     def close(self) -> None:
@@ -617,14 +621,14 @@ class Machine:
         if signal.identity() in self._signal_ids:
             return
         if signal.id:
-            self._signal_ids[signal.identity()] = None
+            self._signal_ids[signal.identity()] = signal.digest()
         self._signals[self.loop.runs] = signal
         for receiver, names in self.receivers.items():
             if signal.name in names and not receiver.done():
                 receiver.set_result(None)
 
     def _on_seen(self, seen: wire.Seen) -> None:
-        self._signal_ids |= dict.fromkeys(seen.ids)
+        self._signal_ids |= zip_longest(seen.ids, seen.digests, fillvalue="")
         self._dropped_ids.update(seen.dropped)
 
     def _on_retry(self, retry: wire.Retry) -> None:

@@ -95,14 +95,14 @@ class _Watch:
 
     def _state_in(self, task: Task) -> tuple[api.DeliveryState, str]:
         identity, log = self._event.identity(), self._log
+        if log.digests.get(identity) not in (None, "", self._event.digest()):
+            return "dropped", _OTHER_VALUE
         if identity in log.earlier:
             return log.earlier[identity]
         sent = received(self._event, at=0)
         if identity not in log.by_identity and not self._posted.accepted:
             return "dropped", self._posted.reason or ""
         signal = replace(log.by_identity.get(identity, sent))
-        if signal.value != sent.value:
-            return "dropped", _OTHER_VALUE
         settle([signal], task.state or "", can_requeue=not requeue_refusal(task))
         may_be_forgotten = identity not in log.by_identity and log.carried_ids >= MAX_CARRIED_IDS
         if signal.state == "dropped" and may_be_forgotten:

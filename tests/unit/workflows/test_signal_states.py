@@ -156,6 +156,15 @@ def test_send_with_wait_knows_the_state_after_a_restart(jobs, counter):
     assert states(handle) == []
 
 
+@pytest.mark.parametrize("other", [2, True])
+def test_send_with_wait_notices_another_value_after_a_restart(jobs, counter, other):
+    handle = counter.enqueue()
+    for _ in range(2):
+        assert handle.send("add", 1, id="a", wait="5s")
+    with pytest.raises(raftq.SignalDropped, match="another value"):
+        handle.send("add", other, id="a", wait="5s")
+
+
 def test_send_with_wait_does_not_guess_about_a_forgotten_signal(app, jobs, counter, monkeypatch):
     for module in (wire, signal_waits):
         monkeypatch.setattr(module, "MAX_CARRIED_IDS", 1)
