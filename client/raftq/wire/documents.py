@@ -21,7 +21,7 @@ WaitMs = Annotated[int, Meta(ge=0, le=300_000)]
 Priority = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 Attempt = Annotated[int, Meta(ge=0, le=2**31 - 1)]
 Namespace = Annotated[str, Meta(min_length=1, max_length=1_024)]
-DocKey = Annotated[str, Meta(max_length=256, pattern=r"^[^\x00]*$")]
+DocKey = Annotated[str, Meta(max_length=256, pattern=r"^[^\x00]*\Z")]
 DocLeaseMs = Annotated[int, Meta(ge=0, le=7 * 86_400_000)]  # a lease; 0 releases the lock
 IdempotencyKey = Annotated[str, Meta(max_length=128)]
 Headers = Annotated[dict[str, str], Meta(max_length=64)]
@@ -31,7 +31,7 @@ MAX_CLAIM_QUEUES = 1_000
 ExactNames = Annotated[list[str], Meta(max_length=1_000)]
 Order = Literal["random", "fifo", "priority", "strict"]
 MAX_TASK_KEY_BYTES = 256
-TaskKey = Annotated[str, Meta(max_length=MAX_TASK_KEY_BYTES, pattern=r"^[^\x00]*$")]
+TaskKey = Annotated[str, Meta(max_length=MAX_TASK_KEY_BYTES, pattern=r"^[^\x00]*\Z")]
 KeyRule = Literal["replace_failed", "keep", "replace", "fail"]
 AfterNeeds = Literal["end", "success", "result"]
 TaskKind = Literal["task", "job", "workflow"]
@@ -545,9 +545,9 @@ class TasksRequest(Document):
     max_value_bytes: Annotated[int, Meta(ge=0, le=2**31)] = 2**31
     # Opaque to clients, which send "0" or the ``next`` of a response.
     cursor: Annotated[
-        str, Meta(pattern=r"^([0-9]{1,18}(-[0-9]{1,18}){0,2}|=[^\x00-\x20]{1,64})?$")
+        str, Meta(pattern=r"^([0-9]{1,18}(-[0-9]{1,18}){0,2}|=[^\x00-\x20]{1,64})?\Z")
     ] = ""
-    after: Annotated[str, Meta(max_length=64, pattern=r"^[^\x00-\x20\x7f]*$")] = ""
+    after: Annotated[str, Meta(max_length=64, pattern=r"^[^\x00-\x20\x7f]*\Z")] = ""
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
 

@@ -59,7 +59,7 @@ MEANINGS: Final[dict[Kind, str]] = {
     "counts": "How many tasks were inserted, claimed and so on in one second, by queue. Ask for it with `kind=counts`.",
 }
 """The meaning of each kind of event, for the manual."""
-Cursor = Annotated[str, Meta(max_length=40, pattern="^([0-9]+(-[0-9]+){0,2})?$")]
+Cursor = Annotated[str, Meta(max_length=40, pattern=r"^([0-9]+(-[0-9]+){0,2})?\Z")]
 
 
 class EventsRequest(Document):

@@ -19,7 +19,7 @@ RecordState: TypeAlias = Literal["finished", "failed", "cancelled"]
 AttemptOutcome: TypeAlias = Literal[
     "finished", "failed", "cancelled", "retried", "expired", "released"
 ]
-WITHOUT_NUL: Final = r"^[^\x00]*$"
+WITHOUT_NUL: Final = r"^[^\x00]*\Z"
 _Name = Annotated[str, Meta(max_length=257, pattern=WITHOUT_NUL)]
 _Text = Annotated[str, Meta(max_length=1_024, pattern=WITHOUT_NUL)]
 
@@ -45,7 +45,7 @@ class SearchRequest(Selection):
     since: TimeMs = 0
     until: TimeMs = 0
     limit: Annotated[int, Meta(ge=1, le=100)] = 50
-    cursor: Annotated[str, Meta(pattern="^([0-9]{1,16}--?[0-9]{1,18})?$")] = ""
+    cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,16}--?[0-9]{1,18})?\Z")] = ""
 
 
 class Attempt(Reply, kw_only=True, omit_defaults=True):

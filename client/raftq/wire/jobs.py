@@ -51,7 +51,7 @@ class JobFilter(Document):
     err: Annotated[str, Meta(max_length=4_096)] = ""
     error: Annotated[str, Meta(max_length=4_096)] = ""
     cursor: Annotated[
-        str, Meta(pattern=r"^([0-9]{1,16}:[0-9]:[0-9][0-9-]{0,60}:[^\x00-\x20]{0,256})?$")
+        str, Meta(pattern=r"^([0-9]{1,16}:[0-9]:[0-9][0-9-]{0,60}:[^\x00-\x20]{0,256})?\Z")
     ] = ""
 
 

@@ -141,7 +141,7 @@ class MovePrefixRequest(Document):
     progress or done. ``status`` only reports it. ``cancel`` keeps the prefix where it is, unless it is handed over.
     """
 
-    prefix: Annotated[str, Meta(max_length=256, pattern=r"^[^/*\x00-\x20\x7f]+$")]
+    prefix: Annotated[str, Meta(max_length=256, pattern=r"^[^/*\x00-\x20\x7f]+\Z")]
     shard: Annotated[str, Meta(min_length=1, max_length=256)]
     action: Literal["start", "status", "cancel"] = "start"
 

@@ -136,7 +136,7 @@ class WorkflowsRequest(WorkflowSelection):
     key_prefix: TaskKey = ""
     signal: Annotated[str, Meta(max_length=MAX_NAME_CHARS)] = ""
     limit: Annotated[int, Meta(ge=1, le=100)] = 50
-    cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,16}:[^\x00-\x20]{0,64})?$")] = ""
+    cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,16}:[^\x00-\x20]{0,64})?\Z")] = ""
 
 
 class WorkflowReport(Reply, kw_only=True, omit_defaults=True):

@@ -65,8 +65,7 @@ async def page(client: ServiceApi, request: WorkflowsRequest) -> tuple[int, Work
     index, names = answer.index, [function]
     if not function:
         names = [name for name in answer.value if await client.allows(permissions.READ, name)]
-    cursor = request.cursor.removesuffix("\n")  # which the "$" of its pattern lets through
-    before = _parse(cursor) if cursor else _FIRST
+    before = _parse(request.cursor) if request.cursor else _FIRST
     stored = await _stored(node, request, names, before)
     if request.signal or request.state not in ("", *ENDED_STATES):
         return index, stored

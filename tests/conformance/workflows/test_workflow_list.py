@@ -148,12 +148,6 @@ async def test_workflows_skips_and_repeats_none_that_ends_between_pages():
         assert ([it.id for it in (*first, *second)], second.next) == (list("dcba"), "")
 
 
-async def test_workflows_takes_a_line_feed_for_an_empty_cursor():
-    async with memory() as node, client_of(node) as client:
-        await Shop(node, client).add("a", "sleeps")
-        assert [it.id for it in await client.workflows(cursor="\n")] == ["a"]
-
-
 async def test_workflows_without_history_lists_the_store():
     async with memory() as node, client_of(node) as client:
         shop = Shop(node, client)

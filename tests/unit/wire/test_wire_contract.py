@@ -1,6 +1,7 @@
 """The contract itself: codes that never change their meaning, documents that cannot be misspelt."""
 
 import inspect
+import re
 
 import msgspec
 import pytest
@@ -16,6 +17,12 @@ DOCUMENTS = [
     for _, type_ in inspect.getmembers(module, inspect.isclass)
     if issubclass(type_, documents.Document) and type_ is not documents.Document
 ]
+
+
+def test_patterns_of_requests_do_not_end_with_a_dollar() -> None:
+    """In Python, unlike in JSON Schema, it also matches before a final line feed."""
+    _, schemas = msgspec.json.schema_components([spec.request for spec in SPECS.values()])
+    assert re.findall(r"'pattern': '[^']*(?<!n\))\$'", repr(schemas)) == []
 
 
 def test_error_codes_keep_status_and_retryability() -> None:

@@ -328,6 +328,8 @@ def _types_omitting_defaults(base: type[msgspec.Struct]) -> Iterator[str]:
 def _schemas_of(*types: type) -> Json:
     """Return the schemas of ``types`` and of their nested types, with the rules that the types cannot express."""
     _, schemas = msgspec.json.schema_components(types, ref_template=_REF)
+    # JSON Schema's "$" is Python's "\Z".
+    schemas = msgspec.json.decode(msgspec.json.encode(schemas).replace(rb'\\Z"', b'$"'))
     for name, schema in schemas.items():
         # In a listing of tasks, an invalid name is not an error and just matches nothing.
         validates_names = name != "TasksRequest"
