@@ -82,7 +82,7 @@ def test_key_lookup_never_falls_back_to_earlier_use(client):
     change(client, "old", queue=DONE, delay="1h")
     client.delete(put(client, "new", key="k", if_key_exists="replace"))
     assert latest(client) == []
-    with pytest.raises(InvalidRequest, match="has replaced it"):
+    with pytest.raises(InvalidRequest, match="a later task has taken it"):
         change(client, "old", queue="/q")
 
 

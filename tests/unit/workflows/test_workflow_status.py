@@ -7,6 +7,7 @@ import pytest
 from tests.support.client.raftq_command import Opened, invoke
 
 import raftq
+from raftq.testing.clock import settle
 from raftq.wire.jobs import JobCounts
 
 
@@ -68,6 +69,23 @@ def test_status_names_what_a_suspended_workflow_waits_for(app, jobs):
     assert shown(handle) == ("suspended", "sleeping for another 1h00m")
     jobs.advance("1h")
     assert shown(handle) == ("suspended", f"waiting for child {handle.read().steps[-1].child}")
+
+
+def test_workflow_that_awaits_a_signal_beside_a_running_step_is_listed(app, jobs, log, monkeypatch):
+    monkeypatch.setattr("raftq.workflows.runner.POLL_S", 0.002)
+
+    async def talk() -> None:
+        while "signal" not in (await handle.aread()).status:
+            await settle()
+        log.extend(await asyncio.to_thread(app.client.workflows, signal="go"))
+
+    @app.workflow
+    async def chat(flow) -> None:
+        await asyncio.gather(flow.receive("go"), flow.step(talk))
+
+    handle = chat.enqueue()
+    jobs.advance()
+    assert [(it.state, it.waits.signals) for it in log] == [("running", ["go"])]
 
 
 def test_status_counts_the_children_of_each_map(app, jobs):

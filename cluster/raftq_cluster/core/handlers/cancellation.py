@@ -118,7 +118,7 @@ def _why_no_revival(state: State, fields: OptionalFields) -> str:
     if fields.parent and fields.cancelled:
         return f"its workflow {fields.parent} was told that it did not succeed, and may have compensated"
     if fields.replaced:
-        return REPLACED
+        return "its key has been freed, or a later task has taken it; enqueue it again"
     if fields.after_needs:
         return "it has ended before its dependencies succeeded; enqueue it again"
     is_running = state.task_keys.still_running(fields.key_queue, fields.key)

@@ -73,7 +73,7 @@ def _matches(state: State, task: Task, query: queries.Workflows) -> bool:
     if query.key_prefix and not key_of(task.traits.optional).startswith(query.key_prefix):
         return False
     if query.status_part and (
-        task.state() != "delayed" or query.status_part not in state.logs_of(task.id).status
+        task.state() == "ready" or query.status_part not in state.logs_of(task.id).status
     ):
         return False
     if query.state in _SECTIONS:

@@ -259,6 +259,8 @@ def workflow_document(
     arguments, header = _split(task)
     state = task.state
     assert state is not UNSET  # the task was read
+    # Only a worker that runs steps has reported since its claim.
+    is_outdated = state == "running" and not (waits and waits.steps)
     return WorkflowReport(
         id=task.id,
         workflow=work_queue_of(task.queue),
@@ -276,7 +278,7 @@ def workflow_document(
         error=(task.err if state == "failed" else "") or task.cancelled or task.err,
         successor=successor_of(task),
         requeue_refusal=requeue_refusal(task),
-        waits=waits if task.claims and state != "running" else None,  # otherwise it is outdated
+        waits=waits if task.claims and not is_outdated else None,
     )
 
 
