@@ -66,9 +66,9 @@ def _record(seed: int) -> GoldenEpisode:
             continue
         episode.run([step])
         if isinstance(step, steps.Entry):
-            machine, (segments, _) = episode.primary, episode.applied[-1]
+            primary, (segments, _) = episode.primary, episode.applied[-1]
             encoded = [*map(encode_segment, segments)]
-            log.append(encode_entry(machine.now_ms, seed_of(machine.index), encoded))
+            log.append(encode_entry(primary.now_ms, seed_of(primary.index), encoded))
     machine = replay(log, NEWEST)
     assert machine.digest() == episode.primary.digest()
     return GoldenEpisode(log, fingerprint(machine), [*map(encode_chunk, machine.snapshot())])

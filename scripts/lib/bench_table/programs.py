@@ -119,4 +119,5 @@ PROGRAMS = (
     Program("map", "workflow_map.py", is_long=True, takes_scale=True, is_portable=True),
     Program("workflow-list", "workflow_list.py", is_long=True, takes_scale=True),
     Program("workflow-costs", "workflow_costs.py", is_long=True, takes_scale=True),
+    Program("sizing", "sizing.py", is_long=True, takes_scale=True),
 )
