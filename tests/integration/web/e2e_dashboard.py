@@ -438,7 +438,7 @@ def test_dashboard_without_token_signs_in_and_returns_to_requested_page(shop: Sh
 
 def test_dashboard_truncates_long_lists_and_search_finds_all(shop: Shop) -> None:
     page = shop.open("queues.html")
-    counts = dict.fromkeys(("scheduled", "retrying", "blocked", "running", "failed", "finished"), 0)
+    counts = dict.fromkeys(("scheduled", "retrying", "blocked", "running", "failed", "ended"), 0)
     functions = [{"name": f"/a{number:05}", "waiting": 1, **counts} for number in range(10_000)]
     functions[7] |= {"name": "/shop/charge", "waiting": 9}
     total = {

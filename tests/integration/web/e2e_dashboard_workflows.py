@@ -119,7 +119,7 @@ def test_dashboard_approves_forks_cancels_and_deletes_through_the_journal(shop: 
 @pytest.mark.usefixtures("worker")
 def test_dashboard_lists_failed_child_as_failed(shop: Shop) -> None:
     shop.client.put(campaign.queue, {})
-    page = shop.open(f"queue.html?{urlencode({'name': delivery.queue, 'state': 'finished'})}")
+    page = shop.open(f"queue.html?{urlencode({'name': delivery.queue, 'state': 'ended'})}")
     expect(page.get_by_role("cell", name=re.compile("^failed "))).to_be_visible()
     page.locator("a.row-link").click()
     expect(page.locator(".summary .state")).to_have_text("failed: ship: LookupError: no address")

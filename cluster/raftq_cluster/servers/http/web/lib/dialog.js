@@ -5,7 +5,7 @@ import './command.js'
 
 // commands(form) returns the equivalent CLI commands. check(form) returns a validation error, if any.
 // message can also be a function of the form. error is shown until the form is submitted.
-export function openDialog({ title, message, fields, commands = () => [], submit, check, error, danger = false }) {
+export function openDialog({ title, message, fields, commands = () => [], submit, dismiss = 'Cancel', check, error, danger = false }) {
   const dialog = document.createElement('dialog')
   dialog.setAttribute('aria-labelledby', 'dialog-title')
   render(dialog, html`
@@ -15,7 +15,7 @@ export function openDialog({ title, message, fields, commands = () => [], submit
       <p class="form-error" role="alert">${error}</p>
       <div class="commands"></div>
       <p class="actions">
-        <button value="" formnovalidate>Cancel</button>
+        <button value="" formnovalidate>${dismiss}</button>
         <button class="primary ${danger && 'danger'}" value="yes">${submit}</button>
       </p>
     </form>`)

@@ -14,7 +14,10 @@ export async function failures(prefix, retried) {
 }
 
 export function titleOf({ error }) {
-  const { type, message } = parseError(error)
+  // The error of a workflow begins with the name of its failed step.
+  const [, step, rest = error] = /^([a-z_]\w*): ((?:\w+\.)*[A-Z]\w*: .*)$/.exec(error) ?? []
+  const { type, message } = parseError(rest)
+  if (step) return { type: `${type} in ${step}`, message }
   return type ? { type, message } : { type: message || 'No error message', message: '' }
 }
 

@@ -14,7 +14,7 @@ export const baseQueue = (name) => name.slice(0, name.length - suffixOf(name).le
 
 export const emptyRow = (name) => ({
   name, waiting: 0, running: 0, scheduled: 0, retrying: 0, blocked: 0, suspended: 0, failed: 0,
-  finished: 0, oldest: null, paused: false, order: '',
+  ended: 0, oldest: null, paused: false, order: '',
 })
 
 // An item of /v1/job-counts, with the settings of the function's own queue.

@@ -40,6 +40,10 @@ const outcomeOf = (name, { id, state: fate, reason }) => ({
   unknown: `${name} is stored, but whether ${id} has consumed it is unknown`,
 })[fate] ?? `${name} was dropped: ${reason}`
 
+const booleanField = (value) => html`<fieldset><legend class="sr-only">Value</legend>${[true, false].map((each) => html`
+  <label><input type="radio" name="value" value="${String(each)}" ${each === value && html`checked`}>${each ? 'Yes (true)' : 'No (false)'}</label>`)}
+  </fieldset>`
+
 function prompt(workflow, name, command, { value, by, reason }) {
   const { types = {} } = workflow.waits ?? {}
   const type = Object.hasOwn(types, name) && types[name]
@@ -55,7 +59,7 @@ function prompt(workflow, name, command, { value, by, reason }) {
       })}
       ${type?.schema && html`<details><summary class="note">JSON Schema</summary>
         <pre class="call" tabindex="0">${JSON.stringify(type.schema, null, 2)}</pre></details>`}
-      ${valueField(value !== undefined ? value : type ? exampleOf(type.schema) : true)}
+      ${type?.schema?.type === 'boolean' ? booleanField(value ?? true) : valueField(value !== undefined ? value : type ? exampleOf(type.schema) : true)}
       ${field('On behalf of', 'by', by, 'optional')}`,
     error: reason && `Dropped: ${reason}`,
     check: checkValue,

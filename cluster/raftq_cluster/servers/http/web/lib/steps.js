@@ -143,8 +143,15 @@ const MAX_NAMED = 30
 
 // Names the steps with these numbers, for a dialog.
 export function namedSteps(steps, numbers) {
-  const names = numbers.slice(0, MAX_NAMED).map((number) => `${number}. ${nameOf(steps[number - 1] ?? { kind: 'step' })}`)
-  return `${names.join(', ')}${numbers.length > MAX_NAMED ? ` and ${numbers.length - MAX_NAMED} more` : ''}`
+  const runs = [] // of equal names, such as a map's children
+  for (const number of numbers) {
+    const name = nameOf(steps[number - 1] ?? { kind: 'step' })
+    if (runs.at(-1)?.name === name) runs.at(-1).count += 1
+    else runs.push({ number, name, count: 1 })
+  }
+  const names = runs.slice(0, MAX_NAMED).map(({ number, name, count }) => `${number}. ${name}${count > 1 ? ` × ${count}` : ''}`)
+  const more = runs.slice(MAX_NAMED).reduce((total, { count }) => total + count, 0)
+  return `${names.join(', ')}${more ? ` and ${more} more` : ''}`
 }
 
 // What running a workflow again means, on every page.

@@ -56,13 +56,14 @@ export function workflowActions(workflow, task) {
   return [button('resume', 'Retry', { key: 'r', kind: 'primary', requires: back }), again, cancel]
 }
 
-export async function cancelWorkflow({ id }) {
+export async function cancelWorkflow({ id, key }) {
   const command = line('raftq cancel', [id])
   const confirmed = await openDialog({
-    title: `Cancel ${id}?`,
+    title: `Cancel ${key || id}?`,
     message: 'Its children are cancelled and its running steps finish. Then a worker runs its compensations.',
     commands: () => [command],
     submit: 'Cancel workflow',
+    dismiss: 'Keep it',
     danger: true,
   })
   if (!confirmed) return
@@ -79,21 +80,23 @@ export const confirmRetry = ({ id, steps, repeats = [] }) => openDialog({
 })
 
 // Without a default step, the user must choose one: the node trusts a step that a request names.
-export async function fork({ id, steps = [], fork_step: suggested = 0 }) {
+export async function fork({ id, key, steps = [], fork_step: suggested = 0 }) {
   const stepOf = (values) => Number(values.get('step'))
   const namedStep = (values) => (stepOf(values) === suggested ? 0 : stepOf(values))
   const command = (values) => line('raftq fork', [id], namedStep(values) ? `--step ${namedStep(values)}` : '')
   const name = (number) => (number > steps.length ? 'After the last step' : namedSteps(steps, [number]))
+  const compensated = steps.reduce((first, { undoes }) => Math.min(first, undoes || Infinity), Infinity)
   const numbers = Array.from({ length: Math.max(suggested, steps.length) }, (_, n) => n + 1)
-    .filter((number) => number === suggested || !steps[number - 1].undoes)
+    .filter((number) => number === suggested || (!steps[number - 1].undoes && number <= compensated))
   const form = await openDialog({
-    title: `Fork ${id}?`,
+    title: `Fork ${key || id}?`,
     message: (values) => `A new workflow takes over its key and its pending compensations. ${
       stepOf(values) ? runAgainMessage(steps, stepOf(values)) : 'Unread signals are lost.'}`,
     fields: html`<label class="field">From step<select name="step" required>
       ${!suggested && html`<option value="">Choose a step</option>`}${numbers.map((number) => html`
       <option value="${number}" ${number === suggested && html`selected`}>${name(number)}</option>`)}
-      </select></label>`,
+      </select></label>${compensated < Infinity && html`
+      <p class="note">Step ${compensated} was compensated, so the fork cannot begin later.</p>`}`,
     commands: (values) => [command(values)],
     submit: 'Fork workflow',
     danger: true,

@@ -47,7 +47,7 @@ function sharedItem({ kind, name, value, tasks: having, of, others, others_of: o
 
 const row = (task) => html`
   <tr>
-    <td><a class="row-link id" href="${taskPage(task.id)}">${task.id}</a>
+    <td><a class="row-link id" href="${taskPage(task.id)}">${task.key || task.id}</a>
       <p class="under note clip"><code>${valuePreview(task)}</code></p></td>
     <td class="fill clip wide"><code>${valuePreview(task)}</code></td>
     <td class="n">${ago(task.modified, now())}</td>

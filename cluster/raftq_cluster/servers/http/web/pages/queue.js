@@ -57,7 +57,7 @@ const STATES = {
     isRare: true,
   },
   failed: { of: (queue) => ({ queue: deadLetterQueue(queue) }), columns: ['Failed'], cells: lastModified },
-  finished: { of: (queue) => ({ queue: resultQueue(queue) }), columns: ['Outcome'], cells: outcome },
+  ended: { of: (queue) => ({ queue: resultQueue(queue) }), columns: ['Outcome'], cells: outcome },
 }
 
 const has = (query) => (task) =>

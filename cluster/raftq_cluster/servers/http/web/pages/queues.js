@@ -23,7 +23,7 @@ const COLUMNS = [
   ['Scheduled', 'n wide optional', 'scheduled'],
   ['Retrying', 'n wide optional', 'retrying'],
   ['Blocked', 'n wide optional', 'blocked'],
-  ['Finished', 'n wide spare', 'finished'],
+  ['Ended', 'n wide spare', 'ended'],
   ['Dead-lettered', 'n', 'failed'],
 ]
 
@@ -44,7 +44,7 @@ const row = (ran) => (each) => html`
     ${number(each.scheduled, 'wide optional')}
     ${number(each.retrying, 'wide optional')}
     ${number(each.blocked, 'wide optional')}
-    ${number(each.finished, 'wide spare')}
+    ${number(each.ended, 'wide spare')}
     ${number(each.failed)}
   </tr>`
 
